@@ -40,11 +40,11 @@ class Command(NamedTuple):
 
 
 COMMANDS = (
-    Command(MACHINE, "up", "start a cluster on this machine and wait until it is ready", "machine", "add_up", "run_up", NOTHING, linux=True),
-    Command(MACHINE, "down", "stop the cluster on this machine; its data stays", "machine", "add_down", "run_down", NOTHING, linux=True),
-    Command(MACHINE, "status", "show whether the cluster on this machine runs, and where its files are", "machine", "add_status", "run_status", NOTHING, linux=True),
-    Command(MACHINE, "server", "run the control plane in the foreground", "machine", "add_server", "run_server", NOTHING, linux=True),
-    Command(MACHINE, "agent", "run a node in the foreground", "machine", "add_agent", "run_agent", NOTHING, linux=True),
+    Command(MACHINE, "up", "start a cluster on this machine and wait until it is ready", "up", needs=NOTHING, linux=True),
+    Command(MACHINE, "down", "stop the cluster on this machine; its data stays", "down", needs=NOTHING, linux=True),
+    Command(MACHINE, "status", "show whether the cluster on this machine runs, and where its files are", "status", needs=NOTHING, linux=True),
+    Command(MACHINE, "server", "run the control plane in the foreground", "server", needs=NOTHING, linux=True),
+    Command(MACHINE, "agent", "run a node in the foreground", "agent", needs=NOTHING, linux=True),
     Command(MACHINE, "ingress", "run the ingress controller in the foreground, with HAProxy", "ingress", needs=KUBECONFIG, linux=True),
     Command(MACHINE, "image", "import images from archives into this machine's node", "image", needs=NOTHING, linux=True),
     Command(MACHINE, "lab", "run a test cluster of several machines in network namespaces", "lab", needs=NOTHING, linux=True),

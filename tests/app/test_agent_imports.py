@@ -13,7 +13,7 @@ SPARED = (
 )  # fmt: skip
 START = f"""
 import sys
-import edgekube.cli.main, edgekube.cli.machine, edgekube.cli.node_flags, edgekube.app.agent
+import edgekube.cli.main, edgekube.cli.agent, edgekube.app.agent
 from edgekube.runtime.podman.podman_py import load_podman_client
 load_podman_client()
 print([name for name in {SPARED} if name in sys.modules])

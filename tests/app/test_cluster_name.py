@@ -9,7 +9,8 @@ from edgekube.app.cluster_name import ClusterNameError
 from edgekube.app.options import UpOptions
 from edgekube.app.paths import DEFAULT, ServerPaths
 from edgekube.app.up import up
-from edgekube.cli.machine import run_down, run_status, up_options
+from edgekube.cli import down, status
+from edgekube.cli.cluster_flags import up_options
 from edgekube.cli.main import BY_NAME, parser_of
 from edgekube.cli.parsing import UsageError
 from edgekube.lib.errors import EdgekubeError
@@ -56,7 +57,7 @@ def test_down_and_status_know_what_up_was_told(tmp_path):
     assert up_options(options("up", "--data-dir", tmp_path, "--port", "1")).port == 1
 
 
-@pytest.mark.parametrize(("verb", "run"), [("down", run_down), ("status", run_status)])
+@pytest.mark.parametrize(("verb", "run"), [("down", down.run), ("status", status.run)])
 def test_another_clusters_port_is_refused(tmp_path, verb, run, monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 0)
     saved_options.save_options(UpOptions(data_dir=tmp_path, port=7443))

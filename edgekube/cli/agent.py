@@ -1,0 +1,68 @@
+"""`edgekube agent`: run a node in the foreground."""
+
+import argparse
+import socket
+from pathlib import Path
+
+from edgekube.app.options import AgentOptions
+from edgekube.cli import node_flags
+from edgekube.cli.machine import NETWORKS, need_root, start_logging
+from edgekube.cli.parsing import NODE_NAME, UsageError, node_name
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `agent`."""
+    default = AgentOptions()
+    parser.add_argument("--data-dir", type=Path, default=default.data_dir)
+    parser.add_argument("--server", default="", metavar="URL", help="https://HOST:6443, needed to join")
+    parser.add_argument(
+        "--token-file", type=Path, help="a file with the line `edgekube token create` printed"
+    )
+    parser.add_argument("--await-token-file", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--node-name", type=node_name, default="", help="default: the host name")
+    parser.add_argument(
+        "--node-ip", default="", metavar="ADDRESS",
+        help="default: that of the default route's interface, followed as it changes",
+    )  # fmt: skip
+    parser.add_argument(
+        "--node-interface", default="", metavar="NAME", help="the one with the node's address"
+    )
+    parser.add_argument(
+        "--network",
+        choices=NETWORKS,
+        default="",
+        help="the way to other nodes' pods; default: as the server says",
+    )
+    parser.add_argument(
+        "--runtime",
+        default="",
+        metavar="URL",
+        help="podman:///path/to/podman.sock; default: a podman of our own",
+    )
+    parser.add_argument("--run-dir", type=Path, default=default.run_dir)
+    parser.add_argument("--cgroup-root", default=default.cgroup_root)
+    node_flags.add(parser)
+    parser.add_argument("-v", "--verbose", action="store_true")
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run a node until SIGTERM."""
+    from edgekube.app import agent  # noqa: PLC0415
+
+    need_root("agent")
+    start_logging(verbose=options.verbose)
+    return agent.run(options_of(options))
+
+
+def options_of(options: argparse.Namespace) -> AgentOptions:
+    """Return what the flags say, and change nothing; raises UsageError."""
+    values = {k: v for k, v in vars(options).items() if k not in {"command", "verbose"}}
+    values["node_name"] = options.node_name or socket.gethostname().lower()
+    if NODE_NAME.fullmatch(values["node_name"]) is None:
+        raise UsageError(
+            f"the host name {values['node_name']!r} is no name of a node; choose one by --node-name"
+        )
+    if options.server and not options.server.startswith("https://"):
+        raise UsageError(f"--server {options.server}: write it as https://HOST:6443")
+    node = node_flags.take(values)
+    return AgentOptions(node=node, **values)

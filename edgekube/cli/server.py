@@ -1,0 +1,127 @@
+"""`edgekube server`: run the control plane in the foreground."""
+
+import argparse
+from pathlib import Path
+
+from edgekube.app.options import BROKER_PORT, ServerOptions
+from edgekube.cli.machine import NETWORKS, own_address, start_logging
+from edgekube.cli.parsing import UsageError, dns_label, port_number
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `server`."""
+    default = ServerOptions()
+    parser.add_argument("--data-dir", type=Path, default=default.data_dir)
+    parser.add_argument("--cluster", type=dns_label, default=default.cluster, help="the cluster's name")
+    parser.add_argument(
+        "--bind", action="append", default=[], metavar="ADDRESS", help="default: all addresses"
+    )
+    parser.add_argument("--port", type=port_number, default=default.port)
+    parser.add_argument("--listen-fd", type=int, default=-1, help=argparse.SUPPRESS)
+    parser.add_argument(
+        "--advertise",
+        default="",
+        metavar="ADDRESS",
+        help="where nodes and pods reach this server; default: wherever this machine is",
+    )
+    parser.add_argument(
+        "--external", default=default.external, metavar="ADDRESS", help="the address in the kubeconfig"
+    )
+    parser.add_argument(
+        "--external-port", type=port_number, default=default.external_port, help=argparse.SUPPRESS
+    )
+    parser.add_argument(
+        "--broker-port", type=port_number, default=BROKER_PORT, help="of the MQTT broker this server starts"
+    )
+    parser.add_argument(
+        "--store", default="", metavar="URL", help="default: an embedded store below --data-dir"
+    )
+    parser.add_argument(
+        "--scheduler-config", type=Path, metavar="FILE", help="a KubeSchedulerConfiguration with profiles"
+    )
+    parser.add_argument(
+        "--leader-elect",
+        action="store_true",
+        help="other servers share the store: only the elected one controls",
+    )
+    parser.add_argument("--token-auth-file", type=Path, metavar="FILE", help="lines of token,user,uid,groups")
+    parser.add_argument(
+        "--no-anonymous-auth",
+        dest="anonymous_auth",
+        action="store_false",
+        help="refuse requests without credentials",
+    )
+    _add_audit(parser, default)
+    parser.add_argument(
+        "--cluster-cidr", default=default.cluster_cidr, metavar="CIDR[,CIDR]",
+        help="pods' addresses, of IPv4 or IPv6; with a CIDR of the other family after it every pod gets two",
+    )  # fmt: skip
+    parser.add_argument(
+        "--service-cidr", default=default.service_cidr, metavar="CIDR[,CIDR]",
+        help="Services' addresses, the same family first; with two CIDRs Services may have two",
+    )  # fmt: skip
+    parser.add_argument(
+        "--external-ip-cidr", default=default.external_ip_cidr, metavar="CIDR[,CIDR]",
+        help="where Services may have externalIPs; default: nowhere, for they redirect all nodes' connections",
+    )  # fmt: skip
+    parser.add_argument("--cluster-domain", default=default.cluster_domain)
+    parser.add_argument(
+        "--network", choices=NETWORKS, default=default.network,
+        help="the way to other nodes' pods: auto is a route on a shared LAN, else VXLAN",
+    )  # fmt: skip
+    parser.add_argument(
+        "--cloud", default=default.cloud, metavar="URL", help='the cloud provider; "" for none'
+    )
+    parser.add_argument("-v", "--verbose", action="store_true")
+
+
+def _add_audit(parser: argparse.ArgumentParser, default: ServerOptions) -> None:
+    """Declare kube-apiserver's audit options."""
+    parser.add_argument(
+        "--audit-policy-file", type=Path, metavar="FILE", help="an audit.k8s.io/v1 Policy: what is noted"
+    )
+    parser.add_argument("--audit-log-path", type=Path, metavar="FILE", help="default: no audit log")
+    parser.add_argument(
+        "--audit-log-maxsize",
+        type=int,
+        default=default.audit_log_maxsize,
+        metavar="MIB",
+        help="then it is turned over",
+    )
+    parser.add_argument(
+        "--audit-log-maxbackup",
+        type=int,
+        default=default.audit_log_maxbackup,
+        metavar="NUMBER",
+        help="of older logs kept",
+    )
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the control plane until SIGTERM."""
+    from edgekube.app import server  # noqa: PLC0415
+
+    start_logging(verbose=options.verbose)
+    return server.run(options_of(options))
+
+
+def options_of(options: argparse.Namespace) -> ServerOptions:
+    """Return what the flags say, and change nothing; raises UsageError."""
+    values = {k: v for k, v in vars(options).items() if k not in {"command", "verbose", "bind"}}
+    values["bind"] = tuple(options.bind) or ServerOptions().bind
+    values["advertise"] = options.advertise or own_address(ipv6=":" in options.cluster_cidr.partition(",")[0])
+    values["settled"] = bool(options.advertise)
+    wish = ServerOptions(**values)
+    try:
+        _ = wish.cluster_cidrs
+    except ValueError as error:
+        raise UsageError(f"--cluster-cidr: {error}") from error
+    try:
+        _ = wish.service_cidrs
+    except ValueError as error:
+        raise UsageError(f"--service-cidr: {error}") from error
+    try:
+        _ = wish.external_ip_cidrs
+    except ValueError as error:
+        raise UsageError(f"--external-ip-cidr: {error}") from error
+    return wish
