@@ -16,6 +16,7 @@ from edgekube.app.node_network import NetworkOptions, NodeNetwork, current_node_
 from edgekube.app.options import AgentOptions, in_url
 from edgekube.app.paths import AgentPaths, close_to_others
 from edgekube.app.removal import RemovalNotice
+from edgekube.board.clock import LinuxClock
 from edgekube.board.linux import LinuxBoard
 from edgekube.lib.errors import EdgekubeError
 from edgekube.network.announce import AddressAnnouncer
@@ -30,6 +31,7 @@ from edgekube.node.kubelet import Kubelet
 from edgekube.node.link.link import NodeLink
 from edgekube.node.node_address import AddressPreference
 from edgekube.node.shutdown import MARKER, is_machine_shutting_down
+from edgekube.node.time_sync import TimeSync
 from edgekube.proxy import proxy_health
 from edgekube.proxy.address_announcer import ServiceAddressAnnouncer
 from edgekube.proxy.dns.server import DnsServer
@@ -156,6 +158,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
 
     async with RulesetMonitor(rules_changed), asyncio.TaskGroup() as group:
         group.create_task(_farewell(options, told, kubelet, link, itself), name="farewell")
+        group.create_task(TimeSync(LinuxClock(), link, file=paths.clock).run(), name="time")
         if not options.runtime:
             group.create_task(service.run(), name="podman")
             await service.ready()
@@ -207,6 +210,7 @@ def _transport(options: AgentOptions, facts: ClusterFacts, name: str, paths: Age
     return TransportOptions(
         brokers=_brokers(options, facts), client_id=f"{facts.cluster}-{name}", ca_certificate=paths.broker_authority,
         certificate=paths.broker_certificate, key=paths.key, will=Message(Topics(facts.cluster).node_will(name), b""),
+        check_dates=False,
     )  # fmt: skip
 
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.app.child_process import die_with_parent
-from edgekube.lib import pki
+from edgekube.lib import pki, tcp_keepalive
 from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_atomic
@@ -57,6 +57,8 @@ class BrokerOptions:
     key: Path
     bind: str = ""
     program: str = "mosquitto"
+    silence_seconds: int = 13
+    """A board whose machine does not answer for so long loses its connection; its node is NotReady a second later."""
 
 
 def configuration(options: BrokerOptions) -> str:
@@ -231,8 +233,18 @@ class Broker:
                 await asyncio.sleep(PROBE)
                 continue
             writer.close()
+            self._enable_keepalive()
             self.up.set()
             return
+
+    def _enable_keepalive(self) -> None:
+        options = self._options
+        try:
+            tcp_keepalive.enable_in_child(self.pid, options.port, silence_seconds=options.silence_seconds)
+        except OSError as error:
+            log.warning(
+                "no TCP keepalive at the broker, so silent boards are missed after a minute: %s", error
+            )
 
 
 async def _end(process: Process) -> None:

@@ -23,6 +23,7 @@ from edgekube.app.tokens import JoinToken
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_atomic
+from edgekube.lib.tls import ignore_dates
 
 NODES, USER_PREFIX = "system:nodes", "system:node:"
 TIMEOUT = 20.0
@@ -61,7 +62,7 @@ def enroll(server: str, token: JoinToken, node_name: str, paths: AgentPaths) -> 
         write_atomic(paths.key, pki.new_key())
     subject = pki.Subject(name=f"{USER_PREFIX}{node_name}", organizations=(NODES,), serial=_serial())
     csr = pki.request(paths.key.read_bytes(), subject)
-    context = ssl.create_default_context(cadata=authority.decode())
+    context = ignore_dates(ssl.create_default_context(cadata=authority.decode()))
     body = msgspec.json.encode(JoinRequest(csr.decode()))
     headers = {"Authorization": f"Bearer {token.bearer}", "Content-Type": "application/json"}
     answer = msgspec.json.decode(

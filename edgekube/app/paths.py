@@ -117,6 +117,11 @@ class AgentPaths:
         return self.root / "membership.json"
 
     @property
+    def clock(self) -> Path:
+        """The last time known to be true."""
+        return self.root / "clock"
+
+    @property
     def wish(self) -> Path:
         """Desired state, as the hub sent it."""
         return self.root / "wish"

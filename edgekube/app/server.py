@@ -47,6 +47,7 @@ from edgekube.app.server_address import ServerAddressFollower
 from edgekube.app.signing import board_renewer, board_signer, signer
 from edgekube.app.snapshots import Snapshots
 from edgekube.app.tokens import JoinToken, secret_of
+from edgekube.board.clock import LinuxClock
 from edgekube.client.typed import Client
 from edgekube.cloud.open import open_cloud
 from edgekube.control import queue_metrics
@@ -159,7 +160,7 @@ async def _compose(
     hub = Hub(
         transport, _client(api, "system:edgekube-hub"), informers, topics, epoch=secrets.token_hex(6),
         clients=lambda node: Client(api.local(node_user(node)), field_manager="kubelet"), sign_certificate=board_renewer(secret.authorities),
-        downward=downward,
+        downward=downward, system_clock=LinuxClock(),
     )  # fmt: skip
     scheduler = Scheduler(_client(api, "system:kube-scheduler"), informers, profiles=_profiles(options))
     controllers = build_controllers(

@@ -184,7 +184,7 @@ class EventBroadcaster:
     def _allowed(self, event: EventKey) -> bool:
         now, owner = self._clock(), (event.about.uid or event.about.name, event.component)
         left, since = self._buckets.get(owner, (float(BURST), now))
-        left = min(float(BURST), left + (now - since) / REFILL_SECONDS)
+        left = min(float(BURST), left + max(0.0, now - since) / REFILL_SECONDS)
         self._buckets[owner] = (left - 1 if left >= 1 else left, now)
         self._buckets.move_to_end(owner)
         _trim(self._buckets)

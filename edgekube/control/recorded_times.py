@@ -12,6 +12,7 @@ from edgekube.control.clock import Clock, parse_time
 STEP_SECONDS = 1.0
 """Less is drift, which NTP corrects without a step."""
 MAX_ERAS = 16
+MAX_FUTURE_TIMES = 4096
 
 
 @dataclass(slots=True)
@@ -30,13 +31,35 @@ class RecordedTimes:
         self._clock, self._tick = clock, tick
         now = tick()
         self._eras = [_Era(now, now, clock() - now)]
+        self._first_seen: dict[float, float] = {}
+        """When times that lay in the future were first read (monotonic seconds)."""
+
+    def now(self) -> float:
+        """Return the time, to be recorded: how the clock is set is remembered."""
+        self._current()
+        return self._clock()
 
     def parse(self, text: str) -> float:
-        """Return the Unix seconds that the clock, as it is set now, showed at an RFC 3339 time; 0.0 for no time."""
-        return self.place(parse_time(text)) if text else 0.0
+        """Return `past` of an RFC 3339 time; 0.0 for no time."""
+        return self.past(parse_time(text)) if text else 0.0
+
+    def past(self, told: float) -> float:
+        """
+        Return the Unix seconds that the clock, as it is set now, showed when something happened at `told`.
+
+        A time in the future is of a clock that is or was ahead, a node's perhaps: it counts from when it was first read.
+        """
+        placed = self.place(told)
+        if told not in self._first_seen:
+            if placed <= self._clock() + STEP_SECONDS:
+                return placed
+            if len(self._first_seen) >= MAX_FUTURE_TIMES:
+                del self._first_seen[next(iter(self._first_seen))]
+            self._first_seen[told] = self._tick()
+        return min(placed, self._first_seen[told] + self.offset())
 
     def place(self, told: float) -> float:
-        """Return the same for Unix seconds; what was told before we ran stays as it is. If it was so twice, the later counts."""
+        """Return Unix seconds on the clock as it is set now; what was told before we ran stays as it is. If it was so twice, the later counts."""
         current = self._current()
         for era in reversed(self._eras):
             if era.begin - STEP_SECONDS <= told - era.offset <= era.end + STEP_SECONDS:

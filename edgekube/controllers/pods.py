@@ -1,7 +1,7 @@
 """Pod status helpers shared by controllers: active, ready and available pods."""
 
 from edgekube.api.types import core_v1
-from edgekube.control.clock import parse_time
+from edgekube.control.clock import ParseTime, parse_time
 
 TERMINATED_PHASES = ("Succeeded", "Failed")
 
@@ -11,17 +11,17 @@ def is_active(pod: core_v1.Pod) -> bool:
     return pod.status.phase not in TERMINATED_PHASES and not pod.metadata.deletion_timestamp
 
 
-def ready_since(pod: core_v1.Pod) -> float | None:
+def ready_since(pod: core_v1.Pod, parse: ParseTime = parse_time) -> float | None:
     """Return when the pod became ready (Unix seconds); None while it is not ready."""
     for condition in pod.status.conditions:
         if condition.type == "Ready":
-            return parse_time(condition.last_transition_time) if condition.status == "True" else None
+            return parse(condition.last_transition_time) if condition.status == "True" else None
     return None
 
 
-def available_at(pod: core_v1.Pod, min_ready_seconds: int) -> float | None:
+def available_at(pod: core_v1.Pod, min_ready_seconds: int, *, parse: ParseTime) -> float | None:
     """Return when the pod has been ready for minReadySeconds (Unix seconds); None while it is not ready."""
-    since = ready_since(pod)
+    since = ready_since(pod, parse if min_ready_seconds else parse_time)
     return None if since is None else since + min_ready_seconds if min_ready_seconds else 0.0
 
 

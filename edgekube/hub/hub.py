@@ -17,6 +17,7 @@ from typing import Any
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.board.clock import SystemClock
 from edgekube.client.typed import Client
 from edgekube.control.clock import Clock
 from edgekube.control.informer import Informers
@@ -32,6 +33,7 @@ from edgekube.hub.node_clients import NodeClients
 from edgekube.hub.node_reports import RECONNECT_GRACE_SECONDS, NodeReportWriter
 from edgekube.hub.pod_reports import PodReportWriter
 from edgekube.hub.requests import NodeRequestRouter
+from edgekube.hub.server_time import TimeHandler
 from edgekube.hub.sessions import NodeConnectivity, NodeSession, NodeSessions
 from edgekube.hub.tokens import TokenHandler
 from edgekube.hub.uplink import Uplink
@@ -40,6 +42,7 @@ from edgekube.transport.base import ConnectionState, Disconnected, Message, Tran
 from edgekube.transport.topics import Topics, node_of
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
+    TIME_REQUEST,
     TOKEN_REQUEST,
     Ack,
     Envelope,
@@ -81,14 +84,15 @@ class Hub:
     What nodes say is written with `clients`, by their own rights; with `client` what the hub itself knows.
     The transport's will should be an empty message on `topics.hub_will`. What nodes are told goes by `downward`, a
     connection of its own: behind thousands of reports its acknowledgements would come too late. None: the same.
+    Nodes are told the time of `system_clock`.
     """
 
     name = "hub"
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - all that the composition root gives it
         self, transport: Transport, client: Client, informers: Informers, topics: Topics, *, epoch: str,
         clients: NodeClients, clock: Clock = time.time, sign_certificate: SignCertificate = refuse_to_sign,
-        downward: Transport | None = None,
+        downward: Transport | None = None, system_clock: SystemClock | None = None,
     ) -> None:  # fmt: skip
         self.sessions = NodeSessions(epoch)
         self.downlink = Downlink(downward or transport, topics, informers, self.sessions)
@@ -105,6 +109,7 @@ class Hub:
             {
                 TOKEN_REQUEST: TokenHandler(clients).handle,
                 CERTIFICATE_REQUEST: CertificateHandler(sign_certificate, informers).handle,
+                **({TIME_REQUEST: TimeHandler(system_clock).handle} if system_clock else {}),
             }
         )
         self._summaries = _NodeSummaries(MetricsWriter(client, self._pod_labels, self._node_labels))
@@ -146,7 +151,8 @@ class Hub:
 
     def is_connected(self, node: str) -> bool:
         """Tell whether a node has a connection."""
-        return self.sessions.is_connected(node)
+        # What a removed board had under way still arrives.
+        return self.sessions.is_connected(node) and self._nodes.get(Key("", node)) is not None
 
     async def run(self) -> None:
         """Work until cancelled."""

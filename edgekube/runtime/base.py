@@ -290,11 +290,26 @@ class ContainerManager(Protocol):
         ...
 
 
+EXEC_OUTPUT_BYTES = 10 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class ExecResult:
+    """A command's exit code, and the first EXEC_OUTPUT_BYTES of its stdout and stderr."""
+
+    exit_code: int
+    output: bytes
+
+
 class SessionManager(Protocol):
     """Runs processes in containers and attaches to them."""
 
     async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> ProcessSession:
         """Run a further process in a running container; raises ContainerNotFound, ContainerRuntimeError."""
+        ...
+
+    async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
+        """Run a command to its end, cheaply: for probes and hooks (CRI: ExecSync). Raises as `exec`, or fails by its code."""
         ...
 
     async def attach(self, container: str, *, stdin: bool, tty: bool) -> ProcessSession:

@@ -22,7 +22,9 @@ from paho.mqtt.client import MQTT_CLEAN_START_FIRST_ONLY, MQTTv5
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+from edgekube.lib import tcp_keepalive
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.tls import ignore_dates
 from edgekube.transport.base import (
     ConnectionState,
     Disconnected,
@@ -42,7 +44,7 @@ MAX_PACKET_BYTES = 4 << 20
 MAX_IN_FLIGHT = 100
 MAX_PENDING_PUBLISHES = 1000
 """Publishes that may wait for their acknowledgement; more wait their turn before they are sent."""
-SOCKET_OPTIONS = ((socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),)
+NO_DELAY = (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 """Otherwise a message waits up to 40 ms for the acknowledgement of the one before it (RFC 896, RFC 1122 4.2.3.2)."""
 TIMEOUT_SECONDS = 10.0
 STABLE_SECONDS = 30.0
@@ -190,7 +192,8 @@ class MqttTransport:
             clean_start=MQTT_CLEAN_START_FIRST_ONLY, properties=properties, keepalive=self._options.keep_alive_seconds,
             will=aiomqtt.Will(will.topic, will.payload, 1, will.retain) if will else None,
             tls_context=self._tls() if scheme == "mqtts" else None, timeout=TIMEOUT_SECONDS, queue_type=Inbox,
-            max_inflight_messages=MAX_IN_FLIGHT, max_concurrent_outgoing_calls=MAX_PENDING_PUBLISHES, socket_options=SOCKET_OPTIONS,
+            max_inflight_messages=MAX_IN_FLIGHT, max_concurrent_outgoing_calls=MAX_PENDING_PUBLISHES,
+            socket_options=(NO_DELAY, *tcp_keepalive.socket_options(self._options.silence_seconds)),
         )  # fmt: skip
         client.pending_calls_threshold = MAX_PENDING_PUBLISHES
         return client
@@ -203,7 +206,7 @@ class MqttTransport:
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         if self._options.certificate and self._options.key:
             context.load_cert_chain(self._options.certificate, self._options.key)
-        return context
+        return context if self._options.check_dates else ignore_dates(context)
 
     async def _subscribe(self, client: aiomqtt.Client, made: set[str]) -> None:
         for topic_filter in [name for name in self._filters if name not in made]:

@@ -22,3 +22,7 @@ class TransportOptions:
     """Sent whenever the connection ends, orderly or not."""
     keep_alive_seconds: int = 30
     """A silent connection is given up by the broker after one and a half of these."""
+    silence_seconds: int = 20
+    """A broker whose machine does not answer for so long is given up (TCP keepalive)."""
+    check_dates: bool = True
+    """Whether the dates of the broker's certificate count; a board may not know the time yet."""

@@ -7,6 +7,7 @@ is then negative). An unknown kind is skipped and counted: version skew of one m
 """
 
 from enum import IntEnum
+from typing import Annotated
 
 import msgspec
 
@@ -205,3 +206,15 @@ class Token(msgspec.Struct, array_like=True, frozen=True):
 
 CERTIFICATE_REQUEST = "certificate"
 """Subject of a REQUEST with a PEM certificate request (PKCS#10) of the node's key; answered with the PEM certificate."""
+
+
+TIME_REQUEST = "time"
+"""Subject of a REQUEST without a body; answered with a ServerTime."""
+
+
+class ServerTime(msgspec.Struct, array_like=True, frozen=True):
+    """What the server's clock says (Unix seconds), whether NTP keeps it right, and how long the server has run."""
+
+    seconds: Annotated[float, msgspec.Meta(ge=0, le=1 << 33)]
+    is_synchronized: bool
+    uptime_seconds: float

@@ -102,14 +102,16 @@ def test_signatures(signing_key):
         (0, "u1", ("other",), False),
     ],
 )
-async def test_account_tokens(signing_key, later, uid, audiences, known):
-    clock = [NOW]
+@pytest.mark.parametrize("step", [0, 86400, -86400], ids="clock set by {}".format)
+async def test_account_tokens(signing_key, later, uid, audiences, known, step):
+    clock, tick = [NOW], [0.0]
     config = ServiceAccountTokenConfig(key=signing_key, issuer="me", audiences=("api",))
     tokens = ServiceAccountTokens(
-        config, Objects(serviceaccounts_sa={"metadata": {"uid": uid}}), lambda: clock[0]
+        config, Objects(serviceaccounts_sa={"metadata": {"uid": uid}}), lambda: clock[0], tick=lambda: tick[0]
     )
     token = tokens.issue("ns", {"name": "sa", "uid": "u1"}, seconds=600, audiences=audiences)
-    clock[0] += timedelta(seconds=later)
+    clock[0] += timedelta(seconds=later + step)
+    tick[0] += later
     user = await tokens.authenticate(Credentials(token=token))
     assert (user is not None) == known
     if user:

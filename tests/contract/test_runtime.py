@@ -162,7 +162,7 @@ async def podman_world(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncI
     opened: list[ContainerRuntime] = []
 
     def reopen() -> ContainerRuntime:
-        opened.append(open_runtime(machine.paths.url))
+        opened.append(open_runtime(machine.service.url))
         return opened[-1]
 
     world = World(reopen(), reopen, machine.kill, machine.start, tmp_path, machine.cgroup)
@@ -460,6 +460,18 @@ async def test_exec_gives_both_streams_and_the_code(world: World) -> None:
     assert await session.wait() == 3
     await session.close()
     assert [text for _, _, text in records(spec.log_path)] == [b"ready"]
+
+
+async def test_exec_sync_gives_the_code_and_the_beginning_of_the_output(world: World) -> None:
+    container, _ = await world.running()
+    execute = world.runtime.sessions.exec_sync
+    result = await execute(container, ["sh", "-c", "echo out; cat; echo err >&2; exit 3"])
+    assert (result.exit_code, result.output) == (3, b"out\nerr\n")
+    result = await execute(container, ["echo", "x" * 100_000])
+    assert (result.exit_code, result.output) == (0, b"x" * 10240)
+    assert (await execute(container, ["nosuch"])).exit_code != 0
+    with pytest.raises(ContainerNotFound):
+        await execute("nosuch", ["true"])
 
 
 async def test_exec_reads_stdin_to_its_end(world: World) -> None:

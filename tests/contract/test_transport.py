@@ -422,3 +422,20 @@ async def test_does_not_wait_for_its_turn_when_told_to_connect(lab):
     await asyncio.wait_for(up.wait(), WAIT)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
+
+
+async def test_the_kernel_probes_both_ends_of_an_idle_connection(tmp_path):
+    lab = MqttLab(tmp_path)
+    await lab.start_broker()
+
+    def timers():
+        """Return which timer each established socket of the broker's port has (proc_net_tcp.rst; 02: keepalive)."""
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+        return [row[5][:2] for row in rows if f"0100007F:{lab.port:04X}" in row[1:3] and row[3] == "01"]
+
+    try:
+        async with running(lab.open("n1")), asyncio.timeout(WAIT):
+            while timers() != ["02", "02"]:
+                await asyncio.sleep(0.02)
+    finally:
+        await lab.kill_broker()

@@ -15,9 +15,12 @@ from edgekube.control.clock import format_time
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.controllers.context import ControllerContext, ControllerOptions
+from edgekube.controllers.cronjob.controller import CronJobReconciler
 from edgekube.controllers.deployment.controller import DeploymentReconciler
 from edgekube.controllers.disruption.controller import DisruptionReconciler
 from edgekube.controllers.job.controller import JobReconciler
+from edgekube.controllers.replicaset.controller import REPLICA_SETS, ReplicaSetReconciler
+from edgekube.controllers.statefulset.controller import StatefulSetReconciler
 from edgekube.controllers.ttl_after_finished import TtlAfterFinishedReconciler
 
 DAY = 86400.0
@@ -114,6 +117,66 @@ async def test_an_evicted_pod_s_disruption(server, make):
     await server.status(policy.POD_DISRUPTION_BUDGETS, disruptedPods={"p": format_time(server.clock())})
     server.ahead += DAY
     assert 110 < await server.look(logic) <= 121
+
+
+async def test_a_cron_job_sleeps_through_no_step(server, make):
+    logic = CronJobReconciler(server.context)
+    spec = batch_v1.CronJobSpec(
+        schedule="@yearly", job_template=batch_v1.JobTemplateSpec(spec=job(make).spec)
+    )
+    await server.client.create(batch.CRON_JOBS, batch_v1.CronJob(metadata=META, spec=spec))
+    assert await server.look(logic) <= 60
+
+
+async def test_a_pod_that_failed_under_a_clock_that_is_ahead_is_replaced(server, make):
+    logic = JobReconciler(server.context)
+    await make_account(server.client)
+    await server.client.create(batch.JOBS, job(make))
+    await server.client.patch(batch.JOBS, KEY, {"spec": {"suspend": False}})
+    await server.look(logic)
+    await report(server, phase="Failed", startTime=format_time(server.clock() + DAY))
+    for pods in (1, 2):
+        await server.look(logic)
+        assert len((await server.client.list(core.PODS)).items) == pods
+        server.spent += 11
+
+
+@pytest.mark.parametrize(
+    ("reconciler", "resource", "kind", "spec"),
+    [
+        (
+            lambda context: ReplicaSetReconciler(context, REPLICA_SETS),
+            apps.REPLICA_SETS,
+            apps_v1.ReplicaSet,
+            apps_v1.ReplicaSetSpec,
+        ),
+        (StatefulSetReconciler, apps.STATEFUL_SETS, apps_v1.StatefulSet, apps_v1.StatefulSetSpec),
+    ],
+)
+async def test_a_pod_that_is_ready_under_a_clock_that_is_ahead_becomes_available(
+    server, make, reconciler, resource, kind, spec
+):
+    logic = reconciler(server.context)
+    await make_account(server.client)
+    selector = meta_v1.LabelSelector(match_labels={"app": "web"})
+    await server.client.create(
+        resource,
+        kind(metadata=META, spec=spec(selector=selector, template=make.template(), min_ready_seconds=60)),
+    )
+    await server.look(logic)
+    ready = {"type": "Ready", "status": "True", "lastTransitionTime": format_time(server.clock() + DAY)}
+    await report(server, phase="Running", conditions=[ready])
+    for available in (0, 1):
+        await server.look(logic)
+        assert ((await server.client.get(resource, KEY)).status.available_replicas or 0) == available
+        server.spent += 61
+
+
+async def report(server, **status):
+    [pod] = (await server.client.list(core.PODS)).items
+    await server.client.patch(
+        core.PODS, Key("default", pod.metadata.name), {"status": status}, subresource="status"
+    )
 
 
 async def make_account(client):

@@ -67,6 +67,7 @@ def job(make, owner, due, *, how="", ended=None):
     ({"last": TEN - NIGHT, "schedule": "0 11 * * *", "time_zone": "Europe/Berlin"}, False, TEN, False, set()),
     # Written under a clock that was years ahead.
     ({"last": NOW + 1e8, "schedule": "0 10 * * *"}, False, None, False, set()),
+    ({"last": NOW + 1e8, "schedule": "30 10 * * *"}, False, NOW - 20, False, set()),
 ])  # fmt: skip
 def test_what_it_starts(make, fields, running, starts, stops, reasons):
     owner = cron_job(make, **fields)

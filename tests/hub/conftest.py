@@ -9,6 +9,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.node.identity import node_user
+from edgekube.board.clock import FakeClock
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.hub.hub import Hub
@@ -96,6 +97,7 @@ class World:
             clients=self.clients,
             sign_certificate=certify,
             downward=downward,
+            system_clock=FakeClock(synchronized=True),
         )
         async with running(informers.run(), transport.run(), downward.run(), self.hub.run()):
             yield self.hub

@@ -10,7 +10,7 @@ from pathlib import Path
 CHANGES = {
     "containers": ("create", "start", "stop", "remove", "update"),
     "images": ("pull",),
-    "sessions": ("exec",),
+    "sessions": ("exec", "exec_sync"),
     "network": ("attach", "detach"),
 }
 LOOKS = {

@@ -294,3 +294,17 @@ async def test_tcp_by_port_name():
     async with listening() as port:
         ports = (core_v1.ContainerPort(container_port=port, name="web"),)
         assert (await ask(probe, core_v1.Container(name="main", ports=ports))).success
+
+
+@pytest.mark.looptime
+async def test_a_runtime_that_is_down_fails_no_probe(rig, pod_of):
+    rig.machine.programs["check"] = Switch(0)
+    rig.start()
+    rig.put(probed(pod_of, readiness={}, liveness={}))
+    await rig.until(lambda: ready(rig))
+    rig.machine.down = True
+    await asyncio.sleep(30)
+    assert ready(rig)
+    rig.machine.down = False
+    await asyncio.sleep(120)
+    assert rig.notes.last().container_statuses[0].restart_count == 0

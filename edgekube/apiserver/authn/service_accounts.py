@@ -1,6 +1,7 @@
 """ServiceAccount tokens: issued by TokenRequest, bound to an account and often to a pod (KEP-1205)."""
 
 import hashlib
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -12,6 +13,8 @@ from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn import jwt
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.user import User, service_account
+from edgekube.control.clock import Clock
+from edgekube.control.recorded_times import RecordedTimes
 
 KUBERNETES_CLAIM = "kubernetes.io"
 BOUND_OBJECTS: Mapping[str, AnyResource] = {"pod": PODS, "secret": SECRETS, "node": NODES}
@@ -34,11 +37,17 @@ class ServiceAccountTokens:
     """Issues and authenticates ServiceAccount tokens; verified signatures are cached by digest."""
 
     def __init__(
-        self, config: ServiceAccountTokenConfig, objects: ObjectReader, now: Callable[[], datetime]
+        self,
+        config: ServiceAccountTokenConfig,
+        objects: ObjectReader,
+        now: Callable[[], datetime],
+        *,
+        tick: Clock = time.monotonic,
     ) -> None:
         self.config = config
         self._objects = objects
         self._now = now
+        self._times = RecordedTimes(lambda: now().timestamp(), tick)
         self._signer = jwt.TokenSigner(config.key)
         self._verified: dict[bytes, dict[str, Any]] = {}
 
@@ -47,7 +56,7 @@ class ServiceAccountTokens:
         bound: Mapping[str, Mapping[str, str]] | None = None,
     ) -> str:  # fmt: skip
         """Return a token of `account` (name, uid), valid for `seconds`; `bound` is e.g. {"pod": {name, uid}}."""
-        now = int(self._now().timestamp())
+        now = int(self._times.now())
         claims = {
             "aud": list(audiences or self.config.audiences),
             "exp": now + seconds,
@@ -72,7 +81,7 @@ class ServiceAccountTokens:
     async def user_of(self, token: str, audiences: Sequence[str]) -> User | None:
         """Return the ServiceAccount if the token is valid now and for one of `audiences`."""
         claims = self._claims(token)
-        if claims is None or not _current(claims, self.config.issuer, audiences, self._now().timestamp()):
+        if claims is None or not _is_for(claims, self.config.issuer, audiences) or self._has_expired(claims):
             return None
         private = claims[KUBERNETES_CLAIM]
         namespace, account = private["namespace"], private["serviceaccount"]
@@ -99,6 +108,15 @@ class ServiceAccountTokens:
         """Return the keys that verify our tokens, as JSON Web Keys."""
         return [self._signer.public()]
 
+    def _has_expired(self, claims: Mapping[str, Any]) -> bool:
+        """
+        Tell whether a token has lived its time; a clock that is set meanwhile neither shortens nor lengthens that.
+
+        `nbf` is for other verifiers: our own signature proves that the token was issued, whatever the clock says.
+        """
+        issued: int = claims.get("iat", 0)
+        return bool(self._times.now() - self._times.past(issued) >= claims.get("exp", 0) - issued)
+
     async def _lives(self, row: AnyResource, namespace: str, reference: Mapping[str, str]) -> bool:
         found = await self._objects.find(row, Key(namespace, reference["name"]))
         return found is not None and found["metadata"]["uid"] == reference["uid"]
@@ -117,10 +135,9 @@ class ServiceAccountTokens:
         return claims
 
 
-def _current(claims: Mapping[str, Any], issuer: str, audiences: Sequence[str], now: float) -> bool:
+def _is_for(claims: Mapping[str, Any], issuer: str, audiences: Sequence[str]) -> bool:
     return (
         claims.get("iss") == issuer
         and bool(set(claims.get("aud", ())) & set(audiences))
-        and claims.get("nbf", 0) <= now < claims.get("exp", 0)
         and KUBERNETES_CLAIM in claims
     )

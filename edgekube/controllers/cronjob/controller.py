@@ -25,6 +25,8 @@ from edgekube.controllers.cronjob.plan import Plan, job_name, plan, with_started
 KIND = "CronJob"
 SCHEDULED_TIMESTAMP = "batch.kubernetes.io/cronjob-scheduled-timestamp"
 WORKERS = 2
+MAX_WAIT_SECONDS = 60.0
+"""Schedules are of the wall clock, which may be set while we wait."""
 
 
 class CronJobReconciler:
@@ -51,7 +53,7 @@ class CronJobReconciler:
             if await self._job_writer.delete(job, propagation="Background"):
                 self._events.normal(owner, "SuccessfulDelete", f"Deleted job: {job.metadata.name}")
         await self._start(owner, decided)
-        return decided.requeue_after
+        return None if decided.requeue_after is None else min(decided.requeue_after, MAX_WAIT_SECONDS)
 
     async def _start(self, owner: batch_v1.CronJob, decided: Plan) -> None:
         status = decided.status

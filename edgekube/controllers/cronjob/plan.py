@@ -119,7 +119,8 @@ def _earliest(owner: batch_v1.CronJob, now: float) -> float:
     """Return the time after which runs count as missed."""
     last = parse_time(owner.status.last_schedule_time) or parse_time(owner.metadata.creation_timestamp)
     if last > now + MAX_CLOCK_SKEW_SECONDS:
-        last = now
+        # The run that we woke up for is due: it replaces the wrong time.
+        last = now - 60
     deadline = owner.spec.starting_deadline_seconds
     return last if deadline is None else max(last, now - deadline)
 

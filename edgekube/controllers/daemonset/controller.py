@@ -45,7 +45,8 @@ class DaemonSetReconciler:
         self.revisions = ControllerRevisions(context)
         self._writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
-        self._clock = context.clock
+        self._clock, self._times = context.clock, context.recorded_times()
+        self._tick = context.tick
         self._events = context.events.recorder("daemonset-controller")
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
         self._in_namespace = Index(self.sets, namespace_of)
@@ -82,7 +83,12 @@ class DaemonSetReconciler:
         history, collisions = await self.revisions.sync(owner, old, self._writer)
         label = history.current.metadata.labels[REVISION_LABEL]
         facts = ObservedDaemonSet(
-            owner=owner, nodes=tuple(self.nodes), pods=pods, revision_hash=label, now=self._clock()
+            owner=owner,
+            nodes=tuple(self.nodes),
+            pods=pods,
+            revision_hash=label,
+            now=self._clock(),
+            parse=self._times.parse,
         )
         decided = plan(facts)
         waits = await self._manage(owner, decided, label)
@@ -111,7 +117,7 @@ class DaemonSetReconciler:
         self, owner: apps_v1.DaemonSet, failed: Sequence[core_v1.Pod]
     ) -> tuple[Sequence[core_v1.Pod], float | None]:
         """Return the failed pods whose back-off is over, and the seconds until the next one's is."""
-        due, waits, now = [], [], self._clock()
+        due, waits, now = [], [], self._tick()
         for pod in failed:
             place = (owner.metadata.uid, pod.spec.node_name)
             patient_until = self._patience.get(place, 0.0)

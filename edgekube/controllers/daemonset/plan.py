@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1, core_v1
-from edgekube.control.clock import parse_time
+from edgekube.control.clock import ParseTime, parse_time
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 from edgekube.controllers.daemonset.daemon_pods import NodeFit, node_fit, target_node
 from edgekube.controllers.pods import TERMINATED_PHASES, available_at, ready_since
@@ -23,6 +23,8 @@ class ObservedDaemonSet:
     pods: Sequence[core_v1.Pod]
     revision_hash: str
     now: float
+    parse: ParseTime = parse_time
+    """Reads since when pods are ready."""
 
 
 @dataclass(slots=True)
@@ -76,7 +78,7 @@ def is_updated(facts: ObservedDaemonSet, pod: core_v1.Pod) -> bool:
 
 def is_available(facts: ObservedDaemonSet, pod: core_v1.Pod) -> bool:
     """Tell whether the pod has been ready for minReadySeconds and is not terminating."""
-    at = available_at(pod, facts.owner.spec.min_ready_seconds or 0)
+    at = available_at(pod, facts.owner.spec.min_ready_seconds or 0, parse=facts.parse)
     return at is not None and at <= facts.now and not pod.metadata.deletion_timestamp
 
 
@@ -164,7 +166,7 @@ def _rolling(facts: ObservedDaemonSet) -> apps_v1.RollingUpdateDaemonSet:
 
 def _next_available(facts: ObservedDaemonSet) -> float | None:
     patience = facts.owner.spec.min_ready_seconds or 0
-    times = [available_at(pod, patience) for pod in facts.pods]
+    times = [available_at(pod, patience, parse=facts.parse) for pod in facts.pods]
     return min((at - facts.now for at in times if at is not None and at > facts.now), default=None)
 
 

@@ -50,7 +50,7 @@ class Plan:
 def plan(
     job: batch_v1.Job, pods: Sequence[core_v1.Pod], now: float, *, parse: ParseTime = parse_time
 ) -> Plan:
-    """Plan the next step; `parse` reads when the Job started."""
+    """Plan the next step; `parse` reads when the Job started and its pods ended."""
     if is_finished(job.status):
         return Plan(job.status, finalize=[pod for pod in pods if is_tracked(pod)])
     suspended = bool(job.spec.suspend)
@@ -70,7 +70,7 @@ def plan(
     elif suspended:
         decided.delete_uncounted = list(counts.active)
     else:
-        _manage(job, decided, counts, now)
+        _manage(job, decided, counts, now, parse=parse)
     decided.status = _status(job, counts, found, now, started=started)
     _requeue_at_deadline(job, decided, now, started=parse(started))
     return decided
@@ -108,7 +108,7 @@ def _pods_to_finalize(job: batch_v1.Job, counts: PodCounts, *, ending: bool) -> 
     ]
 
 
-def _manage(job: batch_v1.Job, decided: Plan, counts: PodCounts, now: float) -> None:
+def _manage(job: batch_v1.Job, decided: Plan, counts: PodCounts, now: float, *, parse: ParseTime) -> None:
     parallelism = 1 if job.spec.parallelism is None else job.spec.parallelism
     active = len(counts.active)
     if is_indexed(job):
@@ -127,9 +127,9 @@ def _manage(job: batch_v1.Job, decided: Plan, counts: PodCounts, now: float) -> 
     if missing <= 0:
         return
     if has_backoff_limit_per_index(job):
-        _create_by_index(job, decided, counts, now, missing)
+        _create_by_index(job, decided, counts, now, missing=missing, parse=parse)
         return
-    wait = _backoff_left(counts, now)
+    wait = _backoff_left(counts, now, parse=parse)
     if wait > 0:
         decided.requeue_after = wait
     elif is_indexed(job):
@@ -164,7 +164,9 @@ def _taken_indexes(job: batch_v1.Job, counts: PodCounts) -> set[int]:
     return counts.completed | counts.failed_indexes | {index_of(pod) for pod in busy}
 
 
-def _create_by_index(job: batch_v1.Job, decided: Plan, counts: PodCounts, now: float, missing: int) -> None:
+def _create_by_index(
+    job: batch_v1.Job, decided: Plan, counts: PodCounts, now: float, *, missing: int, parse: ParseTime
+) -> None:
     taken, waits = _taken_indexes(job, counts), []
     last: dict[int, core_v1.Pod] = {}
     for pod in counts.failed_pods:
@@ -174,7 +176,7 @@ def _create_by_index(job: batch_v1.Job, decided: Plan, counts: PodCounts, now: f
     for index in free_indexes(missing + len(last), taken, job.spec.completions or 0):
         before = last.get(index)
         failures = index_failure_count(before) + 1 if before else 0
-        wait = _wait(finished_at(before), _backoff(failures), now) if before else 0.0
+        wait = _wait(finished_at(before, parse), _backoff(failures), now) if before else 0.0
         if wait > 0:
             waits.append(wait)
         elif len(decided.create) < missing:
@@ -186,9 +188,10 @@ def _backoff(failures: int) -> float:
     return min(MIN_BACKOFF_SECONDS * 2.0 ** min(failures - 1, 10), MAX_BACKOFF_SECONDS)
 
 
-def _backoff_left(counts: PodCounts, now: float) -> float:
+def _backoff_left(counts: PodCounts, now: float, *, parse: ParseTime) -> float:
     """Return the seconds until failed pods are replaced; grows with the failures since the last success."""
-    failed = [at for pod in counts.failed_pods if (at := finished_at(pod)) > counts.last_success]
+    last_success = max((finished_at(pod, parse) for pod in counts.succeeded_pods), default=0.0)
+    failed = [at for pod in counts.failed_pods if (at := finished_at(pod, parse)) > last_success]
     return _wait(max(failed), _backoff(len(failed)), now) if failed else 0.0
 
 

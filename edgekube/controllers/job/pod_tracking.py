@@ -12,7 +12,6 @@ from edgekube.api.types import batch_v1, core_v1
 from edgekube.controllers.job import policy
 from edgekube.controllers.job.indexes import index_of, parse_indexes
 from edgekube.controllers.job.pods import (
-    finished_at,
     has_backoff_limit_per_index,
     index_failure_count,
     is_indexed,
@@ -39,8 +38,7 @@ class PodCounts:
     """Finished pods that still have the tracking finalizer."""
     failed_pods: list[core_v1.Pod] = field(default_factory=list)
     """All failed pods, counted or not."""
-    last_success: float = 0.0
-    """When the last succeeded pod finished (Unix seconds)."""
+    succeeded_pods: list[core_v1.Pod] = field(default_factory=list)
     failure_policy_message: str = ""
     """Message of the podFailurePolicy rule that fails the Job; "" if none does."""
 
@@ -114,7 +112,7 @@ def _has_stopped(pod: core_v1.Pod) -> bool:
 
 
 def _succeeded(job: batch_v1.Job, counts: PodCounts, pod: core_v1.Pod) -> None:
-    counts.last_success = max(counts.last_success, finished_at(pod))
+    counts.succeeded_pods.append(pod)
     if not is_tracked(pod):
         return
     counts.finished.append(pod)

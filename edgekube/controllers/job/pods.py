@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.types import batch_v1, core_v1, meta_v1
-from edgekube.control.clock import parse_time
+from edgekube.control.clock import ParseTime
 from edgekube.control.writer import metadata_patch
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.job.indexes import COMPLETION_INDEX
@@ -44,17 +44,17 @@ def index_failure_count(pod: core_v1.Pod) -> int:
     return int(text) if text.isdecimal() and len(text) < 10 else 0
 
 
-def finished_at(pod: core_v1.Pod) -> float:
+def finished_at(pod: core_v1.Pod, parse: ParseTime) -> float:
     """Return when the pod's last container terminated (Unix seconds), or else its deletion or start time."""
     ends = [
-        parse_time(status.state.terminated.finished_at)
+        parse(status.state.terminated.finished_at)
         for status in pod.status.container_statuses
         if status.state and status.state.terminated and status.state.terminated.finished_at
     ]
     if ends:
         return max(ends)
     meta = pod.metadata
-    return parse_time(meta.deletion_timestamp or pod.status.start_time or meta.creation_timestamp)
+    return parse(meta.deletion_timestamp or pod.status.start_time or meta.creation_timestamp)
 
 
 def new_pod(job: batch_v1.Job, index: int | None, *, failures: int = 0) -> core_v1.Pod:

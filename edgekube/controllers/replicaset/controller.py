@@ -63,7 +63,7 @@ class ReplicaSetReconciler(Generic[T]):
         self._adapter = form
         self._set_writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
-        self._clock = context.clock
+        self._clock, self._times = context.clock, context.recorded_times()
         self._events = context.events.recorder(f"{form.kind.lower()}-controller")
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
         self._families = Index(self.sets, lambda rs: [ref.uid for ref in [get_controller_of(rs)] if ref])
@@ -89,7 +89,7 @@ class ReplicaSetReconciler(Generic[T]):
         pods = await claim_objects(
             found, found.spec.selector, candidates, owners=self._set_writer, objects=self._pod_writer
         )
-        decided = plan(found, pods, self._related(found), self._clock())
+        decided = plan(found, pods, self._related(found), self._clock(), parse=self._times.parse)
         try:
             await self._manage(found, decided)
         except ExceptionGroup as group:

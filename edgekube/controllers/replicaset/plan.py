@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.types import apps_v1, core_v1, meta_v1
-from edgekube.control.clock import format_time, parse_time
+from edgekube.control.clock import ParseTime, format_time, parse_time
 from edgekube.control.selectors import has_labels
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.pod_creation import BURST, creatable
@@ -28,7 +28,12 @@ class Plan:
 
 
 def plan(
-    replica_set: apps_v1.ReplicaSet, pods: Sequence[core_v1.Pod], related: Iterable[core_v1.Pod], now: float
+    replica_set: apps_v1.ReplicaSet,
+    pods: Sequence[core_v1.Pod],
+    related: Iterable[core_v1.Pod],
+    now: float,
+    *,
+    parse: ParseTime = parse_time,
 ) -> Plan:
     """Plan for a ReplicaSet with `pods`; `related`, all pods of its owner, keep nodes evenly used on scale-down."""
     running = [pod for pod in pods if is_active(pod)]
@@ -40,7 +45,7 @@ def plan(
         pods_by_node = Counter(pod.spec.node_name for pod in related if is_active(pod))
         ranked = sorted(running, key=lambda pod: _rank(pod, pods_by_node[pod.spec.node_name]))
         doomed = tuple(ranked[: min(-missing, BURST)])
-    status, again = _status(replica_set, running, now)
+    status, again = _status(replica_set, running, now, parse=parse)
     return Plan(creatable(missing, running), doomed, status, again)
 
 
@@ -96,11 +101,11 @@ def without_replica_failure(status: apps_v1.ReplicaSetStatus) -> apps_v1.Replica
 
 
 def _status(
-    replica_set: apps_v1.ReplicaSet, running: Sequence[core_v1.Pod], now: float
+    replica_set: apps_v1.ReplicaSet, running: Sequence[core_v1.Pod], now: float, *, parse: ParseTime
 ) -> tuple[apps_v1.ReplicaSetStatus, float | None]:
     patience = replica_set.spec.min_ready_seconds or 0
     labels = (replica_set.spec.template.metadata or meta_v1.ObjectMeta()).labels
-    times = [at for pod in running if (at := available_at(pod, patience)) is not None]
+    times = [at for pod in running if (at := available_at(pod, patience, parse=parse)) is not None]
     waits = [at - now for at in times if at > now]
     old = replica_set.status or apps_v1.ReplicaSetStatus(replicas=0)
     status = apps_v1.ReplicaSetStatus(

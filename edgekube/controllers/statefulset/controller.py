@@ -50,7 +50,7 @@ class StatefulSetReconciler:
         self._writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
         self._claim_writer = ObjectWriter(context.client, self.claims)
-        self._clock = context.clock
+        self._clock, self._times = context.clock, context.recorded_times()
         self._events = context.events.recorder("statefulset-controller")
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
         self._in_namespace = Index(self.sets, namespace_of)
@@ -108,7 +108,12 @@ class StatefulSetReconciler:
         running = owner.status.current_revision if owner.status else ""
         current = running if any(r.metadata.name == running for r in history.old) else update
         return ObservedStatefulSet(
-            owner=owner, pods=pods, current_revision=current, update_revision=update, now=self._clock()
+            owner=owner,
+            pods=pods,
+            current_revision=current,
+            update_revision=update,
+            now=self._clock(),
+            parse=self._times.parse,
         )
 
     async def _create(self, owner: apps_v1.StatefulSet, decided: Plan, history: RevisionHistory) -> None:

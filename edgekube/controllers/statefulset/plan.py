@@ -13,6 +13,7 @@ from itertools import islice
 
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1, core_v1
+from edgekube.control.clock import ParseTime, parse_time
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 from edgekube.controllers.pod_creation import creatable
 from edgekube.controllers.pods import TERMINATED_PHASES, available_at, ready_since
@@ -30,6 +31,8 @@ class ObservedStatefulSet:
     current_revision: str
     update_revision: str
     now: float
+    parse: ParseTime = parse_time
+    """Reads since when pods are ready."""
 
 
 @dataclass(slots=True)
@@ -81,7 +84,7 @@ def partition(owner: apps_v1.StatefulSet) -> int:
 
 def is_available(facts: ObservedStatefulSet, pod: core_v1.Pod) -> bool:
     """Tell whether the pod has been ready for minReadySeconds."""
-    at = available_at(pod, facts.owner.spec.min_ready_seconds or 0)
+    at = available_at(pod, facts.owner.spec.min_ready_seconds or 0, parse=facts.parse)
     return at is not None and at <= facts.now and pod.status.phase == "Running"
 
 
@@ -192,7 +195,7 @@ def _rolling_update(facts: ObservedStatefulSet, decided: Plan, pods: Sequence[co
 
 def _next_available(facts: ObservedStatefulSet) -> float | None:
     patience = facts.owner.spec.min_ready_seconds or 0
-    times = [available_at(pod, patience) for pod in facts.pods]
+    times = [available_at(pod, patience, parse=facts.parse) for pod in facts.pods]
     return min((at - facts.now for at in times if at is not None and at > facts.now), default=None)
 
 

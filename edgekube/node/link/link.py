@@ -19,6 +19,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.reporter import NodeEvent
+from edgekube.lib.decoding import MalformedData, decode_msgpack
 from edgekube.node.link.event_rate_limit import EventRateLimit
 from edgekube.node.link.inbound import Inbound
 from edgekube.node.link.outbox import Outbox
@@ -30,6 +31,7 @@ from edgekube.transport.streams import StreamServer
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
+    TIME_REQUEST,
     Ack,
     MessageKind,
     MirrorPod,
@@ -39,6 +41,7 @@ from edgekube.transport.wire import (
     Reply,
     Request,
     Resync,
+    ServerTime,
     StatsReport,
     VolumeDeleted,
     Written,
@@ -109,6 +112,10 @@ class NodeLink:
         """How many reports the hub has not confirmed."""
         return len(self._outbox)
 
+    async def wait_connected(self) -> None:
+        """Return when there is a broker."""
+        await self._up.wait()
+
     def serve_streams(self, handler: StreamHandler) -> None:
         """Serve logs, exec, attach and port-forward with `handler`; call before `run`."""
         self._acceptor = StreamServer(self._transport, self._topics, self._node, handler)
@@ -174,6 +181,13 @@ class NodeLink:
     async def certificate(self, request: bytes) -> bytes:
         """Return a new certificate for this node, for its PEM certificate request; raises Disconnected."""
         return await self._requests.request(CERTIFICATE_REQUEST, request)
+
+    async def server_time(self) -> ServerTime:
+        """Return what the server's clock says; raises Disconnected."""
+        try:
+            return decode_msgpack(await self._requests.request(TIME_REQUEST, b""), ServerTime)
+        except MalformedData as error:
+            raise Disconnected(f"the server's time is malformed: {error}") from error
 
     # --- Sending
 

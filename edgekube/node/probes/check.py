@@ -11,7 +11,7 @@ from urllib.parse import urljoin, urlsplit
 from edgekube.api.types import core_v1
 from edgekube.lib.http1 import ClientConnection, HttpError
 from edgekube.node.pod.spec import port_number
-from edgekube.runtime.base import ContainerRuntimeError, SessionManager
+from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable, SessionManager
 
 OUTPUT_LIMIT = 10 * 1024
 REDIRECT = frozenset((301, 302, 303, 307, 308))
@@ -27,6 +27,8 @@ class ProbeResult:
     success: bool
     output: str = ""
     warning: bool = False
+    unknown: bool = False
+    """The node could not ask: that says nothing of the container, and counts towards no threshold."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,18 +84,13 @@ async def ask(handler: Handler, target: ProbeTarget, sessions: SessionManager) -
 
 async def run_command(command: tuple[str, ...], container: str, sessions: SessionManager) -> ProbeResult:
     """Exec and judge the exit code."""
-    output = bytearray()
     try:
-        session = await sessions.exec(container, command, stdin=False, tty=False)
-        try:
-            while (piece := await session.read()) is not None:
-                output += piece[1][: OUTPUT_LIMIT - len(output)]
-            code = await session.wait()
-        finally:
-            await session.close()
+        result = await sessions.exec_sync(container, command)
+    except RuntimeUnavailable as error:
+        return ProbeResult(success=False, output=str(error), unknown=True)
     except ContainerRuntimeError as error:
         return ProbeResult(success=False, output=str(error))
-    text = output.decode(errors="replace")
+    code, text = result.exit_code, result.output.decode(errors="replace")
     return ProbeResult(
         success=code == 0,
         output=text if code == 0 or text else f"command {' '.join(command)} exited with {code}",

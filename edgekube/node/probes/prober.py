@@ -96,7 +96,8 @@ class Prober:
             log.exception("%s probe", key.kind.value)
             answer = ProbeResult(success=False, output=str(error))
         before = watch.history.verdict
-        watch.history = advance(watch.history, watch.wish.probe, success=answer.success)
+        if not answer.unknown:
+            watch.history = advance(watch.history, watch.wish.probe, success=answer.success)
         changed = watch.history.verdict if watch.history.verdict is not before else None
         period = float(watch.wish.probe.period_seconds or 10)
         spent = asyncio.get_running_loop().time() - begun

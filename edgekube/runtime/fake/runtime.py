@@ -14,6 +14,7 @@ from edgekube.runtime.base import (
     ContainerRuntimeError,
     ContainerSpec,
     ContainerStats,
+    ExecResult,
     ImageInfo,
     ImageNotFound,
     ImagePullError,
@@ -25,6 +26,7 @@ from edgekube.runtime.base import (
     RuntimeInfo,
     RuntimeUnavailable,
 )
+from edgekube.runtime.exec_sync import exec_in_session
 from edgekube.runtime.fake.machine import FakeContainer, FakeMachine, process_context
 from edgekube.runtime.fake.process import FakeProcess
 from edgekube.runtime.fake.shell import run
@@ -236,6 +238,10 @@ class FakeSessions:
         if found.process is not None:
             found.process.ended.add_done_callback(lambda _: process.signal("SIGKILL"))
         return session
+
+    async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
+        """Run a command to its end."""
+        return await exec_in_session(self, container, command)
 
     async def attach(self, container: str, *, stdin: bool, tty: bool) -> FakeSession:  # noqa: ARG002 - the container's own
         """Join the container's streams."""

@@ -40,10 +40,15 @@ def oci_runtime_path(folder: Path, runtime: str = "") -> Path:
     return folder / "oci" / Path(runtime or _installed_runtime()).name
 
 
+def oci_runtime_program(runtime: str = "") -> str:
+    """Return the program that the script for `runtime` runs."""
+    name = runtime or _installed_runtime()
+    return shutil.which(name) or name
+
+
 def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
     """Write the script, in a folder that must allow programs; `run` is podman's folder on a tmpfs."""
-    name = runtime or _installed_runtime()
-    program, bundles = shlex.quote(shutil.which(name) or name), shlex.quote(str(run / BUNDLES))
+    program, bundles = shlex.quote(oci_runtime_program(runtime)), shlex.quote(str(run / BUNDLES))
     script.parent.mkdir(parents=True, exist_ok=True)
     write_changed(script, _SCRIPT.format(program=program, bundles=bundles).encode(), mode=0o755)
 

@@ -10,6 +10,7 @@ from edgekube.runtime.podman.connection import PodmanSocket
 from edgekube.runtime.podman.containers import PodmanContainers
 from edgekube.runtime.podman.image_mounts import ImageMounts
 from edgekube.runtime.podman.images import PodmanImages
+from edgekube.runtime.podman.oci_exec import OciExecutor
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import OomWatcher
 from edgekube.runtime.podman.sessions import PodmanSessions
@@ -19,7 +20,8 @@ class PodmanRuntime:
     """
     A client of the podman service at `socket`; records out-of-memory kills in `state` (a folder on a tmpfs).
 
-    `storage` is podman's own folder: Secrets of removed containers are overwritten in its files.
+    `storage` is podman's own folder: Secrets of removed containers are overwritten in its files. With it and
+    `oci_runtime`, the command line of podman's crun or runc, probes run without podman.
     """
 
     def __init__(
@@ -31,6 +33,7 @@ class PodmanRuntime:
         insecure: tuple[str, ...] = (),
         downloads: Path | None = None,
         storage: Path | None = None,
+        oci_runtime: tuple[str, ...] = (),
     ) -> None:
         self._podman = PodmanClientPool(socket, timeout=timeout)
         self._cgroups = Cgroups()
@@ -40,7 +43,8 @@ class PodmanRuntime:
         self.containers = PodmanContainers(
             self._podman, self._cgroups, self._ooms, mounts, starts, storage=storage
         )
-        self.sessions = PodmanSessions(PodmanSocket(socket, timeout=timeout))
+        executor = OciExecutor(oci_runtime, storage) if oci_runtime and storage else None
+        self.sessions = PodmanSessions(PodmanSocket(socket, timeout=timeout), executor)
         self.images = PodmanImages(self._podman, mounts, insecure=insecure, downloads=downloads)
 
     async def info(self) -> RuntimeInfo:
@@ -56,7 +60,7 @@ class PodmanRuntime:
 
 
 def open_runtime(url: str) -> PodmanRuntime:
-    """Open `podman:///path/to/podman.sock[?state=/folder&timeout=30&insecure=host:port&downloads=/folder&storage=/folder]`."""
+    """Open `podman:///path/to/podman.sock[?state=/folder&timeout=30&insecure=host:port&downloads=/folder&storage=/folder&oci-runtime=crun]`."""
     parts = urlsplit(url)
     query = parse_qs(parts.query)
     state, downloads, storage = query.get("state"), query.get("downloads"), query.get("storage")
@@ -67,4 +71,5 @@ def open_runtime(url: str) -> PodmanRuntime:
         insecure=tuple(query.get("insecure", ())),
         downloads=Path(downloads[0]) if downloads else None,
         storage=Path(storage[0]) if storage else None,
+        oci_runtime=tuple(query.get("oci-runtime", ())),
     )

@@ -21,7 +21,7 @@ from edgekube.lib.files import write_atomic
 from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.podman.conmon import conmon_paths
 from edgekube.runtime.podman.connection import PodmanSocket
-from edgekube.runtime.podman.oci_runtime import oci_runtime_path, write_oci_runtime
+from edgekube.runtime.podman.oci_runtime import oci_runtime_path, oci_runtime_program, write_oci_runtime
 
 log = logging.getLogger(__name__)
 
@@ -114,7 +114,8 @@ class PodmanService:
     @property
     def url(self) -> str:
         """What `open_runtime` takes."""
-        return self.paths.url
+        runtime = (*self._enter, oci_runtime_program(self._oci_runtime))
+        return f"{self.paths.url}&{urlencode({'oci-runtime': runtime}, doseq=True, safe='/')}"
 
     async def run(self) -> None:
         """Start, and start again with back-off when it ends; until cancelled, which ends the child."""

@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.lib.http1 import ClientConnection
-from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable
+from edgekube.runtime.base import ContainerRuntimeError, ExecResult, RuntimeUnavailable
+from edgekube.runtime.exec_sync import exec_in_session
 from edgekube.runtime.podman.conmon import LEAVE_STDIN_OPEN
 from edgekube.runtime.podman.connection import PodmanSocket
 from edgekube.runtime.podman.errors import PodmanApiError, port_error
+from edgekube.runtime.podman.oci_exec import OciExecutor
 
 STDOUT = 1
 PIECE = 32768
@@ -135,8 +137,8 @@ class PodmanSession:
 class PodmanSessions:
     """Exec and attach."""
 
-    def __init__(self, podman: PodmanSocket) -> None:
-        self._podman = podman
+    def __init__(self, podman: PodmanSocket, executor: OciExecutor | None = None) -> None:
+        self._podman, self._executor = podman, executor
         self._kept: set[asyncio.Task[None]] = set()
 
     def close(self) -> None:
@@ -165,6 +167,12 @@ class PodmanSessions:
         except PodmanApiError as error:
             raise port_error(error, container) from error
         return PodmanSession(self._podman, connection, target=target, tty=tty, close_stdin=not tty)
+
+    async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
+        """Run a command to its end: without podman, where its OCI runtime is known."""
+        if self._executor is None:
+            return await exec_in_session(self, container, command)
+        return await self._executor.exec_sync(container, command)
 
     async def attach(self, container: str, *, stdin: bool, tty: bool) -> PodmanSession:
         """Attach; closing stdin reaches the process only if its container was made with stdin_once."""

@@ -1,0 +1,38 @@
+"""A client that does not know the time checks everything of a server but dates."""
+
+import ssl
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from edgekube.lib import pki
+from edgekube.lib.tls import ignore_dates
+
+
+@pytest.mark.parametrize("days", [-5000, 5000])
+def test_only_dates_are_ignored(tmp_path, days):
+    then = datetime.now(UTC) + timedelta(days=days)
+    own, other = pki.new_authority("ca", then), pki.new_authority("ca", then)
+    pki.issue(own, pki.Subject(name="s", hosts=("server",)), then).save(tmp_path / "crt", tmp_path / "key")
+    serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    serving.load_cert_chain(tmp_path / "crt", tmp_path / "key")
+
+    def trusting(authority):
+        return ssl.create_default_context(cadata=authority.certificate.decode())
+
+    def accepts(context, name="server"):
+        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        client = context.wrap_bio(down, up, server_hostname=name)
+        for side in (client, serving.wrap_bio(up, down, server_side=True)):
+            with pytest.raises(ssl.SSLWantReadError):
+                side.do_handshake()
+        try:
+            client.do_handshake()
+        except ssl.SSLCertVerificationError:
+            return False
+        return True
+
+    assert not accepts(trusting(own))
+    assert accepts(ignore_dates(trusting(own)))
+    assert not accepts(ignore_dates(trusting(own)), "impostor")
+    assert not accepts(ignore_dates(trusting(other)))
