@@ -59,6 +59,7 @@ COMMANDS = (
     Command(PODS, "attach", "attach to a running container", "exec", "add_attach", "run_attach"),
     Command(PODS, "top", "display the CPU and memory use of nodes or pods", "top"),
     Command(FLEET, "kubeconfig", "print this machine's admin kubeconfig, or merge it into yours", "kubeconfig", needs=NOTHING),
+    Command(FLEET, "board", "list, approve, remove, prepare and check boards", "board", needs=NOTHING),
     Command(FLEET, "token", "create, list and delete join tokens for nodes", "token"),
     Command(FLEET, "snapshot", "save the cluster's state to a file, or restore it", "snapshot"),
     Command(FLEET, "secrets-encrypt", "show or replace the key that Secrets are encrypted with on the server's disk", "secrets_encrypt"),
@@ -125,6 +126,10 @@ def run(words: Sequence[str]) -> int:
         return kubectl.run_unknown(name, words, list(BY_NAME))
     if command.linux and not sys.platform.startswith("linux"):
         raise UsageError(f"edgekube {name} works on Linux only; run it on the board, or on the server")
+    # A command with a table of verbs of its own loads only the one that is named.
+    run_words = getattr(_module(command), "run_words", None)
+    if run_words is not None and (ended := run_words(rest)) is not None:
+        return int(ended)
     parser = parser_of(command)
     try:
         code: int = getattr(_module(command), command.run)(parser.parse(rest))

@@ -1,0 +1,49 @@
+"""`edgekube board remove`: delete a board's Node, which ends its session and revokes its certificates."""
+
+import argparse
+import contextlib
+
+from edgekube.api.boards import KEY_ANNOTATION, TOKEN_ANNOTATION
+from edgekube.api.errors import Forbidden, NotFound
+from edgekube.cli.parsing import UsageError, node_name
+from edgekube.cli.session import Session, open_session
+from edgekube.cli.token import SECRETS
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    parser.add_argument("names", nargs="+", type=node_name, metavar="NAME")
+    parser.add_argument("--ignore-not-found", action="store_true", help="succeed if there is no such board")
+    parser.epilog = (
+        "The board need not be reachable. One that still runs is not told to stop its pods: "
+        "move them first, with `kubectl drain NAME --ignore-daemonsets`."
+    )
+
+
+def run(options: argparse.Namespace) -> int:
+    """Remove the boards."""
+    if not all(options.names):
+        raise UsageError("a board's name may not be empty")
+    with open_session(options) as session:
+        for name in options.names:
+            try:
+                _remove(session, name)
+            except NotFound:
+                if not options.ignore_not_found:
+                    raise
+    return 0
+
+
+def _remove(session: Session, name: str) -> None:
+    path = f"/api/v1/nodes/{name}"
+    meta = session.get(path)["metadata"]
+    if meta.get("finalizers"):
+        # They keep the Node for a while; they must not keep the board in.
+        patch = {"metadata": {"annotations": {KEY_ANNOTATION: None}}}
+        session.client.send("PATCH", path, patch, content_type="application/merge-patch+json")
+    session.client.request("DELETE", path)
+    print(f'board "{name}" removed')
+    if token := meta.get("annotations", {}).get(TOKEN_ANNOTATION):
+        with contextlib.suppress(NotFound, Forbidden):
+            session.get(f"{SECRETS}/bootstrap-token-{token}")
+            print(f"Its join token may still be on its card. To revoke it: edgekube token delete {token}")
