@@ -1,0 +1,210 @@
+"""What every server of a cluster runs: the API with its extra routes, and a broker."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import msgspec
+
+from edgekube.api.errors import NotFound, StatusError
+from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
+from edgekube.api.schema import Schemas
+from edgekube.apiserver.authn.user import MASTERS, User
+from edgekube.apiserver.bootstrap import advertise, bootstrap
+from edgekube.apiserver.server import ApiServer
+from edgekube.app import credentials, dns_service
+from edgekube.app.board_access import BoardAccess
+from edgekube.app.broker import Broker, limit_connections
+from edgekube.app.certificate_renewal import CertificateRenewal
+from edgekube.app.credentials import Credentials
+from edgekube.app.join import JoinHandler
+from edgekube.app.leader import Leader
+from edgekube.app.membership import AUTHORITY_PATH, JOIN_PATH
+from edgekube.app.options import ServerOptions
+from edgekube.app.paths import ENCRYPTION_PATH, SNAPSHOT_KEY_PATH, SNAPSHOT_PATH, ServerPaths
+from edgekube.app.secrets_encryption import SecretsEncryption
+from edgekube.app.server_address import ServerAddressFollower
+from edgekube.app.server_config import (
+    api_config,
+    bootstrap_config,
+    broker_options,
+    cluster_facts,
+    component_client,
+    listening_sockets,
+    tls_context,
+)
+from edgekube.app.snapshots import Snapshots
+from edgekube.app.tokens import JoinToken, secret_of
+from edgekube.client.typed import Client
+from edgekube.control.informer import Informers
+from edgekube.controllers.certificates.boards import JOIN_USER
+from edgekube.controllers.certificates.signers import JOIN_TOKEN
+from edgekube.network.host_addresses import LinuxHostAddresses
+from edgekube.transport.base import StreamGateway, Transport
+
+log = logging.getLogger(__name__)
+
+Extra = Callable[[bytes, Mapping[str, str], User | None], Awaitable[tuple[int, str, bytes]]]
+
+
+class ControlPlane:
+    """The parts of one server, whether it leads or not. The caller runs `informers` and `run_broker`."""
+
+    def __init__(
+        self,
+        options: ServerOptions,
+        secret: Credentials,
+        *,
+        encryption: SecretsEncryption,
+        gateway: StreamGateway,
+    ) -> None:
+        self.options, self.secret = options, secret
+        self.paths = paths = ServerPaths(options.data_dir)
+        self.leader: Leader | None = None
+        """None while another server leads."""
+        self.joining = JoinHandler(
+            client_for=lambda token: Client(self.api.audited(_joining_user(token))), facts=cluster_facts(options),
+            broker_authority=secret.authorities.broker.certificate, admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - made below
+        )  # fmt: skip
+        self.snapshots = Snapshots(encryption, paths.snapshot_key)
+        self.routes = dict(
+            _routes(self.joining, secret.authorities.server.certificate, self.snapshots, encryption)
+        )
+        """By `METHOD /path`; more may be added until `start`."""
+        self.api: ApiServer = ApiServer(
+            encryption.store, Schemas.load(), api_config(options, secret, paths), gateway=gateway,
+            summaries=lambda node: self.leader.hub.stats.get(node) if self.leader else None, extra_routes=self.routes,
+        )  # fmt: skip
+        self.manager = component_client(self.api, "system:kube-controller-manager")
+        self.informers = Informers(self.manager)
+        self.broker = Broker(broker_options(options, paths))
+        self.access: BoardAccess = BoardAccess(
+            self.broker, self.informers, secret.authorities.broker, self.api.end_connections
+        )
+        self.api.collectors.append(lambda: self.leader.collect_metrics() if self.leader else ())
+        self.api.services.components.update(
+            {
+                "scheduler": lambda: self.leader.scheduler_health() if self.leader else _standing_by(),
+                "controller-manager": lambda: (
+                    self.leader.controllers_health() if self.leader else _standing_by()
+                ),
+            }
+        )
+
+    def build_leader(self, informers: Informers, *, transport: Transport, downward: Transport) -> Leader:
+        """Make the leader's parts, anew for each term; running them runs `informers`, too."""
+        self.leader = Leader(
+            self.options,
+            self.secret,
+            api=self.api,
+            informers=informers,
+            transport=transport,
+            downward=downward,
+        )
+        return self.leader
+
+    def is_connected(self, node: str) -> bool:
+        """Tell whether this server's hub has a connection to a node."""
+        return self.leader is not None and self.leader.hub.is_connected(node)
+
+    async def furnish(self) -> None:
+        """Make the objects that a cluster always has; the API must be ready."""
+        await _furnish(self.manager, self.options, self.secret)
+
+    async def start(self, group: asyncio.TaskGroup) -> None:
+        """Begin to answer, by tasks of `group`; the API must be ready."""
+        options, context = self.options, tls_context(self.paths)
+        self.access.load((await self.manager.list(NODES)).items)
+        group.create_task(self.api.serve(listening_sockets(options), context), name="http")
+        group.create_task(self.access.controller.run(), name="board-access")
+        renewal = CertificateRenewal(options, self.paths, context, self.broker.reload)
+        group.create_task(renewal.run(), name="renewal")
+        if not options.settled:
+            group.create_task(
+                _follow_address(renewal, self.joining, self.manager, self.secret), name="residence"
+            )
+        log.info("serving %s:%d", options.advertise, options.port)
+
+    async def run_broker(self) -> None:
+        """Run mosquitto until cancelled, unless the cluster uses another broker; after `start`."""
+        if not self.options.broker:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self.broker.run(), name="broker")
+                group.create_task(limit_connections(self.options.broker_port), name="broker-connections")
+
+
+async def _standing_by() -> str:
+    return ""
+
+
+async def _follow_address(
+    renewal: CertificateRenewal, joining: JoinHandler, client: Client, secret: Credentials
+) -> None:
+    """Tell everybody when this machine has another address."""
+
+    async def move(address: str) -> None:
+        options = renewal.options = replace(renewal.options, advertise=address)
+        renewal.look(datetime.now(UTC))
+        joining.facts = cluster_facts(options)
+        await advertise(client, bootstrap_config(options, secret))
+        log.info("serving %s:%d", address, options.port)
+
+    async with LinuxHostAddresses() as host:
+        await ServerAddressFollower(renewal.options.advertise, move).run(host)
+
+
+async def _furnish(client: Client, options: ServerOptions, secret: Credentials) -> None:
+    """Make what a cluster always has."""
+    is_new = not (await client.list(NAMESPACES)).items
+    await bootstrap(client, bootstrap_config(options, secret))
+    await dns_service.ensure(client, options.cluster_dns)
+    if is_new:
+        await _create_token(client, secret.node_token)
+    elif await _is_revoked(client, secret.node_token):
+        # This machine may join with the new one, whoever kept the old one may not.
+        token = credentials.renew_node_token(ServerPaths(options.data_dir), secret.authorities.server)
+        await _create_token(client, token)
+
+
+async def _create_token(client: Client, token: JoinToken) -> None:
+    await client.create(SECRETS, secret_of(token, description="the server's own node token"))
+
+
+async def _is_revoked(client: Client, token: JoinToken) -> bool:
+    try:
+        await client.get(SECRETS, token.key)
+    except NotFound:
+        return True
+    return False
+
+
+def _joining_user(token: str) -> User:
+    """Return who makes the request of a board that brought the join token of that id."""
+    return User(JOIN_USER, (MASTERS,), extra={JOIN_TOKEN: (token,)})
+
+
+def _routes(
+    joining: JoinHandler, authority: bytes, snapshots: Snapshots, encryption: SecretsEncryption
+) -> Mapping[str, Extra]:
+    async def join(body: bytes, _headers: Mapping[str, str], user: User | None) -> tuple[int, str, bytes]:
+        try:
+            answer = await joining.join(body, user)
+        except StatusError as error:
+            return error.code, "application/json", msgspec.json.encode(error.tree())
+        return 202 if isinstance(answer, str) else 200, "application/json", msgspec.json.encode(answer)
+
+    async def show_authority(
+        _body: bytes, _headers: Mapping[str, str], _user: User | None
+    ) -> tuple[int, str, bytes]:
+        return 200, "application/x-pem-file", authority
+
+    return {
+        f"POST {JOIN_PATH}": join,
+        f"GET {AUTHORITY_PATH}": show_authority,
+        f"GET {SNAPSHOT_PATH}": snapshots.get,
+        f"GET {SNAPSHOT_KEY_PATH}": snapshots.get_key,
+        f"GET {ENCRYPTION_PATH}": encryption.answer,
+        f"POST {ENCRYPTION_PATH}": encryption.answer_rotation,
+    }
