@@ -57,7 +57,7 @@ class BrokerOptions:
     key: Path
     bind: str = ""
     program: str = "mosquitto"
-    silence_seconds: int = 13
+    silence_seconds: int = 12
     """A board whose machine does not answer for so long loses its connection; its node is NotReady a second later."""
 
 

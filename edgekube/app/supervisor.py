@@ -183,6 +183,8 @@ def prepare_namespaces() -> None:
     for folder in ("/run/netns", "/run/crun", "/run/runc", "/run/edgekube-node", "/run/edgekube-ingress"):
         Path(folder).mkdir(parents=True, exist_ok=True)
         _run("mount", "-t", "tmpfs", "-o", "mode=755", "edgekube", folder)
+    # Podman keeps its 2,048 locks there: shared with the host, those of sandboxes that are gone would use them up.
+    _run("mount", "-t", "tmpfs", "-o", "mode=1777,nosuid,nodev", "edgekube", "/dev/shm")  # noqa: S108
     # A machine that starts has booted: its agent counts the restarts of its pods, and says so.
     boot_id = Path("/run/edgekube-node/boot_id")
     boot_id.write_text(f"{uuid.uuid4()}\n", encoding="ascii")

@@ -20,8 +20,8 @@ spec:
   containers:
   - name: main
     image: {IMAGE}
-    command: [sleep, "10000"]
-    args: ["10000", "$(PASSWORD)"]
+    command: [sh, -c, "exec sleep 10000"]
+    args: ["$(PASSWORD)"]
     env: [{{name: PASSWORD, valueFrom: {{secretKeyRef: {{name: login, key: password}}}}}}]
     volumeMounts: [{{name: s, mountPath: /s}}]
 """

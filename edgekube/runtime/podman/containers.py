@@ -281,7 +281,7 @@ class PodmanContainers:
             return
         if not self._handler:
             about = await self._podman.call(lambda client: client.info())
-            self._handler = about["host"]["ociRuntime"]["name"]
+            self._handler = Path(about["host"]["ociRuntime"]["name"]).name
         if handler != self._handler:
             raise RuntimeHandlerNotFound(handler)
 
