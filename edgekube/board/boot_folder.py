@@ -1,0 +1,82 @@
+"""
+The boot partition of a Raspberry Pi: where it is, and which of its files the firmware reads.
+
+Source: Raspberry Pi documentation, "config.txt" (conditional filters, `include`, `os_prefix`, `cmdline`).
+"""
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from pathlib import Path
+
+MOUNT_POINTS = ("boot/firmware", "boot")
+MODEL_FILTERS = (
+    "pi2", "pi3", "pi3 pi3+", "pi3 cm3", "pi3 pi3+ cm3+", "pi0 pi0w pi02",
+    "pi4", "pi4 pi400", "pi4 cm4", "pi4 cm4s", "pi5", "pi5 pi500", "pi5 cm5",
+)  # fmt: skip
+"""For each model that can be a node, the filters that it passes."""
+INCLUDE_DEPTH = 3
+
+
+def is_boot_folder(folder: Path) -> bool:
+    """Whether the firmware boots from it. Raspberry Pi OS has a config.txt in /boot, too, which nothing reads."""
+    patterns = ("start*.elf", "bcm2*.dtb", "current/bcm2*.dtb")
+    return (folder / "config.txt").is_file() and any(any(folder.glob(each)) for each in patterns)
+
+
+def find_boot_folder(root: Path) -> Path | None:
+    """Return where the boot partition is mounted below `root`; None on a machine that is no Pi."""
+    return next((root / name for name in MOUNT_POINTS if is_boot_folder(root / name)), None)
+
+
+def config_lines(folder: Path, name: str = "config.txt", *, depth: int = INCLUDE_DEPTH) -> Iterator[str]:
+    """Yield the lines of config.txt, with included files in their places."""
+    path = folder / name.lstrip("/")
+    for line in map(str.strip, path.read_text("latin-1").split("\n") if path.is_file() else ()):
+        if not line.startswith("include "):
+            yield line
+        elif depth:
+            yield from config_lines(folder, line.split()[1], depth=depth - 1)
+
+
+def settings_of(lines: Collection[str], passed: Collection[str]) -> dict[str, str]:
+    """Return the last value of each setting, for a board that passes these filters (in lower case)."""
+    settings: dict[str, str] = {}
+    filters: dict[str, str] = {}
+    for line in lines:
+        if (name := _filter_of(line)) == "all":
+            filters.clear()
+        elif name:
+            filters[_filter_type(name)] = name
+        elif (match := re.match(r"(\w+)[= ]\s*(\S*)", line)) and all(f in passed for f in filters.values()):
+            settings[match[1]] = match[2]
+    return settings
+
+
+def os_file(folder: Path, settings: Mapping[str, str], name: str) -> Path:
+    """Return where a kernel, initramfs or command line is loaded from. A prefix without a kernel is ignored."""
+    prefix, kernel = settings.get("os_prefix", "").lstrip("/"), settings.get("kernel") or "kernel*.img"
+    if name.startswith("/") or not (kernel.startswith("/") or any(folder.glob(prefix + kernel))):
+        prefix = ""
+    return folder / (prefix + name.lstrip("/"))
+
+
+def cmdline_files(folder: Path) -> tuple[Path, ...]:
+    """Return the existing files that some model takes its kernel command line from, the usual one first."""
+    lines = list(config_lines(folder))
+    # A serial number, a pin or a monitor: each may be this board's.
+    possible = {name for name in map(_filter_of, lines) if _filter_type(name) not in {"model", "none"}}
+    boards = [{*model.split(), other} for other in ("", *sorted(possible)) for model in MODEL_FILTERS]
+    found = (settings_of(lines, passed) for passed in boards)
+    files = dict.fromkeys(os_file(folder, each, each.get("cmdline", "cmdline.txt")) for each in found)
+    return tuple(file for file in files if file.is_file() and file.resolve().is_relative_to(folder.resolve()))
+
+
+def _filter_of(line: str) -> str:
+    return line[1:].partition("]")[0].lower() if line.startswith("[") else ""
+
+
+def _filter_type(name: str) -> str:
+    """Return a filter's type: one of the same type replaces it, those of other types must hold as well."""
+    if re.match(r"(pi|cm)\d", name):
+        return "model"
+    return "serial" if name.startswith("0x") else re.split(r"[=<>&:]", name)[0]
