@@ -11,6 +11,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv
 TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients nftables procps e2fsprogs mount haproxy docker-registry
+# For the booted machines of tests/fleet.
+FLEET_PACKAGES := mmdebstrap systemd-container openssh-client dpkg-dev
 
 .PHONY: up down test test-all unit e2e search lint format generate dist image conformance bench clean
 

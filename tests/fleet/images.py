@@ -1,0 +1,146 @@
+"""Root file systems of Debian with systemd and ssh, and offline apt repositories for them: built once, then cached."""
+
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+CACHE = Path(os.environ.get("EDGEKUBE_TEST_CACHE", "/var/cache/edgekube-tests")) / "fleet"
+
+# About what Raspberry Pi OS Lite has of the things that matter here.
+BASE = (
+    *("systemd-sysv", "dbus", "udev", "kmod", "procps", "iproute2", "nftables", "openssh-server", "sudo"),
+    *("python3", "python3-apt", "ca-certificates"),
+)
+RUNTIME = ("podman", "crun", "conmon", "netavark", "mosquitto", "busybox-static", "python3-venv")
+# What apt can install on a machine.
+OFFERED = (*RUNTIME, "cloud-init", "curl", "etcd-server", "etcd-client", "git", "haproxy", "make")
+
+FILES = {
+    "etc/apt/sources.list": "deb [trusted=yes] file:/srv/repository ./\n",
+    "etc/dpkg/dpkg.cfg.d/fast": "force-unsafe-io\npath-exclude=/usr/share/locale/*\n",
+    "etc/machine-id": "",  # Each machine draws its own at its first boot.
+    "etc/resolv.conf": "",
+    "etc/ssh/sshd_config.d/keys.conf": "AuthorizedKeysFile .ssh/authorized_keys /etc/ssh/authorized_keys\n",
+    "etc/sudoers.d/pi": "pi ALL=(ALL) NOPASSWD: ALL\n",
+    "etc/systemd/system/writable-cgroups.service": """\
+[Unit]
+Description=Let containers make cgroups (systemd-nspawn mounts version 1 read-only)
+ConditionPathIsDirectory=/sys/fs/cgroup/memory
+DefaultDependencies=no
+Before=sysinit.target
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=/bin/sh -c 'for tree in /sys/fs/cgroup/*/; do mount -o remount,bind,rw "$tree"; done'
+[Install]
+WantedBy=sysinit.target
+""",
+}
+SETUP = """
+useradd --create-home --shell /bin/bash pi
+systemctl --quiet enable writable-cgroups.service
+systemctl --quiet mask apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer fstrim.timer
+mkdir /srv/repository
+"""
+
+
+@dataclass(frozen=True)
+class Image:
+    """A Debian release (`bookworm`, `trixie`) with those packages of `OFFERED` that are installed already."""
+
+    suite: str
+    installed: tuple[str, ...] = ()
+
+    def root(self) -> Path:
+        """Return the root file system, which is to be copied and never changed."""
+        base = cached(self.suite, (BASE, FILES, SETUP), self._bootstrap)
+        if not self.installed:
+            return base
+        return cached(f"{self.suite}-with", (base.name, sorted(self.installed)), self._install)
+
+    def repository(self) -> Path:
+        """Return a flat apt repository with `OFFERED` and all it needs beyond the base system."""
+        return cached(f"{self.suite}-repository", (Image(self.suite).root().name, OFFERED), self._download)
+
+    def _source(self) -> str:
+        """Return the line for sources.list that leads to the Debian mirror of this machine."""
+        targets = run("apt-get", "indextargets", "--format", "$(LABEL) $(REPO_URI)", "Created-By: Packages")
+        mirror = next(line.split()[1] for line in targets.splitlines() if line.startswith("Debian "))
+        return f"deb {mirror} {self.suite} main"
+
+    def _bootstrap(self, root: Path) -> None:
+        unwanted = (f"--dpkgopt=path-exclude=/usr/share/{each}/*" for each in ("locale", "doc", "info"))
+        options = ("--variant=minbase", f"--include={','.join(BASE)}", "--dpkgopt=force-unsafe-io", *unwanted)
+        run("mmdebstrap", *options, self.suite, root, self._source())
+        for name, text in FILES.items():
+            (root / name).write_text(text)
+        run("chroot", root, "sh", "-ec", SETUP)
+
+    def _download(self, repository: Path) -> None:
+        base, state = Image(self.suite).root(), repository / "apt"
+        (state / "lists/partial").mkdir(parents=True)
+        (state / "sources.list").write_text(self._source())
+        settings = {
+            "Dir::State": state,
+            "Dir::State::status": base / "var/lib/dpkg/status",
+            "Dir::Cache": state,
+            "Dir::Cache::archives": repository,
+            "Dir::Etc::sourcelist": state / "sources.list",
+            "Dir::Etc::sourceparts": "-",
+            "Dir::Etc::trustedparts": base / "etc/apt/trusted.gpg.d",
+            "Debug::NoLocking": "true",
+        }
+        apt = ("apt-get", "-qq", *(f"-o{key}={value}" for key, value in settings.items()))
+        run(*apt, "update")
+        run(*apt, "install", "--download-only", "--no-install-recommends", *OFFERED)
+        shutil.rmtree(state)
+        # apt writes an epoch's colon as %3a, and would decode it when it reads the file.
+        for package in repository.glob("*%3a*"):
+            package.rename(package.with_name(package.name.replace("%3a", "-")))
+        (repository / "Packages").write_text(run("dpkg-scanpackages", ".", cwd=repository))
+
+    def _install(self, root: Path) -> None:
+        run("cp", "-a", Image(self.suite).root(), root)
+        script = f"""
+            mount --bind -o ro {self.repository()} srv/repository
+            chroot . apt-get update
+            DEBIAN_FRONTEND=noninteractive chroot . apt-get install -y --no-install-recommends {" ".join(self.installed)}
+            : > etc/machine-id
+        """
+        run("unshare", "--mount", "--net", "--pid", "--fork", "sh", "-ec", script, cwd=root)
+
+
+def cached(name: str, recipe: object, build: Callable[[Path], None]) -> Path:
+    """Return the directory that `build` makes, once for each `recipe`; others who want it wait meanwhile."""
+    path = CACHE / f"{name}-{hashlib.sha256(repr(recipe).encode()).hexdigest()[:10]}"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with path.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not path.exists():
+            partial = path.with_suffix(".partial")
+            remove(partial)
+            build(partial)
+            partial.rename(path)
+    return path
+
+
+def remove(directory: Path) -> None:
+    """Remove a tree, but nothing that an interrupted run left mounted in it."""
+    run("rm", "-rf", "--one-file-system", directory)
+
+
+def run(*command: object, cwd: Path | None = None, stdin: str = "") -> str:
+    """Run a command on this machine and return its output; fails with all that it printed."""
+    words = [str(word) for word in command]
+    return output_of(subprocess.run(words, cwd=cwd, input=stdin, capture_output=True, text=True, check=False))
+
+
+def output_of(result: "subprocess.CompletedProcess[str]") -> str:
+    if result.returncode:
+        raise AssertionError(f"{' '.join(result.args)}: {result.returncode}\n{result.stdout}{result.stderr}")
+    return result.stdout
