@@ -159,9 +159,15 @@ def _api_hosts(options: ServerOptions) -> tuple[str, ...]:
 
 def _node_token(paths: ServerPaths, authority: pki.KeyPair) -> JoinToken:
     try:
-        return JoinToken.parse(paths.node_token.read_text())
+        token = JoinToken.parse(paths.node_token.read_text())
     except (FileNotFoundError, InvalidToken):
         return renew_node_token(paths, authority)
+    # A restore may have brought another CA.
+    return (
+        token
+        if token.authority == pki.fingerprint(authority.certificate)
+        else renew_node_token(paths, authority)
+    )
 
 
 def renew_node_token(paths: ServerPaths, authority: pki.KeyPair) -> JoinToken:

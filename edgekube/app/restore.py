@@ -10,6 +10,7 @@ import msgspec
 from edgekube.api.kinds.core_v1 import NAMESPACES
 from edgekube.api.resource import Key
 from edgekube.apiserver.registry.store_keys import path_of
+from edgekube.app.identity_files import read_identity_files, write_identity_files
 from edgekube.app.paths import ServerPaths
 from edgekube.app.secrets_encryption import configuration_of, load_keys
 from edgekube.app.snapshots import MAGIC, open_snapshot, read_key
@@ -21,6 +22,7 @@ from edgekube.store.sqlite import backup
 from edgekube.store.sqlite.database_file import check_unused
 
 SYSTEM = path_of(NAMESPACES, Key("", "kube-system"))
+KEPT_IDENTITY = "identity.before-restore"
 
 
 class RestoreError(EdgekubeError):
@@ -54,6 +56,8 @@ class OpenedSnapshot:
     state: Path
     keys: Mapping[str, bytes] = field(default_factory=dict)
     key: bytes = b""
+    files: Mapping[str, bytes] = field(default_factory=dict)
+    """The cluster's identity files."""
 
 
 def identity_of(file: Path) -> ClusterIdentity:
@@ -65,6 +69,11 @@ def identity_of(file: Path) -> ClusterIdentity:
 def kept_file(paths: ServerPaths) -> Path:
     """Return where the state before the last restore is."""
     return paths.store.with_name(f"{paths.store.name}.before-restore")
+
+
+def kept_snapshot(paths: ServerPaths) -> OpenedSnapshot:
+    """Return the state and the identity files before the last restore."""
+    return OpenedSnapshot(kept_file(paths), files=read_identity_files(paths.root / KEPT_IDENTITY))
 
 
 def check(paths: ServerPaths, file: Path, *, force: bool) -> ClusterIdentity:
@@ -109,7 +118,7 @@ def opened(paths: ServerPaths, file: Path, key_file: Path | None = None) -> Iter
     state = paths.root / "snapshot.opened"
     write_atomic(state, content.state)
     try:
-        yield OpenedSnapshot(state, content.keys, key)
+        yield OpenedSnapshot(state, content.keys, key, content.files)
     finally:
         state.unlink(missing_ok=True)
 
@@ -131,3 +140,5 @@ def put_back(paths: ServerPaths, snapshot: OpenedSnapshot) -> None:
     if snapshot.key and not paths.snapshot_key.exists():
         write_atomic(paths.snapshot_key, f"{snapshot.key.hex()}\n".encode())
     restore(f"sqlite:///{paths.store}", snapshot.state, keep=kept_file(paths))
+    write_identity_files(paths.root / KEPT_IDENTITY, read_identity_files(paths.root))
+    write_identity_files(paths.root, snapshot.files)

@@ -1,5 +1,5 @@
 """
-Snapshots: the store and the keys of its Secrets as one encrypted file, taken while the server runs.
+Snapshots: the store, the keys of its Secrets and the CAs as one encrypted file, taken while the server runs.
 
 The key of snapshots is another than that of Secrets and stays, so that old ones can be restored; who wants to
 restore one on another machine needs it there.
@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from edgekube.apiserver.authn.user import User
+from edgekube.app.identity_files import read_identity_files
 from edgekube.app.secrets_encryption import SecretsEncryption, refusal
 from edgekube.lib.files import write_atomic
 from edgekube.store.base import StoreError
@@ -24,10 +25,11 @@ PURPOSE = "snapshot"
 
 
 class SnapshotContent(msgspec.Struct, frozen=True):
-    """Encrypted content: keys by name, the current one first, and the store's file."""
+    """Encrypted content: keys by name, the current one first, the store's file, and the identity files."""
 
     keys: dict[str, bytes]
     state: bytes
+    files: dict[str, bytes] = {}
 
 
 def load_key(path: Path) -> bytes:
@@ -58,6 +60,7 @@ class Snapshots:
 
     def __init__(self, encryption: SecretsEncryption, key: Path) -> None:
         self._encryption, self._key = encryption, load_key(key)
+        self._root = key.parent
         self._lock = asyncio.Lock()
 
     async def get(
@@ -79,5 +82,7 @@ class Snapshots:
         return refusal(user) or (200, "text/plain", f"{self._key.hex()}\n".encode())
 
     def _sealed(self, path: Path) -> bytes:
-        content = SnapshotContent(dict(self._encryption.keys), path.read_bytes())
+        content = SnapshotContent(
+            dict(self._encryption.keys), path.read_bytes(), read_identity_files(self._root)
+        )
         return MAGIC + seal_file(self._key, msgspec.msgpack.encode(content), PURPOSE)

@@ -95,7 +95,7 @@ def _undo(options: argparse.Namespace) -> int:
     print(
         f"replacing the state of the cluster in {paths.root} by the one before the last restore", flush=True
     )
-    restore.put_back(paths, restore.OpenedSnapshot(kept))
+    restore.put_back(paths, restore.kept_snapshot(paths))
     print(f"the state before the last restore is back in {paths.root}; start the server")
     return 0
 

@@ -7,11 +7,13 @@ import stat
 import pytest
 
 from edgekube.apiserver.authn.user import User
-from edgekube.app import restore
+from edgekube.app import credentials, restore
+from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.app.secrets_encryption import SecretsEncryption, configuration_of, load_keys, new_key
 from edgekube.app.snapshots import Snapshots
 from edgekube.cli.main import run
+from edgekube.lib import pki
 from edgekube.store.base import StoreError
 from edgekube.store.sqlite import SqliteStore
 
@@ -128,3 +130,25 @@ async def test_a_server_without_its_keys_says_so(paths):
     with pytest.raises(StoreError, match=r"is not there: put back .*encryption-config.json"):
         await again.check()
     await again.store.close()
+
+
+async def test_a_snapshot_brings_the_authorities_and_undo_the_former_ones(paths, tmp_path):
+    def start(place):
+        found = credentials.prepare(ServerOptions(advertise="192.0.2.1"), place)
+        assert pki.is_issued_by(
+            (place.tls / "apiserver.crt").read_bytes(), found.authorities.server.certificate
+        )
+        assert found.node_token.authority == pki.fingerprint(found.authorities.server.certificate)
+        return found.authorities, found.service_account_key
+
+    other = ServerPaths(tmp_path / "other")
+    ours, theirs = start(paths), start(other)
+    await begin(other).store.close()
+    encryption = begin(paths)
+    (tmp_path / "saved").write_bytes((await Snapshots(encryption, paths.snapshot_key).get(b"", {}, ADMIN))[2])
+    await encryption.store.close()
+    where = f"--data-dir={other.root}"
+    run(["snapshot", "restore", str(tmp_path / "saved"), where, f"--key-file={paths.snapshot_key}"])
+    assert start(other) == ours
+    run(["snapshot", "undo", where])
+    assert start(other) == theirs
