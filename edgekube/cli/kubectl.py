@@ -13,11 +13,12 @@ from edgekube.client.discovery import suggestion
 
 VERBS = (
     "annotate", "api-resources", "api-versions", "auth", "autoscale", "certificate", "cluster-info", "config",
-    "cordon", "cp", "create", "debug", "diff", "drain", "edit", "events", "explain", "expose", "kuberc", "kustomize", "label",
-    "options", "patch", "plugin", "port-forward", "proxy", "replace", "run", "set", "taint", "uncordon", "wait",
+    "cp", "create", "debug", "diff", "edit", "events", "explain", "expose", "kuberc", "kustomize", "label",
+    "options", "patch", "plugin", "port-forward", "proxy", "replace", "run", "set", "taint", "wait",
 )  # fmt: skip
 SHARED = frozenset({
     "get", "describe", "apply", "delete", "scale", "rollout", "logs", "exec", "attach", "top", "version",
+    "cordon", "uncordon", "drain",
 })  # fmt: skip
 """Verbs that both have: kubectl takes over where an option is unknown here."""
 INSTALL = "https://kubernetes.io/docs/tasks/tools/"

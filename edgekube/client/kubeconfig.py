@@ -251,15 +251,17 @@ def merge_into(existing: Mapping[str, Any], new: Mapping[str, Any]) -> tuple[dic
     while not is_free(chosen):
         chosen, number = f"{name}-{number}", number + 1
     user = f"{chosen}-admin"
-    entries = {
+    entries: dict[str, dict[str, Any]] = {
         "clusters": {"name": chosen, "cluster": cluster},
         "users": {"name": user, "user": new["users"][0]["user"]},
         "contexts": {"name": chosen, "context": {"cluster": chosen, "user": user}},
     }
     merged = {"apiVersion": "v1", "kind": "Config", **existing}
     for section, entry in entries.items():
-        merged[section] = [old for old in existing.get(section) or () if old.get("name") != entry["name"]] + [
-            entry
-        ]
+        by_name = {old.get("name"): old for old in existing.get(section) or ()}
+        if section == "contexts" and chosen in by_name:
+            # The namespace that its owner chose stays.
+            entry["context"] = (by_name[chosen].get("context") or {}) | entry["context"]
+        merged[section] = list((by_name | {entry["name"]: entry}).values())
     merged["current-context"] = existing.get("current-context") or chosen
     return merged, chosen

@@ -103,3 +103,21 @@ def test_under_sudo_no_module_is_loaded_as_the_caller(data_dir, their_file):
     )
     assert (said.stdout, said.stderr) == (f'context "edgekube" written to {their_file}\n', "")
     assert their_file.stat().st_uid == NOBODY
+
+
+def test_another_machines_kubeconfig_is_merged_once_and_a_copy_is_kept(data_dir, tmp_path, capsys):
+    file, source = tmp_path / "mine", data_dir / "server" / "admin.kubeconfig"
+    before = "# mine\n" + kubeconfig.render(kubeconfig.ClientConfig(server="https://work"), name="work")
+    file.write_text(before)
+    words = ["kubeconfig", f"--from={source}", f"--into={file}", "--name=shed", "--server=https://pi:6443"]
+    run([*words, "--dry-run"])
+    assert file.read_text() == before
+    run(words)
+    assert kubeconfig.load((file,), context="shed").server == "https://pi:6443"
+    assert kubeconfig.load((file,)).server == "https://work"
+    assert (tmp_path / "mine.bak").read_text() == before
+    run([*words, "--name=barn", "--server=https://barn:6443"])
+    assert "unchanged" not in capsys.readouterr().out
+    run(words)
+    assert "unchanged" in capsys.readouterr().out
+    assert not (tmp_path / "home").exists()
