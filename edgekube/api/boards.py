@@ -16,6 +16,10 @@ TOKEN_ANNOTATION = "edgekube.io/board-token"  # noqa: S105 - a key
 """Annotation of a Node: ID of the join token that the board brought."""
 ANNOTATIONS = frozenset({KEY_ANNOTATION, SERIAL_ANNOTATION, TOKEN_ANNOTATION})
 """Written when a board joins; not the node's to change."""
+FIRMWARE_ANNOTATION = "edgekube.io/firmware"
+"""Annotation of a Node: the version of the board's firmware."""
+LINK_ANNOTATION = "edgekube.io/link"
+"""Annotation of a Node: `intermittent` or `metered` say that its silence is no fault."""
 
 JOIN_USER = "system:edgekube-join"
 """Who creates boards' CertificateSigningRequests; the annotations of anybody else's prove nothing."""

@@ -37,6 +37,7 @@ SUBRESOURCES: Mapping[str, Subresource] = {
     "status": Subresource(READ_WRITE_VERBS),
     "scale": Subresource(READ_WRITE_VERBS, "autoscaling", "v1", "Scale"),
     "log": Subresource(("get",)),
+    "history": Subresource(("get",), kind="BoardHistory"),
     "exec": Subresource(("create", "get"), "", "v1", "PodExecOptions"),
     "attach": Subresource(("create", "get"), "", "v1", "PodAttachOptions"),
     "portforward": Subresource(("create", "get"), "", "v1", "PodPortForwardOptions"),

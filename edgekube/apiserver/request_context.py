@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver import write_options
 from edgekube.apiserver.admission.base import Attributes
@@ -41,6 +42,8 @@ class ApiServices:
     tokens: ServiceAccountTokens | None = None
     components: dict[str, Callable[[], Awaitable[str]]] = field(default_factory=dict)
     """Health checks of ComponentStatuses; each returns what is wrong, "" when healthy."""
+    histories: dict[AnyResource, Callable[[str], bytes | None]] = field(default_factory=dict)
+    """Sources of the subresource `history`: JSON by an object's name, None for an unknown one."""
 
 
 class RequestContext(msgspec.Struct):

@@ -154,6 +154,19 @@ async def _bound(context: RequestContext, reference: Mapping[str, str]) -> dict[
     return {"pod": {"name": name, "uid": uid}}
 
 
+# --- boards
+
+
+async def get_history(context: RequestContext) -> Response:
+    """Return a board's figures of the last day."""
+    target = context.target
+    source = context.services.histories.get(target.row)
+    body = source(target.name) if source else None
+    if body is None:
+        raise errors.not_found(target.row, target.name)
+    return Response(body=body)
+
+
 STATUS_VERBS = verbs.subresource_verbs(STATUS)
 
 SUBRESOURCES: Mapping[tuple[str, str], Mapping[str, VerbHandler]] = {
@@ -161,6 +174,7 @@ SUBRESOURCES: Mapping[tuple[str, str], Mapping[str, VerbHandler]] = {
     ("*", "scale"): scale.VERBS,
     ("certificatesigningrequests.certificates.k8s.io", "status"): verbs.subresource_verbs(CSR_STATUS),
     ("certificatesigningrequests.certificates.k8s.io", "approval"): verbs.subresource_verbs(APPROVAL),
+    ("boards.edgekube.io", "history"): {"get": get_history},
     ("pods", "binding"): {"create": bind},
     ("pods", "eviction"): {"create": eviction.evict},
     ("pods", "ephemeralcontainers"): verbs.subresource_verbs(EPHEMERAL_CONTAINERS),

@@ -9,6 +9,7 @@ from dataclasses import replace
 from edgekube.apiserver.node.identity import node_user
 from edgekube.apiserver.server import ApiServer
 from edgekube.app.credentials import Credentials
+from edgekube.app.dashboards import Dashboards
 from edgekube.app.leader_tasks import LeaderTasks
 from edgekube.app.options import ServerOptions
 from edgekube.app.server_config import (
@@ -55,7 +56,9 @@ class Leader:
         )
         self._queues = [*(part for part in controllers if isinstance(part, Controller)), *hub.controllers]
         self._health = LeaderTasks(informers)
-        self.parts: list[Runnable] = [*controllers, self._scheduler, hub, informers]
+        self.dashboards = Dashboards(api, informers)
+        hub.on_summary(self.dashboards.controller.observe_summary)
+        self.parts: list[Runnable] = [*controllers, self._scheduler, hub, self.dashboards, informers]
 
     async def run(self) -> None:
         """Run all parts until cancelled."""

@@ -10,7 +10,7 @@ sent it can name, what a node said it says again.
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -148,6 +148,10 @@ class Hub:
     def stats(self) -> Mapping[str, bytes]:
         """The newest summary of each node (kubelet summary API shape, JSON)."""
         return self._summaries.stats
+
+    def on_summary(self, handler: Callable[[str, bytes], None]) -> None:
+        """Call `handler(node, summary)` for each summary that arrives; it must not block."""
+        self._summaries.handlers.append(handler)
 
     def is_connected(self, node: str) -> bool:
         """Tell whether a node has a connection."""
@@ -351,12 +355,15 @@ class _NodeSummaries:
 
     def __init__(self, writer: MetricsWriter) -> None:
         self.stats: dict[str, bytes] = {}
+        self.handlers: list[Callable[[str, bytes], None]] = []
         self._writer = writer
         self.controller: Controller[str] = Controller("hub-stats", self)
 
     def enqueue(self, node: str, summary: bytes) -> None:
         """Remember a summary."""
         self.stats[node] = summary
+        for handler in self.handlers:
+            handler(node, summary)
         self.controller.queue.add(node)
 
     async def reconcile(self, node: str) -> float | None:

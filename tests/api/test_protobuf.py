@@ -239,7 +239,7 @@ def test_damaged_bodies_are_read_or_refused(sent, data):
         decode(bytes(damaged), table=TABLE)
 
 
-JSON_ONLY = {"metrics.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io"}
+JSON_ONLY = {"metrics.k8s.io", "edgekube.io", "apiextensions.k8s.io", "apiregistration.k8s.io"}
 """Groups of other API servers, whose clients speak JSON too."""
 
 

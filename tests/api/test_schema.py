@@ -14,7 +14,7 @@ from edgekube.api.scheme import BUILT_IN
 
 DEPLOYMENT = "io.k8s.api.apps.v1.Deployment"
 # Metrics are served by another API server in Kubernetes, so their schemas are elsewhere.
-ROWS = [row for row in BUILT_IN if row.group != "metrics.k8s.io"]
+ROWS = [row for row in BUILT_IN if row.group not in {"metrics.k8s.io", "edgekube.io"}]
 
 
 @pytest.fixture(scope="module")

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.printers import (
     batch,
+    boards,
     cluster,
     config,
     custom,
@@ -27,6 +28,7 @@ DEFAULT = Printer(
 )
 
 PRINTERS: Mapping[str, Printer] = {
+    **boards.PRINTERS,
     **config.PRINTERS,
     **events.PRINTERS,
     **nodes.PRINTERS,

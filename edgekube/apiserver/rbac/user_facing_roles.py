@@ -11,6 +11,7 @@ READ batch cronjobs,cronjobs/status,jobs,jobs/status
 READ policy poddisruptionbudgets,poddisruptionbudgets/status
 READ networking.k8s.io ingresses,ingresses/status,networkpolicies
 READ metrics.k8s.io pods,nodes
+READ edgekube.io boards,boards/history,interruptions
 """
 EDIT = """
 READ core pods/attach,pods/exec,pods/portforward,pods/proxy,secrets,services/proxy

@@ -1,0 +1,51 @@
+"""Printers of Boards and Interruptions."""
+
+from datetime import datetime
+from typing import Any
+
+from edgekube.apiserver.printers.base import AGE, NONE, Printer, age, columns, integer, name, since
+from edgekube.apiserver.registry.metadata import parse
+from edgekube.apiserver.request import Tree
+
+
+def board_cells(board: Tree, now: datetime) -> list[Any]:
+    """Return a board's cells; a silent one has no figures."""
+    usage = board.get("usage", {}) if board.get("status", "") in {"Ready", "NotReady"} else {}
+    problems = board.get("problems", ())
+    worst = problems[0] if problems else {}
+
+    def figure(field: str, unit: str = "%") -> str:
+        return f"{usage[field]}{unit}" if field in usage else "-"
+
+    return [
+        name(board), board.get("status", "") + (",SchedulingDisabled" if board.get("unschedulable") else ""),
+        ",".join(problem["type"] for problem in problems) or NONE, board.get("model", NONE), board.get("place", NONE),
+        figure("temperatureCelsius", "C"), figure("cpuPercent"), figure("memoryPercent"), figure("diskPercent"),
+        board.get("pods", 0), age(board, now), figure("flashWearPercent"), board.get("address", NONE),
+        board.get("serial", NONE), board.get("version", NONE),
+        f"{worst.get('remedy', '')} {worst.get('command', '')}".strip() or NONE,
+    ]  # fmt: skip
+
+
+def interruption_cells(found: Tree, now: datetime) -> list[Any]:
+    """Return an interruption's cells."""
+    lasted = since(found.get("start", ""), parse(found["end"])) if "end" in found else "<ongoing>"
+    return [
+        name(found),
+        found.get("board", ""),
+        found.get("type", ""),
+        lasted,
+        since(found.get("start", ""), now),
+    ]
+
+
+PRINTERS = {
+    "boards.edgekube.io": Printer(
+        columns(
+            "Status", "Problems", "Model", "Place", "Temp", "CPU", "Memory", "Disk", integer("Pods"), AGE,
+            wide=("Wear", "Address", "Serial", "Version", "Remedy"),
+        ),
+        board_cells,
+    ),
+    "interruptions.edgekube.io": Printer(columns("Board", "Type", "Duration", AGE), interruption_cells),
+}  # fmt: skip

@@ -1,0 +1,53 @@
+"""Composition of the dashboards that the leading server keeps."""
+
+import asyncio
+from collections.abc import Iterable
+
+from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS
+from edgekube.apiserver.registry.read_only import ReadOnlyObjects
+from edgekube.apiserver.server import ApiServer
+from edgekube.control.informer import Informers
+from edgekube.controllers.context import Runnable
+from edgekube.dashboards.api_publisher import ApiPublisher, differs_in_figures_only
+from edgekube.dashboards.boards import BoardController
+from edgekube.dashboards.history import UsageHistory
+from edgekube.dashboards.interruptions import InterruptionLog
+from edgekube.dashboards.metrics import collect_metrics
+from edgekube.lib.aio import keep_running
+from edgekube.lib.metrics import MetricFamily
+
+
+class Dashboards:
+    """Serves boards, interruptions, history and metrics through `api` while it runs."""
+
+    name = "dashboards"
+
+    def __init__(self, api: ApiServer, informers: Informers) -> None:
+        self._api = api
+        self.controller = BoardController(informers)
+        boards, storage = self.controller.boards, api.services.registry.storage
+        self._history = UsageHistory(boards)
+        interruptions = InterruptionLog(boards).interruptions
+        self._parts: tuple[Runnable, ...] = (
+            self.controller,
+            self._history,
+            ApiPublisher(
+                boards, ReadOnlyObjects(storage, BOARDS), name="boards-api", can_wait=differs_in_figures_only
+            ),
+            ApiPublisher(interruptions, ReadOnlyObjects(storage, INTERRUPTIONS), name="interruptions-api"),
+        )
+
+    async def run(self) -> None:
+        """Work until cancelled; no fault of a dashboard ends the server."""
+        self._api.collectors.append(self._metrics)
+        self._api.services.histories[BOARDS] = self._history.encode
+        try:
+            async with asyncio.TaskGroup() as group:
+                for part in self._parts:
+                    group.create_task(keep_running(part.run, part.name), name=part.name)
+        finally:
+            self._api.collectors.remove(self._metrics)
+            del self._api.services.histories[BOARDS]
+
+    def _metrics(self) -> Iterable[MetricFamily]:
+        return collect_metrics(self.controller.boards, self.controller.samples)

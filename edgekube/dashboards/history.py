@@ -1,0 +1,65 @@
+"""A day of each board's figures in memory: 16 bits a value, 4.6 kB a board. Nothing is written to flash."""
+
+import asyncio
+import math
+import struct
+import time
+
+import msgspec
+
+from edgekube.api.kinds.edgekube_v1 import BOARDS, Board, BoardUsage
+from edgekube.api.resource import Key
+from edgekube.control.clock import Clock, format_time
+from edgekube.control.object_cache import Lister
+
+STEP_SECONDS, STEPS = 300, 288
+FIGURES = tuple(field for field in msgspec.structs.fields(BoardUsage) if field.name != "time")
+ROW = struct.Struct(f"{len(FIGURES)}e")
+"""Half-precision numbers; NaN: not known."""
+SCALE, MAX_HALF = 64, 65504
+"""Values are kept divided by SCALE, so that kbit/s of a fast link fit; whole numbers up to 2,048 stay exact."""
+
+
+class UsageHistory:
+    """Samples all boards every STEP_SECONDS of the monotonic clock."""
+
+    name = "board-history"
+
+    def __init__(self, boards: Lister[Board], *, clock: Clock = time.time) -> None:
+        self._boards, self._clock = boards, clock
+        self._rows: dict[str, bytes] = {}
+        """By uid, oldest first."""
+        self._sampled_at = 0.0
+
+    async def run(self) -> None:
+        """Sample until cancelled."""
+        while True:
+            self._sampled_at = asyncio.get_running_loop().time()
+            await asyncio.sleep(STEP_SECONDS)
+            self._rows = {
+                board.metadata.uid: self._with_newest(board)[-STEPS * ROW.size :] for board in self._boards
+            }
+
+    def encode(self, name: str) -> bytes | None:
+        """Return a BoardHistory (JSON): `times` in Unix seconds, the last one now, and a list for each figure."""
+        board = self._boards.get(Key("", name))
+        if board is None:
+            return None
+        rows, now = list(ROW.iter_unpack(self._with_newest(board))), self._clock()
+        sampled = now - (asyncio.get_running_loop().time() - self._sampled_at)
+        times = [*(int(sampled) - back * STEP_SECONDS for back in reversed(range(len(rows) - 1))), int(now)]
+        series = {
+            field.encode_name: [None if math.isnan(value) else round(value * SCALE) for value in values]
+            for field, values in zip(FIGURES, zip(*rows, strict=True), strict=True)
+        }
+        return msgspec.json.encode({
+            "kind": "BoardHistory", "apiVersion": BOARDS.api_version, "metadata": {"name": name},
+            "since": format_time(times[0]), "times": times, "series": series,
+        })  # fmt: skip
+
+    def _with_newest(self, board: Board) -> bytes:
+        values = (getattr(board.usage, field.name, None) if board.is_online else None for field in FIGURES)
+        row = ROW.pack(
+            *(math.nan if value is None else max(-MAX_HALF, min(value / SCALE, MAX_HALF)) for value in values)
+        )
+        return self._rows.get(board.metadata.uid, b"") + row

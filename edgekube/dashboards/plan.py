@@ -1,0 +1,171 @@
+"""The Board of a Node, its pods and its statistics. Pure."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from typing import get_args
+
+from edgekube.api import quantity
+from edgekube.api.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, SERIAL_ANNOTATION
+from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
+from edgekube.api.labels import BOARD_MODEL
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.control.clock import parse_time
+from edgekube.dashboards.remedies import CONDITIONS, OTHER_CONDITION, STATES, describe
+from edgekube.dashboards.usage import StatsSample, usage_of
+
+PLACE = "topology.kubernetes.io/zone"
+TOGETHER_SECONDS = 60
+"""Boards that fall silent within this time do so for one reason."""
+MAX_PROBLEMS, MAX_WORKLOADS, MAX_WORD, MAX_MESSAGE = 8, 110, 64, 300
+"""Limits of what a board says of itself: every dashboard gets it."""
+SILENCE = {
+    "Offline": "It went silent without a sign before.",
+    "NoLink": "Its link is known to come and go. It goes on by itself and reports when it is back.",
+    "CutOff": "All boards there went silent in the same minute: it is the link or the power there, not the boards.",
+    "Stopped": "It was shut down, or its agent was stopped.",
+    "Joining": "It was admitted, but has not reached the broker yet.",
+}
+"""Messages for boards that say nothing themselves."""
+
+
+def plan_board(
+    node: core_v1.Node, pods: Iterable[core_v1.Pod], *, sample: StatsSample | None, before: Board | None, cut_off: bool
+) -> Board:  # fmt: skip
+    """Return a node's Board; `cut_off` is what `is_cut_off` says of its place."""
+    meta, info = node.metadata, node.status.node_info
+    status, since = status_of(node)
+    if status == "Offline" and before is not None and before.status == "Stopped":
+        # Its Lease has expired since, which is no news.
+        status, since = before.status, before.since
+    problems = sorted(_problems(node, status, since=since, cut_off=cut_off), key=_rank)[:MAX_PROBLEMS]
+    cpus, memory = (_capacity(node, name) for name in ("cpu", "memory"))
+    active = [pod for pod in pods if pod.status.phase not in {"Succeeded", "Failed"}]
+    return Board(
+        metadata=meta_v1.ObjectMeta(name=meta.name, uid=meta.uid, creation_timestamp=meta.creation_timestamp, labels=meta.labels),
+        status=status, since=since, health=problems[0].severity if problems else "Healthy",
+        unschedulable=bool(node.spec.unschedulable), place=meta.labels.get(PLACE, ""), model=_model(node),
+        serial=_text(meta.annotations.get(SERIAL_ANNOTATION, "")), firmware=_text(meta.annotations.get(FIRMWARE_ANNOTATION, "")),
+        address=_text(next((each.address for each in node.status.addresses if each.type == "InternalIP"), "")),
+        version=_text(info.kubelet_version if info else ""), kernel=_text(info.kernel_version if info else ""),
+        boot_id=_text(info.boot_id if info else ""), memory_bytes=memory, pods=len(active), workloads=_workloads(active),
+        usage=usage_of(sample, cpus=cpus, memory=memory) if sample else None, problems=tuple(problems),
+    )  # fmt: skip
+
+
+def status_of(node: core_v1.Node) -> tuple[BoardStatus, str]:
+    """Return what a node's Ready condition stands for, and since when."""
+    ready = _ready(node)
+    if ready is None or ready.reason == "NodeStatusNeverUpdated":
+        return "Joining", node.metadata.creation_timestamp
+    since = ready.last_transition_time or node.metadata.creation_timestamp
+    if ready.status == "False":
+        return "Stopped" if ready.reason == "KubeletStopped" else "NotReady", since
+    return "Ready" if ready.status == "True" else "Offline", since
+
+
+def is_cut_off(nodes: Sequence[core_v1.Node]) -> bool:
+    """Tell whether the nodes of a place are several, and all went silent together."""
+    if len(nodes) < 2 or any(status_of(node)[0] != "Offline" for node in nodes):
+        return False
+    times = [parse_time(status_of(node)[1]) for node in nodes]
+    return max(times) - min(times) <= TOGETHER_SECONDS
+
+
+def _problems(
+    node: core_v1.Node, status: BoardStatus, *, since: str, cut_off: bool
+) -> Iterator[BoardProblem]:
+    problem = partial(describe, name=node.metadata.name, model=_model(node))
+    true = {
+        _text(each.type): each
+        for each in node.status.conditions
+        if each.status == "True" and each.type != "Ready"
+    }
+    if status in SILENCE:
+        expected = node.metadata.annotations.get(LINK_ANNOTATION) in {"intermittent", "metered"}
+        kind: str = (
+            status if status != "Offline" else "NoLink" if expected else "CutOff" if cut_off else status
+        )
+        starved = kind == "Offline" and "UnderVoltage" in true
+        message = "Its supply voltage was too low before it went silent." if starved else SILENCE[kind]
+        yield problem(kind, STATES[kind], since=since, message=message)
+        return
+    if status == "NotReady" and (ready := _ready(node)):
+        yield problem(status, STATES[status], since=since, message=_text(ready.message, MAX_MESSAGE))
+    for kind, each in true.items():
+        if kind not in STATES:
+            remedy, message = CONDITIONS.get(kind, OTHER_CONDITION), _text(each.message, MAX_MESSAGE)
+            yield problem(kind, remedy, since=each.last_transition_time or since, message=message)
+
+
+def _rank(problem: BoardProblem) -> int:
+    return get_args(Health).index(problem.severity)
+
+
+def _ready(node: core_v1.Node) -> core_v1.NodeCondition | None:
+    return next((each for each in node.status.conditions if each.type == "Ready"), None)
+
+
+def _capacity(node: core_v1.Node, name: str) -> int:
+    return max(0, min(int(quantity.parse(node.status.capacity.get(name, "0"))), 1 << 50))
+
+
+def _model(node: core_v1.Node) -> str:
+    """Return "Raspberry Pi 4 Model B" for the label raspberry-pi-4-model-b-rev-1.5."""
+    return node.metadata.labels.get(BOARD_MODEL, "").partition("-rev-")[0].replace("-", " ").title()
+
+
+def _text(text: str, limit: int = MAX_WORD) -> str:
+    """Return a board's text cut short and without control characters, which terminals would obey."""
+    text = text[:limit]
+    return text if text.isprintable() else "".join(each if each.isprintable() else " " for each in text)
+
+
+def _workloads(pods: Iterable[core_v1.Pod]) -> tuple[BoardWorkload, ...]:
+    groups: dict[tuple[str, str, str], list[core_v1.Pod]] = {}
+    for pod in pods:
+        if not pod.metadata.deletion_timestamp:
+            groups.setdefault((pod.metadata.namespace, *_controller(pod)), []).append(pod)
+    found = []
+    for (namespace, kind, name), own in sorted(groups.items())[:MAX_WORKLOADS]:
+        reason, since = next(filter(None, map(_unready, own)), ("", ""))
+        restarts = sum(each.restart_count for pod in own for each in pod.status.container_statuses)
+        found.append(
+            BoardWorkload(
+                namespace=namespace, kind=kind, name=name, restarts=restarts, reason=reason, since=since
+            )
+        )
+    return tuple(found)
+
+
+def _controller(pod: core_v1.Pod) -> tuple[str, str]:
+    """Return kind and name of the workload that people know a pod by."""
+    owner = next(
+        (each for each in pod.metadata.owner_references if each.controller and each.kind != "Node"), None
+    )
+    if owner is None:
+        return "Pod", pod.metadata.name
+    name, suffix = _text(owner.name, MAX_MESSAGE), "-" + pod.metadata.labels.get("pod-template-hash", "")
+    if owner.kind == "ReplicaSet" and name.endswith(suffix):
+        return "Deployment", name.removesuffix(suffix)
+    return _text(owner.kind), name
+
+
+def _unready(pod: core_v1.Pod) -> tuple[str, str] | None:
+    """Return why a pod is not ready, and since when."""
+    ready = next((each for each in pod.status.conditions if each.type == "Ready"), None)
+    if ready is not None and ready.status == "True":
+        return None
+    reasons = map(_reason, (*pod.status.init_container_statuses, *pod.status.container_statuses))
+    reason = next(filter(None, reasons), "Unready" if pod.status.phase == "Running" else "ContainerCreating")
+    return _text(reason), (ready.last_transition_time if ready else "") or pod.metadata.creation_timestamp
+
+
+def _reason(container: core_v1.ContainerStatus) -> str:
+    state, last = container.state, container.last_state
+    if container.ready or state is None:
+        return ""
+    reason = state.waiting.reason if state.waiting else ""
+    if reason == "CrashLoopBackOff" or (state.terminated and container.restart_count):
+        ended = state.terminated or (last.terminated if last else None)
+        return "OOMKilled" if ended and ended.reason == "OOMKilled" else "CrashLoopBackOff"
+    return reason

@@ -1,0 +1,95 @@
+"""A board's figures from its statistics summary (kubelet's /stats/summary). A board may send anything."""
+
+from dataclasses import dataclass
+from typing import Annotated
+
+import msgspec
+
+from edgekube.api.kinds.edgekube_v1 import BoardUsage
+from edgekube.control.clock import format_time
+from edgekube.lib.decoding import decode_json
+
+Amount = Annotated[float, msgspec.Meta(ge=0, le=1e20)]
+MAX_FIGURE = 10**9
+
+
+class _Part(msgspec.Struct, frozen=True, rename="camel"):
+    """The members that are read of cpu, memory, network and fs."""
+
+    usage_nano_cores: Amount = 0
+    working_set_bytes: Amount = 0
+    used_bytes: Amount = 0
+    capacity_bytes: Amount = 0
+    rx_bytes: Amount = 0
+    tx_bytes: Amount = 0
+
+
+class _Sensors(msgspec.Struct, frozen=True, rename="camel"):
+    temperature_celsius: float | None = None
+    flash_wear_percent: float | None = None
+    wifi_signal_dbm: float | None = None
+    under_voltage_count: float | None = None
+    flash_written_bytes: float | None = None
+    under_voltage_since_boot: float | None = None
+    throttled_since_boot: float | None = None
+    disk_errors: float | None = None
+    disk_sync_seconds: float | None = None
+    clock_sync_time: float | None = None
+
+
+class NodeStats(msgspec.Struct, frozen=True):
+    """The member `node` of a summary."""
+
+    cpu: _Part
+    memory: _Part
+    network: _Part = _Part()
+    fs: _Part = _Part()
+    board: _Sensors = _Sensors()
+
+
+class _Summary(msgspec.Struct):
+    node: NodeStats
+
+
+@dataclass(frozen=True, slots=True)
+class StatsSample:
+    """A node's statistics, and when they arrived: in Unix seconds, and by the monotonic clock."""
+
+    stats: NodeStats
+    time: float
+    monotonic: float
+    network_kbps: float | None
+
+
+def read_sample(summary: bytes, before: StatsSample | None, *, time: float, monotonic: float) -> StatsSample:
+    """Decode a summary; raises MalformedData."""
+    stats, rate = decode_json(summary, _Summary).node, None
+    if before is not None and monotonic > before.monotonic:
+        old, new = before.stats.network, stats.network
+        moved = new.rx_bytes + new.tx_bytes - old.rx_bytes - old.tx_bytes
+        rate = moved * 8 / 1000 / (monotonic - before.monotonic) if moved >= 0 else None
+    return StatsSample(stats, time, monotonic, rate)
+
+
+def usage_of(sample: StatsSample, *, cpus: float, memory: float) -> BoardUsage:
+    """Return the figures of a board with that many processors and bytes of memory."""
+    stats, sensors = sample.stats, sample.stats.board
+    return BoardUsage(
+        time=format_time(sample.time),
+        cpu_percent=_percent(stats.cpu.usage_nano_cores / 1e9, cpus),
+        memory_percent=_percent(stats.memory.working_set_bytes, memory),
+        disk_percent=_percent(stats.fs.used_bytes, stats.fs.capacity_bytes),
+        network_kbps=_figure(sample.network_kbps),
+        temperature_celsius=_figure(sensors.temperature_celsius),
+        flash_wear_percent=_figure(sensors.flash_wear_percent),
+        wifi_signal_dbm=_figure(sensors.wifi_signal_dbm),
+        under_voltage_count=_figure(sensors.under_voltage_count),
+    )
+
+
+def _percent(part: float, whole: float) -> int:
+    return round(min(100 * part / whole, 100)) if whole > 0 else 0
+
+
+def _figure(value: float | None) -> int | None:
+    return round(value) if value is not None and abs(value) <= MAX_FIGURE else None

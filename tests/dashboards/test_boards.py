@@ -1,0 +1,170 @@
+"""The kinds `boards` and `interruptions`, history and metrics; in virtual time."""
+
+import asyncio
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from edgekube.api.errors import MethodNotAllowed, NotFound
+from edgekube.api.kinds.core_v1 import NODES, PODS, SERVICE_ACCOUNTS
+from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, Board, BoardUsage
+from edgekube.api.resource import Key
+from edgekube.api.types.meta_v1 import ObjectMeta
+from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.request import Request
+from edgekube.client.base import ApiRequest
+from edgekube.control.object_cache import ObjectCache
+from edgekube.dashboards.history import UsageHistory
+from edgekube.dashboards.interruptions import InterruptionLog
+from edgekube.lib.metrics import exposition
+
+pytestmark = pytest.mark.looptime
+PI = Key("", "pi")
+
+
+async def settled(fleet, resource=BOARDS):
+    await asyncio.sleep(3)
+    return (await fleet.client.list(resource)).items
+
+
+async def test_a_board_says_what_is_wrong_and_what_to_do_until_its_node_goes(fleet, api_server):
+    await fleet.add("pi", place="barn", UnderVoltage="4.5 V")
+    fleet.measure("pi", temperatureCelsius=61.4)
+    (board,) = await settled(fleet)
+    headers = {"accept": "application/json;as=Table;v=v1;g=meta.k8s.io"}
+    request = Request(method="GET", path=BOARDS.path(), user=User("a", ("system:masters",)), headers=headers)
+    cells = json.loads((await api_server.handler.answer(request)).body)["rows"][0]["cells"]
+    assert cells[:10] == ["pi", "Ready", "UnderVoltage", "Raspberry Pi 4 Model B", "barn", "61C", "25%", "25%", "40%", 0]  # fmt: skip
+    assert "5.1 V and 3 A" in cells[-1]
+    history = ApiRequest(verb="get", resource=BOARDS, name="pi", subresource="history")
+    assert json.loads(await fleet.client.transport.do(history))["series"]["temperatureCelsius"] == [61]
+    with pytest.raises(MethodNotAllowed):
+        await fleet.client.update(BOARDS, board)
+    await fleet.client.delete(NODES, PI)
+    assert await settled(fleet) == await settled(fleet, INTERRUPTIONS) == []
+    with pytest.raises(NotFound):
+        await fleet.client.transport.do(history)
+
+
+async def test_silence_is_a_fault_unless_it_is_expected_or_a_whole_place_shares_it(fleet):
+    await fleet.add("boat", annotations={"edgekube.io/link": "intermittent"}, ready="Unknown")
+    await fleet.add("till1", place="shop", ready="Unknown")
+    await fleet.add("till2", place="shop")
+    assert [board.health for board in await settled(fleet)] == ["Autonomous", "Critical", "Healthy"]
+    await fleet.report("till2", ready="Unknown")
+    assert [board.problems[0].type for board in await settled(fleet)] == ["NoLink", "CutOff", "CutOff"]
+    await fleet.report("till2", ready="Unknown", ago=600)
+    assert [each.type for each in await settled(fleet, INTERRUPTIONS)] == ["NoLink", "Offline", "Offline"]
+
+
+async def test_the_return_tells_what_an_interruption_was(fleet):
+    await fleet.add("pi")
+    lost, stopped = {"ready": "Unknown"}, {"ready": "False", "reason": "KubeletStopped"}
+    for state in (lost, {}, lost, {"boot": "2"}, {}, stopped, lost, {"boot": "3"}, {"Throttled": "hot"}):
+        await settled(fleet)
+        await fleet.report("pi", **state)
+    found = [(each.type, bool(each.end)) for each in await settled(fleet, INTERRUPTIONS)]
+    assert found == [("LinkLoss", True), ("PowerLoss", True), ("Reboot", True), ("Throttled", False)]
+
+
+async def test_a_board_names_its_workloads_and_why_one_does_not_run(fleet):
+    await fleet.add("pi")
+    await fleet.client.post(SERVICE_ACCOUNTS, Key("default", ""), "", {"metadata": {"name": "default"}})
+    owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web-5d", "uid": "1", "controller": True}
+    meta = {"name": "web-5d-x", "labels": {"pod-template-hash": "5d"}, "ownerReferences": [owner]}
+    spec = {"nodeName": "pi", "containers": [{"name": "c", "image": "x"}]}
+    await fleet.client.post(PODS, Key("default", ""), "", {"metadata": meta, "spec": spec})
+    container = {
+        "name": "c", "restartCount": 3, "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+        "lastState": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}},
+    }  # fmt: skip
+    await fleet.client.patch(
+        PODS, Key("default", "web-5d-x"), {"status": {"containerStatuses": [container]}}, subresource="status"
+    )
+    (found,) = (await settled(fleet))[0].workloads
+    assert (found.kind, found.name, found.reason, found.restarts) == ("Deployment", "web", "OOMKilled", 3)
+
+
+async def test_figures_cost_a_watcher_under_a_kilobyte_a_second_and_do_not_hold_up_news(fleet, background):
+    names, sizes = [f"pi{number}" for number in range(20)], []
+    for name in names:
+        await fleet.add(name)
+        fleet.measure(name)
+    await settled(fleet)
+    query = {"resourceVersion": (await fleet.client.list(BOARDS)).resource_version}
+
+    async def watch():
+        async for event in fleet.client.transport.watch(
+            ApiRequest(verb="watch", resource=BOARDS, query=query)
+        ):
+            sizes.append(len(event.raw))  # noqa: PERF401 - never ends
+
+    background(watch())
+    for turn in range(10):
+        for name in names:
+            fleet.measure(name, disk=turn)
+        await asyncio.sleep(3)
+    assert 500 < sum(sizes) / 30 < 1000
+    await fleet.report("pi9", ready="Unknown")
+    await asyncio.sleep(0.1)
+    assert (await fleet.client.get(BOARDS, Key("", "pi9"))).status == "Offline"
+    await asyncio.sleep(20)
+    assert {board.usage.disk_percent for board in await settled(fleet)} == {9}
+
+
+async def test_a_lying_board_gets_a_small_row_without_control_characters(fleet):
+    await fleet.add("pi", **{f"{{name.x}}{number}": "\x1b[2J" * 1000 for number in range(30)})
+    fleet.measure("pi", temperatureCelsius=1e300, cpu=1e9)
+    await settled(fleet)
+    fleet.dashboards.controller.observe_summary("pi", b"[" * 10000)
+    (board,) = await settled(fleet)
+    assert (board.usage.temperature_celsius, board.usage.cpu_percent) == (None, 100)
+    assert len(repr(board)) < 8000 and "x1b" not in repr(board)
+
+
+async def test_metrics_have_no_figures_of_a_silent_board(fleet, api_server):
+    for name, ready in (("on", "True"), ("off", "Unknown")):
+        await fleet.add(name, ready=ready)
+        fleet.measure(name, temperatureCelsius=50)
+    await settled(fleet)
+    text = exposition(api_server.collectors[-1]()).decode()
+    assert 'edgekube_board_temperature_celsius{node="on"} 50' in text and 'celsius{node="off"}' not in text
+    assert 'edgekube_board_online{node="off"} 0' in text
+
+
+async def test_interruptions_are_bounded_and_a_flapping_board_displaces_only_its_own(fleet):
+    await fleet.add("pi", Throttled="hot")
+    (ill,) = await settled(fleet)
+    boards = ObjectCache()
+    log = InterruptionLog(boards).interruptions
+
+    def flap(name):
+        for problems in (ill.problems, ()):
+            boards.set(
+                replace(
+                    ill, metadata=replace(ill.metadata, name=name, resource_version=""), problems=problems
+                )
+            )
+
+    for name in ("quiet", *["liar"] * 1100):
+        flap(name)
+    assert [each.board for each in log] == ["quiet", *["liar"] * 50]
+    for number in range(1100):
+        flap(f"pi{number}")
+    assert len(log) == 1000
+
+
+async def test_history_is_one_day_long_and_has_gaps_where_the_board_was_silent(background):
+    usage = BoardUsage(time="", cpu_percent=7, memory_percent=0, disk_percent=0, network_kbps=900_000, wifi_signal_dbm=-(10**9))  # fmt: skip
+    board = Board(metadata=ObjectMeta(name="pi"), status="Ready", since="", health="Healthy", usage=usage)
+    boards = ObjectCache([board])
+    history = UsageHistory(boards)
+    background(history.run())
+    await asyncio.sleep(25 * 3600 + 10)
+    boards.set(replace(board, status="Offline"))
+    await asyncio.sleep(600)
+    found = json.loads(history.encode("pi"))
+    assert found["series"]["cpuPercent"] == [7] * 286 + [None] * 3
+    assert found["series"]["networkKbps"][0] == pytest.approx(900_000, rel=0.001)
+    assert found["times"][-1] - found["times"][0] == pytest.approx(287 * 300 + 10, abs=1)
