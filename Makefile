@@ -38,9 +38,15 @@ search: $(VENV)/test.stamp
 attack: $(VENV)/test.stamp
 	$(BIN)/pytest tests/attack/as_*.py tests/hub/test_stolen_board.py tests/e2e/test_removed_board.py tests/e2e/test_cluster_ports.py tests/apiserver/test_privilege_escalation.py tests/contract/test_forged_sources.py tests/apiserver/test_connections.py
 
+# A bad day of a small fleet: power cuts, kills, full disks and wrong clocks; prints which promises were kept.
+.PHONY: day attack
+day: $(VENV)/test.stamp
+	tools/install-packages gcc libc6-dev
+	PYTHONPATH=tests unshare --mount $(BIN)/python -m day $(DAY)
+
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack conformance bench
+	$(MAKE) --keep-going test search attack day conformance bench
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

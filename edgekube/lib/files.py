@@ -40,7 +40,7 @@ def write_unsynced(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     """
     Do as `write_atomic`, but only for a process that is killed: after a power cut the file may be old, empty or damaged.
 
-    For what does not outlive a boot: it need not wait for the disk.
+    For what does not outlive a boot or is synced later: it need not wait for the disk.
     """
     _replace(path, data, mode=mode, sync=False)
 

@@ -3,15 +3,20 @@ IP address management of the node: which pod has which address of its pod CIDR, 
 
 An address is recorded before its interface is made and removed after the interface is gone: a crash at
 any instant leaves at worst a record without an interface, never an interface without a record.
+
+Records outlive a reboot, so that pods get their addresses again: without the server, the endpoints, DNS records and
+policies that this node and others have on their disks could not learn new ones.
 """
 
+import contextlib
+import os
 from collections.abc import Collection, Mapping
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 import msgspec
 
-from edgekube.lib.files import write_unsynced
+from edgekube.lib.files import sync_folder, write_unsynced
 from edgekube.network.base import AddressesExhausted
 
 
@@ -65,8 +70,18 @@ class PodAddressAllocator:
         if pods != self._file.pods:
             self._write(_File(pods, self._file.last))
 
+    def is_allocatable(self, address: str) -> bool:
+        """Tell whether an address is one that pods are given now; the CIDR may have been another."""
+        return IPv4Address(address) in self._network and address not in self._reserved
+
+    def sync(self) -> None:
+        """Make the records survive a power cut, if the disk can; from any thread."""
+        with contextlib.suppress(OSError), self._path.open("rb") as file:
+            os.fsync(file.fileno())
+            sync_folder(self._path.parent)
+
     def _write(self, file: _File) -> None:
-        # Remembered only once it is written: a failed write changes nothing. No interface outlives a power cut.
+        # Remembered only once it is written: a failed write changes nothing.
         write_unsynced(self._path, msgspec.json.encode(file))
         self._file = file
 

@@ -97,6 +97,7 @@ class LinuxPodNetwork:
             made = await self._attach(kernel, uid, hostname, sysctls, bandwidth)
             if loopback and self._config.pod_cidr:
                 await self._in_thread(lambda: self._open_loopback(made.interface))
+            self._sync_addresses()
             return made
 
         return await self._do(work)
@@ -105,6 +106,7 @@ class LinuxPodNetwork:
         """Remove the pod's namespace and interfaces, then release its address."""
         _check(uid)
         await self._do(lambda kernel: self._detach(kernel, uid))
+        self._sync_addresses()
 
     async def list(self) -> Sequence[Attachment]:
         """Return the pods that hold an address, half-made ones too: attach or detach them."""
@@ -149,6 +151,10 @@ class LinuxPodNetwork:
         if self._kernel is not None:
             self._kernel.close()
             self._kernel = None
+
+    def _sync_addresses(self) -> None:
+        # Nobody waits for it: on an SD card it may take longer than the rest of a pod's start.
+        asyncio.get_running_loop().run_in_executor(None, self._addresses.sync)
 
     async def _do(self, work: Callable[[Rtnetlink], Awaitable[T]]) -> T:
         async def connected() -> T:
@@ -204,10 +210,10 @@ class LinuxPodNetwork:
     def _adopt(self, found: Mapping[str, str]) -> None:
         """Bring the recorded addresses in line with the pods' interfaces (blocking)."""
         self._addresses.adopt(found)
-        for item in self._list():
-            # Recorded before a power cut: nothing is left of it.
-            if item.uid not in found and not Path(item.netns).exists():
-                self._addresses.release(item.uid)
+        for uid, address in self._addresses.all().items():
+            is_attached = uid in found or self._path(uid).exists()
+            if not is_attached and not self._addresses.is_allocatable(address):
+                self._addresses.release(uid)
 
     async def _remove_former_gateways(self, kernel: Rtnetlink, index: int) -> None:
         """Remove the gateway addresses of a former CIDR once no pod is left that uses them."""

@@ -390,15 +390,22 @@ class TestLinuxPodNetwork:
         finally:
             await network.clear()
 
-    async def test_a_power_cut_leaves_no_addresses_behind(self, namespace, tmp_path):
+    async def test_a_pod_has_its_address_again_after_a_power_cut(self, namespace, tmp_path):
         network = linux(namespace, tmp_path)
         await network.prepare()
-        kept, lost = [await network.attach(uid, "web", sysctls={}) for uid in ("kept", "lost")]
-        subprocess.run(["ip", "link", "delete", lost.interface], check=True, timeout=10)
-        netns.remove(Path(lost.netns))
+        kept, *lost = [
+            await network.attach(uid, "web", sysctls={}) for uid in ("kept", "back", "gone", "late")
+        ]
+        for pod in lost:
+            subprocess.run(["ip", "link", "delete", pod.interface], check=True, timeout=10)
+            netns.remove(Path(pod.netns))
         again = linux(namespace, tmp_path)
         await again.prepare()
-        assert list(await again.list()) == [kept]
+        assert await again.attach("back", "web", sysctls={}) == lost[0]
+        await again.detach("gone")
+        assert list(await again.list()) == [kept, lost[0], lost[2]]
+        await again.renumber("10.244.77.0/24")
+        assert list(await again.list()) == [kept, lost[0]]
         await again.clear()
         network.close()
 

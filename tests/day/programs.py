@@ -1,0 +1,134 @@
+"""
+What runs in the pods of the day: `programs.py ROLE`, by the machine's own Python.
+
+Each writes what it does to a ledger that all machines share and no fault touches, by a clock that nobody sets.
+"""
+
+import fcntl
+import http.client
+import http.server
+import itertools
+import json
+import os
+import signal
+import ssl
+import sys
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
+LEASE_SECONDS, RENEW_DEADLINE_SECONDS = 15, 10
+FAILURES = (OSError, http.client.HTTPException)
+
+
+def record(event, subject=""):
+    entry = [time.monotonic(), event, subject, os.environ["POD"], os.environ["NODE"]]
+    with Path(os.environ["LEDGER"], "entries").open("a") as file:
+        file.write(json.dumps(entry) + "\n")
+
+
+def claim_name():
+    """Hold a lock of the pod's name for as long as this process lives: the kernel knows whether a twin runs."""
+    lock = os.open(Path(os.environ["LEDGER"], f"{os.environ['POD']}.lock"), os.O_CREAT | os.O_RDWR)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        record("twin")
+    record("started", os.environ.get("JOB", ""))
+
+
+def request(connection, method, path, body=None, headers=()):
+    try:
+        connection.request(method, path, body, dict(headers))
+        answer = connection.getresponse()
+        return answer.status, answer.read()
+    finally:
+        connection.close()
+
+
+def api(method, path, body=None):
+    context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+    connection = http.client.HTTPSConnection(
+        os.environ["KUBERNETES_SERVICE_HOST"], timeout=2, context=context
+    )
+    headers = {
+        "Authorization": f"Bearer {(ACCOUNT / 'token').read_text()}",
+        "Content-Type": "application/json",
+    }
+    return request(connection, method, path, body and json.dumps(body), headers)
+
+
+def operator():
+    """Take part in an election as client-go's leaderelection does, and record each second in office."""
+    me, seen, seen_at, until = os.environ["POD"], None, 0.0, 0.0
+    while True:
+        with suppress(*FAILURES):
+            asked, now = time.monotonic(), f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+            mine = {"holderIdentity": me, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": now}
+            code, body = api("GET", f"{LEASES}/operator")
+            won = (
+                code == 404
+                and api("POST", LEASES, {"metadata": {"name": "operator"}, "spec": mine})[0] == 201
+            )
+            if code == 200:
+                lease = json.loads(body)
+                if lease["spec"] != seen:
+                    seen, seen_at = lease["spec"], time.monotonic()
+                if seen["holderIdentity"] == me or asked > seen_at + LEASE_SECONDS:
+                    won = api("PUT", f"{LEASES}/operator", {**lease, "spec": mine})[0] == 200
+            if won:
+                until = asked + RENEW_DEADLINE_SECONDS
+                record("leads", str(until))
+        time.sleep(1)
+
+
+def job():
+    time.sleep(2)
+    record("worked", os.environ["JOB"])
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    """Answers GET; POST /ROW stores the row and answers when it is on the disk."""
+
+    timeout = 2
+
+    def do_GET(self):
+        self.send_response(200)
+        self.end_headers()
+
+    def do_POST(self):
+        with Path("/data/rows").open("a") as file:
+            file.write(f"\n{self.path[1:]}\n")
+            file.flush()
+            os.fsync(file.fileno())
+        self.do_GET()
+
+    def log_message(self, *_):
+        pass
+
+
+def serve():
+    http.server.ThreadingHTTPServer(("", 8080), Handler).serve_forever()
+
+
+def client():
+    run = os.urandom(4).hex()
+    for number in itertools.count():
+        for host, method, event in (("web", "GET", "answered"), (f"db-{number % 2}.db", "POST", "stored")):
+            row = f"{run}-{number}"
+            try:
+                request(http.client.HTTPConnection(host, 8080, timeout=2), method, f"/{row}")
+            except FAILURES:
+                record("unanswered", host)
+            else:
+                record(event, row)
+        time.sleep(0.3)
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
+    claim_name()
+    {"operator": operator, "job": job, "serve": serve, "client": client}[sys.argv[1]]()
