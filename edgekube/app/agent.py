@@ -5,13 +5,12 @@ import contextlib
 import logging
 import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from edgekube.app import membership, nameservers, nodecertificate, open_files, single_heap
-from edgekube.app.membership import ClusterFacts, Membership, NotJoined
+from edgekube.app import nameservers, nodecertificate, open_files, single_heap
+from edgekube.app.joining import ServerSearch, ensure_member, leave_if_copied, stop_when_refused
+from edgekube.app.membership import ClusterFacts, Membership
 from edgekube.app.node_network import NetworkOptions, NodeNetwork, current_node_ips
 from edgekube.app.options import AgentOptions, in_url
 from edgekube.app.paths import AgentPaths, close_to_others
@@ -63,12 +62,13 @@ def run(options: AgentOptions) -> int:
     # Pods' files are for any user in their containers; it is their folder that others cannot enter.
     os.umask(0o022)
     close_to_others(options.data_dir, options.run_dir)
-    member = _member(options, paths)
+    member = ensure_member(options, paths)
     logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
     _protect(options.node.oom_score_adj)
     open_files.raise_limit()
     single_heap.share_between_threads()
     asyncio.run(_until_signalled(options, paths, member))
+    leave_if_copied(options, paths)
     return 0
 
 
@@ -78,24 +78,6 @@ def _protect(score: int) -> None:
         Path("/proc/self/oom_score_adj").write_text(str(score))
     except OSError as error:
         log.info("oom_score_adj %d: %s", score, error.strerror)
-
-
-def _member(options: AgentOptions, paths: AgentPaths) -> Membership:
-    """Return the membership on disk; without one, join."""
-    with contextlib.suppress(NotJoined):
-        return membership.load(paths.membership)
-    if not options.server or options.token_file is None:
-        raise AgentError(
-            "this node has not joined a cluster: give --server https://HOST:6443 and --token-file FILE"
-        )
-    command = [
-        sys.executable, "-m", "edgekube.app.enroll", "--server", options.server, "--token-file", str(options.token_file),
-        "--node-name", options.node_name, "--data-dir", str(options.data_dir),
-        *(["--await-token-file"] if options.await_token_file else []),
-    ]  # fmt: skip
-    if subprocess.run(command, check=False).returncode:  # noqa: S603 - our own program
-        raise AgentError("joining failed; see above")
-    return membership.load(paths.membership)
 
 
 async def _until_signalled(options: AgentOptions, paths: AgentPaths, member: Membership) -> None:
@@ -162,6 +144,11 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         if not options.runtime:
             group.create_task(service.run(), name="podman")
             await service.ready()
+        search = ServerSearch(
+            options, transport, found=lambda now: transport.set_brokers(_brokers(options, now))
+        )
+        group.create_task(search.run(), name="server-search")
+        group.create_task(stop_when_refused(link.refused, paths, agent=itself), name="duplicate")
         group.create_task(link.run(), name="link")
         group.create_task(nodecertificate.keep(link, paths), name="certificate")
         group.create_task(kubelet.run(), name="kubelet")

@@ -6,9 +6,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 
-import msgspec
-
-from edgekube.api.errors import NotFound, StatusError
+from edgekube.api.boards import JOIN_USER
+from edgekube.api.errors import NotFound
 from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.authn.user import MASTERS, User
@@ -19,6 +18,7 @@ from edgekube.app.board_access import BoardAccess
 from edgekube.app.broker import Broker, limit_connections
 from edgekube.app.certificate_renewal import CertificateRenewal
 from edgekube.app.credentials import Credentials
+from edgekube.app.discovery import serve_discovery
 from edgekube.app.join import JoinHandler
 from edgekube.app.leader import Leader
 from edgekube.app.membership import AUTHORITY_PATH, JOIN_PATH
@@ -39,7 +39,6 @@ from edgekube.app.snapshots import Snapshots
 from edgekube.app.tokens import JoinToken, secret_of
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
-from edgekube.controllers.certificates.boards import JOIN_USER
 from edgekube.controllers.certificates.signers import JOIN_TOKEN
 from edgekube.network.host_addresses import LinuxHostAddresses
 from edgekube.transport.base import StreamGateway, Transport
@@ -66,6 +65,7 @@ class ControlPlane:
         """None while another server leads."""
         self.joining = JoinHandler(
             client_for=lambda token: Client(self.api.audited(_joining_user(token))), facts=cluster_facts(options),
+            authority=secret.authorities.server.certificate, needs_token=not options.discovery,
             broker_authority=secret.authorities.broker.certificate, admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - made below
         )  # fmt: skip
         self.snapshots = Snapshots(encryption, paths.snapshot_key)
@@ -121,6 +121,7 @@ class ControlPlane:
         group.create_task(self.access.controller.run(), name="board-access")
         renewal = CertificateRenewal(options, self.paths, context, self.broker.reload)
         group.create_task(renewal.run(), name="renewal")
+        group.create_task(serve_discovery(self.joining, lambda: renewal.options), name="discovery")
         if not options.settled:
             group.create_task(
                 _follow_address(renewal, self.joining, self.manager, self.secret), name="residence"
@@ -182,26 +183,19 @@ async def _is_revoked(client: Client, token: JoinToken) -> bool:
 
 def _joining_user(token: str) -> User:
     """Return who makes the request of a board that brought the join token of that id."""
-    return User(JOIN_USER, (MASTERS,), extra={JOIN_TOKEN: (token,)})
+    return User(JOIN_USER, (MASTERS,), extra={JOIN_TOKEN: (token,)} if token else {})
 
 
 def _routes(
     joining: JoinHandler, authority: bytes, snapshots: Snapshots, encryption: SecretsEncryption
 ) -> Mapping[str, Extra]:
-    async def join(body: bytes, _headers: Mapping[str, str], user: User | None) -> tuple[int, str, bytes]:
-        try:
-            answer = await joining.join(body, user)
-        except StatusError as error:
-            return error.code, "application/json", msgspec.json.encode(error.tree())
-        return 202 if isinstance(answer, str) else 200, "application/json", msgspec.json.encode(answer)
-
     async def show_authority(
         _body: bytes, _headers: Mapping[str, str], _user: User | None
     ) -> tuple[int, str, bytes]:
         return 200, "application/x-pem-file", authority
 
     return {
-        f"POST {JOIN_PATH}": join,
+        f"POST {JOIN_PATH}": joining.route,
         f"GET {AUTHORITY_PATH}": show_authority,
         f"GET {SNAPSHOT_PATH}": snapshots.get,
         f"GET {SNAPSHOT_KEY_PATH}": snapshots.get_key,

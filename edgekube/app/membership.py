@@ -4,17 +4,14 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.app.paths import AgentPaths
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_atomic
 
 JOIN_PATH = "/edgekube/v1/join"
 AUTHORITY_PATH = "/edgekube/v1/ca"
-
-
-class JoinRequest(msgspec.Struct, frozen=True, rename="camel"):
-    """A board's application: a PEM certificate request for `system:node:<name>`, signed with its key."""
-
-    csr: str
+ANOTHER_BOARD = "another board"
+"""Stands for the serial number of a key's board where that has none."""
 
 
 class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
@@ -47,19 +44,13 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         return ":" in self.cluster_dns
 
 
-class JoinAnswer(msgspec.Struct, frozen=True, rename="camel"):
-    """The node's certificates for API servers and brokers, the CA of the brokers (PEM), and the cluster's facts."""
-
-    certificates: str
-    broker_authority: str
-    facts: ClusterFacts
-
-
 class Membership(msgspec.Struct, frozen=True, rename="camel"):
     """The node's name and its cluster's settings."""
 
     node_name: str
     facts: ClusterFacts
+    server: str = ""
+    """URL of the API server that answered last."""
 
 
 class NotJoined(EdgekubeError):
@@ -77,3 +68,18 @@ def load(path: Path) -> Membership:
 def save(path: Path, membership: Membership) -> None:
     """Write the membership."""
     write_atomic(path, msgspec.json.encode(membership))
+
+
+def is_copied(paths: AgentPaths, serial: str) -> bool:
+    """Tell whether the key is another board's than the one with this serial number ("": it has none)."""
+    try:
+        owner = paths.key_serial.read_text(errors="replace")
+    except FileNotFoundError:
+        return False
+    # A new firmware may begin to tell a number, or cease to.
+    return owner == ANOTHER_BOARD or bool(owner and serial and owner != serial)
+
+
+def mark_copied(paths: AgentPaths) -> None:
+    """Note that the key is another board's."""
+    write_atomic(paths.key_serial, ANOTHER_BOARD.encode())

@@ -8,6 +8,8 @@ from edgekube.app.node_options import NodeOptions
 from edgekube.app.paths import DEFAULT, NODE_RUN, RUN
 
 API_PORT = 6443
+AUTO = "auto"
+"""Instead of a server's URL: look for it on the LAN."""
 NODE_PREFIX6 = 64
 """Bits of a node's share of the IPv6 pod addresses."""
 SERVICE_PREFIX6 = 108
@@ -56,6 +58,8 @@ class ServerOptions:
     """Bearer tokens: lines of `token,user,uid,"group1,group2"`."""
     anonymous_auth: bool = True
     """Whether requests without credentials are anonymous, rather than refused."""
+    discovery: bool = True
+    """Whether boards on the LAN may find this server by CoAP, and ask for approval without a token."""
     audit_policy_file: Path | None = None
     """An audit.k8s.io/v1 Policy."""
     audit_log_path: Path | None = None
@@ -132,6 +136,11 @@ def in_url(host: str) -> str:
     return f"[{host}]" if ":" in host else host
 
 
+def is_loopback(host: str) -> bool:
+    """Tell whether an address or name leads to this machine only."""
+    return host in {"localhost", "::1"} or host.startswith("127.")
+
+
 def _by_family(cidrs: str) -> tuple[ipaddress.IPv4Network | None, ipaddress.IPv6Network | None]:
     four: ipaddress.IPv4Network | None = None
     six: ipaddress.IPv6Network | None = None
@@ -155,7 +164,7 @@ class AgentOptions:
 
     data_dir: Path = DEFAULT / "agent"
     server: str = ""
-    """`https://host:6443`; needed once, to join."""
+    """`https://host:6443` or AUTO; needed once, to join."""
     token_file: Path | None = None
     await_token_file: bool = False
     """Whether a server that starts now will write the token file."""

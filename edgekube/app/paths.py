@@ -102,6 +102,16 @@ class AgentPaths:
         return self.root / "tls" / "node.key"
 
     @property
+    def key_serial(self) -> Path:
+        """The serial number of the board that the key was made on."""
+        return self.root / "tls" / "node.serial"
+
+    @property
+    def join_status(self) -> Path:
+        """Why the board waits, and its short codes, while it does."""
+        return self.root / "join-status.json"
+
+    @property
     def broker_authority(self) -> Path:
         """The CA certificate of the brokers."""
         return self.root / "tls" / "broker-ca.crt"

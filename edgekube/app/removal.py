@@ -12,8 +12,8 @@ class RemovalNotice(logging.Filter):
     def __init__(self, membership: Path) -> None:
         super().__init__()
         self._text = (
-            f"the broker refuses this board: its Node was deleted. To join again: rm {membership}, "
-            "and start the agent with a valid --token-file"
+            f"the broker refuses this board: its Node was deleted, or given to another board. To join again: rm {membership}, "
+            "and restart the agent"
         )
 
     def filter(self, record: logging.LogRecord) -> bool:

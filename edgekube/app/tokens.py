@@ -4,19 +4,21 @@ Join tokens: `edge1::<CA hash>::<id>.<secret>`.
 The hash is the SHA-256 of the cluster CA's DER form, so a joining node knows it talks to the
 right master before it has any certificate. `<id>.<secret>` is a Kubernetes bootstrap token, kept as
 a Secret `bootstrap-token-<id>` in kube-system (Kubernetes docs, "Authenticating with Bootstrap Tokens").
+`edge1::<CA hash>` alone has no secret: it tells a board which cluster to believe, and a person approves the board.
 """
 
 import re
 import secrets
+from collections.abc import Mapping
 from dataclasses import dataclass
 
+from edgekube.api.join_tokens import LABEL, SECRET_TYPE
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.errors import EdgekubeError
 
 ALPHABET = "abcdefghijklmnopqrstuvwxyz0123456789"
-PATTERN = re.compile(r"edge1::([0-9a-f]{64})::([a-z0-9]{6})\.([a-z0-9]{16})")
-SECRET_TYPE = "bootstrap.kubernetes.io/token"  # noqa: S105 - the type's name
+PATTERN = re.compile(r"edge1::([0-9a-f]{64})(?:::([a-z0-9]{6})\.([a-z0-9]{16}))?")
 GROUP = "system:bootstrappers"
 
 
@@ -33,12 +35,12 @@ class JoinToken:
     secret: str
 
     def __str__(self) -> str:
-        return f"edge1::{self.authority}::{self.bearer}"
+        return f"edge1::{self.authority}::{self.bearer}".removesuffix("::")
 
     @property
     def bearer(self) -> str:
-        """What goes into the Authorization header."""
-        return f"{self.id}.{self.secret}"
+        """The bootstrap token; "" for none."""
+        return f"{self.id}.{self.secret}" if self.id else ""
 
     @property
     def key(self) -> Key:
@@ -53,7 +55,7 @@ class JoinToken:
             raise InvalidToken(
                 "a join token looks like edge1::<64 hex digits>::<6 characters>.<16 characters>"
             )
-        return cls(*match.groups())
+        return cls(*match.groups(""))
 
     @classmethod
     def new(cls, authority: str) -> "JoinToken":
@@ -61,8 +63,10 @@ class JoinToken:
         return cls(authority, *("".join(secrets.choice(ALPHABET) for _ in range(size)) for size in (6, 16)))
 
 
-def secret_of(token: JoinToken, *, description: str, expiration: str = "") -> core_v1.Secret:
-    """Return the Secret that makes the server honour `token` until `expiration` (RFC 3339; "": for ever)."""
+def secret_of(
+    token: JoinToken, *, description: str, expiration: str = "", terms: Mapping[str, str] | None = None
+) -> core_v1.Secret:
+    """Return the Secret that makes the server honour `token` until `expiration` (RFC 3339; "": for ever), on further `terms`."""
     data = {
         "token-id": token.id,
         "token-secret": token.secret,
@@ -70,9 +74,12 @@ def secret_of(token: JoinToken, *, description: str, expiration: str = "") -> co
         "usage-bootstrap-signing": "false",
         "description": description,
         "expiration": expiration,
+        **(terms or {}),
     }
     return core_v1.Secret(
-        metadata=meta_v1.ObjectMeta(namespace=token.key.namespace, name=token.key.name),
+        metadata=meta_v1.ObjectMeta(
+            namespace=token.key.namespace, name=token.key.name, labels={LABEL: "true"}
+        ),
         type=SECRET_TYPE,
         string_data={name: value for name, value in data.items() if value},
     )

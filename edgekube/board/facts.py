@@ -67,6 +67,12 @@ def board_model(files: SystemFiles) -> str:
     return " ".join(name for name in names if name)
 
 
+def serial_number(files: SystemFiles) -> str:
+    """Return the number that the board's maker gave it; "" where the firmware tells none, or zeros."""
+    text = files.first("/proc/device-tree/serial-number", "/sys/firmware/devicetree/base/serial-number")
+    return re.sub(r"[^A-Za-z0-9.:-]", "", text)[:64] if text.strip("0") else ""
+
+
 def count_cpus(online: str) -> int:
     """Return how many CPUs a list such as "0-3,6" names."""
     ranges = (part.partition("-") for part in online.split(",") if part)

@@ -4,7 +4,7 @@ import argparse
 import socket
 from pathlib import Path
 
-from edgekube.app.options import AgentOptions
+from edgekube.app.options import AUTO, AgentOptions
 from edgekube.cli import node_flags
 from edgekube.cli.machine import NETWORKS, need_root, start_logging
 from edgekube.cli.parsing import NODE_NAME, UsageError, node_name
@@ -14,9 +14,16 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments of `agent`."""
     default = AgentOptions()
     parser.add_argument("--data-dir", type=Path, default=default.data_dir)
-    parser.add_argument("--server", default="", metavar="URL", help="https://HOST:6443, needed to join")
     parser.add_argument(
-        "--token-file", type=Path, help="a file with the line `edgekube token create` printed"
+        "--server",
+        default="",
+        metavar="URL",
+        help="https://HOST:6443, or auto to look for it on the LAN; needed to join",
+    )
+    parser.add_argument(
+        "--token-file",
+        type=Path,
+        help="a file with the line `edgekube token create` printed; without one, the board waits for approval",
     )
     parser.add_argument("--await-token-file", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--node-name", type=node_name, default="", help="default: the host name")
@@ -62,7 +69,7 @@ def options_of(options: argparse.Namespace) -> AgentOptions:
         raise UsageError(
             f"the host name {values['node_name']!r} is no name of a node; choose one by --node-name"
         )
-    if options.server and not options.server.startswith("https://"):
-        raise UsageError(f"--server {options.server}: write it as https://HOST:6443")
+    if options.server not in {"", AUTO} and not options.server.startswith("https://"):
+        raise UsageError(f"--server {options.server}: write it as https://HOST:6443, or {AUTO}")
     node = node_flags.take(values)
     return AgentOptions(node=node, **values)

@@ -51,6 +51,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         action="store_false",
         help="refuse requests without credentials",
     )
+    parser.add_argument(
+        "--no-discovery", dest="discovery", action="store_false",
+        help="do not answer CoAP on the LAN, and refuse new boards that have no join token",
+    )  # fmt: skip
     _add_audit(parser, default)
     parser.add_argument(
         "--cluster-cidr", default=default.cluster_cidr, metavar="CIDR[,CIDR]",

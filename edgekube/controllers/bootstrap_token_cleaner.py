@@ -1,12 +1,9 @@
 """Bootstrap token cleaner: deletes expired bootstrap tokens (pkg/controller/bootstrap/tokencleaner.go)."""
 
-import base64
-import binascii
-
+from edgekube.api.join_tokens import KEPT_SECONDS, LABEL, TokenTerms
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.control.clock import parse_time
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
@@ -16,13 +13,7 @@ NAMESPACE, TYPE = "kube-system", "bootstrap.kubernetes.io/token"
 
 def expiration_time(secret: core_v1.Secret) -> float | None:
     """Return when a token expires (Unix seconds): None for never, 0 if the time is invalid."""
-    text = secret.data.get("expiration", "")
-    if not text:
-        return None
-    try:
-        return parse_time(base64.b64decode(text).decode())
-    except (binascii.Error, ValueError):
-        return 0.0
+    return TokenTerms.parse(secret.data).end
 
 
 class BootstrapTokenCleaner:
@@ -40,6 +31,8 @@ class BootstrapTokenCleaner:
         due = None if secret is None or key.namespace != NAMESPACE else expiration_time(secret)
         if secret is None or due is None:
             return None
+        if LABEL in secret.metadata.labels:
+            due += KEPT_SECONDS
         if due > self._clock():
             return due - self._clock()
         await self._writer.delete(secret)

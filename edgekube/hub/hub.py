@@ -96,7 +96,7 @@ class Hub:
     ) -> None:  # fmt: skip
         self.sessions = NodeSessions(epoch)
         self.downlink = Downlink(downward or transport, topics, informers, self.sessions)
-        self.uplink = Uplink(self.sessions, self._node_connected)
+        self.uplink = Uplink(self.sessions, self._node_connected, self.downlink.controller.queue.add)
         self._pod_reports = PodReportWriter(clients, informers, self._mark_written)
         self._node_reports = NodeReportWriter(
             client, informers, self.sessions, self._mark_written, clients=clients, clock=clock

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
+from edgekube.hub.duplicates import DuplicateDetector
 from edgekube.hub.object_refs import ObjectRef
 from edgekube.transport.sequence import SequenceReceiver, SequenceSender
 from edgekube.transport.wire import MessageKind
@@ -25,6 +26,7 @@ class NodeSession:
 
     sender: SequenceSender
     receiver: SequenceReceiver = field(default_factory=SequenceReceiver)
+    agents: DuplicateDetector = field(default_factory=DuplicateDetector)
     connectivity: NodeConnectivity = NodeConnectivity.CONNECTED
     has_reported: bool = True
     """Whether it said anything since our own connection came up."""

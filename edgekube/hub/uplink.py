@@ -1,5 +1,6 @@
 """Receives nodes' messages and passes them to their handlers, by kind."""
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -8,7 +9,7 @@ from edgekube.hub.sessions import NodeConnectivity, NodeSessions
 from edgekube.transport.base import Message
 from edgekube.transport.sequence import MalformedMessage, ReceiveResult, decode, decode_body
 from edgekube.transport.topics import node_of
-from edgekube.transport.wire import Envelope, MessageKind
+from edgekube.transport.wire import DuplicateAgent, Envelope, MessageKind
 
 MAX_REPORT_BYTES = 4 << 20
 """Bytes that a node's message may have after decompression."""
@@ -22,6 +23,7 @@ class Uplink:
 
     sessions: NodeSessions
     node_connected: Callable[[str], None]
+    reply_waiting: Callable[[str], None] = lambda _node: None
     malformed: int = 0
     unknown_kinds: int = 0
     """Messages of kinds this hub does not know."""
@@ -44,6 +46,13 @@ class Uplink:
         session = self.sessions.get_or_create(node)
         if session.receiver.receive(envelope) is ReceiveResult.DUPLICATE:
             return
+        if session.agents.observe(envelope.epoch, asyncio.get_running_loop().time()):
+            notice = (MessageKind.DUPLICATE_AGENT, DuplicateAgent(session.agents.duplicate))
+            if all(kind is not MessageKind.DUPLICATE_AGENT for kind, _ in session.pending_replies):
+                session.pending_replies.append(notice)
+            self.reply_waiting(node)
+            if envelope.epoch == session.agents.duplicate:
+                return
         if envelope.kind != MessageKind.DISCONNECT:
             came = session.connectivity is not NodeConnectivity.CONNECTED or not session.has_reported
             session.connectivity, session.has_reported = NodeConnectivity.CONNECTED, True

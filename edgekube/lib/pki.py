@@ -168,6 +168,7 @@ def _load_request(pem: bytes) -> x509.CertificateSigningRequest:
         _ = csr.subject, csr.extensions, csr.public_key(), csr.is_signature_valid
     except (
         x509.DuplicateExtension,
+        x509.InvalidVersion,
         x509.UnsupportedGeneralNameType,
         UnsupportedAlgorithm,
         TypeError,
@@ -260,6 +261,24 @@ def not_after(certificate: bytes) -> datetime:
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc
 
 
+def common_name(certificate: bytes) -> str:
+    """Return the common name of a certificate's subject."""
+    return "".join(_attributes(x509.load_pem_x509_certificate(certificate).subject, NameOID.COMMON_NAME))
+
+
+def first_certificate(pem: bytes) -> bytes:
+    """Return the first certificate of a PEM text, and nothing else of it; raises ValueError."""
+    try:
+        return x509.load_pem_x509_certificate(pem).public_bytes(serialization.Encoding.PEM)
+    except x509.InvalidVersion as error:
+        raise ValueError(str(error)) from error
+
+
+def key_fingerprint(key: bytes) -> str:
+    """Return the SHA-256 of a PEM private key's public key, hex, as CertificateRequestInfo has it."""
+    return _key_digest(_private(key))
+
+
 def fingerprint(certificate: bytes) -> str:
     """Return the SHA-256 of the DER form, hex: what a join token carries."""
     der = x509.load_pem_x509_certificate(certificate).public_bytes(serialization.Encoding.DER)
@@ -328,8 +347,8 @@ def _values(names: Iterable[x509.GeneralName], kind: type[x509.GeneralName]) -> 
     return tuple(str(name.value) for name in names if isinstance(name, kind))
 
 
-def _key_digest(csr: x509.CertificateSigningRequest) -> str:
-    der = csr.public_key().public_bytes(
+def _key_digest(holder: x509.CertificateSigningRequest | ec.EllipticCurvePrivateKey) -> str:
+    der = holder.public_key().public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
     return hashlib.sha256(der).hexdigest()

@@ -13,8 +13,8 @@ import math
 import random
 import socket
 import ssl
-from collections.abc import Callable, Iterator
-from itertools import cycle
+from collections.abc import Callable, Sequence
+from itertools import count
 from urllib.parse import urlsplit
 
 import aiomqtt
@@ -79,8 +79,8 @@ class MqttTransport:
     async def run(self) -> None:
         """Connect to one broker after the other, deliver, reconnect with back-off; until cancelled."""
         loop = asyncio.get_running_loop()
-        turns: Iterator[tuple[str, str, int]] = cycle(self._addresses)
-        for tried, address in enumerate(turns, 1):
+        for tried in count(1):
+            address = self._addresses[(tried - 1) % len(self._addresses)]
             started = loop.time()
             _raise_if_cancelled()
             self._reconnect_requested.clear()
@@ -125,6 +125,11 @@ class MqttTransport:
     def on_connection_change(self, handler: Callable[[ConnectionState], None]) -> None:
         """Call `handler` when the connection comes up (subscriptions made) or is lost."""
         self._state_handlers.append(handler)
+
+    def set_brokers(self, brokers: Sequence[str]) -> None:
+        """Use these brokers from the next connection on; raises InvalidBrokerUrl."""
+        self._addresses = [_parse_broker_url(url) for url in brokers]
+        self._backoff.forget("connect")
 
     def reconnect(self) -> None:
         """Connect anew at once."""

@@ -44,6 +44,14 @@ class MessageKind(IntEnum):
     """node → hub: the data of a volume that is being deleted are removed."""
     MIRROR_POD = 16
     """node → hub: a static pod runs here; show it."""
+    DUPLICATE_AGENT = 30
+    """hub → node: two agents run with this node's key; the one of that epoch is refused."""
+
+
+class DuplicateAgent(msgspec.Struct, array_like=True, frozen=True):
+    """Names the agent that came second."""
+
+    epoch: str
 
 
 class Envelope(msgspec.Struct, array_like=True, frozen=True):

@@ -5,7 +5,7 @@ import sys
 
 SPARED = (
     # Of other programs: the server, joining, the command line's other verbs.
-    "aiohttp", "cryptography", "edgekube.apiserver", "edgekube.controllers", "edgekube.store", "grpc", "uvloop",
+    "aiocoap", "aiohttp", "cryptography", "edgekube.apiserver", "edgekube.controllers", "edgekube.store", "grpc", "uvloop",
     # Optional parts of podman-py and requests.
     "chardet", "charset_normalizer", "rich",
     # Loaded when they are needed: to pull an image, to probe by gRPC, to erase Secrets, to read manifests.

@@ -10,7 +10,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from edgekube.app.applicant import Applicant
+from edgekube.app.enrollment import Enrollment
+from edgekube.app.paths import AgentPaths
 from edgekube.app.tokens import JoinToken
+from edgekube.board.system_files import SystemFiles
 from edgekube.lib import pki
 
 
@@ -40,7 +44,7 @@ def server(tmp_path):
     context.load_cert_chain(tmp_path / "x.crt", tmp_path / "x.key")
     made.socket = context.wrap_socket(made.socket, server_side=True)
     made.authority = authority.certificate
-    thread = threading.Thread(target=made.serve_forever)
+    thread = threading.Thread(target=made.serve_forever, args=(0.01,))
     thread.start()
     yield made
     made.shutdown()
@@ -52,6 +56,8 @@ def server(tmp_path):
     ("authority", "join", "said"),
     [
         ((200, b"<html>"), None, "sends no certificate: it is no edgekube server"),
+        (None, (200, b"[]"), "its answer is malformed: it is no edgekube server of this version"),
+        (None, (403, b"\x1b[2Jno\nway"), "?[2Jno?way"),
         ((404, b"no such page"), None, "no such page"),
         (None, (409, json.dumps({"kind": "Status", "message": "the name belongs to another board"}).encode()), "the name belongs to another board"),
     ],
@@ -60,14 +66,31 @@ def test_why_a_board_cannot_join(server, tmp_path, authority, join, said):
     server.answers = {
         "/edgekube/v1/ca": authority or (200, server.authority), "/edgekube/v1/join": join,
     }  # fmt: skip
-    (tmp_path / "token").write_text(str(JoinToken.new(pki.fingerprint(server.authority))))
-    url = f"https://127.0.0.1:{server.server_port}"
-    done = subprocess.run(
-        [sys.executable, "-m", "edgekube.app.enroll", "--server", url, "--token-file", tmp_path / "token",
-         "--node-name", "pi", "--data-dir", tmp_path],
-        capture_output=True, text=True, check=False, timeout=50,
-    )  # fmt: skip
-    assert (done.returncode, done.stderr) == (1, f"join: {url}{' ' if 'sends' in said else ': '}{said}\n")
+    assert attempt(server, tmp_path, server.authority).endswith(f"{server.server_port}: {said}")
+
+
+def attempt(server, folder, authority):
+    applicant = Applicant.load(AgentPaths(folder), "pi", files=SystemFiles(folder))
+    enrollment = Enrollment(applicant, [f"https://127.0.0.1:{server.server_port}"], searches=False)
+    return enrollment.attempt(JoinToken.new(pki.fingerprint(authority))).text
+
+
+@pytest.mark.parametrize(
+    ("shown", "said"),
+    [
+        (["own"], "has another CA"),
+        (["true"], "CERTIFICATE_VERIFY_FAILED"),
+        (["true", "own"], "CERTIFICATE_VERIFY_FAILED"),
+    ],
+    ids=["its own CA", "the true CA", "the true CA with its own behind it"],
+)
+def test_a_false_master_gets_no_token_by_showing(server, tmp_path, shown, said):
+    known = {"own": server.authority, "true": pki.new_authority("true", datetime.now(UTC)).certificate}
+    server.answers = {
+        "/edgekube/v1/ca": (200, b"".join(known[each] for each in shown)),
+        "/edgekube/v1/join": (403, b"got it"),
+    }
+    assert said in attempt(server, tmp_path, known["true"])
 
 
 @pytest.mark.parametrize(

@@ -1,28 +1,14 @@
 """Tokens, certificates of boards, and the server's credentials."""
 
-import asyncio
-from types import SimpleNamespace
-
-import msgspec
 import pytest
 from cryptography import x509
 
-from edgekube.api.errors import Conflict, Forbidden
-from edgekube.apiserver.audit.auditor import Auditor
-from edgekube.apiserver.audit.policy import EVERYTHING
-from edgekube.apiserver.authn.user import User
 from edgekube.app import credentials
-from edgekube.app.join import JoinHandler
-from edgekube.app.membership import ClusterFacts, JoinRequest, Membership, NotJoined, load, save
+from edgekube.app.membership import ClusterFacts, Membership, NotJoined, load, save
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.app.signing import board_signer
-from edgekube.app.tokens import GROUP, InvalidToken, JoinToken, secret_of
-from edgekube.client.typed import Client
-from edgekube.control.events import EventBroadcaster
-from edgekube.control.informer import Informers
-from edgekube.controllers.certificates import boards
-from edgekube.controllers.context import ControllerContext, ControllerOptions
+from edgekube.app.tokens import InvalidToken, JoinToken, secret_of
 from edgekube.lib import pki
 
 FACTS = ClusterFacts(
@@ -45,42 +31,6 @@ def test_a_board_gets_a_certificate_for_each_audience(tmp_path):
     assert subject_of(broker) == f"CN={'ab' * 16}"
     assert pki.is_issued_by(api, authorities.client.certificate)
     assert pki.is_issued_by(broker, authorities.broker.certificate)
-
-
-async def test_boards_get_answers_and_their_requests_are_in_the_audit_log(api_server, api_client, tmp_path):
-    """A name is taken by its first key; what a person has to approve the board asks for until then."""
-    authorities = credentials.prepare(ServerOptions(data_dir=tmp_path), ServerPaths(tmp_path)).authorities
-    written = []
-
-    async def admitted(_node):
-        return None
-
-    api_server.handler._auditor = Auditor(EVERYTHING, SimpleNamespace(put=written.append))
-    user = User(boards.JOIN_USER, ("system:masters",), extra={"edgekube.io/join-token": ("abcdef",)})
-    handler = JoinHandler(
-        client_for=lambda _token: Client(api_server.audited(user)), broker_authority=b"CA", facts=FACTS,
-        admitted=admitted,
-    )  # fmt: skip
-    informers, options = Informers(api_client), ControllerOptions(sign_board=board_signer(authorities))
-    context = ControllerContext(api_client, informers, options, EventBroadcaster(api_client, options.clock))
-    running = [asyncio.create_task(part.run()) for part in (boards.build(context), informers)]
-
-    async def join(serial):
-        subject = pki.Subject(name="system:node:pi", organizations=("system:nodes",), serial=serial)
-        body = msgspec.json.encode(JoinRequest(pki.request(pki.new_key(), subject).decode()))
-        return await handler.join(body, User("system:bootstrap:abcdef", (GROUP,)))
-
-    with pytest.raises(Forbidden, match="bootstrap token"):
-        await handler.join(b"{}", User("jane", ("system:masters",)))
-    assert (await join("s1")).facts == FACTS
-    with pytest.raises(Conflict, match="kubectl delete node pi"):
-        await join("s2")
-    waiting = await join("s1")
-    assert waiting.startswith("board-pi-")
-    assert b'"abcdef"' in written[0]
-    for task in running:
-        task.cancel()
-    await asyncio.gather(*running, return_exceptions=True)
 
 
 def subject_of(pem):

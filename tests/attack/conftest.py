@@ -19,6 +19,7 @@ from edgekube.app.paths import AgentPaths
 ROLES = {
     "as_board": "stolen board", "test_stolen_board": "stolen board", "test_removed_board": "stolen board",
     "test_stolen_card": "stolen board", "test_decoding": "stolen board",
+    "as_applicant": "joining", "test_joining": "joining", "test_enroll": "joining",
     "as_pod": "pod", "test_rooted_files": "pod",
     "as_user": "user", "test_privilege_escalation": "user", "test_pulled_images": "user", "test_cluster_ports": "user",
     "as_stranger": "stranger", "test_forged_sources": "stranger", "test_connections": "stranger",
@@ -36,6 +37,8 @@ def pytest_terminal_summary(terminalreporter):
             role = ROLES.get(Path(module).stem, Path(module).stem)
             attack = name.rpartition("::")[2].removeprefix("test_").replace("_", " ")
             terminalreporter.write_line(f"{role:13} {word:12} {attack}")
+            for label, value in getattr(report, "user_properties", ()):
+                terminalreporter.write_line(f"{'':28} {label}: {value}")
 
 
 @dataclass(frozen=True)

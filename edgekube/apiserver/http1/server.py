@@ -49,6 +49,8 @@ _MALFORMED = (HttpProcessingError, web.RequestPayloadError)
 """What aiohttp raises for requests that are not HTTP, or not what their headers say."""
 UNKNOWN_USER = User("")
 """The user in audit events of requests with invalid credentials."""
+PEER_HEADER = ":peer"
+"""Among the headers that an extra route gets: the client's IP address, whatever the client says."""
 
 ExtraRoute = Callable[[bytes, Mapping[str, str], User | None], Awaitable[tuple[int, str, bytes]]]
 """A route of the composition root: (body, headers, user) → (code, content type, body)."""
@@ -149,7 +151,8 @@ class HttpServer:
         self, extra: ExtraRoute, raw: web.BaseRequest, headers: Mapping[str, str], user: User
     ) -> web.StreamResponse:
         known = None if user.name == ANONYMOUS.name else user
-        code, content_type, body = await extra(await _body(raw, user), headers, known)
+        peer = (raw.remote or "::").removeprefix("::ffff:")
+        code, content_type, body = await extra(await _body(raw, user), {**headers, PEER_HEADER: peer}, known)
         return await self._send(raw, headers, Response(code=code, content_type=content_type, body=body))
 
     async def _send(

@@ -21,6 +21,9 @@ class Verb(NamedTuple):
 
 
 VERBS = (
+    Verb("list", "list the cluster's boards, and those that wait for approval", "list_boards", api=True),
+    Verb("approve", "let boards in that wait for approval", "approve", api=True),
+    Verb("deny", "refuse boards that wait for approval", "deny", api=True),
     Verb("remove", "remove boards from the cluster and refuse their certificates", "remove", api=True),
 )  # fmt: skip
 

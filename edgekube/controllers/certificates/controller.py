@@ -39,7 +39,7 @@ class CertificateSigningRequestReconciler:
             return None
         state = signers.request_state(request.status)
         begun = self._times.parse(signers.state_since(request))
-        due = (begun or self._clock()) + signers.EXPIRY_SECONDS[state]
+        due = (begun or self._clock()) + signers.expiry_seconds(request)
         if due <= self._clock():
             await self._writer.delete(request)
             return None

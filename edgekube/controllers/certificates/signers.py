@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
+from edgekube.api.boards import SIGNER
 from edgekube.api.types.certificates_v1 import CertificateSigningRequest, CertificateSigningRequestStatus
 
 API_CLIENT = "kubernetes.io/kube-apiserver-client"
@@ -11,6 +12,7 @@ KUBELET_CLIENT = "kubernetes.io/kube-apiserver-client-kubelet"
 KUBELET_SERVING = "kubernetes.io/kubelet-serving"
 NODES, NODE = "system:nodes", "system:node:"
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?")
+SERIAL = re.compile(r"[A-Za-z0-9.:-]{0,64}")
 JOIN_TOKEN = "edgekube.io/join-token"  # noqa: S105 - a key
 """Extra field of the user who requests a board's certificates: the ID of the join token."""
 MIN_LIFETIME_SECONDS, MAX_LIFETIME_SECONDS = 600.0, 365 * 86400.0
@@ -88,6 +90,8 @@ def check_board(info: CertificateRequestInfo, usages: frozenset[str]) -> str:
     """Return why a request to the signer of boards is invalid, "" if it is valid."""
     if not NODE_NAME.fullmatch(info.name.removeprefix(NODE)):
         return "subject common name is not system:node: and a name of lower case letters, digits, '-' or '.'"
+    if not SERIAL.fullmatch(info.serial):
+        return "subject serial number is not at most 64 letters, digits, '-', '.' or ':'"
     return _kubelet_client(info, usages) or ("" if info.key else "the request is not signed with its key")
 
 
@@ -167,6 +171,18 @@ EXPIRY_SECONDS = {
     "Approved": 3600.0,
 }
 """Time after which a request is deleted, by state (pkg/controller/certificates/cleaner)."""
+DENIED_BOARD_SECONDS = 30 * 86400.0
+"""A board asks for ever, and is listed again as soon as its denial is gone."""
+
+
+def expiry_seconds(request: CertificateSigningRequest) -> float:
+    """Return how long a request is kept in its state."""
+    state = request_state(request.status)
+    return (
+        DENIED_BOARD_SECONDS
+        if (state, request.spec.signer_name) == ("Denied", SIGNER)
+        else EXPIRY_SECONDS[state]
+    )
 
 
 def state_since(request: CertificateSigningRequest) -> str:

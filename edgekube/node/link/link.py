@@ -33,6 +33,7 @@ from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
     TIME_REQUEST,
     Ack,
+    DuplicateAgent,
     MessageKind,
     MirrorPod,
     NodeStatusReport,
@@ -89,6 +90,11 @@ class NodeLink:
         self._inbound.subscribe(transport, topics, node)
         self.switch.register(MessageKind.WRITTEN, Written, lambda _e, body: self._confirmed(body))
         self.switch.register(MessageKind.REPLY, Reply, lambda _e, body: self._requests.answer(body))
+        self.switch.register(
+            MessageKind.DUPLICATE_AGENT, DuplicateAgent, lambda _e, body: self._duplicate_found(body)
+        )
+        self.refused = asyncio.Event()
+        """Set when the hub says that another agent runs with this key, and was there first."""
         self.cache.pods.subscribe(self._pod_changed)
         transport.on_connection_change(self._state)
 
@@ -255,6 +261,17 @@ class NodeLink:
         self._outbox.again(everything=False)
         self._told.set()
         self._want(everything=False)
+
+    def _duplicate_found(self, body: DuplicateAgent) -> None:
+        if body.epoch == self._sender.epoch:
+            self.refused.set()
+            return
+        message = "A second board connected with a copy of this node's key, and is refused. See: edgekube board list"
+        self.event(
+            NodeEvent("v1/nodes", Key("", self._node), self._node, "Warning", "DuplicateBoard", message)
+        )
+        # The other one has reported in our name.
+        self._want(everything=True)
 
     def _want(self, *, everything: bool) -> None:
         if everything:

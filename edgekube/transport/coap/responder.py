@@ -1,0 +1,123 @@
+"""
+The server's end: answers discovery and passes applications on.
+
+With aiocoap's messages but not its server, which remembers every request for 247 s (RFC 7252, 4.5) and assembles
+blocks of any length: strangers would decide on its memory. Both requests are idempotent, so nothing need be remembered.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import Awaitable, Callable
+from ipaddress import ip_address
+from typing import Any
+
+import aiocoap
+from aiocoap.numbers import ContentFormat
+
+from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
+from edgekube.transport.coap import link
+
+log = logging.getLogger(__name__)
+
+WORKERS, MAX_QUEUED = 4, 32
+QUERIES = frozenset({f"rt={link.RESOURCE_TYPE}", "rt=edgekube*", "rt=edgekube.*", "rt=*"})
+
+ApplicationHandler = Callable[[bytes, str], Awaitable[tuple[int, bytes]]]
+"""Takes an application and its source address; returns an HTTP status code and JSON."""
+
+
+class JoinResponder:
+    """Serves `/.well-known/core` and the join resource to neighbours on the interfaces it is given."""
+
+    def __init__(self, offer: Callable[[], link.ServerOffer], handle: ApplicationHandler) -> None:
+        self._offer, self._handle = offer, handle
+        self._interfaces: link.Interfaces = {}
+        self._sockets: dict[tuple[socket.AddressFamily, int], socket.socket] = {}
+        self._queue: asyncio.Queue[tuple[socket.socket, aiocoap.Message, Any]] = asyncio.Queue(MAX_QUEUED)
+        # Apart, so that a flood of applications keeps no member from finding its server.
+        self._searches = SourceRateLimit(each=TokenBucket(2.0, 20), total=TokenBucket(200.0, 400))
+        self._applications = SourceRateLimit(each=TokenBucket(1.0, 10), total=TokenBucket(10.0, 100))
+
+    def set_interfaces(self, interfaces: link.Interfaces) -> None:
+        """Listen on these interfaces, and on no others."""
+        loop = asyncio.get_running_loop()
+        known, self._interfaces = self._interfaces, interfaces
+        wanted = {(family, index) for index in interfaces for family in link.GROUPS}
+        for key in self._sockets.keys() - wanted:
+            loop.remove_reader(self._sockets[key].fileno())
+            self._sockets.pop(key).close()
+        for family, index in wanted - self._sockets.keys():
+            try:
+                sock = self._sockets[family, index] = link.link_socket(family, index, listening=True)
+            except OSError as error:
+                if index not in known:
+                    log.warning(
+                        "no discovery on interface %d, %s, UDP port %d: %s",
+                        index,
+                        family.name,
+                        link.PORT,
+                        error,
+                    )
+            else:
+                loop.add_reader(sock.fileno(), self._receive, sock, index)
+
+    async def run(self) -> None:
+        """Answer applications until cancelled, then close the sockets."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(WORKERS):
+                    group.create_task(self._work(), name="coap-applications")
+        finally:
+            self.set_interfaces({})
+
+    def _receive(self, sock: socket.socket, index: int) -> None:
+        try:
+            datagram, source = sock.recvfrom(link.MAX_DATAGRAM_BYTES)
+        except OSError:
+            return
+        limit = self._searches if datagram[1:2] == bytes([aiocoap.GET]) else self._applications
+        if not self._is_neighbour(source[0], index) or not limit.take(
+            source[0], asyncio.get_running_loop().time()
+        ):
+            return
+        request = link.decode_message(datagram)
+        if request is None or request.mtype not in {aiocoap.CON, aiocoap.NON}:
+            return
+        target = (request.code, request.opt.uri_path)
+        if target == (aiocoap.GET, link.CORE_PATH) and QUERIES.issuperset(request.opt.uri_query):
+            payload = self._offer().encode()
+            response = aiocoap.Message(
+                code=aiocoap.CONTENT, payload=payload, content_format=ContentFormat.LINKFORMAT
+            )
+            _respond(sock, request, response, source)
+        elif target == (aiocoap.POST, link.JOIN_PATH):
+            if not self._queue.full():
+                self._queue.put_nowait((sock, request, source))
+        elif request.mtype == aiocoap.CON and request.code.is_request():
+            _respond(sock, request, aiocoap.Message(code=aiocoap.NOT_FOUND), source)
+
+    def _is_neighbour(self, source: str, index: int) -> bool:
+        address = ip_address(source)
+        return address.is_link_local or any(address in own.network for own in self._interfaces[index])
+
+    async def _work(self) -> None:
+        while True:
+            sock, request, source = await self._queue.get()
+            try:
+                status, payload = await self._handle(request.payload, source[0].partition("%")[0])
+            except Exception:
+                # What a stranger sent must not end the server.
+                log.exception("application from %s", source[0])
+                continue
+            code = aiocoap.Code(status // 100 << 5 | status % 100)
+            response = aiocoap.Message(code=code, payload=payload, content_format=ContentFormat.JSON)
+            _respond(sock, request, response, source)
+
+
+def _respond(sock: socket.socket, request: aiocoap.Message, response: aiocoap.Message, source: Any) -> None:
+    response.mtype = aiocoap.ACK if request.mtype == aiocoap.CON else aiocoap.NON
+    response.mid, response.token = request.mid, request.token
+    with contextlib.suppress(OSError):  # As if it was lost: the board asks again.
+        sock.sendto(response.encode(), source)

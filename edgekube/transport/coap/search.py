@@ -1,0 +1,87 @@
+"""The board's end: asks every LAN for servers, and leaves an application. Blocking."""
+
+import asyncio
+import contextlib
+import secrets
+import select
+import socket
+import time
+from collections.abc import Iterable, Iterator, Sequence
+
+import aiocoap
+from aiocoap.error import Error as CoapError
+from aiocoap.numbers import ContentFormat
+
+from edgekube.transport.base import Disconnected
+from edgekube.transport.coap import link
+
+QUESTIONS, GATHER_SECONDS = 3, 0.4
+"""Multicast is not acknowledged: the question is repeated, and answers are gathered for a fixed time after each."""
+MAX_SOURCES = 4096
+APPLY_SECONDS = 8.0
+
+
+def find_servers(interfaces: Iterable[int]) -> dict[link.ServerOffer, str]:
+    """
+    Return the offers on the interfaces with these indexes, each with the host it came from as URIs have it.
+
+    By sockets of our own: a request of aiocoap ends with the first answer, and leaves by one interface.
+    """
+    question = aiocoap.Message(
+        code=aiocoap.GET, uri_path=link.CORE_PATH, uri_query=(f"rt={link.RESOURCE_TYPE}",)
+    )
+    question.mtype, question.token = aiocoap.NON, secrets.token_bytes(8)
+    offers: dict[str, link.ServerOffer] = {}
+    with contextlib.ExitStack() as stack:
+        sockets = []
+        for index in interfaces:
+            for family in link.GROUPS:
+                with contextlib.suppress(OSError):  # A kernel without IPv6, an interface that went away.
+                    sockets.append(stack.enter_context(link.link_socket(family, index, listening=False)))
+        for _ in range(QUESTIONS):
+            question.mid = secrets.randbits(16)
+            for sock in sockets:
+                with contextlib.suppress(OSError):  # No address of that family yet.
+                    sock.sendto(question.encode(), (link.GROUPS[sock.family], link.PORT))
+            for host, answer in _answers(sockets):
+                offer = link.ServerOffer.decode(answer.payload) if answer.token == question.token else None
+                if offer is not None and len(offers) < MAX_SOURCES:
+                    offers[host] = offer
+    # IPv4 last, so that it wins: the server lists the address, and people know their boards by that one.
+    return {offers[host]: host for host in sorted(offers, reverse=True)}
+
+
+def _answers(sockets: Sequence[socket.socket]) -> Iterator[tuple[str, aiocoap.Message]]:
+    deadline = time.monotonic() + GATHER_SECONDS
+    while (left := deadline - time.monotonic()) > 0:
+        for sock in select.select(sockets, (), (), left)[0]:
+            try:
+                datagram, (host, _port, *scope) = sock.recvfrom(link.MAX_DATAGRAM_BYTES)
+                if scope:
+                    host = f"[{host}%{socket.if_indextoname(scope[1])}]"
+            except OSError:
+                continue
+            if (answer := link.decode_message(datagram)) is not None:
+                yield host, answer
+
+
+def post_application(host: str, application: bytes) -> tuple[int, bytes]:
+    """Return the answer's code, written as HTTP's, and its JSON; raises Disconnected."""
+    try:
+        answer = asyncio.run(_post(host, application))
+    except (CoapError, OSError, ValueError) as error:
+        raise Disconnected(f"coap://{host}: {str(error) or 'no answer'}") from error
+    return (answer.code >> 5) * 100 + (answer.code & 31), answer.payload
+
+
+async def _post(host: str, application: bytes) -> aiocoap.Message:
+    uri = f"coap://{host}/{'/'.join(link.JOIN_PATH)}"
+    request = aiocoap.Message(
+        code=aiocoap.POST, uri=uri, payload=application, content_format=ContentFormat.JSON
+    )
+    context = await aiocoap.Context.create_client_context(transports=["udp6"])
+    try:
+        async with asyncio.timeout(APPLY_SECONDS):
+            return await context.request(request, handle_blockwise=False).response
+    finally:
+        await context.shutdown()
