@@ -38,6 +38,8 @@ async def keep(link: NodeLink, paths: AgentPaths) -> None:
         if wanted and link.connected:
             try:
                 await renew(link, paths)
+                # Under a wrong clock the new one is due as well.
+                wanted = False
             except Disconnected as error:
                 log.warning("the node's certificate is not renewed yet: %s", error)
         await asyncio.sleep(AGAIN if wanted else LOOK)

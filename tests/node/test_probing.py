@@ -308,3 +308,13 @@ async def test_a_runtime_that_is_down_fails_no_probe(rig, pod_of):
     rig.machine.down = False
     await asyncio.sleep(120)
     assert rig.notes.last().container_statuses[0].restart_count == 0
+
+
+@pytest.mark.looptime
+async def test_a_container_that_was_started_under_a_clock_ahead_is_probed(rig, pod_of):
+    rig.machine.programs["check"] = Switch(0)
+    true_time = rig.machine.now
+    rig.machine.now = lambda: true_time() + 400 * 86400
+    rig.start()
+    rig.put(probed(pod_of, readiness={}))
+    await rig.until(lambda: ready(rig))

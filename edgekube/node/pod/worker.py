@@ -329,7 +329,7 @@ def _resizes(status: core_v1.PodStatus | None) -> bool:
 
 def placed(info: ContainerInfo, times: RecordedTimes) -> ContainerInfo:
     """Return a container with its times as the clock is set now."""
-    begun, ended = (times.place(told) if told else told for told in (info.started_at, info.finished_at))
+    begun, ended = (times.past(told) if told else told for told in (info.started_at, info.finished_at))
     if (begun, ended) == (info.started_at, info.finished_at):
         return info
     return replace(info, started_at=begun, finished_at=ended)
