@@ -90,9 +90,9 @@ class Schedule:
         return found if found is not None and found > after else None
 
 
-def parse(text: str, zone: str = "") -> Schedule:
-    """Read a schedule; `zone` is an IANA name, "" is UTC; raises CronError."""
-    where = _zone(zone)
+def parse(text: str, zone: str = "", *, local: tzinfo = UTC) -> Schedule:
+    """Read a schedule; `zone` is an IANA name, "" is `local`; raises CronError."""
+    where = _zone(zone) if zone else local
     text = text.strip()
     if text.startswith(("TZ=", "CRON_TZ=")):
         named, _, text = text.partition(" ")

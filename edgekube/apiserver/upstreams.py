@@ -48,7 +48,7 @@ class UpstreamRouter:
         return await proxy.serve(raw, request)
 
     async def _proxied(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
-        from edgekube.apiserver.kubelet import KubeletEndpoints  # noqa: PLC0415
+        from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints  # noqa: PLC0415
         from edgekube.apiserver.proxy.handler import ProxyHandler  # noqa: PLC0415
 
         kubelet = KubeletEndpoints(self._handler, self._summaries)

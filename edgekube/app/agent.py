@@ -9,6 +9,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from edgekube.app import nameservers, nodecertificate, open_files, single_heap
+from edgekube.app.child_process import keep_module_running
 from edgekube.app.joining import ServerSearch, ensure_member, leave_if_copied, stop_when_refused
 from edgekube.app.membership import ClusterFacts, Membership
 from edgekube.app.node_network import NetworkOptions, NodeNetwork, current_node_ips
@@ -30,13 +31,16 @@ from edgekube.node.kubelet import Kubelet
 from edgekube.node.link.link import NodeLink
 from edgekube.node.node_address import AddressPreference
 from edgekube.node.shutdown import MARKER, is_machine_shutting_down
+from edgekube.node.system_pods import DNS
 from edgekube.node.time_sync import TimeSync
 from edgekube.proxy import proxy_health
 from edgekube.proxy.address_announcer import ServiceAddressAnnouncer
 from edgekube.proxy.dns.server import DnsServer
+from edgekube.proxy.localhost_ports import LocalhostNodePorts
 from edgekube.proxy.network_policies import NetworkPolicyEnforcer
 from edgekube.proxy.network_problems import NetworkProblemDetector
 from edgekube.proxy.reserved_ports import PortGuard
+from edgekube.proxy.service_plan import DNS_LISTEN_PORT
 from edgekube.proxy.services import ServiceProxy
 from edgekube.runtime.podman.runtime import open_runtime
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
@@ -121,12 +125,19 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         link.cache, rules, name, network=policies.open_network, own_addresses=own, health_port=proxy_health.PORT,
         guard=guard,
     )  # fmt: skip
+    config = _kubelet(options, facts, name, network.node_ips)
     kubelet = Kubelet(
         cache=link.cache, reporter=link, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=paths.podman),
-        config=_kubelet(options, facts, name, network.node_ips),
+        config=config,
     )  # fmt: skip
     link.serve_streams(kubelet.stream_handler)
-    dns = DnsServer(link.cache, addresses=own, domain=facts.cluster_domain, upstreams=nameservers.read(own))
+    dns = DnsServer(
+        link.cache,
+        addresses=own,
+        domain=facts.cluster_domain,
+        upstreams=nameservers.read(own, settings=config.resolv_conf),
+        port=DNS_LISTEN_PORT,
+    )
     announcer = AddressAnnouncer(dual_stack_socket())
     diagnosis = NetworkProblemDetector(
         link, name, rules, NftablesForeignRules(), sample_packets=network.sample_packets
@@ -158,8 +169,14 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         group.create_task(proxy.run(), name="proxy")
         group.create_task(diagnosis.run(), name="diagnosis")
         group.create_task(policies.run(), name="policies")
-        group.create_task(dns.run(), name="dns")
-        group.create_task(nameservers.follow(own, dns.set_upstreams), name="nameservers")
+        group.create_task(kubelet.system_pods.run(DNS, dns.run), name="dns")
+        group.create_task(LocalhostNodePorts(link.cache).run(), name="localhost-ports")
+        if config.port:
+            served = (config.port, config.data_dir, config.summary_file)
+            group.create_task(keep_module_running("edgekube.app.kubelet_api", *served), name="kubelet-api")
+        group.create_task(
+            nameservers.follow(own, dns.set_upstreams, settings=config.resolv_conf), name="nameservers"
+        )
         group.create_task(announcer.run(), name="announcer")
         group.create_task(ServiceAddressAnnouncer(link.cache, announcer, name).run(), name="announced")
 
@@ -215,4 +232,5 @@ def _kubelet(
         cluster_domain=facts.cluster_domain, cgroup_root=options.cgroup_root, service_cidr=facts.service_cidr,
         run_dir=options.run_dir, max_pods=node.max_pods, kube_reserved=node.kube_reserved,
         system_reserved=node.system_reserved, eviction=node.eviction, image_gc=node.image_gc, manifests=node.manifests,
+        **node.kubelet,
     )  # fmt: skip

@@ -1,9 +1,16 @@
 """Child processes that end with this process."""
 
+import asyncio
 import ctypes
+import logging
 import os
 import signal
+import sys
 from collections.abc import Callable
+
+from edgekube.lib.aio import RESTART_SECONDS
+
+log = logging.getLogger(__name__)
 
 PR_SET_PDEATHSIG = 1
 
@@ -19,3 +26,19 @@ def die_with_parent(parent: int) -> Callable[[], None]:
             leave(1)
 
     return prepare
+
+
+async def keep_module_running(module: str, *arguments: object) -> None:
+    """Run a module of ours as a process, again when it ends, until cancelled."""
+    while True:
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", module, *map(str, arguments), stdin=asyncio.subprocess.DEVNULL,
+            preexec_fn=die_with_parent(os.getpid()),
+        )  # fmt: skip
+        try:
+            log.error("%s exited with code %d", module, await process.wait())
+        finally:
+            if process.returncode is None:
+                process.terminate()
+                await process.wait()
+        await asyncio.sleep(RESTART_SECONDS)

@@ -12,15 +12,20 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
+
 from edgekube.app import membership
 from edgekube.app.membership import ClusterFacts, NotJoined
 from edgekube.app.paths import NODE_RUN, AgentPaths
+from edgekube.lib.files import write_atomic
 from edgekube.lib.mounts import unmount_below
 from edgekube.network.config import NodeNetworkConfig
 from edgekube.network.linux import LinuxPodNetwork
 from edgekube.network.nftables.policy_rules import NftablesPolicyRules
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
+from edgekube.node.config import MOUNT_RECORDS
+from edgekube.node.volumes.network.mounts import read_records
 
 TERMINATION_TIMEOUT_SECONDS = 10.0
 """Seconds pods' processes may take to be gone."""
@@ -34,6 +39,11 @@ def clear_node(paths: AgentPaths, cgroup: str) -> None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(0.05)
+    for file, record in read_records(paths.root / MOUNT_RECORDS).items():
+        # The next agent has to mount it again, also in this boot.
+        write_atomic(file, msgspec.json.encode(msgspec.structs.replace(record, boot_id="")))
+        for place in filter(None, (record.target, record.staging)):
+            unmount_below(Path(place).parent)
     for folder in (paths.root, NODE_RUN):
         unmount_below(folder)
     with contextlib.suppress(NotJoined):

@@ -1,16 +1,26 @@
 """Resource options of a node, in the syntax of kubelet's flags."""
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from edgekube.api import quantity
+from edgekube.api.node_labels import forbidden_labels
 from edgekube.lib.duration import parse_duration
 from edgekube.node.config import ImageGcSettings
 from edgekube.node.eviction.settings import BadThreshold, EvictionSettings, parse_amount
 
 SHARED_DISK = ("--eviction-hard", "memory.available<100Mi", "--image-gc-high-threshold", "100")
 """Flags for nodes in sandboxes: they share the machine's disk, and must not act when it is full."""
+KUBELET_DEFAULTS: Mapping[str, Any] = {
+    "pod_logs_dir": Path("/var/log/pods"),
+    "root_dir": Path("/var/lib/kubelet"),
+    "system_pods": ("kube-dns", "metrics-server"),
+}
+"""Where a real node's KubeletConfig differs from that of one which keeps to its own folders."""
+_NAME, _DNS_LABEL = r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?", r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +40,77 @@ class NodeOptions:
     """How long the pods may take together when the machine is shut down; 0: they are not ended, as at the kubelet."""
     shutdown_grace_critical: float = 0.0
     """The part of it that is kept for critical pods."""
+    kubelet: Mapping[str, Any] = field(default_factory=lambda: dict(KUBELET_DEFAULTS))
+    """Further fields of KubeletConfig, by name."""
+
+
+def labels(text: str) -> dict[str, str]:
+    """Return `disk=ssd,room=` as a mapping; raises ValueError, also for labels that only an administrator may set."""
+    found = dict(_label(part) for part in _words(text))
+    for key in forbidden_labels(found, {}) + [key for key in found if key == "kubernetes.io/hostname"]:
+        raise ValueError(f"a node may not give itself {key}; use: kubectl label node NAME {key}={found[key]}")
+    return found
+
+
+def taints(text: str) -> tuple[tuple[str, str, str], ...]:
+    """Return key, value and effect of each of `gpu=true:NoSchedule,slow:PreferNoSchedule`; raises ValueError."""
+    found = []
+    for part in _words(text):
+        pair, _, effect = part.rpartition(":")
+        if effect not in {"NoSchedule", "PreferNoSchedule", "NoExecute"}:
+            raise ValueError(f"{part!r} should end in :NoSchedule, :PreferNoSchedule or :NoExecute")
+        found.append((*_label(pair), effect))
+    return tuple(found)
+
+
+def sysctls(text: str) -> tuple[str, ...]:
+    """Return the patterns of `net.ipv4.ip_forward,kernel.msg*`; raises ValueError for those of the whole machine."""
+    from edgekube.node.pod.sysctls import IPC, NET  # noqa: PLC0415 - loads the API's types
+
+    found = tuple(part.replace("/", ".") for part in _words(text))
+    for pattern in found:
+        if not pattern.startswith((NET, *IPC)) or not re.fullmatch(r"[a-z0-9_.-]+\*?", pattern):
+            raise ValueError(f"the sysctl {pattern!r} is not known to be namespaced")
+    return found
+
+
+def log_size(text: str) -> int:
+    """Return the bytes of `10Mi`; raises ValueError."""
+    _quantity(text)
+    if quantity.value(text) < 1024:
+        raise ValueError(f"{text} is less than 1Ki")
+    return quantity.value(text)
+
+
+def log_files(text: str) -> int:
+    """Return a number of log files; raises ValueError."""
+    if int(text) < 2:
+        raise ValueError("must be at least 2")
+    return int(text)
+
+
+def system_pods(text: str) -> tuple[str, ...]:
+    """Return which parts of the agent are shown as pods; raises ValueError."""
+    known = KUBELET_DEFAULTS["system_pods"]
+    if not set(_words(text)) <= set(known):
+        raise ValueError(f"choose from {', '.join(known)}")
+    return _words(text)
+
+
+def _label(text: str) -> tuple[str, str]:
+    # Not by api.validation, which would stay in the agent's memory.
+    key, _, value = text.partition("=")
+    if not re.fullmatch(
+        rf"((?=[^/]{{1,253}}/){_DNS_LABEL}(\.{_DNS_LABEL})*/)?{_NAME}=({_NAME})?", f"{key}={value}"
+    ):
+        raise ValueError(
+            f"{text!r} should be [domain/]name=value, each of at most 63 letters, digits, '-', '_' or '.'"
+        )
+    return key, value
+
+
+def _words(text: str) -> tuple[str, ...]:
+    return tuple(filter(None, (word.strip() for word in text.split(","))))
 
 
 def resources(text: str) -> dict[str, str]:
@@ -68,7 +149,7 @@ def _checked(found: dict[str, str], *, values: bool = True) -> dict[str, str]:
 
 def _pairs(text: str, sign: str) -> dict[str, str]:
     found: dict[str, str] = {}
-    for part in filter(None, (word.strip() for word in text.split(","))):
+    for part in _words(text):
         name, there, value = part.partition(sign)
         if not there or not value:
             raise ValueError(f"{part!r} should be name{sign}value")

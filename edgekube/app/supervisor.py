@@ -195,6 +195,15 @@ def prepare_namespaces() -> None:
     _run("ip", "link", "set", "lo", "up")
 
 
+def mount_own_folders(disk: Path) -> None:
+    """Give the machine its own of the folders whose paths pods know; their content is in `disk`."""
+    for name, folder in (("var-log", Path("/var/log")), ("kubelet", Path("/var/lib/kubelet"))):
+        own = disk / name
+        own.mkdir(parents=True, exist_ok=True)
+        folder.mkdir(parents=True, exist_ok=True)
+        _run("mount", "--bind", str(own), str(folder))
+
+
 def add_node_interface(addresses: Sequence[str]) -> None:
     """Give the namespace the one interface a machine would have; it leads nowhere (a bridge without ports)."""
     _run("ip", "link", "add", "eth0", "type", "bridge")
@@ -212,6 +221,7 @@ def main() -> None:
     """Run what the JSON on the command line says (see `app.sandbox`)."""
     plan = json.loads(sys.argv[1])
     if plan["isolated"]:
+        mount_own_folders(Path(plan["log_dir"]) / "machine")
         prepare_namespaces()
         if plan["hostname"]:
             Path("/proc/sys/kernel/hostname").write_text(plan["hostname"])

@@ -7,7 +7,7 @@ from typing import Any
 
 from edgekube.app import node_options
 from edgekube.app.node_options import NodeOptions
-from edgekube.cli.parsing import UsageError, told
+from edgekube.cli.parsing import UsageError, port_number, told
 from edgekube.lib.duration import parse_duration
 from edgekube.node.config import ImageGcSettings
 from edgekube.node.eviction.settings import BadThreshold, EvictionSettings
@@ -34,12 +34,30 @@ FLAGS: tuple[tuple[str, Parse, str, str], ...] = (
     ("--shutdown-grace-period-critical-pods", parse_duration, "10s", "of that, for critical pods"),
 )  # fmt: skip
 
+KUBELET_FLAGS: tuple[tuple[str, str, Parse, str, str], ...] = (
+    ("--node-labels --node-label", "labels", node_options.labels, "KEY=VALUE,...", "of the Node"),
+    ("--register-with-taints --node-taint", "taints", node_options.taints, "KEY=VALUE:EFFECT,...", "of the Node, when it is new"),
+    ("--allowed-unsafe-sysctls", "unsafe_sysctls", node_options.sysctls, "NAME,PREFIX*,...", "that pods may set"),
+    ("--container-log-max-size", "log_max_bytes", node_options.log_size, "10Mi", "at which a log is rotated"),
+    ("--container-log-max-files", "log_max_files", node_options.log_files, "5", "of one container"),
+    ("--pod-logs-dir", "pod_logs_dir", lambda text: Path(text).absolute(), "FOLDER", "default: /var/log/pods"),
+    ("--root-dir", "root_dir", lambda text: Path(text).absolute(), "FOLDER", "for plug-ins and network volumes; default: /var/lib/kubelet"),
+    ("--resolv-conf", "resolv_conf", Path, "FILE", "with the name servers outside the cluster; default: /etc/resolv.conf"),
+    ("--system-pods", "system_pods", node_options.system_pods, "kube-dns,metrics-server", 'parts of the agent shown as pods; "" for none'),
+    ("--kubelet-port", "port", port_number, "10250", "serve metrics, pods and logs there; default: nowhere"),
+)  # fmt: skip
+"""Names (the second is k3s's), field of KubeletConfig, parser, example, help."""
+REPEATABLE = frozenset({"labels", "taints", "unsafe_sysctls"})
+
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare them."""
     group = parser.add_argument_group("resources", "as the kubelet's flags of these names")
     for name, parse, metavar, text in FLAGS:
         group.add_argument(name, type=told(parse), metavar=metavar, help=text.replace("%", "%%"))
+    for names, field, parse, metavar, text in KUBELET_FLAGS:
+        action = "append" if field in REPEATABLE else "store"
+        group.add_argument(*names.split(), type=told(parse), action=action, metavar=metavar, help=text)
     group.add_argument(
         "--pin-image",
         action="append",
@@ -82,10 +100,23 @@ def take(values: dict[str, Any]) -> NodeOptions:
     options = NodeOptions(
         max_pods=of("--max-pods", DEFAULT.max_pods), oom_score_adj=of("--oom-score-adj", DEFAULT.oom_score_adj), kube_reserved=of("--kube-reserved", {}),
         system_reserved=of("--system-reserved", {}), eviction=eviction, image_gc=collection,
-        manifests=given["--pod-manifest-path"],
+        manifests=given["--pod-manifest-path"], kubelet={**DEFAULT.kubelet, **_kubelet_fields(values)},
         shutdown_grace=of("--shutdown-grace-period", DEFAULT.shutdown_grace),
         shutdown_grace_critical=of("--shutdown-grace-period-critical-pods", DEFAULT.shutdown_grace_critical),
     )  # fmt: skip
     if options.shutdown_grace_critical > options.shutdown_grace:
         raise UsageError("--shutdown-grace-period-critical-pods is a part of --shutdown-grace-period")
     return options
+
+
+def _kubelet_fields(values: dict[str, Any]) -> dict[str, Any]:
+    found = {}
+    for names, field, *_ in KUBELET_FLAGS:
+        value = values.pop(names.split()[0][2:].replace("-", "_"))
+        if value and field == "labels":
+            value = {key: each[key] for each in value for key in each}
+        elif value and field in REPEATABLE:
+            value = tuple(item for each in value for item in each)
+        if value is not None:
+            found[field] = value
+    return found

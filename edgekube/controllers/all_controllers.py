@@ -35,7 +35,14 @@ from edgekube.controllers.podautoscaler import controller as autoscale
 from edgekube.controllers.replicaset import controller as replicaset
 from edgekube.controllers.resource_quota import controller as quota
 from edgekube.controllers.statefulset import controller as statefulset
-from edgekube.controllers.volumes import binder, expander, local_path_provisioner, protection
+from edgekube.controllers.volumes import (
+    attach_detach,
+    binder,
+    csi_nodes,
+    expander,
+    local_path_provisioner,
+    protection,
+)
 
 CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     deployment.build,
@@ -66,6 +73,8 @@ CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     binder.build_volumes,
     local_path_provisioner.build,
     expander.build,
+    attach_detach.build,
+    csi_nodes.build,
     protection.build,
     bootstrap_token_cleaner.build,
     cluster_role_aggregation.build,

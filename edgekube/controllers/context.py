@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from datetime import tzinfo
 from typing import Protocol
 
 from edgekube.api.scheme import Scheme
@@ -12,6 +13,7 @@ from edgekube.control.clock import Clock
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.control.recorded_times import RecordedTimes
+from edgekube.lib.time_zone import local_time_zone
 
 SignCertificate = Callable[[str, Sequence[str], float], bytes]
 """Signs a certificate request: (base64 PEM request, usages, seconds valid) → PEM certificate. Called in a thread."""
@@ -45,6 +47,8 @@ class ControllerOptions:
     """Provider of load balancers and instance metadata."""
     server_ports: frozenset[int] = frozenset({6443, 8883})
     """TCP ports that API servers and brokers listen on."""
+    time_zone: tzinfo = field(default_factory=local_time_zone)
+    """Of CronJobs that name none."""
     clock: Clock = time.time
     tick: Clock = time.monotonic
     """Returns seconds that only grow: what durations are counted by, for a board's clock is set while it runs."""

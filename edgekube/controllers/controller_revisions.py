@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from edgekube.api.errors import AlreadyExists
+from edgekube.api.errors import AlreadyExists, StatusError
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, core_v1, meta_v1
@@ -140,6 +140,7 @@ class ControllerRevisions:
     def __init__(self, context: ControllerContext) -> None:
         self.reader = context.informers.of(apps.CONTROLLER_REVISIONS)
         self._writer = ObjectWriter(context.client, self.reader)
+        self._events = context.events.recorder("controller-revisions")
         self._by_owner = Index(self.reader, owner_or_namespace)
 
     async def sync(
@@ -167,6 +168,9 @@ class ControllerRevisions:
                     return RevisionHistory(existing, old=history.old), collisions
                 collisions += 1
                 history = plan_history(owner, known, collisions)
+            except StatusError as error:
+                self._events.warning(owner, "FailedCreate", f"Error creating ControllerRevision: {error}")
+                raise
             else:
                 return RevisionHistory(current, old=history.old), collisions
         return history, collisions

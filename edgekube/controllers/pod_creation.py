@@ -6,9 +6,11 @@ and time of the control plane are everybody's.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
+from edgekube.api.errors import AlreadyExists, Conflict, StatusError
 from edgekube.api.types import core_v1
 from edgekube.controllers.pods import is_active
 
@@ -36,3 +38,15 @@ async def create_in_batches(items: Sequence[T], create: Callable[[T], Coroutine[
             for item in items[start : start + size]:
                 group.create_task(create(item))
         start, size = start + size, size * 2
+
+
+@asynccontextmanager
+async def reporting_refusal(report: Callable[[StatusError], Awaitable[None]]) -> AsyncIterator[None]:
+    """Call `report` when the API refuses an owner's child (a quota, a webhook), then raise the error for a retry."""
+    try:
+        yield
+    except (AlreadyExists, Conflict):
+        raise
+    except StatusError as error:
+        await report(error)
+        raise

@@ -9,18 +9,21 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.kinds import node_v1 as node_kinds
+from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import AnyResource, Key, Object, key_of
 from edgekube.api.types import core_v1
+from edgekube.control.csi import attachment_name
 from edgekube.control.dns import DNS_CONFIG
 from edgekube.control.index import Index, node_of
 from edgekube.control.informer import Informer, Informers
 from edgekube.control.network_policy import PEER_SLICES_PATH
 from edgekube.control.object_cache import ObjectCache
-from edgekube.control.persistent_volumes import is_being_reclaimed, is_usable_on_node
+from edgekube.control.persistent_volumes import is_being_reclaimed, is_bound_to_claim, is_usable_on_node
 from edgekube.control.reconcile import Controller
 from edgekube.hub.diff import ObjectDiff, diff_versions, parse_object_ref, split_messages
 from edgekube.hub.node_view import ViewVersions, object_delta
 from edgekube.hub.object_refs import (
+    ATTACHMENTS,
     CLAIMS,
     CONFIG_MAPS,
     NAMESPACES,
@@ -30,6 +33,7 @@ from edgekube.hub.object_refs import (
     ObjectRef,
     pod_references,
     resource_path,
+    volume_secrets,
 )
 from edgekube.hub.policy_resolver import NetworkPolicyResolver
 from edgekube.hub.sessions import NodeSession, NodeSessions
@@ -50,10 +54,10 @@ RESEND_SECONDS, MAX_RESEND_SECONDS = 1.0, 60.0
 """Seconds until something is sent again that the broker did not acknowledge: the first time, and at most."""
 PER_NODE_RESOURCES: tuple[AnyResource, ...] = (
     core.PODS, core.CONFIG_MAPS, core.SECRETS, core.PERSISTENT_VOLUME_CLAIMS, core.PERSISTENT_VOLUMES,
-    networking.NETWORK_POLICIES, core.NAMESPACES,
+    networking.NETWORK_POLICIES, core.NAMESPACES, storage.VOLUME_ATTACHMENTS,
 )  # fmt: skip
 BROADCAST_RESOURCES: tuple[AnyResource, ...] = (
-    core.SERVICES, discovery.ENDPOINT_SLICES, core.NODES, node_kinds.RUNTIME_CLASSES,
+    core.SERVICES, discovery.ENDPOINT_SLICES, core.NODES, node_kinds.RUNTIME_CLASSES, storage.CSI_DRIVERS,
 )  # fmt: skip
 
 
@@ -77,6 +81,7 @@ class Downlink:
         # The indexes subscribe before the controller, so that it never reads outdated ones.
         self._pods_by_node = informers.index(core.PODS, node_of)
         self._pods_by_reference = Index(pods, lambda pod: pod_references(pod) if pod.spec.node_name else ())
+        self._volumes_by_secret = Index(informers.of(core.PERSISTENT_VOLUMES), volume_secrets)
         self._released_volumes = Index(
             informers.of(core.PERSISTENT_VOLUMES),
             lambda volume: ["going"] if is_being_reclaimed(volume) else [],
@@ -210,11 +215,21 @@ class Downlink:
                     continue
                 wish[ref] = self._versions.version(ref, obj)
                 if ref.path == CLAIMS and obj.spec.volume_name:
-                    self._add_version(wish, ObjectRef(VOLUMES, "", obj.spec.volume_name))
+                    for needed in self._behind_claim(node, obj):
+                        self._add_version(wish, needed)
         for volume in self._released_volumes.of("going"):
             if self._has_volume_data(node, volume):
                 self._add_version(wish, ObjectRef(VOLUMES, *key_of(volume)))
         return wish
+
+    def _behind_claim(self, node: str, claim: core_v1.PersistentVolumeClaim) -> Iterable[ObjectRef]:
+        """Yield a claim's volume and what it is mounted with; anybody may name another's volume in a claim."""
+        yield ObjectRef(VOLUMES, "", claim.spec.volume_name)
+        volume = self._caches[VOLUMES].get(Key("", claim.spec.volume_name))
+        if volume is not None and is_bound_to_claim(volume, claim):
+            yield from volume_secrets(volume)
+            if volume.spec.csi is not None:
+                yield ObjectRef(ATTACHMENTS, "", attachment_name(volume.spec.csi, node))
 
     def _add_version(self, wish: dict[ObjectRef, str], ref: ObjectRef) -> None:
         obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
@@ -247,7 +262,7 @@ class Downlink:
     def _affected_nodes(self, path: str) -> Callable[[Object], Iterable[str]]:
         if path not in PER_NODE:
             return lambda _obj: (ALL_NODES,)
-        if path == resource_path(core.PODS):
+        if path in {resource_path(core.PODS), ATTACHMENTS}:
             return node_of
         if path == VOLUMES:
             return self._nodes_of_volume
@@ -260,6 +275,7 @@ class Downlink:
     def _nodes_using(self, ref: ObjectRef) -> set[str]:
         """Return the nodes that get an object because their pods name it, or because all get it."""
         users = {pod.spec.node_name for pod in self._pods_by_reference.of(ref)}
+        users.update(*map(self._nodes_of_volume, self._volumes_by_secret.of(ref)))
         return users | set(dict(self._sessions)) if ref == DNS_CONFIG_MAP else users
 
     def _nodes_of_volume(self, volume: Any) -> Iterable[str]:

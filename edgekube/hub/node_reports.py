@@ -24,6 +24,7 @@ AGENT_LABELS = "edgekube.io/agent-labels"
 """Annotation: the labels that the agent set, so that they go when the agent no longer says them."""
 RECONNECT_GRACE_SECONDS = 1.0
 """Seconds a lost connection may take to come back before the node counts as unreachable."""
+MAX_TAINTS = 32
 NODE_CONDITIONS = ("Ready", "MemoryPressure", "DiskPressure", "PIDPressure")
 UNKNOWN = ("Unknown", "NodeStatusUnknown", "Kubelet stopped posting node status.")
 STOPPED = ("False", "KubeletStopped", "the node's agent was stopped")
@@ -103,6 +104,8 @@ class NodeReportWriter:
     async def _write(self, node: core_v1.Node, report: core_v1.Node) -> None:
         key = Key("", node.metadata.name)
         writer = ObjectWriter(self._clients(key.name), self._nodes)
+        if report.spec.taints and AGENT_LABELS not in node.metadata.annotations:
+            node = await self._register_taints(node, report.spec.taints[:MAX_TAINTS])
         if patch := metadata_patch(node.metadata, report.metadata):
             try:
                 node = await writer.patch(key, {"metadata": {"uid": node.metadata.uid, **patch}})
@@ -114,6 +117,19 @@ class NodeReportWriter:
             await _patch_status(writer, node, status)
         except REFUSALS as error:
             self._refusals.add(key.name, error)
+
+    async def _register_taints(self, node: core_v1.Node, taints: Iterable[core_v1.Taint]) -> core_v1.Node:
+        """Add the taints of a node's first report, before it is Ready: a kubelet may create its Node with them, too."""
+        merged = {(taint.key, taint.effect): taint for taint in (*taints, *node.spec.taints)}
+        patch = {
+            "metadata": {"resourceVersion": node.metadata.resource_version},
+            "spec": {"taints": to_json_tree(tuple(merged.values()))},
+        }
+        try:
+            return await self._writer.patch(Key("", node.metadata.name), patch)
+        except REFUSALS as error:
+            self._refusals.add(node.metadata.name, error)
+            return node
 
     async def _mark_disconnected(self, node: core_v1.Node, verdict: tuple[str, str, str]) -> None:
         conditions = disconnected_conditions(
@@ -149,7 +165,7 @@ def metadata_patch(current: meta_v1.ObjectMeta, report: meta_v1.ObjectMeta) -> d
 
 def node_status_patch(current: Mapping[str, Any], report: Mapping[str, Any], now: str) -> dict[str, Any]:
     """Return the merge patch of a status; others' conditions and fields stay."""
-    wanted = {**report, **_resource_amounts(current, report)}
+    wanted = {"volumesInUse": None, **report, **_resource_amounts(current, report)}
     known = {c["type"]: c for c in current.get("conditions", ())}
     mine = [_with_transition_time(c, known.get(c["type"]), now) for c in report.get("conditions", ())]
     types = {c["type"] for c in mine}

@@ -11,7 +11,10 @@ from edgekube.control.persistent_volumes import pod_claims
 CONFIG_MAPS, SECRETS, PODS = "v1/configmaps", "v1/secrets", "v1/pods"
 CLAIMS, VOLUMES = "v1/persistentvolumeclaims", "v1/persistentvolumes"
 POLICIES, NAMESPACES = "networking.k8s.io/v1/networkpolicies", "v1/namespaces"
-PER_NODE = frozenset({CONFIG_MAPS, SECRETS, PODS, CLAIMS, VOLUMES, POLICIES, NAMESPACES, PEER_SLICES_PATH})
+ATTACHMENTS = "storage.k8s.io/v1/volumeattachments"
+PER_NODE = frozenset(
+    {ATTACHMENTS, CONFIG_MAPS, SECRETS, PODS, CLAIMS, VOLUMES, POLICIES, NAMESPACES, PEER_SLICES_PATH}
+)
 """Paths that go to single nodes; the others are for all."""
 
 
@@ -40,6 +43,18 @@ def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
     )
 
 
+def volume_secrets(volume: core_v1.PersistentVolume) -> frozenset[ObjectRef]:
+    """Return the Secrets with which a node mounts a bound volume; not those of the driver's controller."""
+    spec = volume.spec
+    if spec.claim_ref is None:
+        return frozenset()
+    named = [spec.csi.node_stage_secret_ref, spec.csi.node_publish_secret_ref] if spec.csi else []
+    named += [spec.iscsi.secret_ref] if spec.iscsi else []
+    return frozenset(
+        ObjectRef(SECRETS, ref.namespace or spec.claim_ref.namespace, ref.name) for ref in named if ref
+    )
+
+
 def _spec_references(spec: core_v1.PodSpec) -> Iterator[tuple[str, str]]:
     for secret in spec.image_pull_secrets:
         yield SECRETS, secret.name
@@ -47,6 +62,11 @@ def _spec_references(spec: core_v1.PodSpec) -> Iterator[tuple[str, str]]:
         for container in group:
             yield from _environment_references(container)
     for volume in spec.volumes:
+        mounted_with = (
+            volume.csi.node_publish_secret_ref if volume.csi else None,
+            volume.iscsi.secret_ref if volume.iscsi else None,
+        )
+        yield from ((SECRETS, reference.name) for reference in mounted_with if reference)
         if volume.config_map is not None:
             yield CONFIG_MAPS, volume.config_map.name
         if volume.secret is not None:

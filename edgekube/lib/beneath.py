@@ -105,8 +105,11 @@ class _Way:
         os.mkdir(name, 0o700, dir_fd=self.opened[-1])
         made = os.open(name, FOLDER, dir_fd=self.opened[-1])
         like = os.fstat(self.opened[0])
-        os.fchown(made, like.st_uid, like.st_gid)
-        os.fchmod(made, stat.S_IMODE(like.st_mode))
+        # File servers refuse these to root (root_squash), or know no owners (SMB).
+        with contextlib.suppress(PermissionError):
+            os.fchown(made, like.st_uid, like.st_gid)
+        with contextlib.suppress(PermissionError):
+            os.fchmod(made, stat.S_IMODE(like.st_mode))
         return made
 
 

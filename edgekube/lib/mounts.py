@@ -62,13 +62,21 @@ def mount_bind(descriptor: int, target: Path, *, propagation: str) -> None:
 def unmount_below(folder: Path) -> None:
     """Unmount everything below `folder`, the last mounted first; even what is in use."""
     inside = os.fsencode(folder.resolve()) + b"/"
-    lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
-    for name in reversed([_unescaped(line.split()[4]) for line in lines]):
+    for name in reversed(_mount_points()):
         if name.startswith(inside):
             # What shares mounts with another place may have gone with that one.
             answer = _libc().umount2(name, MNT_DETACH | UMOUNT_NOFOLLOW)
             if ctypes.get_errno() not in {errno.EINVAL, errno.ENOENT}:
                 _check(answer, Path(os.fsdecode(name)))
+
+
+def is_mounted(path: Path) -> bool:
+    """Tell whether something is mounted at `path`, without a look at it: a file server that is gone never answers."""
+    return os.fsencode(path.parent.resolve() / path.name) in _mount_points()
+
+
+def _mount_points() -> list[bytes]:
+    return [_unescaped(line.split()[4]) for line in Path("/proc/self/mountinfo").read_bytes().splitlines()]
 
 
 def _unescaped(name: bytes) -> bytes:

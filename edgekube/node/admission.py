@@ -37,6 +37,7 @@ class NodeSnapshot:
     allocatable: Mapping[str, str]
     pods: tuple[core_v1.Pod, ...]
     requests: "Requests"
+    unsafe_sysctls: tuple[str, ...] = ()
 
 
 class Requests:
@@ -161,8 +162,8 @@ def _failed(predicate: str, words: str) -> TerminationReason:
     return rejection(predicate, f"Predicate {predicate} failed: {words}")
 
 
-def _sysctls(pod: core_v1.Pod, _place: NodeSnapshot) -> TerminationReason | None:
-    found = forbidden(pod)
+def _sysctls(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
+    found = forbidden(pod, place.unsafe_sysctls)
     return rejection("SysctlForbidden", found) if found else None
 
 

@@ -6,6 +6,8 @@ from pathlib import Path
 
 from edgekube.node.eviction.settings import EvictionSettings
 
+MOUNT_RECORDS = "network-volumes"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImageGcSettings:
@@ -41,6 +43,10 @@ class KubeletConfig:
     cgroup_mount: Path = Path("/sys/fs/cgroup")
     resolv_conf: Path = Path("/etc/resolv.conf")
     """The node's own resolver file, for dnsPolicy Default."""
+    upstream_resolv_confs: tuple[Path, ...] = (
+        Path("/run/systemd/resolve/resolv.conf"), Path("/run/NetworkManager/no-stub-resolv.conf"), Path("/run/dnsmasq/resolv.conf"),
+    )  # fmt: skip
+    """Where resolvers that listen on loopback name the servers that they ask."""
     max_pods: int = 110
     kube_reserved: Mapping[str, str] = field(default_factory=dict)
     """Subtracted from capacity to give allocatable: cpu, memory, ephemeral-storage."""
@@ -50,6 +56,18 @@ class KubeletConfig:
     manifests: Path | None = None
     """The folder with static pods' files; None: `manifests` below `data_dir`."""
     labels: Mapping[str, str] = field(default_factory=dict)
+    taints: tuple[tuple[str, str, str], ...] = ()
+    """Key, value and effect of those that the Node gets when it is new."""
+    unsafe_sysctls: tuple[str, ...] = ()
+    """Sysctls that pods may set besides the safe ones; a pattern ends in *."""
+    pod_logs_dir: Path | None = None
+    """Where log collectors look, /var/log/pods, with `containers` beside it; None: logs stay in pods' folders."""
+    root_dir: Path | None = None
+    """Where plug-ins look for the kubelet, /var/lib/kubelet; None: no plug-ins."""
+    system_pods: tuple[str, ...] = ()
+    """Parts of the agent that are shown as pods."""
+    port: int = 0
+    """Where the kubelet's API is served; 0: nowhere."""
     service_cidr: str = ""
     kubelet_version: str = "v1.37.0+edgekube"
     relist_period: float = 60.0
@@ -64,6 +82,21 @@ class KubeletConfig:
     def pods_dir(self) -> Path:
         """Where pods' folders are."""
         return self.data_dir / "pods"
+
+    @property
+    def summary_file(self) -> Path:
+        """The newest resource usage, for the process that serves `port`."""
+        return (self.run_dir or self.data_dir) / "summary.json"
+
+    @property
+    def mounts_dir(self) -> Path:
+        """Below which network volumes are mounted."""
+        return self.root_dir or self.data_dir / "kubelet"
+
+    @property
+    def mount_records_dir(self) -> Path:
+        """Where it is kept which network volumes are mounted."""
+        return self.data_dir / MOUNT_RECORDS
 
     @property
     def seccomp_dir(self) -> Path:

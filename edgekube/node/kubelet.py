@@ -25,12 +25,14 @@ from edgekube.node.clock import Clock
 from edgekube.node.config import KubeletConfig
 from edgekube.node.container_cache import ContainerCache
 from edgekube.node.container_gc import ContainerGc
+from edgekube.node.devices import DeviceManager
 from edgekube.node.eviction.manager import EvictionManager
 from edgekube.node.image_gc import ImageGc
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.files import Rotation
 from edgekube.node.node_images import NodeImages
 from edgekube.node.orphans import OrphanCleaner
+from edgekube.node.plugins.manager import PluginManager
 from edgekube.node.pod.allocation import Allocations
 from edgekube.node.pod.references import config_maps_of, secrets_of
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
@@ -45,6 +47,7 @@ from edgekube.node.static_pods import MirrorReporter, StaticPods
 from edgekube.node.stats import StatsLoop
 from edgekube.node.status import NodeStatusLoop
 from edgekube.node.streams import StreamServer
+from edgekube.node.system_pods import METRICS, SystemPods
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.reclaim import VolumeReclaimer
 from edgekube.runtime.base import ContainerRuntime
@@ -74,14 +77,19 @@ class Kubelet:
 
         pulled = PulledImages(config.pulled_images, clock)
         self._reporter = MirrorReporter(reporter, cache)
+        self.devices = DeviceManager(config, self._plugins_changed)
+        plugins, facts = PluginManager(config, self.devices, changed=self._plugins_changed), board.facts()
         self._context = KubeletContext(
-            config=config, cache=cache, reporter=self._reporter, runtime=runtime, facts=board.facts(), clock=clock,
+            config=config, cache=cache, reporter=self._reporter, runtime=runtime, facts=facts, plugins=plugins, clock=clock,
             times=RecordedTimes(clock, asyncio.get_running_loop().time),
             containers=ContainerCache(runtime.containers, self._containers_changed, period=config.relist_period),
             images=NodeImages(runtime.images, pulled),
-            volumes=VolumeManager(config, cache, clock=clock, tmpfs=os.geteuid() == 0 if tmpfs is None else tmpfs),
+            volumes=VolumeManager(
+                config, cache, clock=clock, tmpfs=os.geteuid() == 0 if tmpfs is None else tmpfs, drivers=plugins.drivers,
+                boot_id=facts.boot_id, changed=lambda: self._node_status.look(),  # noqa: PLW0108 - made below
+            ),
             prober=Prober(checker, clock=clock), status_checkpoint=StatusCheckpoint(config.status_dir),
-            allocations=Allocations(config.pods_dir), cgroups=PodCgroups(config),
+            allocations=Allocations(config.pods_dir), cgroups=PodCgroups(config), devices=self.devices,
         )  # fmt: skip
         self._dead = ContainerGc(self._context, self._is_over)
         self._collector = ImageGc(self._context, board, self._pods, pulled)
@@ -94,6 +102,8 @@ class Kubelet:
             changed=self._static_changed, alive=self._is_alive,
         )  # fmt: skip
         self._context.static_pod = self._static.get
+        self.system_pods = SystemPods(self._context, self._reporter, self._static)
+        self._context.system_log = self.system_pods.log_of
         self._node_status = NodeStatusLoop(self._context, board, true=lambda: self._evictor.conditions)
         self._context.allocatable = self._node_status.allocatable
         self._gate = PodAdmission(self._context, self._node_status, self._workers, self._evictor.refuses)
@@ -109,6 +119,7 @@ class Kubelet:
     def set_node_ip(self, address: str, other: str) -> None:
         """Go by other addresses from now on (`other` is of the other IP family, "" for none); pods' hostIP follows."""
         self._context.config = replace(self._context.config, node_ip=address, other_ip=other)
+        self.system_pods.report()
         self._node_status.look()
         for worker in self._workers.values():
             worker.wake()
@@ -135,6 +146,8 @@ class Kubelet:
             self._cache.pods.subscribe(self._bound_changed)
             self._cache.config_maps.subscribe(self._config_map_changed)
             self._cache.secrets.subscribe(self._secret_changed)
+            for storage in (self._cache.csi_drivers, self._cache.attachments):
+                storage.subscribe(lambda _old, _new: self._plugins_changed())
             try:
                 await asyncio.Event().wait()
             finally:
@@ -148,8 +161,9 @@ class Kubelet:
             "images": partial(host.images.watch_archives, self._config.images_dir, self._images_loaded),
             "logs": self._rotate_logs,
             "node-status": self._node_status.run,
-            "stats": self._stats.run,
+            "stats": partial(self.system_pods.run, METRICS, self._stats.run),
             "orphans": self._sweep,
+            "plugins": host.plugins.run,
             "volumes": VolumeReclaimer(self._cache, host.reporter).run,
             "eviction": self._evictor.run,
             "image-gc": self._collector.run,
@@ -259,6 +273,13 @@ class Kubelet:
         for worker in self._workers.values():
             near = worker.pod.metadata.namespace == source.metadata.namespace
             if near and source.metadata.name in used(worker.pod):
+                worker.sources_changed()
+
+    def _plugins_changed(self) -> None:
+        """Report other devices or drivers; pods that waited for them need not wait for their back-off."""
+        self._node_status.look()
+        for worker in self._workers.values():
+            if worker.memory.sandbox or worker.memory.failures:
                 worker.sources_changed()
 
     def _images_loaded(self) -> None:

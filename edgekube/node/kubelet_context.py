@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
@@ -13,8 +14,10 @@ from edgekube.network.base import Attachment, PodNetwork
 from edgekube.node.clock import Clock
 from edgekube.node.config import KubeletConfig
 from edgekube.node.container_cache import ContainerCache
+from edgekube.node.devices import DeviceManager
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.node_images import NodeImages
+from edgekube.node.plugins.manager import PluginManager
 from edgekube.node.pod.allocation import Allocations
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 from edgekube.node.pod_cgroups import PodCgroups
@@ -25,7 +28,7 @@ from edgekube.runtime.base import ContainerRuntime
 POD_PATH = "v1/pods"
 
 
-def _none(_key: Key) -> None:
+def _none(_key: object) -> None:
     return None
 
 
@@ -48,6 +51,8 @@ class KubeletContext:
     status_checkpoint: StatusCheckpoint
     allocations: Allocations
     cgroups: PodCgroups
+    devices: DeviceManager
+    plugins: PluginManager
     network: PodNetwork | None = None
     """None until the node's pod CIDR is known."""
     network_problem: str = ""
@@ -55,6 +60,8 @@ class KubeletContext:
     allocatable: Callable[[], dict[str, str]] = dict
     static_pod: Callable[[Key], core_v1.Pod | None] = _none
     """The static pod that a mirror pod of that name shows."""
+    system_log: Callable[[core_v1.Pod], Path | None] = _none
+    """The log of the part of the agent that a mirror pod shows."""
 
     def place(self, address: str, attachment: Attachment | None = None) -> PodPlacement:
         """Return where a pod with that (main) address is; others are its attachment's."""

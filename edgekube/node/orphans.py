@@ -25,6 +25,7 @@ class OrphanCleaner:
 
     def __init__(self, context: KubeletContext, known: Callable[[str], bool]) -> None:
         self._context, self._known = context, known
+        self._retry: asyncio.TimerHandle | None = None
         self._wake = asyncio.Event()
         self._wake.set()
         self._backoff = Backoff[str](first=CGROUP_RETRY, limit=600.0)
@@ -44,7 +45,12 @@ class OrphanCleaner:
                 await self._sweep()
             except (EdgekubeError, OSError) as error:
                 log.warning("cannot remove orphans, retrying: %s", error)
-                asyncio.get_running_loop().call_later(RETRY, self.look)
+                self._look_later()
+
+    def _look_later(self) -> None:
+        if self._retry is not None:
+            self._retry.cancel()
+        self._retry = asyncio.get_running_loop().call_later(RETRY, self.look)
 
     async def _sweep(self) -> None:
         strays = [
@@ -60,10 +66,7 @@ class OrphanCleaner:
                 if not self._known(attachment.uid):
                     log.info("removing the network of unknown pod %s", attachment.uid)
                     await network.detach(attachment.uid)
-        for folder in await asyncio.to_thread(self._folders):
-            if not self._known(folder.uid):
-                await self._context.volumes.remove(folder, everything=True)
-
+        await self._remove_folders()
         for uid in self._context.status_checkpoint.uids():
             if not self._known(uid):
                 self._context.status_checkpoint.forget(uid)
@@ -71,6 +74,18 @@ class OrphanCleaner:
             self._backoff.forget("cgroups")
         else:
             asyncio.get_running_loop().call_later(self._backoff.next("cgroups"), self.look)
+
+    async def _remove_folders(self) -> None:
+        for folder in await asyncio.to_thread(self._folders):
+            if not self._known(folder.uid):
+                try:
+                    await self._context.volumes.remove(folder, everything=True)
+                except EdgekubeError as error:
+                    # A volume whose driver is gone must not keep other pods' things here.
+                    log.warning(
+                        "cannot remove the volumes of unknown pod %s, retrying: %s", folder.uid, error
+                    )
+                    self._look_later()
 
     def _remove_cgroups(self) -> bool:
         config = self._context.config

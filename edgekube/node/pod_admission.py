@@ -86,7 +86,10 @@ class PodAdmission:
         status = self._status
         return NodeSnapshot(
             name=self._context.config.node_name, labels=status.labels(), taints=status.taints(),
-            allocatable=status.allocatable(), pods=admitted_pods(self._begun(), pod.metadata.uid), requests=self._requests,
+            unsafe_sysctls=self._context.config.unsafe_sysctls,
+            # For devices of which none is here, as while their plug-in starts, a pod waits.
+            allocatable=status.allocatable() | {name: count for name, count in self._context.devices.allocatable().items() if count != "0"},
+            pods=admitted_pods(self._begun(), pod.metadata.uid), requests=self._requests,
         )  # fmt: skip
 
     def _begun(self) -> Iterator[core_v1.Pod]:

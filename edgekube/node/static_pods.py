@@ -51,6 +51,7 @@ class StaticPods:
         """Files whose pod another file has, too."""
         self._running: dict[Key, core_v1.Pod] = {}
         self._ending: list[core_v1.Pod] = []
+        self._shown: dict[Key, core_v1.Pod] = {}
         self._asked: dict[Key, float] = {}
         self._wake = asyncio.Event()
         self.loaded = asyncio.Event()
@@ -62,6 +63,10 @@ class StaticPods:
     def get(self, key: Key) -> core_v1.Pod | None:
         """Return the static pod of a name."""
         return self._running.get(key)
+
+    def show(self, pod: core_v1.Pod) -> None:
+        """Keep a mirror of a pod that has no file and no containers."""
+        self._shown[key_of(pod)] = pod
 
     def look(self) -> None:
         """Look again soon: a pod has ended, or a mirror changed."""
@@ -171,14 +176,14 @@ class StaticPods:
         for pod in self._cache.pods:
             if is_mirror(pod) and not self._fits(pod):
                 self._reporter.pod_gone(key_of(pod), pod.metadata.uid)
-        for key, pod in self._running.items():
+        for key, pod in (self._shown | self._running).items():
             if self._cache.pods.get(key) is None and now - self._asked.get(key, -ASK_AGAIN) >= ASK_AGAIN:
                 self._asked[key] = now
                 self._reporter.mirror_pod(pod)
 
     def _fits(self, mirror: core_v1.Pod) -> bool:
         """Tell whether a mirror shows what runs here and may stay."""
-        own = self._running.get(key_of(mirror))
+        own = (self._shown | self._running).get(key_of(mirror))
         same = own is not None and mirror.metadata.annotations.get(HASH) == own.metadata.annotations[HASH]
         return same and not mirror.metadata.deletion_timestamp
 

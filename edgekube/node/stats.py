@@ -10,6 +10,7 @@ import msgspec
 
 from edgekube.board.base import Board, BoardStats
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.files import write_unsynced
 from edgekube.network.base import TrafficCounters
 from edgekube.node import container_labels
 from edgekube.node.clock import format_time
@@ -48,6 +49,9 @@ class StatsLoop:
 
     async def run(self) -> None:
         """Report until cancelled."""
+        log.info(
+            "reading the resource usage of node and pods every %.0f s", self._context.config.stats_period
+        )
         while True:
             try:
                 await self._report()
@@ -67,6 +71,8 @@ class StatsLoop:
         self._readings = readings
         pods = await self._pods(infos, used, rates, now=now)
         summary = {"node": self._node(usage, rates[""], now), "pods": pods}
+        if self._context.config.port:
+            write_unsynced(self._context.config.summary_file, msgspec.json.encode(summary))
         coarse = _coarse(usage, used, rates)
         if coarse == self._coarse and self._skipped + 1 < AT_LEAST:
             self._skipped += 1

@@ -271,17 +271,24 @@ class NodeStatusLoop:
                 ),
                 core_v1.NodeAddress(type="Hostname", address=config.node_name),
             ),
-            capacity=capacity,
-            allocatable=self._allocatable,
+            capacity=capacity | host.devices.capacity(),
+            allocatable=self._allocatable | host.devices.allocatable(),
+            daemon_endpoints=core_v1.NodeDaemonEndpoints(
+                kubelet_endpoint=core_v1.DaemonEndpoint(port=config.port)
+            ),
             conditions=conditions(verdicts, self._before(), now),
             node_info=node_info(host.facts, self._runtime, config),
             images=self._images,
+            volumes_in_use=host.volumes.in_use(),
         )
         meta = meta_v1.ObjectMeta(
-            name=config.node_name, labels=node_labels(host.facts, config),
-            annotations={STORAGE_PATH: str(config.data_dir / "storage")},
+            name=config.node_name, labels=host.plugins.labels() | node_labels(host.facts, config),
+            annotations={STORAGE_PATH: str(config.data_dir / "storage"), **host.plugins.annotations()},
         )  # fmt: skip
-        return core_v1.Node(metadata=meta, status=status)
+        taints = tuple(
+            core_v1.Taint(key=key, value=value, effect=effect) for key, value, effect in config.taints
+        )
+        return core_v1.Node(metadata=meta, spec=core_v1.NodeSpec(taints=taints), status=status)
 
     def _before(self) -> Sequence[core_v1.NodeCondition]:
         if self._told is not None:
@@ -292,7 +299,7 @@ class NodeStatusLoop:
 
 def _same(told: core_v1.Node | None, node: core_v1.Node) -> bool:
     """Compare without heartbeat times."""
-    if told is None or (told.metadata.labels != node.metadata.labels):
+    if told is None or told.metadata != node.metadata:
         return False
     quiet = [_quiet(form.status) for form in (told, node)]
     return quiet[0] == quiet[1]

@@ -119,6 +119,10 @@ class StreamServer:
 
     def _running(self, request: StreamRequest, pod: core_v1.Pod) -> tuple[str, core_v1.Container]:
         name = self._name(request, pod)
+        if self._context.system_log(pod):
+            raise BadRequest(
+                f"pod {request.pod} shows a part of the node's agent: it has no container to enter"
+            )
         for info in self._attempts(pod, name):
             if info.phase is ContainerPhase.RUNNING:
                 container = container_named(pod, name)
@@ -149,8 +153,9 @@ class StreamServer:
 
     async def _logs(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
         name = self._name(request, pod)
-        attempt = self._attempt(request, pod, name)
-        path = PodFolder.of(self._context.config.pods_dir, pod).log(name, attempt)
+        own = self._context.system_log(pod)
+        attempt = 0 if own else self._attempt(request, pod, name)
+        path = own or PodFolder.of(self._context.config.pods_dir, pod).log(name, attempt)
         since = parse_time(request.since_time)
         if request.since_seconds is not None:
             since = self._context.clock() - request.since_seconds
@@ -160,8 +165,11 @@ class StreamServer:
             tail_lines=request.tail_lines,
             since=since,
             limit_bytes=request.limit_bytes,
+            merged=True,
         )
-        output = read_log(path, options, lambda: self._ended(pod, name, attempt), turns=self._log_readers)
+        output = read_log(
+            path, options, lambda: not own and self._ended(pod, name, attempt), turns=self._log_readers
+        )
         await _while_open(stream, _send_output(stream, output))
 
     def _attempt(self, request: StreamRequest, pod: core_v1.Pod, name: str) -> int:

@@ -6,7 +6,7 @@ from ipaddress import collapse_addresses
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1
-from edgekube.network.base import ForwardingRule, Frontend, Transport
+from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
 from edgekube.proxy.endpoints import FAMILIES, IPFamily, PortEndpoints, Slices, select_endpoints
 
 SERVICE_NAME = "kubernetes.io/service-name"
@@ -14,6 +14,8 @@ ANNOUNCED_BY = "edgekube.io/announced-by"
 """Annotation of a Service: the node that answers for its load balancer's addresses on the LAN."""
 BALANCE = "edgekube.io/balance"
 """Annotation of a Service: "random" selects backends randomly instead of round-robin."""
+DNS_LISTEN_PORT = 10053
+"""Where the node's DNS server listens. A socket at port 53 of any address would keep Pi-hole from binding 0.0.0.0:53."""
 _OTHER_PROXY = "service.kubernetes.io/service-proxy-name"
 _AFFINITY_SECONDS = 10800
 """The API's default of sessionAffinityConfig.clientIP.timeoutSeconds."""
@@ -27,7 +29,7 @@ class NodeContext:
 
     node_name: str
     own_addresses: frozenset[str] = field(default=frozenset())
-    """Addresses of the service range that this node answers itself: never forwarded, never refused."""
+    """Addresses of the service range that this node answers itself, whatever their Service says."""
     zone: str = ""
     """The node's topology.kubernetes.io/zone."""
     nodes: frozenset[str] = field(default=frozenset())
@@ -59,6 +61,17 @@ def plan_service(
             near = [item for item in slices if item.address_type == family.value]
             _plan_family(rules, service, near, here, family=family, cluster_ips=cluster_ips)
     return {frontend: rule for frontend, rule in rules.items() if frontend.address not in here.own_addresses}
+
+
+def plan_dns(addresses: Iterable[str]) -> Rules:
+    """Return the rules that lead from port 53 of the cluster's DNS addresses to this node's own server."""
+    return {
+        Frontend(address, transport, 53): ForwardingRule(
+            "kube-system/kube-dns", (Backend(address, DNS_LISTEN_PORT),)
+        )
+        for address in addresses
+        for transport in (Transport.UDP, Transport.TCP)
+    }
 
 
 def _plan_family(

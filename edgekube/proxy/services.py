@@ -24,6 +24,7 @@ from edgekube.proxy.service_plan import (
     NodeContext,
     Rules,
     plan_change,
+    plan_dns,
     plan_service,
     service_key,
 )
@@ -34,6 +35,7 @@ ZONE = "topology.kubernetes.io/zone"
 _SETTLE_SECONDS = 2.0
 """Between a change of nftables and a look: our own changes are heard of, too, and counting rules takes time."""
 _KEY = "services"
+_DNS = Key("", "dns")
 _KUBERNETES = Key("default", "kubernetes")
 
 
@@ -77,6 +79,7 @@ class ServiceProxy:
         )
         self.health = HealthCheckServer(self.own, own_port=health_port)
         self._wishes = DesiredRules()
+        self._wishes.put(_DNS, plan_dns(self._here.own_addresses))
         self._programmed: dict[Frontend, ForwardingRule] | None = None
         """None: unknown, so everything must be written."""
         self._last = self._looked = float("-inf")

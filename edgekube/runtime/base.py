@@ -202,6 +202,8 @@ class ImageInfo:
     digests: tuple[str, ...] = ()
     size: int = 0
     user: str = ""
+    architecture: str = field(default="", compare=False)
+    """GOARCH; "" in lists, which do not tell."""
     label_bytes: int = 0
     """Length of its labels, all of which the runtime repeats with each container."""
 

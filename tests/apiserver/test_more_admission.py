@@ -11,7 +11,7 @@ from edgekube.apiserver.admission.connect import options_of
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.log_backend import LogBackend, LogFile
 from edgekube.apiserver.audit.policy import policy_of
-from edgekube.apiserver.kubelet import KubeletEndpoints
+from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints
 from edgekube.apiserver.pod_streams import PodStreamHandler
 from edgekube.apiserver.proxy.handler import ProxyHandler
 from edgekube.apiserver.proxy.service_dialer import ServiceDialer

@@ -4,8 +4,8 @@ import base64
 
 import pytest
 
+from edgekube.api import node_labels as labels
 from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.node import labels
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.lib import pki
 

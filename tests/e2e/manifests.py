@@ -1,5 +1,8 @@
 """Manifests the tests apply."""
 
+import sys
+from pathlib import Path
+
 from edgekube.app.demo import IMAGE
 
 STAY = ("sh", "-c", "trap exit TERM; sleep 3600 & wait")
@@ -70,6 +73,60 @@ spec:
     image: {IMAGE}
     command: [sh, -c, {command!r}]
 {extra}"""
+
+
+def plugin(kind: str, name: str) -> str:
+    """Return the privileged Pod `plugin` with a program of plugin_programs.py; it borrows the node's Python."""
+    here = Path(__file__).resolve()
+    folders = {
+        "/usr",
+        "/lib",
+        "/lib64",
+        "/sbin",
+        "/var/log",
+        sys.prefix,
+        sys.base_prefix,
+        str(here.parents[2]),
+    }
+    borrowed = dict(enumerate(sorted(each for each in folders if Path(each).exists())))
+    return f"""
+apiVersion: v1
+kind: Pod
+metadata: {{name: plugin}}
+spec:
+  hostNetwork: true
+  containers:
+  - name: main
+    image: {IMAGE}
+    command: [{sys.executable}, {here.with_name("plugin_programs.py")}, {kind}, {name}]
+    env: [{{name: PATH, value: "/usr/bin:/usr/sbin"}}]
+    securityContext: {{privileged: true}}
+    volumeMounts: [{"".join(f"{{name: v{n}, mountPath: {path}}}, " for n, path in borrowed.items())}
+      {{name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}}]
+  volumes: [{"".join(f"{{name: v{n}, hostPath: {{path: {path}}}}}, " for n, path in borrowed.items())}
+    {{name: kubelet, hostPath: {{path: /var/lib/kubelet, type: Directory}}}}]
+"""
+
+
+def volume_user(name: str, source: str, *, mount: str = "", command: str = STAY[2]) -> str:
+    """Return a Pod with a volume at /data."""
+    extra = f"    volumeMounts: [{{name: data, mountPath: /data, {mount}}}]\n  volumes: [{{name: data, {source}}}]\n"
+    return sleeper(name, command=command, extra=extra)
+
+
+def claimed_volume(name: str, source: str, *, mode: str = "ReadWriteOnce") -> str:
+    """Return a PersistentVolume and a claim of it, both of that name."""
+    return f"""
+apiVersion: v1
+kind: PersistentVolume
+metadata: {{name: {name}}}
+spec: {{capacity: {{storage: 1Gi}}, accessModes: [{mode}], {source}}}
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {{name: {name}}}
+spec: {{storageClassName: "", volumeName: {name}, accessModes: [{mode}], resources: {{requests: {{storage: 1Gi}}}}}}
+"""
 
 
 def node_web(listen: str = "[::]:8080") -> str:

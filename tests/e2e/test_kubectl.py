@@ -7,7 +7,6 @@ import socket
 import subprocess
 import threading
 import time
-from pathlib import Path
 
 import pytest
 
@@ -41,9 +40,10 @@ def test_component_statuses(cluster):
 
 def test_logs_of_the_node_itself(cluster):
     place = "/api/v1/nodes/edge1/proxy/logs/"
-    name = next(path.name for path in Path("/var/log").iterdir() if path.is_file() and path.suffix == ".log")
+    name = "boot.log"
+    cluster.inside("sh", "-c", f"echo booted > /var/log/{name}")
     assert f">{name}</a>" in cluster.kubectl("get", "--raw", place)
-    assert cluster.kubectl("get", "--raw", place + name) == (Path("/var/log") / name).read_text()
+    assert cluster.kubectl("get", "--raw", place + name) == "booted\n"
 
 
 def test_apply_get_describe(cluster, space, web):

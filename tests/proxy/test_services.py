@@ -254,9 +254,10 @@ class TestServiceProxy:
             assert rules.failures == 0
             assert addresses(rules) == ["10.244.1.2"]
 
-    async def test_leaves_out_the_nodes_own_addresses(self):
+    async def test_the_dns_address_leads_to_the_nodes_own_server_whatever_its_service_says(self):
         cache, rules = synced(), MemoryServiceRules()
         cache.services.set(service("dns", "10.96.0.10"))
         cache.services.set(service())
         async with running(ServiceProxy(cache, rules, "here", own_addresses=["10.96.0.10"])):
-            assert list(rules.rules) == [WEB]
+            dns = [(at.port, *rule.backends[0][:2]) for at, rule in rules.rules.items() if at != WEB]
+            assert dns == [(53, "10.96.0.10", 10053)] * 2

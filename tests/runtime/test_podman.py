@@ -300,6 +300,16 @@ async def test_much_output_arrives_whole(node):
     await session.close()
 
 
+async def test_an_exit_code_is_known_after_podman_has_forgotten_the_exec(node):
+    container, _ = await node.run(*SLEEP)
+    sessions = node.runtime.sessions
+    session = await sessions.exec(container, ["sh", "-c", "echo bye; exit 7"], stdin=False, tty=False)
+    while (await sessions._details(container))["ExecIDs"]:
+        await asyncio.sleep(0.5)
+    assert (await session.read(), await session.wait()) == ((1, b"bye\n"), 7)
+    await session.close()
+
+
 async def test_the_monitors_of_ended_execs_go_away(node):
     # exit_command_delay is 5 s, not 5 min: seen in the monitors' own command lines.
     container, _ = await node.run(*SLEEP)

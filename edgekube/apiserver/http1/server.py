@@ -43,6 +43,8 @@ from edgekube.apiserver.watch_stream import Event, Events, WatchStream, close
 
 log = logging.getLogger(__name__)
 
+REQUEST_LINE_LIMIT = 256 * 1024
+"""Bytes of a URL; that of an exec holds the whole command."""
 UNSENT_LIMIT = 1024 * 1024
 """Bytes a watcher may leave unread before it is dropped."""
 _MALFORMED = (HttpProcessingError, web.RequestPayloadError)
@@ -79,6 +81,7 @@ class HttpServer:
             access_log=None,
             logger=_protocol_log(),
             handler_cancellation=True,
+            max_line_size=REQUEST_LINE_LIMIT,
         )
         self.protocols = ConnectionManager(self, full)
         self._writes: set[asyncio.Task[Response]] = set()

@@ -1,7 +1,6 @@
 """The kubelet's endpoints below `nodes/<name>/proxy`, made of the node's reports and its pods."""
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
 
 import msgspec
 
@@ -61,11 +60,7 @@ class KubeletEndpoints:
 
     async def _cadvisor(self, node: str) -> Response:
         pods = msgspec.json.decode((await self._pods(node)).body)["items"]
-        statuses = {
-            (pod["metadata"]["namespace"], pod["metadata"]["name"], status["name"]): status
-            for pod in pods
-            for status in _statuses(pod.get("status") or {})
-        }
+        statuses = metrics.container_statuses(pods)
         return await metrics_response(metrics.cadvisor(msgspec.json.decode(self._newest(node)), statuses))
 
     def _newest(self, node: str) -> bytes:
@@ -78,8 +73,3 @@ class KubeletEndpoints:
         return await self._handler.dispatch(
             Request(method="GET", path=path, query=dict(query or {}), user=SERVER_USER, ignores_warnings=True)
         )
-
-
-def _statuses(status: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    kinds = ("initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses")
-    return [own for kind in kinds for own in status.get(kind) or ()]

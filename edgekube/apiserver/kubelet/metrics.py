@@ -84,6 +84,16 @@ POD_TOTALS = (
 )
 
 
+def container_statuses(pods: Sequence[Tree]) -> dict[tuple[str, str, str], Tree]:
+    """Return the statuses of pods' containers by namespace, pod and container."""
+    return {
+        (pod["metadata"]["namespace"], pod["metadata"]["name"], status["name"]): status
+        for pod in pods
+        for kind in ("initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses")
+        for status in (pod.get("status") or {}).get(kind) or ()
+    }
+
+
 def cadvisor(summary: Tree, images: Mapping[tuple[str, str, str], Tree]) -> Sequence[MetricFamily]:
     """Return /metrics/cadvisor; `images` has container statuses by namespace, pod and container."""
     containers: list[tuple[Labels, Tree]] = []

@@ -38,6 +38,8 @@ ANY_NODE: Mapping[Resource, frozenset[str]] = {
     ("node.k8s.io", "runtimeclasses", ""): READ,
 }
 """Admission narrows the writes among these to the node's own objects."""
+CLIENT_AUTHORITY = (("", "configmaps", ""), "get", "kube-system", "extension-apiserver-authentication")
+"""The certificate of the clients' CA, by which a node knows who calls its port 10250."""
 
 
 class NodeAuthorizer:
@@ -69,6 +71,8 @@ class NodeAuthorizer:
             return None
         resource = (access.group, access.plural, access.subresource)
         if access.verb in ANY_NODE.get(resource, ()):
+            return True
+        if (resource, access.verb, access.namespace, access.name) == CLIENT_AUTHORITY:
             return True
         check = self._guarded.get(resource)
         return True if check is not None and check(node, access) else None

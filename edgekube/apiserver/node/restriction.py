@@ -6,10 +6,10 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from edgekube.api.boards import ANNOTATIONS, SIGNER
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import NODES, PODS
+from edgekube.api.node_labels import forbidden_labels
 from edgekube.api.resource import Key
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.node import labels
 from edgekube.apiserver.node.identity import PREFIX, node_of
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.report_limits import check_report
@@ -170,7 +170,7 @@ def _node(attributes: Attributes, node: str) -> None:
     old = attributes.old
     before = (old["metadata"].get("labels") if old else None) or {}
     after = attributes.obj["metadata"].get("labels") or {}
-    wrong = labels.forbidden_labels(after, before)
+    wrong = forbidden_labels(after, before)
     # Volumes and pods are bound to nodes by this label.
     if after.get(HOSTNAME, node) != node and after.get(HOSTNAME) != before.get(HOSTNAME):
         wrong = [HOSTNAME, *wrong]

@@ -21,7 +21,8 @@ from edgekube.apiserver.admission.connect import connect
 from edgekube.apiserver.authn.authenticator import PROTOCOLS_HEADER, TOKEN_SUBPROTOCOL
 from edgekube.apiserver.handler import ApiHandler, access_of
 from edgekube.apiserver.http1.upgrade import requested_protocol
-from edgekube.apiserver.kubelet import KubeletEndpoints, logs
+from edgekube.apiserver.kubelet import logs
+from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints
 from edgekube.apiserver.proxy.link_rewriter import LinkRewriter
 from edgekube.apiserver.proxy.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.proxy.tunnel import tunnel

@@ -5,10 +5,12 @@ Every forwarded connection is one stream to the node.
 """
 
 import asyncio
+import contextlib
 import logging
 import struct
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NoReturn
 
 from aiohttp import WSMsgType, web
@@ -119,6 +121,7 @@ class _Tunnel:
         await self._carrier.send(spdy.data(pair.data, b"", fin=True))
         self._streams.pop(pair.data, None)
         self._streams.pop(pair.error, None)
+        _discard(pair.incoming)
 
     async def _copy(self, pair: _Pair, stream: Stream) -> str:
         feeding = asyncio.create_task(_feed(pair.incoming, stream), name="forward-in")
@@ -148,22 +151,23 @@ async def _feed(incoming: "asyncio.Queue[bytes]", stream: Stream) -> None:
 
 async def forward_channels(socket: web.WebSocketResponse, ports: list[int], connect: Connect) -> None:
     """Serve v4 channels: two a port, data then error; each begins with the port, little-endian."""
-    queues: list[asyncio.Queue[bytes]] = [asyncio.Queue(PENDING_CONNECTIONS) for _ in ports]
+    queues = {index: asyncio.Queue[bytes](PENDING_CONNECTIONS) for index in range(len(ports))}
     try:
         async with asyncio.TaskGroup() as group:
             for index, port in enumerate(ports):
                 for channel in (2 * index, 2 * index + 1):
                     await socket.send_bytes(bytes((channel,)) + struct.pack("<H", port))
-                group.create_task(_channel(socket, index, queues[index], await connect(port)), name="forward")
+            for index, port in enumerate(ports):
+                group.create_task(_channel(socket, index, queues, partial(connect, port)), name="forward")
             await _dispatch(socket, queues)
     except* (_ClientGone, ConnectionResetError, EdgekubeError):
         pass
     await socket.close()
 
 
-async def _dispatch(socket: web.WebSocketResponse, queues: "list[asyncio.Queue[bytes]]") -> None:
+async def _dispatch(socket: web.WebSocketResponse, queues: "dict[int, asyncio.Queue[bytes]]") -> None:
     async for message in socket:
-        if message.type is WSMsgType.BINARY and len(message.data) > 1 and message.data[0] // 2 < len(queues):
+        if message.type is WSMsgType.BINARY and len(message.data) > 1 and message.data[0] // 2 in queues:
             await queues[message.data[0] // 2].put(message.data[1:])
     _gone()
 
@@ -173,6 +177,29 @@ def _gone() -> NoReturn:
 
 
 async def _channel(
+    socket: web.WebSocketResponse,
+    index: int,
+    queues: "dict[int, asyncio.Queue[bytes]]",
+    connect: Callable[[], Awaitable[Stream]],
+) -> None:
+    """Forward one port; the last one that ends closes the WebSocket."""
+    try:
+        await _carry(socket, index, queues[index], await connect())
+    except EdgekubeError as error:
+        await socket.send_bytes(bytes((2 * index + 1,)) + str(error).encode())
+    _discard(queues.pop(index))
+    if not queues:
+        await socket.close()
+
+
+def _discard(incoming: "asyncio.Queue[bytes]") -> None:
+    """Make room in the queue of a connection that has ended: while it is full, all others of the client wait."""
+    with contextlib.suppress(asyncio.QueueEmpty):
+        while True:
+            incoming.get_nowait()
+
+
+async def _carry(
     socket: web.WebSocketResponse, index: int, incoming: "asyncio.Queue[bytes]", stream: Stream
 ) -> None:
     feeding = asyncio.create_task(_feed(incoming, stream), name="forward-in")
@@ -188,5 +215,3 @@ async def _channel(
         feeding.cancel()
         await asyncio.gather(feeding, return_exceptions=True)
         await stream.close()
-    if not socket.closed:
-        await socket.close()

@@ -1,12 +1,13 @@
 """CronJob controller (pkg/controller/cronjob)."""
 
 from collections.abc import Iterable
-from datetime import datetime
+from datetime import datetime, tzinfo
+from functools import partial
 
 import msgspec
 
 from edgekube.api import cron
-from edgekube.api.errors import AlreadyExists
+from edgekube.api.errors import AlreadyExists, StatusError
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import batch_v1, meta_v1
@@ -21,6 +22,7 @@ from edgekube.controllers.controller_refs import (
     owner_or_namespace,
 )
 from edgekube.controllers.cronjob.plan import Plan, job_name, plan, with_started_job
+from edgekube.controllers.pod_creation import reporting_refusal
 
 KIND = "CronJob"
 SCHEDULED_TIMESTAMP = "batch.kubernetes.io/cronjob-scheduled-timestamp"
@@ -37,7 +39,7 @@ class CronJobReconciler:
         self.jobs = context.informers.of(batch.JOBS)
         self._writer = ObjectWriter(context.client, self.cron_jobs)
         self._job_writer = ObjectWriter(context.client, self.jobs)
-        self._clock = context.clock
+        self._clock, self._zone = context.clock, context.options.time_zone
         self._events = context.events.recorder("cronjob-controller")
         self._by_owner = Index(self.jobs, owner_or_namespace)
 
@@ -46,7 +48,7 @@ class CronJobReconciler:
         owner = self.cron_jobs.get(key)
         if owner is None:
             return None
-        decided = plan(owner, self._by_owner.of(owner.metadata.uid), self._clock())
+        decided = plan(owner, self._by_owner.of(owner.metadata.uid), self._clock(), local=self._zone)
         for event in decided.events:
             self._events.record(owner, event)
         for job in (*decided.delete_finished, *decided.replace):
@@ -59,7 +61,8 @@ class CronJobReconciler:
         status = decided.status
         if decided.start is not None:
             try:
-                job = await self._job_writer.create(_job(owner, decided.start))
+                async with reporting_refusal(partial(self._refused, owner, status)):
+                    job = await self._job_writer.create(_job(owner, decided.start, local=self._zone))
                 self._events.normal(owner, "SuccessfulCreate", f"Created job: {job.metadata.name}")
             except AlreadyExists:
                 # The cache is stale, or another owner's Job has the name.
@@ -69,6 +72,15 @@ class CronJobReconciler:
                     raise
                 job = found
             status = with_started_job(status, job, decided.start)
+        await self._write(owner, status)
+
+    async def _refused(
+        self, owner: batch_v1.CronJob, status: batch_v1.CronJobStatus, error: StatusError
+    ) -> None:
+        self._events.warning(owner, "FailedCreate", f"Error creating job: {error}")
+        await self._write(owner, status)
+
+    async def _write(self, owner: batch_v1.CronJob, status: batch_v1.CronJobStatus) -> None:
         if status != owner.status:
             await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
 
@@ -78,12 +90,12 @@ def _controls(owner: batch_v1.CronJob, job: batch_v1.Job) -> bool:
     return reference is not None and reference.uid == owner.metadata.uid
 
 
-def _job(owner: batch_v1.CronJob, due: float) -> batch_v1.Job:
+def _job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.Job:
     template = owner.spec.job_template
     if template.spec is None:
         raise TerminalError(f"{owner.metadata.name}: no spec.jobTemplate.spec")
     meta = template.metadata or meta_v1.ObjectMeta()
-    zone = cron.parse(owner.spec.schedule, owner.spec.time_zone).zone
+    zone = cron.parse(owner.spec.schedule, owner.spec.time_zone, local=local).zone
     when = datetime.fromtimestamp(due, zone).isoformat().replace("+00:00", "Z")
     return batch_v1.Job(
         metadata=meta_v1.ObjectMeta(

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from datetime import UTC, tzinfo
 from itertools import islice
 
 from edgekube.api import cron
@@ -32,8 +33,8 @@ class Plan:
     requeue_after: float | None = None
 
 
-def plan(owner: batch_v1.CronJob, jobs: Sequence[batch_v1.Job], now: float) -> Plan:
-    """Plan the next step for a CronJob that controls `jobs`."""
+def plan(owner: batch_v1.CronJob, jobs: Sequence[batch_v1.Job], now: float, *, local: tzinfo = UTC) -> Plan:
+    """Plan the next step for a CronJob that controls `jobs`; `local` is the zone of one without timeZone."""
     done = Plan(
         status=_status(owner, jobs),
         events=tuple(_events_of_active_jobs(owner, jobs)),
@@ -42,7 +43,7 @@ def plan(owner: batch_v1.CronJob, jobs: Sequence[batch_v1.Job], now: float) -> P
     if owner.metadata.deletion_timestamp or owner.spec.suspend:
         return done
     try:
-        schedule = cron.parse(owner.spec.schedule, owner.spec.time_zone)
+        schedule = cron.parse(owner.spec.schedule, owner.spec.time_zone, local=local)
     except cron.CronError as error:
         reason = "UnknownTimeZone" if "time zone" in str(error) else "UnparseableSchedule"
         return _with_event(done, WARNING, reason, f"invalid schedule: {owner.spec.schedule}: {error}")

@@ -24,7 +24,7 @@ from edgekube.controllers.controller_refs import (
 from edgekube.controllers.controller_revisions import REVISION_LABEL, ControllerRevisions
 from edgekube.controllers.daemonset.daemon_pods import new_pod
 from edgekube.controllers.daemonset.plan import ObservedDaemonSet, Plan, plan, status
-from edgekube.controllers.pod_creation import create_in_batches
+from edgekube.controllers.pod_creation import create_in_batches, reporting_refusal
 from edgekube.lib.backoff import Backoff
 
 KIND = "DaemonSet"
@@ -91,7 +91,8 @@ class DaemonSetReconciler:
             parse=self._times.parse,
         )
         decided = plan(facts)
-        waits = await self._manage(owner, decided, label)
+        async with reporting_refusal(lambda _error: self._write(owner, status(facts, collisions))):
+            waits = await self._manage(owner, decided, label)
         if not decided.has_changes:
             await self._write(owner, status(facts, collisions))
             live = {pod.metadata.labels.get(REVISION_LABEL, "") for pod in pods}

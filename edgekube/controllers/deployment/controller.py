@@ -2,10 +2,11 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 
 import msgspec
 
-from edgekube.api.errors import AlreadyExists
+from edgekube.api.errors import AlreadyExists, StatusError
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
@@ -19,6 +20,8 @@ from edgekube.controllers.controller_refs import claim_objects, get_controller_o
 from edgekube.controllers.deployment.plan import plan
 from edgekube.controllers.deployment.replica_counts import REVISION, spec_replicas
 from edgekube.controllers.deployment.rollout import is_recreate
+from edgekube.controllers.deployment.status import PROGRESSING, Conditions
+from edgekube.controllers.pod_creation import reporting_refusal
 from edgekube.controllers.pods import TERMINATED_PHASES
 from edgekube.controllers.template_hash import is_same_template
 
@@ -92,7 +95,8 @@ class DeploymentReconciler:
     async def _create(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet) -> bool:
         """Create the new ReplicaSet; return False on a name collision, which the next reconcile resolves."""
         try:
-            await self._set_writer.create(rs)
+            async with reporting_refusal(partial(self._refused, owner, rs)):
+                await self._set_writer.create(rs)
         except AlreadyExists:
             there = await self._set_writer.get_live(key_of(rs))
             reference = get_controller_of(there) if there else None
@@ -105,6 +109,18 @@ class DeploymentReconciler:
         if spec_replicas(rs):
             self._record_scaling(owner, rs, 0)
         return True
+
+    async def _refused(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet, error: StatusError) -> None:
+        reason, message = (
+            "ReplicaSetCreateError",
+            f'Failed to create new replica set "{rs.metadata.name}": {error}',
+        )
+        self._events.warning(owner, reason, message)
+        conditions = Conditions(owner.status.conditions, self._clock())
+        conditions.set(PROGRESSING, "False", reason, message)
+        status = msgspec.structs.replace(owner.status, conditions=conditions.all())
+        if status != owner.status:
+            await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
 
     def _record_scaling(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet, before: int) -> None:
         if spec_replicas(rs) != before:

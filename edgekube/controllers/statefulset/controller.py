@@ -23,7 +23,7 @@ from edgekube.controllers.controller_refs import (
     references_patch,
 )
 from edgekube.controllers.controller_revisions import ControllerRevisions, RevisionHistory, revision_template
-from edgekube.controllers.pod_creation import create_in_batches
+from edgekube.controllers.pod_creation import create_in_batches, reporting_refusal
 from edgekube.controllers.statefulset.plan import ObservedStatefulSet, Plan, plan, revision_of, status
 from edgekube.controllers.statefulset.pods import (
     claim_owners,
@@ -89,7 +89,8 @@ class StatefulSetReconciler:
         await self._own_claims(owner, pods)
         for pod in decided.delete:
             await self._delete(owner, pod)
-        await self._create(owner, decided, history)
+        async with reporting_refusal(lambda _error: self._write(owner, status(facts, collisions))):
+            await self._create(owner, decided, history)
         if not decided.has_changes:
             await self._write(owner, status(facts, collisions))
             await self.revisions.truncate(owner, history, _live(facts))

@@ -91,7 +91,13 @@ def write_base_rules(change: Transaction, part: FamilyCidrs, *, sockets: bool = 
     for name, hook in (("refuse-input", INPUT), ("refuse-forward", FORWARD), ("refuse-output", OUTPUT)):
         change.add_chain(name, hook=Hook("filter", hook, 0))
     if sockets:
-        _write_listening(change)
+        # The DNS address is this node's own, yet not for a program that listens on all addresses.
+        no_service = (
+            (part.family.destination(nft.FIRST), nft.match_cidr(part.service_cidr, equal=False))
+            if part.service_cidr
+            else ()
+        )
+        _write_listening(change, *no_service)
     _write_dispatch(change, part.family)
     _write_postrouting(change, part)
     _write_refusals(change, part)
@@ -106,10 +112,10 @@ def _service(family: AddressFamily) -> bytes:
     return family.destination(nft.FIRST) + _place(family.port_register)
 
 
-def _write_listening(change: Transaction) -> None:
+def _write_listening(change: Transaction, *matches: bytes) -> None:
     """Leave to programs of this machine (sshd, API server, broker) what they listen on, whatever Services say."""
     words = (nft.match_local_destination(), nft.match_listening_socket(), nft.accept())
-    change.add_rule("prerouting", *words, comment="a program of this node listens there")
+    change.add_rule("prerouting", *matches, *words, comment="a program of this node listens there")
 
 
 def write_socket_probe(change: Transaction) -> None:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from edgekube.api.resource import Key
-from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1
+from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1, storage_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.network_policy import PEER_SLICES_PATH, PeerSlice
 from edgekube.control.object_cache import ObjectCache
@@ -20,6 +20,8 @@ KINDS: dict[str, tuple[str, type[Any]]] = {
     "v1/secrets": ("secrets", core_v1.Secret),
     "v1/persistentvolumeclaims": ("claims", core_v1.PersistentVolumeClaim),
     "v1/persistentvolumes": ("volumes", core_v1.PersistentVolume),
+    "storage.k8s.io/v1/csidrivers": ("csi_drivers", storage_v1.CSIDriver),
+    "storage.k8s.io/v1/volumeattachments": ("attachments", storage_v1.VolumeAttachment),
     "v1/nodes": ("nodes", core_v1.Node),
     "node.k8s.io/v1/runtimeclasses": ("runtime_classes", node_v1.RuntimeClass),
     "v1/services": ("services", core_v1.Service),

@@ -40,6 +40,8 @@ class LogOptions:
     tail_lines: int | None = None
     since: float = 0.0
     limit_bytes: int | None = None
+    merged: bool = False
+    """Both channels as stdout: a program that writes to them in turn would make a piece of every line."""
 
 
 def parse_line(raw: bytes) -> LogLine | None:
@@ -175,8 +177,9 @@ class LogReader:
             if self._left is not None:
                 data = data[: self._left]
                 self._left -= len(data)
-            if not pieces or pieces[-1][0] != line.channel:
-                pieces.append((line.channel, []))
+            channel = STDOUT if self._options.merged else line.channel
+            if not pieces or pieces[-1][0] != channel:
+                pieces.append((channel, []))
             pieces[-1][1].append(data)
         return [(channel, data) for channel, parts in pieces if (data := b"".join(parts))]
 

@@ -11,6 +11,7 @@ from edgekube.node.env.environment import ConfigError, Sources, environment
 from edgekube.node.env.expand import TooLong, expand_all
 from edgekube.node.env.services import service_environment
 from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.log.pod_logs import make_log_folder
 from edgekube.node.pod.allocation import label_of
 from edgekube.node.pod.limits import limits_of, security_of
 from edgekube.node.pod.spec import qos_class
@@ -46,23 +47,25 @@ async def container_spec(
         devices = context.volumes.devices(pod, container)
     except (UnknownField, VolumeError, TooLong) as error:
         raise ConfigError(str(error)) from error
-    log_path = PodFolder.of(config.pods_dir, pod).log(container.name, attempt)
-    log_path.parent.mkdir(parents=True, exist_ok=True)
+    allocated = await context.devices.allocate(pod, container)
+    folder = PodFolder.of(config.pods_dir, pod)
+    log_path = folder.log(container.name, attempt)
+    make_log_folder(config.pod_logs_dir, folder, container.name)
     spec = pod.spec
     return ContainerSpec(
         name=runtime_name(pod, container.name, attempt=attempt),
         image=container.image,
         command=command or None,
         args=args or None,
-        env={"HOSTNAME": _hostname(pod, config), **env},
+        env={"HOSTNAME": _hostname(pod, config), **allocated.env, **env},
         working_dir=container.working_dir,
         labels=container_labels(
             pod, container, attempt=attempt, boot_id=context.facts.boot_id, log_path=str(log_path)
         )
         | label_of(container.resources)
         | {IMAGE_ID: image_identity(container.image, image)},
-        mounts=mounts,
-        devices=devices,
+        mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
+        devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),
         limits=limits_of(pod, container, node_memory=context.facts.memory),
         security=security_of(pod, container, image, profiles=config.seccomp_dir),
         stdin=bool(container.stdin),

@@ -8,6 +8,7 @@ from typing import Any
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.lib.architecture import architecture_mismatch
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.network.base import NetworkError
@@ -16,6 +17,7 @@ from edgekube.node.container_labels import CONTAINER_NAME, IMAGE, attempt_of
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.files import remove_logs
+from edgekube.node.log.pod_logs import link_container_log
 from edgekube.node.node_images import ImageUnavailable, logins_for
 from edgekube.node.pod import backoff
 from edgekube.node.pod.allocation import with_granted_resources
@@ -197,7 +199,11 @@ class PodExecutor:
 
     async def _remove_volumes(self, pod: core_v1.Pod, step: RemoveVolumes) -> bool:
         config = self._context.config
-        await self._context.volumes.remove(PodFolder.of(config.pods_dir, pod), everything=step.everything)
+        try:
+            await self._context.volumes.remove(PodFolder.of(config.pods_dir, pod), everything=step.everything)
+        except EdgekubeError as error:
+            self._context.event(pod, "FailedUnmount", str(error), warning=True)
+            raise
         if step.everything:
             path = pod_cgroup(config, pod)
             remove_cgroup(config.cgroup_mount, path)
@@ -245,6 +251,12 @@ class PodExecutor:
             self._context.event(pod, reason, text, warning=True, container=container.name)
             self._not_made(pod, container.name, error.reason, str(error), delay=error.retry_after)
             return False
+        # It is started all the same: the node may emulate that processor, and images are labelled wrongly.
+        if mismatch := architecture_mismatch(info.architecture, self._context.facts.architecture):
+            text = f'Image "{image}" {mismatch}'
+            self._context.event(
+                pod, "ImageArchitectureMismatch", text, warning=True, container=container.name
+            )
         self._images[container.name] = info
         return True
 
@@ -280,6 +292,8 @@ class PodExecutor:
             reason = "CreateContainerConfigError" if config else "CreateContainerError"
             self._not_made(pod, container.name, reason, str(error), delay=self._remake.next(container.name))
             return False
+        if host.config.pod_logs_dir:
+            link_container_log(host.config.pod_logs_dir, pod, container_id=identity, file=spec.log_path)
         memory.failures.pop(container.name, None)
         self._remake.forget(container.name)
         memory.attempts[container.name] = step.attempt

@@ -41,18 +41,21 @@ def pod_status(seen: PodSnapshot, *, outcome: PodOutcome | None = None) -> core_
     if pod.spec.host_network:
         address = node_ip
     ended = outcome is not None
+    # kubectl shows a waiting container's reason rather than the pod's: ContainerCreating, for ever.
+    refused = outcome is not None and bool(outcome.reason)
+
+    def statuses(*roles: ContainerRole) -> tuple[core_v1.ContainerStatus, ...]:
+        rows = (row for row in seen.of(*roles) if row.begun or not refused)
+        return tuple(_container(seen, row, ended=ended) for row in rows)
+
     return core_v1.PodStatus(
         phase=phase,
         reason=outcome.reason if outcome else "",
         message=outcome.message if outcome else "",
         conditions=_conditions(seen, before, phase),
-        init_container_statuses=tuple(
-            _container(seen, row, ended=ended) for row in seen.of(ContainerRole.INIT, ContainerRole.SIDECAR)
-        ),
-        container_statuses=tuple(_container(seen, row, ended=ended) for row in seen.of(ContainerRole.MAIN)),
-        ephemeral_container_statuses=tuple(
-            _container(seen, row, ended=ended) for row in seen.of(ContainerRole.VISITOR)
-        ),
+        init_container_statuses=statuses(ContainerRole.INIT, ContainerRole.SIDECAR),
+        container_statuses=statuses(ContainerRole.MAIN),
+        ephemeral_container_statuses=statuses(ContainerRole.VISITOR),
         host_ip=node_ip,
         host_ips=tuple(core_v1.HostIP(ip=item) for item in (node_ip, seen.observed.other_ip) if item),
         pod_ip=address,

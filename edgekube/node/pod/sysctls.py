@@ -1,5 +1,8 @@
 """Which sysctls a pod may set: those that are its own and harm nobody else (pkg/kubelet/sysctl)."""
 
+from collections.abc import Collection
+from fnmatch import fnmatchcase
+
 from edgekube.api.types import core_v1
 
 IPC = ("kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue.")
@@ -20,12 +23,12 @@ SAFE = frozenset({
 })  # fmt: skip
 
 
-def forbidden(pod: core_v1.Pod) -> str:
-    """Return what is wrong with the pod's sysctls; "" nothing."""
+def forbidden(pod: core_v1.Pod, allowed: Collection[str] = ()) -> str:
+    """Return what is wrong with the pod's sysctls; "" nothing. `allowed` are unsafe ones, or patterns that end in *."""
     context = pod.spec.security_context
     for sysctl in context.sysctls if context is not None else ():
         name = sysctl.name.replace("/", ".")
-        if name not in SAFE:
+        if name not in SAFE and not any(fnmatchcase(name, pattern) for pattern in allowed):
             return f'forbidden sysctl: "{name}" not allowlisted'
         if pod.spec.host_network and name.startswith(NET):
             return f'forbidden sysctl: "{name}" not allowed with host net enabled'

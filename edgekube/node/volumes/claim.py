@@ -1,7 +1,11 @@
 """PersistentVolumeClaims: the path of the volume that a claim is bound to."""
 
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
@@ -13,6 +17,46 @@ from edgekube.node.volumes.ownership import give
 
 OPEN = 0o777
 """Mode of a new volume: whatever user a container runs as may write (as local-path-provisioner has it)."""
+
+
+NETWORK_KINDS = ("nfs", "iscsi", "csi")
+
+
+class NetworkVolume(NamedTuple):
+    """A volume that is mounted at `path`; one that is `inline` in its pod has the spec of a PersistentVolume, too."""
+
+    kind: str
+    name: str
+    spec: core_v1.PersistentVolumeSpec
+    path: Path
+    inline: bool
+    read_only: bool
+
+
+def network_volume(
+    cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume, *, root: Path
+) -> NetworkVolume | None:
+    """Return what is to be mounted below `root` for a pod's volume; None for local ones. Raises VolumeError."""
+    claimed = volume.persistent_volume_claim
+    found = source_of(cache, pod, volume) if claimed or volume.ephemeral else None
+    kind = next((kind for kind in NETWORK_KINDS if getattr(found.spec if found else volume, kind)), None)
+    if kind is None:
+        return None
+    if found is not None:
+        name, spec = found.metadata.name, found.spec
+    else:
+        handle = "csi-" + sha256(f"{pod.metadata.uid}{volume.name}".encode()).hexdigest()
+        source = msgspec.to_builtins(getattr(volume, kind)) | {"volumeHandle": handle}
+        name, spec = volume.name, msgspec.convert({kind: source}, core_v1.PersistentVolumeSpec)
+    path = root / "pods" / pod.metadata.uid / "volumes" / f"kubernetes.io~{kind}" / name
+    # Several volumes of a pod may name one claim, and have one mount.
+    claims = [each.persistent_volume_claim for each in pod.spec.volumes if each.persistent_volume_claim]
+    read_only = getattr(spec, kind).read_only or (
+        claimed and all(c.read_only for c in claims if c.claim_name == claimed.claim_name)
+    )
+    return NetworkVolume(
+        kind, name, spec, path / "mount" if kind == "csi" else path, found is None, bool(read_only)
+    )
 
 
 def key_of_claim(pod: core_v1.Pod, volume: core_v1.Volume) -> Key:
@@ -44,7 +88,7 @@ def path_of(cache: ClusterCache, pod: core_v1.Pod, volume: core_v1.Volume) -> Pa
     if spec.local is not None:
         return Path(spec.local.path)
     raise VolumeError(
-        f'volume "{volume.name}": no volume plugin matched: only hostPath and local volumes are served'
+        f'volume "{volume.name}": no volume plugin matched: hostPath, local, nfs, iscsi and csi are served'
     )
 
 

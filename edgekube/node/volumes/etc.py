@@ -1,5 +1,6 @@
 """The files every container gets: /etc/hosts, /etc/hostname, /etc/resolv.conf. Pure text (kubelet_pods.go, dns.go)."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from edgekube.api.types import core_v1
@@ -63,8 +64,10 @@ def hosts(pod: core_v1.Pod, addresses: str, config: KubeletConfig, *, node_hosts
     return "".join(f"{line}\n" for line in lines)
 
 
-def resolv_conf(pod: core_v1.Pod, config: KubeletConfig, node_file: str) -> str:
-    """Return /etc/resolv.conf; `node_file` is the node's own."""
+def resolv_conf(
+    pod: core_v1.Pod, config: KubeletConfig, node_file: str, *, upstream_files: Iterable[str] = ()
+) -> str:
+    """Return /etc/resolv.conf; `node_file` is the node's own, `upstream_files` those of its local resolver."""
     policy = pod.spec.dns_policy or "ClusterFirst"
     if policy == "ClusterFirst" and pod.spec.host_network:
         policy = "Default"
@@ -73,6 +76,10 @@ def resolv_conf(pod: core_v1.Pod, config: KubeletConfig, node_file: str) -> str:
         resolver = ResolverConfig()
     elif policy == "Default" or not config.cluster_dns:
         resolver = node
+        if not pod.spec.host_network:
+            # The node's loopback is not the pod's. The cluster's server is on the node, and can ask there.
+            candidates = (_reachable(text) for text in (node_file, *upstream_files))
+            resolver.nameservers = next(filter(None, candidates), list(config.cluster_dns))
     else:
         domain = config.cluster_domain
         own = [f"{pod.metadata.namespace}.svc.{domain}", f"svc.{domain}", domain]
@@ -80,6 +87,14 @@ def resolv_conf(pod: core_v1.Pod, config: KubeletConfig, node_file: str) -> str:
     if pod.spec.dns_config is not None:
         _merge(resolver, pod.spec.dns_config)
     return resolver.text()
+
+
+def _reachable(text: str) -> list[str]:
+    """Return the name servers of a resolv.conf that mean the same in another network namespace."""
+    servers = parse(text).nameservers
+    return [
+        each for each in servers if not each.startswith(("127.", "fe80:")) and each not in {"::1", "0.0.0.0"}
+    ]
 
 
 def parse(text: str) -> ResolverConfig:

@@ -7,9 +7,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
+from edgekube.control.csi import RegisteredDriver
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.beneath import read_beneath, remove_tree
 from edgekube.lib.mounts import mount_tmpfs
@@ -19,6 +21,7 @@ from edgekube.node.env.downward import PodPlacement
 from edgekube.node.env.env_file import LIMIT, InvalidEnvFile, parse
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.env.expand import expand, missing
+from edgekube.node.log.pod_logs import remove_pod_logs
 from edgekube.node.pod.spec import shares_memory
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes import claim, etc
@@ -26,6 +29,9 @@ from edgekube.node.volumes.base import TokenSource, VolumeContext, VolumeError, 
 from edgekube.node.volumes.sub_path import SubPath, SubPathMounts
 from edgekube.node.volumes.table import KINDS, READ_ONLY, kind_of
 from edgekube.runtime.base import Device, Mount
+
+if TYPE_CHECKING:
+    from edgekube.node.volumes.network.mounts import NetworkMounts
 
 REMOVALS = 2
 """Pods whose volumes are removed at the same moment."""
@@ -41,7 +47,22 @@ PROPAGATION = {"HostToContainer": "rslave", "Bidirectional": "rshared"}
 class VolumeManager:
     """Volumes of all pods of this node."""
 
-    def __init__(self, config: KubeletConfig, cache: ClusterCache, *, clock: Clock, tmpfs: bool) -> None:
+    def __init__(
+        self,
+        config: KubeletConfig,
+        cache: ClusterCache,
+        *,
+        clock: Clock,
+        tmpfs: bool,
+        drivers: Mapping[str, RegisteredDriver] | None = None,
+        boot_id: str = "unknown",
+        changed: Callable[[], None] = lambda: None,
+    ) -> None:
+        """`drivers` are the node's CSI drivers; `changed()` is called when `in_use` may be another."""
+        self._load_network = partial(
+            _network_mounts, config, {} if drivers is None else drivers, boot_id=boot_id, changed=changed
+        )
+        self._network = self._load_network() if any(config.mount_records_dir.glob("*.json")) else None
         self._config, self._cache = config, cache
         self._clock, self._tmpfs = clock, tmpfs
         self._removals = asyncio.Semaphore(REMOVALS)
@@ -61,7 +82,10 @@ class VolumeManager:
         refresh_at = math.inf
         for volume in pod.spec.volumes:
             try:
-                made = await KINDS[kind_of(volume)](context, volume, folder.volume(volume.name))
+                if remote := self._remote(pod, volume):
+                    made = await (await self._mounts(folder)).set_up(context, remote)
+                else:
+                    made = await KINDS[kind_of(volume)](context, volume, folder.volume(volume.name))
             except VolumeError as error:
                 raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}" : {error}') from error
             refresh_at = min(refresh_at, made.refresh_at)
@@ -70,12 +94,31 @@ class VolumeManager:
             _share(folder.volume(SHARED))
         return refresh_at
 
+    def in_use(self) -> tuple[str, ...]:
+        """Return the Node's status.volumesInUse."""
+        return self._network.in_use() if self._network else ()
+
+    def _remote(self, pod: core_v1.Pod, volume: core_v1.Volume) -> claim.NetworkVolume | None:
+        return claim.network_volume(self._cache, pod, volume, root=self._config.mounts_dir)
+
+    async def _mounts(self, folder: PodFolder) -> "NetworkMounts":
+        # It is by its folder that a pod is found which was deleted while no agent ran.
+        folder.root.mkdir(parents=True, exist_ok=True)
+        loaded = self._network or await asyncio.to_thread(self._load_network)
+        self._network = self._network or loaded
+        return self._network
+
     def _write_etc(self, pod: core_v1.Pod, folder: PodFolder, address: str) -> None:
         node_hosts = _read(Path("/etc/hosts")) if pod.spec.host_network else ""
         texts = {
             "hosts": etc.hosts(pod, address, self._config, node_hosts=node_hosts),
             "hostname": etc.pod_hostname(pod, self._config.node_name) + "\n",
-            "resolv.conf": etc.resolv_conf(pod, self._config, _read(self._config.resolv_conf)),
+            "resolv.conf": etc.resolv_conf(
+                pod,
+                self._config,
+                _read(self._config.resolv_conf),
+                upstream_files=map(_read, self._config.upstream_resolv_confs),
+            ),
         }
         for name, text in texts.items():
             path = folder.etc(name)
@@ -111,7 +154,7 @@ class VolumeManager:
         if volume is None:
             raise ConfigError(f'volume mount "{mount.name}" names no volume of the pod')
         kind = kind_of(volume)
-        source = self._source(pod, volume)
+        source, remote = self._source(pod, volume), self._remote(pod, volume)
         if mount.recursive_read_only == "Enabled":
             raise ConfigError(
                 f'volume mount "{mount.name}": recursive read-only mounts are not supported by the runtime'
@@ -133,7 +176,10 @@ class VolumeManager:
             source=str(source),
             sub_path=sub_path,
             target=mount.mount_path,
-            read_only=bool(mount.read_only) or kind in READ_ONLY or _read_only(volume),
+            read_only=bool(mount.read_only)
+            or kind in READ_ONLY
+            or _read_only(volume)
+            or bool(remote and remote.read_only),
             propagation=PROPAGATION.get(mount.mount_propagation, "private"),
         )
 
@@ -162,7 +208,7 @@ class VolumeManager:
         volumes = {volume.name: volume for volume in pod.spec.volumes}
         found = []
         for wish in container.volume_devices:
-            path = claim.path_of(self._cache, pod, volumes[wish.name])
+            path = self._source(pod, volumes[wish.name]).resolve()
             if not path.is_block_device():
                 raise VolumeError(f'volume "{wish.name}": {path} is not a block device')
             found.append(Device(source=str(path), target=wish.device_path))
@@ -194,9 +240,11 @@ class VolumeManager:
         """Return where a volume's data are on the node."""
         if volume.host_path is not None:
             return Path(volume.host_path.path)
-        if volume.persistent_volume_claim is None and volume.ephemeral is None:
-            return PodFolder.of(self._config.pods_dir, pod).volume(volume.name)
         try:
+            if remote := self._remote(pod, volume):
+                return remote.path
+            if volume.persistent_volume_claim is None and volume.ephemeral is None:
+                return PodFolder.of(self._config.pods_dir, pod).volume(volume.name)
             return claim.path_of(self._cache, pod, volume)
         except VolumeError as error:
             raise ConfigError(str(error)) from error
@@ -205,8 +253,13 @@ class VolumeManager:
         """Unmount and delete the volumes; with `everything` the whole folder, logs too. Raises VolumeError."""
         target = folder.root if everything else folder.volumes
         try:
+            if self._network is not None:
+                await on_disk(self._disks, folder.root, partial(self._sub_paths.remove, folder.uid))
+                await self._network.tear_down(folder.uid)
             # Millions of files take minutes: a few of the pool's threads remain for what others wait for.
             async with self._removals:
+                if everything and self._config.pod_logs_dir:
+                    await asyncio.to_thread(remove_pod_logs, self._config.pod_logs_dir, folder)
                 await asyncio.to_thread(self._remove, folder.uid, target)
         except OSError as error:
             raise VolumeError(f"cannot remove {folder.root}: {error}") from error
@@ -214,6 +267,18 @@ class VolumeManager:
     def _remove(self, uid: str, target: Path) -> None:
         self._sub_paths.remove(uid)
         _retry(lambda: remove_tree(target), target)
+
+
+def _network_mounts(
+    config: KubeletConfig,
+    drivers: Mapping[str, RegisteredDriver],
+    *,
+    boot_id: str,
+    changed: Callable[[], None],
+) -> "NetworkMounts":
+    from edgekube.node.volumes.network.mounts import NetworkMounts  # noqa: PLC0415 - most nodes have no such volume
+
+    return NetworkMounts(config, drivers, boot_id=boot_id, changed=changed)
 
 
 def _share(folder: Path) -> None:

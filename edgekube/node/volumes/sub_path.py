@@ -62,6 +62,10 @@ class SubPathMounts:
             finally:
                 os.close(found)
         except OSError as error:
+            if isinstance(error, FileNotFoundError) and not wanted.make:
+                # A key that a ConfigMap or Secret lacks is an empty folder, as at the kubelet.
+                target.mkdir(parents=True, exist_ok=True)
+                return target
             raise ConfigError(
                 f"failed to prepare subPath for volumeMount: {wanted.path}: {error.strerror}"
             ) from error

@@ -45,7 +45,7 @@ READ_ONLY = frozenset(("config_map", "secret", "downward_api", "projected", "ima
 
 def kind_of(volume: core_v1.Volume) -> str:
     """Return the name of the field that is set; raises VolumeError for a kind this node has not."""
-    for name in KINDS:
+    for name in (*KINDS, *claim.NETWORK_KINDS):
         if getattr(volume, name) is not None:
             return name
     others = [

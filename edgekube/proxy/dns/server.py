@@ -72,15 +72,18 @@ class DnsServer:
         self._answers: dict[bytes, bytes] = {}
         self._changes = -1
         self._turn = 0
+        self._subscribed = False
         self._waiting = 0
         self._connections = 0
         self._group: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
         """Serve until cancelled; raises DnsError when an address is taken."""
-        self._cache.services.subscribe(self._zone.service_changed)
-        self._cache.endpoint_slices.subscribe(self._zone.slice_changed)
-        self._cache.config_maps.subscribe(self._config_changed)
+        if not self._subscribed:
+            self._subscribed = True
+            self._cache.services.subscribe(self._zone.service_changed)
+            self._cache.endpoint_slices.subscribe(self._zone.slice_changed)
+            self._cache.config_maps.subscribe(self._config_changed)
         config = self._cache.config_maps.get(DNS_CONFIG)
         self._config_changed(None, config)
         loop = asyncio.get_running_loop()
@@ -94,6 +97,7 @@ class DnsServer:
                     stack.callback(server.close)
                     loop.add_reader(datagrams, self._readable, datagrams)
                     stack.callback(loop.remove_reader, datagrams)
+                log.info("serving the cluster's names at %s", ", ".join(self._addresses))
                 await loop.create_future()
 
     def set_upstreams(self, upstreams: Sequence[str]) -> None:

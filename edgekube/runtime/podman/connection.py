@@ -27,7 +27,7 @@ class PodmanSocket:
     """The service at `path`; a connection per request. All methods raise PodmanApiError, RuntimeUnavailable."""
 
     def __init__(self, path: Path, *, timeout: float = 30.0) -> None:
-        self._path = path
+        self.path = path
         self._timeout = timeout
 
     async def request(
@@ -61,7 +61,7 @@ class PodmanSocket:
         self, method: str, target: str, headers: Mapping[str, str], body: object
     ) -> tuple[ClientConnection, int]:
         """Send a request on a new connection; return it with the answer's status."""
-        connection = ClientConnection(*await asyncio.open_unix_connection(str(self._path)))
+        connection = ClientConnection(*await asyncio.open_unix_connection(str(self.path)))
         try:
             fields = {"Host": "podman", "Content-Type": "application/json", **headers}
             content = b"" if body is None else msgspec.json.encode(body)
@@ -79,7 +79,7 @@ class PodmanSocket:
         except TimeoutError as error:
             raise RuntimeUnavailable(f"podman does not answer within {self._timeout:g} s") from error
         except (OSError, HttpError) as error:
-            raise RuntimeUnavailable(f"podman at {self._path}: {error}") from error
+            raise RuntimeUnavailable(f"podman at {self.path}: {error}") from error
 
 
 def _target(path: str, params: Params | None) -> str:

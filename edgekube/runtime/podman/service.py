@@ -160,7 +160,7 @@ class PodmanService:
         """Write what podman needs to start; return its containers.conf(5). Raises OSError."""
         paths = self.paths
         settings = paths.run / "containers.conf"
-        write_atomic(settings, configuration(conmon_paths(paths.data)).encode(), mode=0o644)
+        write_atomic(settings, configuration(conmon_paths(paths.data, paths.run)).encode(), mode=0o644)
         write_oci_runtime(oci_runtime_path(paths.data, self._oci_runtime), self._oci_runtime, run=paths.run)
         return settings
 

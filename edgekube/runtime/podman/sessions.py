@@ -1,8 +1,10 @@
 """Exec and attach, over upgraded connections."""
 
 import asyncio
+import contextlib
 import errno
 import os
+import shutil
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -11,7 +13,7 @@ from typing import Any
 from edgekube.lib.http1 import ClientConnection
 from edgekube.runtime.base import ContainerRuntimeError, ExecResult, RuntimeUnavailable
 from edgekube.runtime.exec_sync import exec_in_session
-from edgekube.runtime.podman.conmon import LEAVE_STDIN_OPEN
+from edgekube.runtime.podman.conmon import EXEC_EXITS, LEAVE_STDIN_OPEN
 from edgekube.runtime.podman.connection import PodmanSocket
 from edgekube.runtime.podman.errors import PodmanApiError, port_error
 from edgekube.runtime.podman.oci_exec import OciExecutor
@@ -32,7 +34,7 @@ class PodmanSession:
 
     def __init__(
         self, podman: PodmanSocket, connection: ClientConnection, *, target: str, tty: bool, close_stdin: bool,
-        keep: Callable[["PodmanSession"], None] | None = None,
+        keep: Callable[["PodmanSession"], None] | None = None, exits: Path | None = None,
     ) -> None:  # fmt: skip
         self._podman = podman
         self._reader = connection.reader
@@ -40,7 +42,7 @@ class PodmanSession:
         self._target = target
         self._tty = tty
         self._close_stdin = close_stdin
-        self._keep = keep
+        self._keep, self._exits = keep, exits
         self._channel = STDOUT
         self._left = 0
         self._ended = False
@@ -109,6 +111,8 @@ class PodmanSession:
         """Close the connection."""
         self._ended = True
         self._writer.close()
+        if self._exits is not None:
+            shutil.rmtree(self._exits, ignore_errors=True)
 
     async def _piece(self) -> tuple[int, bytes] | None:
         if self._tty:
@@ -129,6 +133,10 @@ class PodmanSession:
         try:
             answer: dict[str, Any] = await self._podman.request("GET", f"{self._target}/json")
         except PodmanApiError as error:
+            if self._exits is not None:
+                with contextlib.suppress(OSError, ValueError):
+                    self._code = int((self._exits / "exit").read_text())
+                    return
             raise ContainerRuntimeError(f"the exit code is lost: {error}") from error
         if not answer["Running"] and answer.get("Pid", 0) == 0 and (self._ended or answer["CanRemove"]):
             self._code = answer["ExitCode"]
@@ -163,10 +171,17 @@ class PodmanSessions:
         try:
             answer = await self._podman.request("POST", f"/containers/{container}/exec", body=body)
             target = f"/exec/{answer['Id']}"
-            connection = await self._podman.upgrade(f"{target}/start", body={"Detach": False, "Tty": tty})
+            exits = self._podman.path.parent / EXEC_EXITS / answer["Id"]
+            with contextlib.ExitStack() as undo:
+                exits.mkdir(parents=True)
+                undo.callback(shutil.rmtree, exits, ignore_errors=True)
+                connection = await self._podman.upgrade(f"{target}/start", body={"Detach": False, "Tty": tty})
+                undo.pop_all()
         except PodmanApiError as error:
             raise port_error(error, container) from error
-        return PodmanSession(self._podman, connection, target=target, tty=tty, close_stdin=not tty)
+        return PodmanSession(
+            self._podman, connection, target=target, tty=tty, close_stdin=not tty, exits=exits
+        )
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
         """Run a command to its end: without podman, where its OCI runtime is known."""

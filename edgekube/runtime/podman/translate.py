@@ -133,6 +133,7 @@ def image(item: Tree) -> ImageInfo:
         names=tuple(names),
         digests=tuple(item.get("RepoDigests") or ()),
         size=item["Size"],
+        architecture=item.get("Architecture") or "",
         user=item.get("User") or (item.get("Config") or {}).get("User") or "",
         label_bytes=sum(len(name) + len(value) for name, value in (item.get("Labels") or {}).items()),
     )

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import time
 
+import aiohttp
 import pytest
 from kubernetes import client, stream
 
@@ -49,3 +50,14 @@ async def test_port_forward(cluster, core):
         return got
 
     assert await asyncio.to_thread(run) == data
+
+
+async def test_a_refused_port_says_so_and_leaves_the_others_open(cluster):
+    url = f"{cluster.url}/api/v1/namespaces/default/pods/p/portforward?ports=81,80"
+    async with aiohttp.ClientSession() as session, session.ws_connect(url) as channels:
+        while await channels.receive_bytes() != b"\1connection refused":
+            pass
+        for _ in range(300):
+            await channels.send_bytes(b"\0for nobody")
+        await channels.send_bytes(b"\2hello")
+        assert await channels.receive_bytes() == b"\2hello"

@@ -1,0 +1,31 @@
+"""Names and records of CSI volumes that nodes and controllers share (pkg/volume/csi)."""
+
+from hashlib import sha256
+
+import msgspec
+
+from edgekube.api.types import core_v1
+
+DRIVERS_ANNOTATION = "edgekube.io/csi-drivers"
+"""Annotation of a Node: its RegisteredDrivers by name, as JSON."""
+NODE_ID_ANNOTATION = "csi.volume.kubernetes.io/nodeid"
+
+
+class RegisteredDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):
+    """A CSI driver on a node: what NodeGetInfo said, the driver's socket (`endpoint`) and its registrar's."""
+
+    node_id: str
+    topology: dict[str, str] = {}
+    max_volumes: int = 0
+    endpoint: str = ""
+    socket: str = ""
+
+
+def attachment_name(source: core_v1.CSIPersistentVolumeSource, node: str) -> str:
+    """Return the name of a volume's VolumeAttachment to a node."""
+    return "csi-" + sha256(f"{source.volume_handle}{source.driver}{node}".encode()).hexdigest()
+
+
+def unique_volume_name(driver: str, handle: str) -> str:
+    """Return a volume's name in a Node's status.volumesInUse."""
+    return f"kubernetes.io/csi/{driver}^{handle}"

@@ -1,0 +1,125 @@
+"""
+Attach/detach controller: a VolumeAttachment for each node whose pods use a CSI volume (pkg/controller/volume/attachdetach).
+
+The driver's external-attacher does the work. A node that is away may still write to its volumes, as boards go on
+without their server: they are taken from it only by the taint node.kubernetes.io/out-of-service, or with its Node.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, meta_v1, storage_v1
+from edgekube.control.csi import attachment_name, unique_volume_name
+from edgekube.control.index import Index, node_of
+from edgekube.control.persistent_volumes import is_bound_to_claim, pod_claims
+from edgekube.control.reconcile import Controller
+from edgekube.control.writer import ObjectWriter
+from edgekube.controllers.context import ControllerContext
+from edgekube.controllers.pods import TERMINATED_PHASES
+
+OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
+
+
+class Plan(NamedTuple):
+    """Nodes to attach a volume to, to detach it from, and those that have to wait for another."""
+
+    attach: Sequence[str]
+    detach: Sequence[str]
+    waiting: Sequence[str]
+
+
+def plan(wanted: set[str], attached: set[str], *, in_use: Collection[str], exclusive: bool) -> Plan:
+    """Plan for one volume; an `exclusive` one is on one node at a time."""
+    missing = sorted(wanted - attached)
+    room = (0 if attached else 1) if exclusive else len(missing)
+    return Plan(missing[:room], sorted(attached.difference(wanted, in_use)), missing[room:])
+
+
+class AttachDetach:
+    """Keys are names of PersistentVolumes."""
+
+    def __init__(self, context: ControllerContext) -> None:
+        of = context.informers.of
+        self._volumes, self._claims = of(core.PERSISTENT_VOLUMES), of(core.PERSISTENT_VOLUME_CLAIMS)
+        self._nodes, self._drivers = of(core.NODES), of(storage.CSI_DRIVERS)
+        attachments = of(storage.VOLUME_ATTACHMENTS)
+        self._pods = Index(of(core.PODS), lambda pod: [key for key, _ in pod_claims(pod)])
+        self._by_volume, by_node = Index(attachments, _volume_of), Index(attachments, node_of)
+        self._writer = ObjectWriter(context.client, attachments)
+        self._events = context.events.recorder("attachdetach-controller")
+        self.controller: Controller[str] = Controller("attach-detach", self)
+        watch = self.controller.watch
+        watch(self._volumes, lambda volume: [volume.metadata.name])
+        watch(self._claims, lambda claim: [claim.spec.volume_name])
+        watch(self._drivers, lambda _driver: [volume.metadata.name for volume in self._volumes])
+        watch(attachments, _volume_of)
+        watch(
+            self._nodes,
+            lambda node: [name for each in by_node.of(node.metadata.name) for name in _volume_of(each)],
+        )
+        watch(
+            of(core.PODS),
+            lambda pod: [c.spec.volume_name for key, _ in pod_claims(pod) if (c := self._claims.get(key))],
+        )
+
+    async def reconcile(self, name: str) -> None:
+        """Make and delete the attachments of one volume."""
+        volume = self._volumes.get(Key("", name))
+        if volume is None or (source := volume.spec.csi) is None:
+            return
+        pods = self._users(volume, source.driver)
+        attached = {each.spec.node_name: each for each in self._by_volume.of(name)}
+        decided = plan(
+            {pod.spec.node_name for pod in pods}, set(attached), in_use=[node for node in attached if self._uses(node, source)],
+            exclusive=not any(mode.endswith("Many") for mode in volume.spec.access_modes),
+        )  # fmt: skip
+        for node in decided.detach:
+            if not attached[node].metadata.deletion_timestamp:
+                await self._writer.delete(attached[node])
+        for node in decided.attach:
+            spec = storage_v1.VolumeAttachmentSpec(
+                attacher=source.driver,
+                node_name=node,
+                source=storage_v1.VolumeAttachmentSource(persistent_volume_name=name),
+            )
+            meta = meta_v1.ObjectMeta(name=attachment_name(source, node))
+            await self._writer.create(storage_v1.VolumeAttachment(metadata=meta, spec=spec))
+        for pod in pods:
+            if pod.spec.node_name in decided.waiting:
+                text = f'Multi-Attach error for volume "{name}": it is exclusively attached to another node'
+                self._events.warning(
+                    pod, "FailedAttachVolume", f"{text}; if that is switched off, taint it {OUT_OF_SERVICE}"
+                )
+
+    def _users(self, volume: core_v1.PersistentVolume, driver_name: str) -> list[core_v1.Pod]:
+        """Return the pods that need a volume attached."""
+        driver, ref = self._drivers.get(Key("", driver_name)), volume.spec.claim_ref
+        if ref is None or (driver is not None and driver.spec.attach_required is False):
+            return []
+        claim = self._claims.get(key := Key(ref.namespace, ref.name))
+        if claim is None or not is_bound_to_claim(volume, claim):
+            return []
+        return [
+            pod
+            for pod in self._pods.of(key)
+            if pod.spec.node_name and pod.status.phase not in TERMINATED_PHASES
+        ]
+
+    def _uses(self, name: str, source: core_v1.CSIPersistentVolumeSource) -> bool:
+        node = self._nodes.get(Key("", name))
+        if node is None or any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints):
+            return False
+        away = any((each.type, each.status) == ("Ready", "Unknown") for each in node.status.conditions)
+        return away or unique_volume_name(source.driver, source.volume_handle) in node.status.volumes_in_use
+
+
+def _volume_of(attachment: storage_v1.VolumeAttachment) -> Iterable[str]:
+    return [attachment.spec.source.persistent_volume_name]
+
+
+def build(context: ControllerContext) -> Controller[str]:
+    """Return the controller."""
+    return AttachDetach(context).controller

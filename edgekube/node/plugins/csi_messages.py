@@ -1,0 +1,99 @@
+"""Messages of CSI's Node service, as far as they are used (container-storage-interface/spec, csi.proto)."""
+
+from typing import Annotated
+
+from msgspec import field
+
+from edgekube.node.plugins.protobuf import Message
+
+
+class Topology(Message, frozen=True):
+    """Where a node is, as labels."""
+
+    segments: Annotated[dict[str, str], 1] = field(default_factory=dict)
+
+
+class NodeGetInfoResponse(Message, frozen=True):
+    """A node as its driver knows it."""
+
+    node_id: Annotated[str, 1] = ""
+    max_volumes_per_node: Annotated[int, 2] = 0
+    accessible_topology: Annotated[Topology | None, 3] = None
+
+
+class RPC(Message, frozen=True):
+    """An optional feature, by number."""
+
+    type: Annotated[int, 1] = 0
+
+
+class NodeServiceCapability(Message, frozen=True):
+    """One capability of a driver."""
+
+    rpc: Annotated[RPC | None, 1] = None
+
+
+class NodeGetCapabilitiesResponse(Message, frozen=True):
+    """All capabilities of a driver."""
+
+    capabilities: Annotated[tuple[NodeServiceCapability, ...], 1] = ()
+
+
+class MountVolume(Message, frozen=True):
+    """How a file system is mounted."""
+
+    fs_type: Annotated[str, 1] = ""
+    mount_flags: Annotated[tuple[str, ...], 2] = ()
+    volume_mount_group: Annotated[str, 3] = ""
+
+
+class AccessMode(Message, frozen=True):
+    """Who may use a volume at once, by number."""
+
+    mode: Annotated[int, 1] = 0
+
+
+class VolumeCapability(Message, frozen=True):
+    """How a volume is used: as `block` or as `mount`."""
+
+    block: Annotated[Message | None, 1] = None
+    mount: Annotated[MountVolume | None, 2] = None
+    access_mode: Annotated[AccessMode | None, 3] = None
+
+
+class NodeStageVolumeRequest(Message, frozen=True):
+    """Mount a volume once for all pods of the node."""
+
+    volume_id: Annotated[str, 1] = ""
+    publish_context: Annotated[dict[str, str], 2] = field(default_factory=dict)
+    staging_target_path: Annotated[str, 3] = ""
+    volume_capability: Annotated[VolumeCapability | None, 4] = None
+    secrets: Annotated[dict[str, str], 5] = field(default_factory=dict)
+    volume_context: Annotated[dict[str, str], 6] = field(default_factory=dict)
+
+
+class NodeUnstageVolumeRequest(Message, frozen=True):
+    """Undo the staging."""
+
+    volume_id: Annotated[str, 1] = ""
+    staging_target_path: Annotated[str, 2] = ""
+
+
+class NodePublishVolumeRequest(Message, frozen=True):
+    """Mount a volume for one pod."""
+
+    volume_id: Annotated[str, 1] = ""
+    publish_context: Annotated[dict[str, str], 2] = field(default_factory=dict)
+    staging_target_path: Annotated[str, 3] = ""
+    target_path: Annotated[str, 4] = ""
+    volume_capability: Annotated[VolumeCapability | None, 5] = None
+    readonly: Annotated[bool, 6] = False
+    secrets: Annotated[dict[str, str], 7] = field(default_factory=dict)
+    volume_context: Annotated[dict[str, str], 8] = field(default_factory=dict)
+
+
+class NodeUnpublishVolumeRequest(Message, frozen=True):
+    """Undo the publishing."""
+
+    volume_id: Annotated[str, 1] = ""
+    target_path: Annotated[str, 2] = ""

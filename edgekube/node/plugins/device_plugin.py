@@ -1,0 +1,109 @@
+"""The kubelet's side of the device plug-in API (k8s.io/kubelet, deviceplugin/v1beta1)."""
+
+import asyncio
+import logging
+import re
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
+from edgekube.node.plugins import device_messages as api
+from edgekube.node.plugins import grpc
+from edgekube.node.plugins.protobuf import Message, decode
+from edgekube.runtime.base import Device, Mount
+
+log = logging.getLogger(__name__)
+
+VERSION, SERVICE = "v1beta1", "/v1beta1.DevicePlugin/"
+RETRY_SECONDS = 2.0
+PRE_START_SECONDS = 30.0
+_RESOURCE = re.compile(r"[a-z0-9]([-a-z0-9.]{0,240}[a-z0-9])?/[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")
+
+
+def check_registration(resource: str, versions: Sequence[str]) -> None:
+    """Raise DeviceError for a plug-in that cannot be served."""
+    if VERSION not in versions:
+        raise DeviceError(
+            f"requested API version {', '.join(versions)} is not supported; supported is {VERSION}"
+        )
+    if not _RESOURCE.fullmatch(resource) or "kubernetes.io/" in resource:
+        raise DeviceError(f'the ResourceName "{resource}" is invalid')
+
+
+async def serve_registration(
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, registered: Callable[[str, str], None]
+) -> None:
+    """Serve a connection to kubelet.sock; `registered` gets the resource, and the name of the plug-in's socket."""
+
+    def register(body: bytes) -> Message:
+        request = decode(body, api.RegisterRequest)
+        check_registration(request.resource_name, (request.version,))
+        registered(request.resource_name, Path(request.endpoint).name)
+        return Message()
+
+    await grpc.serve(reader, writer, methods={"/v1beta1.Registration/Register": register})
+
+
+async def follow_devices(socket: Path, resource: str, *, devices: DeviceManager) -> None:
+    """Offer a plug-in's devices for as long as its socket is there; while it does not answer they are unhealthy."""
+    allocate = partial(_allocate, socket)
+    known: dict[str, bool] = {}
+    told = ""
+    while True:
+        try:
+            async for reply in grpc.stream(
+                socket, f"{SERVICE}ListAndWatch", Message(), reply=api.ListAndWatchResponse
+            ):
+                known, told = {device.id: device.health == "Healthy" for device in reply.devices}, ""
+                healthy, unhealthy = (
+                    tuple(each for each in known if known[each] is state) for state in (True, False)
+                )
+                devices.offer(resource, DeviceOffer(healthy=healthy, unhealthy=unhealthy, allocate=allocate))
+        except grpc.RpcError as error:
+            if told != str(error):
+                log.warning("device plug-in %s: %s", resource, told := str(error))
+        devices.offer(resource, DeviceOffer(healthy=(), unhealthy=tuple(known), allocate=allocate))
+        await asyncio.sleep(RETRY_SECONDS)
+        if not await asyncio.to_thread(socket.exists):
+            devices.offer(resource, DeviceOffer(healthy=(), allocate=allocate))
+            return
+
+
+async def _allocate(socket: Path, ids: Sequence[str]) -> DeviceAllocation:
+    wanted = api.ContainerAllocateRequest(tuple(ids))
+    try:
+        options = await grpc.call(
+            socket, f"{SERVICE}GetDevicePluginOptions", Message(), reply=api.DevicePluginOptions
+        )
+        reply = await grpc.call(
+            socket, f"{SERVICE}Allocate", api.AllocateRequest((wanted,)), reply=api.AllocateResponse
+        )
+        if options.pre_start_required:
+            await grpc.call(
+                socket, f"{SERVICE}PreStartContainer", wanted, reply=Message, seconds=PRE_START_SECONDS
+            )
+    except grpc.RpcError as error:
+        raise DeviceError(f"Allocate failed due to {error}") from error
+    if not reply.container_responses:
+        raise DeviceError("the device plug-in's answer to Allocate names no container")
+    given = reply.container_responses[0]
+    if given.cdi_devices and not given.devices:
+        raise DeviceError(
+            "the device plug-in names CDI devices, which are not supported: have it name device files"
+        )
+    return DeviceAllocation(
+        devices=tuple(
+            Device(
+                source=each.host_path,
+                target=each.container_path or each.host_path,
+                permissions=each.permissions or "rw",
+            )
+            for each in given.devices
+        ),
+        mounts=tuple(
+            Mount(source=each.host_path, target=each.container_path, read_only=each.read_only)
+            for each in given.mounts
+        ),
+        env=given.envs,
+    )

@@ -1,0 +1,146 @@
+"""Plug-in manager: waits at the kubelet's sockets and folders for CSI drivers and device plug-ins."""
+
+import asyncio
+import contextlib
+import importlib
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from edgekube.control.csi import DRIVERS_ANNOTATION, NODE_ID_ANNOTATION, RegisteredDriver
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.files import write_changed
+from edgekube.node.config import KubeletConfig
+from edgekube.node.devices import DeviceError, DeviceManager
+
+log = logging.getLogger(__name__)
+
+REGISTRY, DEVICE_PLUGINS = "plugins_registry", "device-plugins"
+LOOK_SECONDS = 3.0
+MAX_PLUGINS = 256
+
+
+class PluginManager:
+    """The plug-ins of this node; `changed()` is called when there are other drivers."""
+
+    def __init__(self, config: KubeletConfig, devices: DeviceManager, *, changed: Callable[[], None]) -> None:
+        self._root, self._devices, self._changed = config.root_dir, devices, changed
+        self._file = config.data_dir / "csi-drivers.json"
+        self.drivers: dict[str, RegisteredDriver] = {}
+        """By name; kept on disk, so that a restart takes no labels from the Node. One that is gone has no endpoint."""
+        with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
+            self.drivers = msgspec.json.decode(self._file.read_bytes(), type=dict[str, RegisteredDriver])
+        self._followers: dict[str, asyncio.Task[None]] = {}
+        self._group = asyncio.TaskGroup()
+
+    def labels(self) -> dict[str, str]:
+        """Return the drivers' topology, for the Node."""
+        return {key: value for driver in self.drivers.values() for key, value in driver.topology.items()}
+
+    def annotations(self) -> dict[str, str]:
+        """Return what the Node's CSINode is made from."""
+        here = {
+            name: msgspec.structs.replace(d, endpoint="", socket="")
+            for name, d in self.drivers.items()
+            if d.endpoint
+        }
+        notes = {DRIVERS_ANNOTATION: here, NODE_ID_ANNOTATION: {name: d.node_id for name, d in here.items()}}
+        return {
+            key: msgspec.json.encode(value, order="sorted").decode()
+            for key, value in notes.items()
+            if self.drivers
+        }
+
+    async def run(self) -> None:
+        """Serve until cancelled; raises OSError."""
+        if self._root is None:
+            return
+        _prepare(self._root)
+        async with asyncio.TaskGroup() as self._group:
+            server = await asyncio.start_unix_server(
+                self._connected, self._root / DEVICE_PLUGINS / "kubelet.sock"
+            )
+            with contextlib.closing(server):
+                await self._watch(self._root / REGISTRY)
+
+    async def _watch(self, folder: Path) -> None:
+        seen: dict[tuple[Path, int], asyncio.Task[None]] = {}
+        while True:
+            sockets = _sockets(folder)
+            for gone in seen.keys() - sockets:
+                seen.pop(gone).cancel()
+            for name, driver in self.drivers.items():
+                if driver.endpoint and Path(driver.socket) not in dict(sockets):
+                    self._set_driver(name, msgspec.structs.replace(driver, endpoint=""))
+            for new in sockets - seen.keys():
+                seen[new] = self._group.create_task(self._register(new[0]))
+            await asyncio.sleep(LOOK_SECONDS)
+
+    async def _register(self, socket: Path) -> None:
+        await _load()
+        from edgekube.node.plugins.registration import register  # noqa: PLC0415 - see _load
+
+        pause = LOOK_SECONDS
+        while True:
+            try:
+                return await register(socket, add_driver=self._set_driver, add_devices=self._follow)
+            except EdgekubeError as error:
+                log.warning("cannot register the plug-in at %s: %s", socket, error)
+            await asyncio.sleep(pause := min(2 * pause, 600))
+
+    def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def serve() -> None:
+            await _load()
+            from edgekube.node.plugins.device_plugin import serve_registration  # noqa: PLC0415 - see _load
+
+            await serve_registration(reader, writer, registered=self._follow)
+
+        self._group.create_task(serve())
+
+    def _follow(self, resource: str, endpoint: str) -> None:
+        from edgekube.node.plugins.device_plugin import follow_devices  # noqa: PLC0415 - see _load
+
+        assert self._root is not None
+        if former := self._followers.pop(resource, None):
+            former.cancel()
+        if len(self._followers) >= MAX_PLUGINS:
+            raise DeviceError(f"a node has at most {MAX_PLUGINS} device resources")
+        log.info("device plug-in %s registered", resource)
+        socket = self._root / DEVICE_PLUGINS / endpoint
+        self._followers[resource] = self._group.create_task(
+            follow_devices(socket, resource, devices=self._devices)
+        )
+
+    def _set_driver(self, name: str, driver: RegisteredDriver) -> None:
+        log.info("CSI driver %s %s", name, "registered" if driver.endpoint else "is gone")
+        self.drivers[name] = driver
+        try:
+            write_changed(self._file, msgspec.json.encode(self.drivers, order="sorted"))
+        except OSError as error:
+            log.warning("cannot record CSI driver %s: %s", name, error)
+        self._changed()
+
+
+async def _load() -> None:
+    """Import gRPC in a thread: few nodes need it, and from an SD card that takes a second."""
+    await asyncio.to_thread(importlib.import_module, "edgekube.node.plugins.registration")
+
+
+def _prepare(root: Path) -> None:
+    for name in (REGISTRY, DEVICE_PLUGINS, "plugins", "pods"):
+        (root / name).mkdir(parents=True, exist_ok=True, mode=0o750)
+    # That its socket is gone tells a device plug-in to register again.
+    for socket, _ in _sockets(root / DEVICE_PLUGINS):
+        socket.unlink(missing_ok=True)
+
+
+def _sockets(folder: Path) -> set[tuple[Path, int]]:
+    """Return the sockets in a folder, and when each was made."""
+    found: set[tuple[Path, int]] = set()
+    for path in folder.iterdir():
+        with contextlib.suppress(OSError):
+            if path.is_socket() and not path.name.startswith(".") and len(found) < MAX_PLUGINS:
+                found.add((path, path.stat().st_mtime_ns))
+    return found

@@ -1,0 +1,81 @@
+"""Registers the plug-in behind a socket in plugins_registry (k8s.io/kubelet, pluginregistration/v1)."""
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Annotated
+
+from edgekube.api.node_labels import forbidden_labels
+from edgekube.control.csi import RegisteredDriver
+from edgekube.lib.errors import EdgekubeError
+from edgekube.node.plugins import csi_messages, grpc
+from edgekube.node.plugins.device_plugin import check_registration
+from edgekube.node.plugins.protobuf import Message
+
+SERVICE = "/pluginregistration.Registration/"
+
+
+class PluginRefused(EdgekubeError):
+    """A plug-in cannot be served."""
+
+
+class PluginInfo(Message, frozen=True):
+    """Who is behind a socket; `type` is CSIPlugin or DevicePlugin."""
+
+    type: Annotated[str, 1] = ""
+    name: Annotated[str, 2] = ""
+    endpoint: Annotated[str, 3] = ""
+    supported_versions: Annotated[tuple[str, ...], 4] = ()
+
+
+class RegistrationStatus(Message, frozen=True):
+    """How a registration went."""
+
+    plugin_registered: Annotated[bool, 1] = False
+    error: Annotated[str, 2] = ""
+
+
+async def register(
+    socket: Path,
+    *,
+    add_driver: Callable[[str, RegisteredDriver], None],
+    add_devices: Callable[[str, str], None],
+) -> None:
+    """Ask who is there, take it up and tell it so; raises EdgekubeError."""
+    info = await grpc.call(socket, f"{SERVICE}GetInfo", Message(), reply=PluginInfo)
+    endpoint, refusal = info.endpoint.removeprefix("unix://") or str(socket), ""
+    try:
+        if info.type == "DevicePlugin":
+            check_registration(info.name, info.supported_versions)
+            add_devices(info.name, endpoint)
+        else:
+            add_driver(info.name, await _driver(info, socket, endpoint=endpoint))
+    except EdgekubeError as error:
+        refusal = str(error)
+    await grpc.call(
+        socket, f"{SERVICE}NotifyRegistrationStatus", RegistrationStatus(not refusal, refusal), reply=Message
+    )
+    if refusal:
+        raise PluginRefused(refusal)
+
+
+async def _driver(info: PluginInfo, socket: Path, *, endpoint: str) -> RegisteredDriver:
+    if info.type != "CSIPlugin":
+        raise PluginRefused(f"no handler registered for plugin type: {info.type}")
+    if not any(version.removeprefix("v").startswith("1.") for version in info.supported_versions):
+        raise PluginRefused(f"driver {info.name} does not speak CSI 1.x")
+    if not re.fullmatch(r"[A-Za-z0-9][-A-Za-z0-9.]{0,62}", info.name):
+        raise PluginRefused(f"{info.name!r} is no name of a CSI driver")
+    node = await grpc.call(
+        Path(endpoint), "/csi.v1.Node/NodeGetInfo", Message(), reply=csi_messages.NodeGetInfoResponse
+    )
+    topology = node.accessible_topology.segments if node.accessible_topology else {}
+    if wrong := forbidden_labels(topology, {}):
+        raise PluginRefused(f"a node may not give itself the topology labels {', '.join(wrong)}")
+    return RegisteredDriver(
+        node_id=node.node_id,
+        topology=topology,
+        max_volumes=node.max_volumes_per_node,
+        endpoint=endpoint,
+        socket=str(socket),
+    )

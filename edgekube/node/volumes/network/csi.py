@@ -1,0 +1,179 @@
+"""CSI volumes: the calls of the Node service that stage and publish them (CSI 1.x; pkg/volume/csi)."""
+
+from collections.abc import Collection, Mapping
+from hashlib import sha256
+from pathlib import Path
+
+import msgspec
+
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, storage_v1
+from edgekube.control.csi import RegisteredDriver, attachment_name
+from edgekube.node.plugins import csi_messages as api
+from edgekube.node.plugins import grpc
+from edgekube.node.plugins.protobuf import M, Message
+from edgekube.node.volumes.base import VolumeContext, VolumeError
+from edgekube.node.volumes.claim import NetworkVolume
+from edgekube.node.volumes.network.base import MountRecord, MountResult, make_mount_point, secret_values
+
+CALL_SECONDS = 120.0
+STAGE_UNSTAGE_VOLUME, SINGLE_NODE_MULTI_WRITER, VOLUME_MOUNT_GROUP = 1, 5, 6
+ACCESS_MODES = {
+    "ReadWriteOnce": (1, 7),
+    "ReadWriteOncePod": (1, 6),
+    "ReadOnlyMany": (3, 3),
+    "ReadWriteMany": (5, 5),
+}
+"""CSI's numbers: for drivers without SINGLE_NODE_MULTI_WRITER, and with it."""
+PREFIX = "csi.storage.k8s.io/"
+
+
+class CsiPlugin:
+    """Stages a volume once on the node, and publishes it for each pod."""
+
+    def __init__(self, root: Path, drivers: Mapping[str, RegisteredDriver]) -> None:
+        self._root, self._drivers = root, drivers
+
+    def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
+        """Return what will be mounted; raises VolumeError while the driver or the attachment is missing."""
+        source = _source(volume)
+        self._endpoint(source.driver)
+        mode = "Ephemeral" if volume.inline else "Persistent"
+        if mode not in (_settings(context, source.driver).volume_lifecycle_modes or ("Persistent",)):
+            raise VolumeError(f'volume mode "{mode}" not supported by driver {source.driver}')
+        _publish_context(context, volume)
+        digest = sha256(source.volume_handle.encode()).hexdigest()
+        staging = self._root / "plugins/kubernetes.io/csi" / source.driver / digest / "globalmount"
+        return MountRecord(
+            kind="csi", target=str(volume.path), server=source.driver, handle=source.volume_handle,
+            staging="" if volume.inline else str(staging),
+        )  # fmt: skip
+
+    async def set_up(
+        self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
+    ) -> MountResult:
+        """Stage, if the driver does, and publish."""
+        source, settings = _source(volume), _settings(context, record.server)
+        able = await self._capabilities(record)
+        capability, attached = _capability(context, volume, able=able), _publish_context(context, volume)
+        staging = record.staging if STAGE_UNSTAGE_VOLUME in able else ""
+        if staging:
+            make_mount_point(Path(staging))
+            stage = api.NodeStageVolumeRequest(
+                volume_id=record.handle, publish_context=attached, staging_target_path=staging, volume_capability=capability,
+                secrets=secret_values(context, source.node_stage_secret_ref), volume_context=source.volume_attributes,
+            )  # fmt: skip
+            await self._call(record, "NodeStageVolume", request=stage, reply=Message)
+        secrets = secret_values(context, source.node_publish_secret_ref)
+        # Drivers take these for the node's word: a pod's author must not supply them.
+        attributes = {
+            k: v for k, v in source.volume_attributes.items() if not (volume.inline and k.startswith(PREFIX))
+        }
+        if settings.pod_info_on_mount:
+            attributes |= _pod_info(context.pod, volume)
+        (secrets if settings.service_account_token_in_secrets else attributes).update(
+            await _tokens(context, settings)
+        )
+        publish = api.NodePublishVolumeRequest(
+            volume_id=record.handle, publish_context=attached, staging_target_path=staging, target_path=record.target,
+            volume_capability=capability, readonly=volume.read_only, secrets=secrets, volume_context=attributes,
+        )  # fmt: skip
+        await self._call(record, "NodePublishVolume", request=publish, reply=Message)
+        single = any(mode.startswith("ReadWriteOnce") for mode in volume.spec.access_modes)
+        own = {"File": True, "None": False}.get(settings.fs_group_policy, single and bool(source.fs_type))
+        return MountResult(
+            own=own and capability.mount is not None and VOLUME_MOUNT_GROUP not in able,
+            repeat=bool(settings.requires_republish),
+        )
+
+    async def tear_down(self, record: MountRecord, *, last: bool) -> None:
+        """Unpublish; unstage after the last pod."""
+        calls: dict[str, Message] = {
+            "NodeUnpublishVolume": api.NodeUnpublishVolumeRequest(record.handle, record.target)
+        }
+        if last and record.staging and STAGE_UNSTAGE_VOLUME in await self._capabilities(record):
+            calls["NodeUnstageVolume"] = api.NodeUnstageVolumeRequest(record.handle, record.staging)
+        for method, request in calls.items():
+            try:
+                await self._call(record, method, request=request, reply=Message)
+            except grpc.RpcError as error:
+                if error.code != grpc.NOT_FOUND:
+                    raise
+
+    async def _capabilities(self, record: MountRecord) -> set[int]:
+        reply = await self._call(
+            record, "NodeGetCapabilities", request=Message(), reply=api.NodeGetCapabilitiesResponse
+        )
+        return {each.rpc.type for each in reply.capabilities if each.rpc}
+
+    async def _call(self, record: MountRecord, method: str, *, request: Message, reply: type[M]) -> M:
+        return await grpc.call(
+            self._endpoint(record.server),
+            f"/csi.v1.Node/{method}",
+            request,
+            reply=reply,
+            seconds=CALL_SECONDS,
+        )
+
+    def _endpoint(self, name: str) -> Path:
+        driver = self._drivers.get(name)
+        if driver is None or not driver.endpoint:
+            raise VolumeError(f"driver name {name} not found in the list of registered CSI drivers")
+        return Path(driver.endpoint)
+
+
+def _source(volume: NetworkVolume) -> core_v1.CSIPersistentVolumeSource:
+    assert volume.spec.csi is not None
+    return volume.spec.csi
+
+
+def _settings(context: VolumeContext, driver: str) -> storage_v1.CSIDriverSpec:
+    found = context.cache.csi_drivers.get(Key("", driver))
+    return found.spec if found else storage_v1.CSIDriverSpec()
+
+
+def _publish_context(context: VolumeContext, volume: NetworkVolume) -> dict[str, str]:
+    """Return what the driver's controller said when it attached the volume; raises VolumeError until it has."""
+    source = _source(volume)
+    if volume.inline or _settings(context, source.driver).attach_required is False:
+        return {}
+    name = attachment_name(source, context.pod.spec.node_name)
+    found = context.cache.attachments.get(Key("", name))
+    status = found.status if found and not found.metadata.deletion_timestamp else None
+    if status is None or not status.attached:
+        why = f": {status.attach_error.message}" if status and status.attach_error else ""
+        raise VolumeError(
+            f"waiting for driver {source.driver} to attach the volume (VolumeAttachment {name}){why}"
+        )
+    return status.attachment_metadata
+
+
+def _capability(
+    context: VolumeContext, volume: NetworkVolume, *, able: Collection[int]
+) -> api.VolumeCapability:
+    spec = volume.spec
+    mode = api.AccessMode(
+        ACCESS_MODES[next(iter(spec.access_modes), "ReadWriteOnce")][SINGLE_NODE_MULTI_WRITER in able]
+    )
+    if spec.volume_mode == "Block":
+        return api.VolumeCapability(block=Message(), access_mode=mode)
+    group = str(context.fs_group) if context.fs_group is not None and VOLUME_MOUNT_GROUP in able else ""
+    return api.VolumeCapability(
+        mount=api.MountVolume(_source(volume).fs_type, spec.mount_options, group), access_mode=mode
+    )
+
+
+def _pod_info(pod: core_v1.Pod, volume: NetworkVolume) -> dict[str, str]:
+    facts = {
+        "pod.name": pod.metadata.name, "pod.namespace": pod.metadata.namespace, "pod.uid": pod.metadata.uid,
+        "serviceAccount.name": pod.spec.service_account_name, "ephemeral": str(volume.inline).lower(),
+    }  # fmt: skip
+    return {PREFIX + name: value for name, value in facts.items()}
+
+
+async def _tokens(context: VolumeContext, settings: storage_v1.CSIDriverSpec) -> dict[str, str]:
+    tokens = {}
+    for wanted in settings.token_requests:
+        token, expiry = await context.token(wanted.audience, wanted.expiration_seconds or 3600)
+        tokens[wanted.audience] = {"token": token, "expirationTimestamp": expiry}
+    return {f"{PREFIX}serviceAccount.tokens": msgspec.json.encode(tokens).decode()} if tokens else {}

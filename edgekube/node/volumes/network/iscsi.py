@@ -1,0 +1,141 @@
+"""iSCSI volumes, by the node's iscsiadm(8) (pkg/volume/iscsi). One path to the target: no multipath."""
+
+import asyncio
+import contextlib
+import re
+import shutil
+from pathlib import Path
+
+from edgekube.api.types import core_v1
+from edgekube.lib.mounts import is_mounted
+from edgekube.node.volumes.base import VolumeContext, VolumeError
+from edgekube.node.volumes.claim import NetworkVolume
+from edgekube.node.volumes.network.base import MountRecord, MountResult, mount, run, secret_values, unmount
+
+SESSIONS = Path("/sys/class/iscsi_session")
+SESSION_EXISTS, NOTHING_FOUND = 15, 21
+"""Exit codes of iscsiadm."""
+CHAP_KEYS = tuple(
+    f"node.session.auth.{name}" for name in ("username", "password", "username_in", "password_in")
+)
+DEVICE_SECONDS, FORMAT_SECONDS = 30, 1800.0
+BLANK_BYTES = 1 << 20
+
+
+class IscsiPlugin:
+    """A session for each target, a mount for each pod."""
+
+    def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
+        """Return what will be mounted."""
+        del context
+        source = volume.spec.iscsi
+        assert source is not None
+        if shutil.which("iscsiadm") is None:
+            raise VolumeError("iscsiadm is not installed on the node: apt install open-iscsi")
+        if source.initiator_name:
+            raise VolumeError(
+                "iscsi.initiatorName is not supported: set it in the node's /etc/iscsi/initiatorname.iscsi"
+            )
+        # iscsiadm makes file names of them.
+        for word in (
+            source.target_portal,
+            source.iqn,
+            source.iscsi_interface or "default",
+            source.fs_type or "ext4",
+        ):
+            if not re.fullmatch(r"[\w\[][-\w.:\]]*", word):
+                raise VolumeError(f"iscsi: {word!r} has characters that are not allowed")
+        portal = (
+            source.target_portal
+            if re.search(r":\d+$", source.target_portal)
+            else f"{source.target_portal}:3260"
+        )
+        return MountRecord(kind="iscsi", target=str(volume.path), server=portal, handle=source.iqn)
+
+    async def set_up(
+        self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
+    ) -> MountResult:
+        """Log in, make a file system on a blank disk, and mount it."""
+        source = volume.spec.iscsi
+        assert source is not None
+        await _log_in(context, source, record=record)
+        device = await _device(record, source.lun)
+        if volume.spec.volume_mode == "Block":
+            volume.path.unlink(missing_ok=True)
+            volume.path.symlink_to(device)
+            return MountResult()
+        if not is_mounted(volume.path):
+            kind = source.fs_type or "ext4"
+            if not volume.read_only and await _is_blank(device):
+                await run(f"mkfs.{kind}", device, seconds=FORMAT_SECONDS)
+            await mount(device, volume, kind=kind)
+        return MountResult(own=True)
+
+    async def tear_down(self, record: MountRecord, *, last: bool) -> None:
+        """Unmount; log out unless another disk of the target is in use."""
+        await unmount(record.target)
+        if last:
+            for words in (("--logout",), ("--op", "delete")):
+                await run(*_node(record), *words, accept=(0, NOTHING_FOUND))
+
+
+def _node(record: MountRecord) -> tuple[str, ...]:
+    return "iscsiadm", "--mode", "node", "--portal", record.server, "--targetname", record.handle
+
+
+async def _log_in(
+    context: VolumeContext, source: core_v1.ISCSIPersistentVolumeSource, *, record: MountRecord
+) -> None:
+    node = (*_node(record), "--interface", source.iscsi_interface or "default")
+    secret = secret_values(context, source.secret_ref) if source.chap_auth_session else {}
+    if (session := _session(record)) is not None:
+        # Another pod's login opens the disk to nobody who lacks its password.
+        password = (session / "password").read_text().rstrip("\n")
+        if password not in {"", "(null)", secret.get("node.session.auth.password")}:
+            raise VolumeError(f"{record.handle} is in use on this node with another CHAP password")
+        await run(*node, "--rescan")
+        return
+    await run(*node, "--op", "new")
+    # At a boot the pods say what is needed.
+    settings = {"node.startup": "manual", "node.session.auth.authmethod": "CHAP" if secret else "None"}
+    for name, value in (settings | {key: secret[key] for key in CHAP_KEYS if key in secret}).items():
+        if not value.isprintable():
+            raise VolumeError(f"{name} has a line break or another control character")
+        await run(*node, "--op", "update", "--name", name, "--value", value)
+    await run(*node, "--login", accept=(0, SESSION_EXISTS))
+
+
+def _session(record: MountRecord) -> Path | None:
+    """Return the kernel's folder of the session with a target at a portal."""
+    for connection in SESSIONS.glob("*/device/connection*/iscsi_connection/*"):
+        with contextlib.suppress(OSError):
+            session = connection.parents[3]
+            files = (
+                session / "targetname",
+                connection / "persistent_address",
+                connection / "persistent_port",
+            )
+            name, host, port = (file.read_text().strip() for file in files)
+            if name == record.handle and record.server in {f"{host}:{port}", f"[{host}]:{port}"}:
+                return session
+    return None
+
+
+async def _device(record: MountRecord, lun: int) -> str:
+    for _ in range(2 * DEVICE_SECONDS):
+        session = _session(record)
+        for disk in session.glob(f"device/target*/*:{lun}/block/*") if session else ():
+            if await asyncio.to_thread(Path("/dev", disk.name).exists):
+                return f"/dev/{disk.name}"
+        await asyncio.sleep(0.5)
+    raise VolumeError(f"{record.handle} has no disk at LUN {lun}")
+
+
+async def _is_blank(device: str) -> bool:
+    """Tell whether a disk has neither file system nor partitions; raises VolumeError for one that cannot be read."""
+    # blkid says "nothing found" of a disk that fails, too.
+    read = ("dd", f"if={device}", "of=/dev/null", f"bs={BLANK_BYTES}", "count=1", "iflag=direct")
+    await run(*read)
+    found = await run("blkid", "--probe", device, accept=(0, 2))
+    await run(*read)
+    return not found

@@ -1,0 +1,133 @@
+"""
+The network volumes of this node's pods, and a record on disk of each.
+
+They are mounted at the kubelet's paths, apart from the folders that are deleted with a pod: nothing here removes a
+folder that is not empty, so no failure to unmount can delete a file server's data.
+"""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from edgekube.control.csi import RegisteredDriver, unique_volume_name
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.files import write_changed
+from edgekube.lib.mounts import is_mounted
+from edgekube.node.config import KubeletConfig
+from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk
+from edgekube.node.volumes.claim import NetworkVolume
+from edgekube.node.volumes.network.base import MountRecord, VolumePlugin
+from edgekube.node.volumes.network.csi import CsiPlugin
+from edgekube.node.volumes.network.iscsi import IscsiPlugin
+from edgekube.node.volumes.network.nfs import NfsPlugin
+from edgekube.node.volumes.ownership import give
+
+REPUBLISH_SECONDS = 60.0
+
+
+def read_records(folder: Path) -> dict[Path, MountRecord]:
+    """Return the records in a folder, by file."""
+    found = {}
+    for file in folder.glob("*.json"):
+        with contextlib.suppress(msgspec.DecodeError):
+            found[file] = msgspec.json.decode(file.read_bytes(), type=MountRecord)
+    return found
+
+
+class NetworkMounts:
+    """Sets volumes up and tears them down; `changed()` is called when others are in use."""
+
+    def __init__(
+        self,
+        config: KubeletConfig,
+        drivers: Mapping[str, RegisteredDriver],
+        *,
+        boot_id: str,
+        changed: Callable[[], None],
+    ) -> None:
+        self._root, self._folder = config.mounts_dir, config.mount_records_dir
+        self._boot_id, self._changed = boot_id, changed
+        self._plugins: Mapping[str, VolumePlugin] = {
+            "nfs": NfsPlugin(),
+            "iscsi": IscsiPlugin(),
+            "csi": CsiPlugin(self._root, drivers),
+        }
+        self._records = read_records(self._folder)
+        self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+
+    def in_use(self) -> tuple[str, ...]:
+        """Return the CSI volumes that must not be detached from this node."""
+        return tuple(
+            sorted({unique_volume_name(r.server, r.handle) for r in self._records.values() if r.staging})
+        )
+
+    async def set_up(self, context: VolumeContext, volume: NetworkVolume) -> MountedVolume:
+        """Mount a volume for a pod, unless that is done; raises VolumeError."""
+        file = self._folder / f"{context.pod.metadata.uid}_{volume.kind}_{volume.name[-200:]}.json"
+        if (known := self._records.get(file)) is not None and known.boot_id == self._boot_id:
+            return MountedVolume(volume.path)
+        plugin = self._plugins[volume.kind]
+        try:
+            record = plugin.record(context, volume)
+            async with self._lock(record):
+                await self._keep(file, record)
+                volume.path.parent.mkdir(parents=True, exist_ok=True)
+                result = await plugin.set_up(context, volume, record=record)
+            if result.own and context.fs_group is not None and not (volume.read_only or context.resumed):
+                work = partial(give, volume.path, context.fs_group, policy=context.fs_group_policy)
+                await on_disk(context.disks, volume.path, work, patience=None)
+            if not result.repeat:
+                await self._keep(file, msgspec.structs.replace(record, boot_id=self._boot_id))
+        except (EdgekubeError, OSError, ValueError) as error:
+            raise VolumeError(str(error)) from error
+        return MountedVolume(volume.path, context.now + REPUBLISH_SECONDS if result.repeat else math.inf)
+
+    async def tear_down(self, pod_uid: str) -> None:
+        """Unmount all that a pod has; raises VolumeError."""
+        for file, record in tuple(self._records.items()):
+            if file.name.startswith(f"{pod_uid}_"):
+                try:
+                    async with self._lock(record):
+                        await self._tear_down(file, record)
+                except (EdgekubeError, OSError) as error:
+                    raise VolumeError(
+                        f"UnmountVolume.TearDown failed for {record.target}: {error}"
+                    ) from error
+
+    async def _tear_down(self, file: Path, record: MountRecord) -> None:
+        others = {(r.server, r.handle) for name, r in self._records.items() if name != file}
+        last = (record.server, record.handle) not in others
+        await self._plugins[record.kind].tear_down(record, last=last)
+        for place in filter(None, (record.target, record.staging if last else "")):
+            _remove_mount_point(Path(place), self._root)
+        await asyncio.to_thread(file.unlink, missing_ok=True)
+        self._records.pop(file, None)
+        self._changed()
+
+    async def _keep(self, file: Path, record: MountRecord) -> None:
+        is_new = file not in self._records
+        await asyncio.to_thread(write_changed, file, msgspec.json.encode(record))
+        self._records[file] = record
+        if is_new:
+            self._changed()
+
+    def _lock(self, record: MountRecord) -> asyncio.Lock:
+        return self._locks.setdefault((record.server, record.handle), asyncio.Lock())
+
+
+def _remove_mount_point(place: Path, root: Path) -> None:
+    """Remove it, and the empty folders above; raises VolumeError while something is mounted there."""
+    if is_mounted(place):
+        raise VolumeError(f"{place} is still mounted")
+    with contextlib.suppress(OSError):
+        place.unlink()
+    for folder in (place, *place.parents):
+        if root in folder.parent.parents:
+            with contextlib.suppress(OSError):
+                folder.rmdir()

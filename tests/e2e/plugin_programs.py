@@ -1,0 +1,131 @@
+"""
+A small CSI driver and a device plug-in, on grpcio: `plugin_programs.py csi|devices NAME`. Both print their calls.
+
+The driver stages a folder of the node (attribute `folder`), or an SMB share as csi-driver-smb does (`source`, and a
+Secret with `username` and `password`).
+"""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import grpc
+
+from edgekube.node.plugins import csi_messages as csi
+from edgekube.node.plugins import device_messages as device
+from edgekube.node.plugins.protobuf import Message, decode, encode
+
+ROOT = Path("/var/lib/kubelet")
+
+
+def serve(socket, service, methods):
+    def handler(name, shape, answer):
+        def call(body, context):
+            request = decode(body, shape)
+            print(name, request, flush=True)
+            return answer(request) or Message()
+
+        streams = name == "ListAndWatch"
+        make = grpc.unary_stream_rpc_method_handler if streams else grpc.unary_unary_rpc_method_handler
+        return make(
+            call, response_serializer=lambda reply: reply if isinstance(reply, bytes) else encode(reply)
+        )
+
+    handlers = {name: handler(name, *method) for name, method in methods.items()}
+    server = grpc.server(ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler(service, handlers)])
+    server.add_insecure_port(f"unix:{socket}")
+    server.start()
+    return server
+
+
+def mount(target, *words):
+    os.makedirs(target, exist_ok=True)
+    if target not in Path("/proc/self/mountinfo").read_text():
+        done = subprocess.run(["mount", *words, target], check=False, capture_output=True, text=True)
+        assert not done.returncode, done.stderr
+
+
+def unmount(target):
+    subprocess.run(["umount", target], check=False)
+
+
+def stage(request):
+    if share := request.volume_context.get("source"):
+        options = [
+            *(f"{k}={v}" for k, v in request.secrets.items()),
+            *request.volume_capability.mount.mount_flags,
+        ]
+        mount(request.staging_target_path, "-t", "cifs", "-o", ",".join(options), share)
+    else:
+        mount(request.staging_target_path, "--bind", request.volume_context["folder"])
+
+
+def publish(request):
+    mount(request.target_path, "--bind", request.staging_target_path or request.volume_context["folder"])
+
+
+def run_driver(name):
+    socket, registrar = ROOT / "plugins" / f"{name}.sock", ROOT / "plugins_registry" / f"{name}-reg.sock"
+    node = {
+        "NodeGetInfo": (Message, lambda _: csi.NodeGetInfoResponse("nas-client-1", 9, csi.Topology({f"{name}/room": "cellar"}))),
+        "NodeGetCapabilities": (Message, lambda _: csi.NodeGetCapabilitiesResponse((csi.NodeServiceCapability(csi.RPC(1)),))),
+        "NodeStageVolume": (csi.NodeStageVolumeRequest, stage),
+        "NodePublishVolume": (csi.NodePublishVolumeRequest, publish),
+        "NodeUnpublishVolume": (csi.NodeUnpublishVolumeRequest, lambda request: unmount(request.target_path)),
+        "NodeUnstageVolume": (csi.NodeUnstageVolumeRequest, lambda request: unmount(request.staging_target_path)),
+    }  # fmt: skip
+    fields = enumerate(("CSIPlugin", name, str(socket), "1.0.0"), 1)
+    info = b"".join(bytes((number << 3 | 2, len(text))) + text.encode() for number, text in fields)
+    registration = {
+        "GetInfo": (Message, lambda _: info),
+        "NotifyRegistrationStatus": (Message, lambda _: None),
+    }
+    servers = (
+        serve(socket, "csi.v1.Node", node),
+        serve(registrar, "pluginregistration.Registration", registration),
+    )
+    remove_at_end(registrar)
+    servers[0].wait_for_termination()
+
+
+def run_devices(resource):
+    socket = ROOT / "device-plugins" / "sticks.sock"
+
+    def watch(_request):
+        health = {"zero": "Healthy", "full": "Healthy", "broken": "Unhealthy"}
+        yield device.ListAndWatchResponse(tuple(device.Device(*each) for each in health.items()))
+        time.sleep(3600)
+
+    def allocate(request):
+        (name,) = request.container_requests[0].devices_ids
+        given = device.ContainerAllocateResponse(
+            {"STICK": name}, devices=(device.DeviceSpec("/dev/stick", f"/dev/{name}", "rw"),)
+        )
+        return device.AllocateResponse((given,))
+
+    methods = {
+        "GetDevicePluginOptions": (Message, lambda _: None),
+        "ListAndWatch": (Message, watch),
+        "Allocate": (device.AllocateRequest, allocate),
+    }
+    remove_at_end(socket)
+    while True:
+        server = serve(socket, "v1beta1.DevicePlugin", methods)
+        with grpc.insecure_channel(f"unix:{socket.with_name('kubelet.sock')}") as channel:
+            request = encode(device.RegisterRequest("v1beta1", socket.name, resource))
+            channel.unary_unary("/v1beta1.Registration/Register")(request, wait_for_ready=True)
+        while socket.exists():
+            time.sleep(0.2)
+        server.stop(0).wait(1)
+
+
+def remove_at_end(socket):
+    signal.signal(signal.SIGTERM, lambda *_: (socket.unlink(missing_ok=True), os._exit(0)))
+
+
+if __name__ == "__main__":
+    {"csi": run_driver, "devices": run_devices}[sys.argv[1]](sys.argv[2])

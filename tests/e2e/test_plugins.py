@@ -1,0 +1,76 @@
+"""A CSI driver and a device plug-in as pods, through the kubelet's sockets."""
+
+import pytest
+
+from e2e.harness import eventually
+from e2e.manifests import STAY, claimed_volume, plugin, sleeper, volume_user
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+
+DRIVER = """
+apiVersion: storage.k8s.io/v1
+kind: CSIDriver
+metadata: {name: nas.example.com}
+spec: {podInfoOnMount: true, volumeLifecycleModes: [Persistent, Ephemeral]}
+---
+{apiVersion: v1, kind: Secret, metadata: {name: login}, stringData: {password: sesame}}
+"""
+
+
+def test_a_csi_volume_from_attachment_to_detachment(cluster, space, k):
+    def attachments():
+        return cluster.api.json("GET", "/apis/storage.k8s.io/v1/volumeattachments")["items"]
+
+    cluster.inside("sh", "-c", "mkdir /var/log/nas; echo film > /var/log/nas/a")
+    csi = "csi: {driver: nas.example.com, volumeAttributes: {folder: /var/log/nas}"
+    parts = (
+        DRIVER,
+        plugin("csi", "nas.example.com"),
+        claimed_volume(
+            "nas", f"{csi}, volumeHandle: films, nodeStageSecretRef: {{name: login, namespace: {space}}}}}"
+        ),
+        volume_user("claim", "persistentVolumeClaim: {claimName: nas}"),
+        volume_user("inline", csi + "}"),
+    )
+    k("apply", "-f", "-", stdin="---".join(parts))
+    k("wait", "--for=condition=Ready", "pod/inline", "--timeout=100s", timeout=110)
+    assert "ContainerCreating" in k("get", "pod", "claim"), "it is not attached yet"
+    # What the external-attacher does.
+    (attachment,) = eventually(attachments, "it is to be attached")
+    attached = '{"status": {"attached": true, "attachmentMetadata": {"lun": "7"}}}'
+    k(
+        "patch",
+        "volumeattachment",
+        attachment["metadata"]["name"],
+        "--subresource=status",
+        "--type=merge",
+        "-p",
+        attached,
+    )
+    k("wait", "--for=condition=Ready", "pod/claim", "--timeout=100s", timeout=110)
+    assert k("exec", "claim", "--", "sh", "-c", "cat /data/a; touch /data/b") == "film\n"
+    (driver,) = cluster.api.json("GET", "/apis/storage.k8s.io/v1/csinodes/edge1")["spec"]["drivers"]
+    assert (driver["nodeID"], driver["topologyKeys"]) == ("nas-client-1", ["nas.example.com/room"])
+
+    k("delete", "pod/claim", "pod/inline")
+    eventually(lambda: not attachments(), "it is detached")
+    calls = k("logs", "plugin")
+    for said in (
+        "'password': 'sesame'",
+        "'lun': '7'",
+        "pod.name': 'claim'",
+        "ephemeral': 'true'",
+        "NodeUnstageVolume",
+    ):
+        assert said in calls
+    assert cluster.inside("sh", "-c", "ls /var/log/nas; ls /var/lib/kubelet/pods").stdout == "a\nb\n"
+    k("delete", "pv/nas", "csidriver/nas.example.com", "--wait=false")
+
+
+def test_a_device_plugin_gives_a_pod_a_device(cluster, k):
+    wants = sleeper("zigbee", command=STAY[2], extra="    resources: {limits: {example.com/stick: 1}}\n")
+    k("apply", "-f", "-", stdin=f"{plugin('devices', 'example.com/stick')}---{wants}")
+    k("wait", "--for=condition=Ready", "pod/zigbee", "--timeout=100s", timeout=110)
+    assert k("exec", "zigbee", "--", "sh", "-c", "echo $STICK; head -c2 /dev/stick") == "zero\n\0\0"
+    status = cluster.api.json("GET", "/api/v1/nodes/edge1")["status"]
+    assert [status[part]["example.com/stick"] for part in ("capacity", "allocatable")] == ["3", "2"]

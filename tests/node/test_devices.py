@@ -1,0 +1,37 @@
+"""Devices are one container's at a time, over restarts of the agent."""
+
+import pytest
+
+from edgekube.node.config import KubeletConfig
+from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
+
+STICK = "example.com/stick"
+WANTS = {"resources": {"limits": {STICK: "1"}}}
+
+
+async def allocate(ids):
+    return DeviceAllocation(env={"ID": ",".join(ids)})
+
+
+async def test_a_device_stays_with_its_pod_and_none_starts_without(tmp_path, pod_of):
+    config = KubeletConfig(node_name="pi", node_ip="", data_dir=tmp_path)
+    config.pods_dir.mkdir()
+    spec = {"initContainers": [{"name": "flash", **WANTS}], "containers": [{"name": "main", **WANTS}]}
+
+    async def given(name):
+        pod = pod_of(spec, name=name, uid=name)
+        containers = (*pod.spec.init_containers, *pod.spec.containers)
+        return {(await devices.allocate(pod, each)).env["ID"] for each in containers}
+
+    devices = DeviceManager(config, lambda: None)
+    devices.offer(STICK, DeviceOffer(healthy=("a", "b"), unhealthy=("c",), allocate=allocate))
+    assert [await given("one"), await given("two")] == [{"a"}, {"b"}]
+
+    devices = DeviceManager(config, lambda: None)
+    assert devices.allocatable() == {STICK: "0"}
+    with pytest.raises(DeviceError, match="Requested: 1, Available: 0"):
+        await given("two")
+    devices.offer(STICK, DeviceOffer(healthy=("a", "b"), allocate=allocate))
+    with pytest.raises(DeviceError):
+        await given("three")
+    assert await given("two") == {"b"}
