@@ -44,9 +44,16 @@ day: $(VENV)/test.stamp
 	tools/install-packages gcc libc6-dev
 	PYTHONPATH=tests unshare --mount $(BIN)/python -m day $(DAY)
 
+# Ten applications as they are written for k3s; then a NAS (NFS, SMB, iSCSI) in a virtual machine.
+.PHONY: homelab
+homelab: $(VENV)/test.stamp
+	tools/install-packages curl openssl
+	$(BIN)/pytest tests/homelab/applications.py
+	VM_MEMORY=2048 VM_PACKAGES="nfs-kernel-server ksmbd-tools open-iscsi tgt" tools/vm '$(BIN)/pytest tests/homelab/nas.py'
+
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack day conformance bench
+	$(MAKE) --keep-going test search attack day homelab conformance bench
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

@@ -112,7 +112,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),
     )  # fmt: skip
     service = PodmanService(ServicePaths(paths.podman, options.run_dir))
-    runtime = open_runtime(options.runtime or service.url)
+    runtime = open_runtime(options.runtime or service.url, registries=options.node.private_registry)
     own = (facts.cluster_dns,)
     rules = NftablesServiceRules(
         ClusterCidrs(

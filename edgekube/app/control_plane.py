@@ -14,6 +14,7 @@ from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.bootstrap import advertise, bootstrap
 from edgekube.apiserver.server import ApiServer
 from edgekube.app import credentials, dns_service
+from edgekube.app.addons import Addons
 from edgekube.app.board_access import BoardAccess
 from edgekube.app.broker import Broker, limit_connections
 from edgekube.app.certificate_renewal import CertificateRenewal
@@ -79,6 +80,7 @@ class ControlPlane:
         )  # fmt: skip
         self.manager = component_client(self.api, "system:kube-controller-manager")
         self.informers = Informers(self.manager)
+        self._addons = Addons(options, self.manager, informers=self.informers, scheme=self.api.scheme)
         self.broker = Broker(broker_options(options, paths))
         self.access: BoardAccess = BoardAccess(
             self.broker, self.informers, secret.authorities.broker, self.api.end_connections
@@ -122,6 +124,7 @@ class ControlPlane:
         renewal = CertificateRenewal(options, self.paths, context, self.broker.reload)
         group.create_task(renewal.run(), name="renewal")
         group.create_task(serve_discovery(self.joining, lambda: renewal.options), name="discovery")
+        group.create_task(self._addons.run(lambda: renewal.options.advertise), name="addons")
         if not options.settled:
             group.create_task(
                 _follow_address(renewal, self.joining, self.manager, self.secret), name="residence"

@@ -40,6 +40,7 @@ class NodeOptions:
     """How long the pods may take together when the machine is shut down; 0: they are not ended, as at the kubelet."""
     shutdown_grace_critical: float = 0.0
     """The part of it that is kept for critical pods."""
+    private_registry: Path = Path("/etc/edgekube/registries.yaml")
     kubelet: Mapping[str, Any] = field(default_factory=lambda: dict(KUBELET_DEFAULTS))
     """Further fields of KubeletConfig, by name."""
 

@@ -79,6 +79,8 @@ class ServerOptions:
     cluster_domain: str = "cluster.local"
     network: str = "auto"
     """Which ways lead to other nodes' pods: `auto`, `routes` or `vxlan`."""
+    ingress: bool = True
+    """Whether this server serves Ingresses, on ports 80 and 443."""
     cloud: str = "edge://"
     """The cloud provider's URL; "" for none."""
 
@@ -206,7 +208,7 @@ class UpOptions:
     """Of which IP families pods' and Services' addresses are, one of FAMILIES."""
     network: str = "auto"
     """Which ways lead to other nodes' pods: `auto`, `routes` or `vxlan`."""
-    ingress: bool = False
+    ingress: bool = True
     """Whether an ingress controller runs, too."""
     demo: bool = False
     patience: float = 60.0

@@ -31,7 +31,7 @@ class SavedOptions(msgspec.Struct, frozen=True, kw_only=True):
     node_name: str = UpOptions().node_name
     families: str = UpOptions().families
     network: str = UpOptions().network
-    ingress: bool = False
+    ingress: bool = True
     agent_flags: tuple[str, ...] = ()
 
 
@@ -66,8 +66,8 @@ def check_options(wanted: UpOptions, saved: SavedOptions, *, is_running: bool) -
         return
     for field, option in PER_START.items():
         given, kept = getattr(wanted, field), getattr(saved, field)
-        # Who does not ask for an ingress controller or flags leaves them as they are.
-        if field in {"ingress", "agent_flags"} and not given:
+        # Who says nothing of the ingress controller or of flags leaves them as they are.
+        if field in {"ingress", "agent_flags"} and given == getattr(UpOptions(), field):
             continue
         if (str(given) if field == "run_dir" else given) != kept:
             raise OptionRefused(

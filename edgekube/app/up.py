@@ -5,7 +5,6 @@ In a sandbox (the default where the machine is not a board) server, broker, agen
 all live in namespaces of their own; the host gets one listening socket on 127.0.0.1.
 """
 
-import shutil
 import socket
 import ssl
 import sys
@@ -56,8 +55,6 @@ def up(options: UpOptions, say: Say) -> None:
         saved = saved_options.load_options(options.data_dir)
         handle = handle or sandbox.find(Path(saved.run_dir), options.name)
         saved_options.check_options(options, saved, is_running=handle is not None)
-    if options.ingress and shutil.which("haproxy") is None:
-        raise UpError("--ingress needs HAProxy: apt install haproxy")
     if handle is None:
         if stored_name(paths):
             since = datetime.fromtimestamp(paths.name.stat().st_mtime).astimezone()
@@ -117,23 +114,18 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
         *program, "server", "--data-dir", str(options.data_dir / "server"), "--cluster", options.name,
         "--listen-fd", str(listen_fd), "--advertise", addresses[0], "--external-port", str(options.port),
         *(["--bind", "127.0.0.1", "--bind", addresses[0]] if options.sandbox else []),
-        *family_flags(options.families), "--network", options.network,
+        *family_flags(options.families), "--network", options.network, *(() if options.ingress else ("--no-ingress",)),
     ]  # fmt: skip
     agent = [
         *program, "agent", "--data-dir", str(options.data_dir / "agent"), "--server", "https://127.0.0.1:6443",
         "--await-token-file", "--token-file", str(token), "--node-name", options.node_name, *(["--node-ip", addresses[0]] if options.sandbox else []),
         "--cgroup-root", cgroup_of(options), *(SHARED_DISK if options.sandbox else ()), *options.agent_flags,
     ]  # fmt: skip
-    ingress = [
-        *program, "ingress", "--kubeconfig", str(ServerPaths(options.data_dir / "server").kubeconfig),
-        "--server", "https://127.0.0.1:6443",
-        *(["--address", addresses[0]] if options.sandbox else []),
-    ]  # fmt: skip
     return sandbox.Machine(
         name=options.name,
         run_dir=options.run_dir,
         log_dir=options.data_dir / "logs",
-        children=(("server", server), ("agent", agent), *([("ingress", ingress)] if options.ingress else [])),
+        children=(("server", server), ("agent", agent)),
         addresses=tuple(f"{each}/{64 if ':' in each else 24}" for each in addresses)
         if options.sandbox
         else (),

@@ -28,6 +28,7 @@ FLAGS: tuple[tuple[str, Parse, str, str], ...] = (
     ("--minimum-image-ttl-duration", parse_duration, "2m", "an image is kept at least"),
     ("--image-maximum-gc-age", parse_duration, "0", "an unused image is kept at most; 0: no limit"),
     ("--oom-score-adj", int, "NUMBER", "of the agent, -1000 to 1000; default -999"),
+    ("--private-registry", Path, "FILE", f"mirrors and logins, as k3s has them; default: {DEFAULT.private_registry}"),
     ("--max-pods", int, "NUMBER", "on this node"),
     ("--pod-manifest-path", Path, "FOLDER", "of static pods; default: manifests below --data-dir"),
     ("--shutdown-grace-period", parse_duration, "30s", "for pods to end when the machine is shut down; default 0: they come back with it"),
@@ -101,6 +102,7 @@ def take(values: dict[str, Any]) -> NodeOptions:
         max_pods=of("--max-pods", DEFAULT.max_pods), oom_score_adj=of("--oom-score-adj", DEFAULT.oom_score_adj), kube_reserved=of("--kube-reserved", {}),
         system_reserved=of("--system-reserved", {}), eviction=eviction, image_gc=collection,
         manifests=given["--pod-manifest-path"], kubelet={**DEFAULT.kubelet, **_kubelet_fields(values)},
+        private_registry=of("--private-registry", DEFAULT.private_registry),
         shutdown_grace=of("--shutdown-grace-period", DEFAULT.shutdown_grace),
         shutdown_grace_critical=of("--shutdown-grace-period-critical-pods", DEFAULT.shutdown_grace_critical),
     )  # fmt: skip

@@ -46,6 +46,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--token-auth-file", type=Path, metavar="FILE", help="lines of token,user,uid,groups")
     parser.add_argument(
+        "--no-ingress",
+        dest="ingress",
+        action="store_false",
+        help="serve no Ingresses on ports 80 and 443 of this machine",
+    )
+    parser.add_argument(
         "--no-anonymous-auth",
         dest="anonymous_auth",
         action="store_false",

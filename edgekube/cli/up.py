@@ -26,7 +26,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="an option for the node's agent, e.g. --agent-flag=--max-pods=20; may be repeated",
     )  # fmt: skip
     parser.add_argument(
-        "--ingress", action="store_true", help="serve Ingresses on ports 80 and 443 of the node"
+        "--ingress",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="serve Ingresses on ports 80 and 443 of the node",
     )
     parser.add_argument("--demo", action="store_true", help="run a demo Deployment and call its Service")
     parser.add_argument(

@@ -5,7 +5,8 @@ What is wrong with one Ingress or its Secret is told by an event of it, and the 
 """
 
 import asyncio
-from collections.abc import Iterable, Sequence
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -25,6 +26,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.ingress.certificates import CertificateProblem, check_certificate
 from edgekube.ingress.plan import (
     CONTROLLER,
+    DEFAULT_CLASS,
     IngressInputs,
     IngressProblem,
     RoutingTable,
@@ -33,6 +35,7 @@ from edgekube.ingress.plan import (
     is_for_this_controller,
 )
 from edgekube.ingress.refusals import RefusedIngresses
+from edgekube.lib.errors import EdgekubeError
 
 CLASS = "edgekube"
 SERVICE_NAME = "kubernetes.io/service-name"
@@ -41,7 +44,31 @@ GATHER = 0.5
 """Seconds between two configurations: a reload costs the proxy a process."""
 CERTIFICATE_CHECK_SECONDS = 12 * 3600.0
 """How often certificates are looked at again that did not change: they end."""
+RESOLVE_SECONDS, RESOLVE_PATIENCE, RETRY_SECONDS = 30.0, 3.0, 10.0
+"""Between two lookups of externalNames; for all of them; until a proxy that failed is tried again."""
 _KEY = "everything"
+
+Addresses = Callable[[], Sequence[str]]
+Resolve = Callable[[str, int], Awaitable[str]]
+"""Returns an address of a host, for a port, that users may send requests to; raises EdgekubeError."""
+
+
+class IngressFailed(EdgekubeError):
+    """HAProxy is not installed, cannot listen or rejects its configuration; the message says which."""
+
+
+async def ensure_class(client: Client) -> None:
+    """Make the IngressClass if it is not there: as the default, unless there is another."""
+    classes = (await client.list(networking.INGRESS_CLASSES)).items
+    if any(each.metadata.name == CLASS for each in classes):
+        return
+    taken = any(each.metadata.annotations.get(DEFAULT_CLASS) == "true" for each in classes)
+    made = networking_v1.IngressClass(
+        metadata=meta_v1.ObjectMeta(name=CLASS, annotations={} if taken else {DEFAULT_CLASS: "true"}),
+        spec=networking_v1.IngressClassSpec(controller=CONTROLLER),
+    )
+    with contextlib.suppress(AlreadyExists):
+        await client.create(networking.INGRESS_CLASSES, made)
 
 
 class Proxy(Protocol):
@@ -60,8 +87,11 @@ class IngressController:
     """Follow the cluster; `addresses` are published in the Ingresses' status."""
 
     def __init__(
-        self, client: Client, informers: Informers, proxy: Proxy, *, addresses: Sequence[str], clock: Clock
-    ) -> None:
+        self, client: Client, informers: Informers, proxy: Proxy, *, addresses: Addresses, clock: Clock,
+        resolve: Resolve | None = None, default_certificate: bytes = b"",
+    ) -> None:  # fmt: skip
+        self._resolve, self._default_certificate = resolve, default_certificate
+        self._external_names: dict[str, str] = {}
         self.ingresses = informers.of(networking.INGRESSES)
         self.classes = informers.of(networking.INGRESS_CLASSES)
         self.services = informers.of(core.SERVICES)
@@ -83,7 +113,7 @@ class IngressController:
 
     async def run(self) -> None:
         """Make the class if it is not there, then follow until cancelled."""
-        await self._make_class()
+        await ensure_class(self._client)
         controller: Controller[str] = Controller("ingress", self)
         for reader in (self.ingresses, self.classes, self.services, self.slices, self.secrets):
             controller.watch(reader, lambda _: [_KEY])
@@ -101,12 +131,40 @@ class IngressController:
         await asyncio.sleep(GATHER)
         world = self._world()
         world = replace(world, certificate_problems=await self._certificates.problems(world))
-        table = await self._refusals.table(world)
-        if table != self._table:
-            await self._proxy.serve(table)
-            self._table = table
+        names = _external_names(world)
+        await self._look_up(names)
+        world = replace(
+            world, external_names=self._external_names, default_certificate=self._default_certificate
+        )
+        try:
+            table = await self._refusals.table(world)
+            if table != self._table:
+                self._table = None
+                await self._proxy.serve(table)
+                self._table = table
+        except IngressFailed as error:
+            self._complain(
+                IngressProblem(key_of(each), "NotServed", str(error)) for each in ingresses_to_serve(world)
+            )
+            return RETRY_SECONDS
         self._complain(table.problems)
-        return CERTIFICATE_CHECK_SECONDS
+        # When this machine's address changes, so do the endpoints of the Service `kubernetes`.
+        for each in world.ingresses:
+            self._status.queue.add(key_of(each))
+        return RESOLVE_SECONDS if names else CERTIFICATE_CHECK_SECONDS
+
+    async def _look_up(self, names: set[str]) -> None:
+        """Resolve externalNames, new ones first; one without an answer keeps the address it had."""
+        known = self._external_names = {
+            name: at for name, at in self._external_names.items() if name in names
+        }
+        if self._resolve is None:
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RESOLVE_PATIENCE):
+                for name in sorted(names, key=lambda name: name in known):
+                    with contextlib.suppress(EdgekubeError):
+                        known[name] = await self._resolve(name, 80)
 
     def _world(self) -> IngressInputs:
         services = {key_of(item): item for item in self.services}
@@ -124,25 +182,16 @@ class IngressController:
                 self._events.warning(ingress, complaint.reason, complaint.message)
         self._told = now
 
-    async def _make_class(self) -> None:
-        made = networking_v1.IngressClass(
-            metadata=meta_v1.ObjectMeta(name=CLASS),
-            spec=networking_v1.IngressClassSpec(controller=CONTROLLER),
-        )
-        try:
-            await self._client.create(networking.INGRESS_CLASSES, made)
-        except AlreadyExists:
-            return
-
 
 class IngressStatus:
     """Publishes the addresses in the status of each Ingress that is for this controller."""
 
     def __init__(
         self, client: Client, ingresses: Informer[networking_v1.Ingress], classes: Informer[networking_v1.IngressClass],
-        addresses: Sequence[str],
+        addresses: Addresses,
     ) -> None:  # fmt: skip
-        self._ingresses, self._classes, self._addresses = ingresses, classes, tuple(addresses)
+        self._ingresses, self._classes, self._addresses = ingresses, classes, addresses
+        self._client = client
         self._writer = ObjectWriter(client, ingresses)
 
     async def reconcile(self, key: Key) -> None:
@@ -155,9 +204,15 @@ class IngressStatus:
         ):
             return
         shown = ingress.status.load_balancer.ingress if ingress.status.load_balancer else ()
-        if tuple(item.ip for item in shown) == self._addresses:
+        listed, own = {item.ip for item in shown}, set(self._addresses())
+        if own <= listed:
             return
-        tree = [{"ip": address} for address in self._addresses]
+        # Other nodes may serve it, too: to remove their addresses would have them write again, for ever.
+        nodes = (await self._client.list(core.NODES)).items if listed else ()
+        others = listed & {each.address for node in nodes for each in node.status.addresses}
+        if listed - others:
+            await asyncio.sleep(GATHER)
+        tree = [{"ip": address} for address in sorted(own | others)]
         await self._writer.patch(key, {"status": {"loadBalancer": {"ingress": tree}}}, subresource="status")
 
 
@@ -182,6 +237,18 @@ class _CheckedCertificates:
             if problem := self._known[mark]:
                 found[key] = problem
         return found
+
+
+def _external_names(world: IngressInputs) -> set[str]:
+    """Return the externalNames of the Services that Ingresses lead to."""
+    names = set()
+    for ingress in ingresses_to_serve(world):
+        paths = (path for rule in ingress.spec.rules if rule.http for path in rule.http.paths)
+        for backend in (ingress.spec.default_backend, *(path.backend for path in paths)):
+            key = Key(ingress.metadata.namespace, backend.service.name if backend and backend.service else "")
+            if (service := world.services.get(key)) and service.spec.type == "ExternalName":
+                names.add(service.spec.external_name)
+    return names
 
 
 def _certificates_of(world: IngressInputs) -> set[Key]:

@@ -4,10 +4,11 @@ The table as HAProxy's configuration (HAProxy 2.4 or newer, configuration.txt).
 Hosts come from validated names and paths from a safe alphabet, so nothing in it can end a word.
 """
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from edgekube.ingress.annotations import BackendSettings
 from edgekube.ingress.plan import ANY, Route, RoutingTable, VirtualHost
 
 CLIENT_ADDRESS_HEADERS = (
@@ -18,6 +19,10 @@ CLIENT_ADDRESS_HEADERS = (
 """Headers besides X-Forwarded-* by which proxies tell who asks, for what (RFC 7239; httpoxy for the last)."""
 
 
+_TLS = " ssl verify none sni var(txn.host)"
+SERVER_OPTIONS = {"HTTPS": _TLS, "GRPC": " proto h2", "GRPCS": f"{_TLS} alpn h2"}
+"""By protocol. Apps' own certificates are self-signed: like ingress-nginx, the proxy does not verify them."""
+NOBODY = 65534
 NO_HOST = "!none.invalid"
 """A filter that matches no host; without any HAProxy goes by the names in the certificate."""
 
@@ -33,6 +38,10 @@ class ProxyOptions:
     """Whether `*` means IPv6 addresses, too."""
     connections: int = 2000
     """At once; each takes some 33 KB at most."""
+    unprivileged: bool = False
+    """Whether workers give up root."""
+    generation: int = 0
+    """Counts configurations; a worker tells which one it was started with."""
 
 
 def render(table: RoutingTable, options: ProxyOptions) -> str:
@@ -40,9 +49,52 @@ def render(table: RoutingTable, options: ProxyOptions) -> str:
     lines = [*_global(options), *_frontend(table, options)]
     for name, servers in sorted(table.backends.items()):
         lines += ["", f"backend {name}", "  balance roundrobin"]
-        lines += [f"  server s{number} {server}" for number, server in enumerate(servers)]
+        lines += _backend(table.settings.get(name, BackendSettings()))
+        lines += [f"  server {_server(table, name, address=address)}" for address in servers]
     lines += ["", "backend nowhere"]
     return "\n".join(lines) + "\n"
+
+
+def servers_of(table: RoutingTable) -> dict[str, str]:
+    """Return address and options of all servers, by `backend/server`."""
+    lines = (
+        f"{name}/{_server(table, name, address=each)}"
+        for name, servers in table.backends.items()
+        for each in servers
+    )
+    return dict(line.split(" ", 1) for line in lines)
+
+
+def server_commands(old: RoutingTable, new: RoutingTable, *, draining: Collection[str]) -> list[str] | None:
+    """Return the admin commands that lead from one table to the other; None if more than servers differ."""
+    if (
+        old.backends.keys() != new.backends.keys()
+        or replace(old, backends=new.backends, problems=new.problems) != new
+    ):
+        return None
+    had, has = servers_of(old), servers_of(new)
+    return [
+        *(f"add server {name} {has[name]}" for name in has if name not in had and name not in draining),
+        *(f"enable server {name}" for name in has if name not in had),
+        *(f"disable server {name}" for name in had if name not in has),
+    ]
+
+
+def _server(table: RoutingTable, backend: str, *, address: str) -> str:
+    options = SERVER_OPTIONS.get(table.settings.get(backend, BackendSettings()).protocol, "")
+    return f"s{address.replace('[', '').replace(']', '')} {address}{options}"
+
+
+def _backend(settings: BackendSettings) -> Iterator[str]:
+    lines = {
+        "timeout connect {}s": settings.connect_seconds,
+        "timeout server {}s": settings.server_seconds,
+        "timeout tunnel {}s": settings.tunnel_seconds,
+        "http-request deny unless {{ src {} }}": " ".join(settings.allowed),
+        "http-request deny if {{ src {} }}": " ".join(settings.denied),
+        "http-request deny deny_status 413 if {{ req.hdr_val(content-length) gt {} }}": settings.body_bytes,
+    }
+    return (f"  {line.format(value)}" for line, value in lines.items() if value)
 
 
 def certificate_list(table: RoutingTable, options: ProxyOptions) -> str:
@@ -63,8 +115,8 @@ def _global(options: ProxyOptions) -> Iterator[str]:
         "global",
         "  log stderr format raw daemon notice",
         f"  maxconn {options.connections}",
-        # Old workers end their connections; websockets may be given this long.
-        "  hard-stop-after 10m",
+        f"  description {options.generation}",
+        *((f"  uid {NOBODY}", f"  gid {NOBODY}") if options.unprivileged else ()),
         f"  stats socket {options.directory / 'admin.sock'} mode 600 level admin expose-fd listeners",
         "  ssl-default-bind-options ssl-min-ver TLSv1.2 no-tls-tickets",
         "  tune.ssl.default-dh-param 2048",
@@ -79,8 +131,11 @@ def _global(options: ProxyOptions) -> Iterator[str]:
         "  timeout http-keep-alive 60s",
         "  timeout connect 5s",
         "  timeout client 60s",
-        "  timeout server 60s",
-        "  timeout tunnel 1h",
+        # Traefik, which manifests for k3s are written for, has no limit: event streams and long polls rely on it.
+        "  timeout server 1h",
+        "  timeout tunnel 24h",
+        "  timeout client-fin 30s",
+        "  option tcpka",
     )
 
 

@@ -9,12 +9,14 @@ from hashlib import blake2b
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, networking_v1
+from edgekube.ingress.annotations import BackendSettings, for_port, read_annotations
 from edgekube.ingress.certificates import CertificateProblem
 
 CONTROLLER = "edgekube.io/ingress"
 DEFAULT_CLASS = "ingressclass.kubernetes.io/is-default-class"
 LEGACY_CLASS = "kubernetes.io/ingress.class"
-REDIRECT = "ingress.kubernetes.io/ssl-redirect"
+K3S_CLASS = "traefik"
+"""Served, too, unless there is such a class."""
 ANY = ""
 """The site of hosts nobody named."""
 _PATH = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]{0,1023}")
@@ -67,6 +69,8 @@ class RoutingTable:
     certificates: Mapping[str, tuple[bytes, tuple[str, ...]]] = field(default_factory=dict)
     """Name → PEM with key, and the hosts it is for (none: those without one; the first such counts)."""
     problems: tuple[IngressProblem, ...] = ()
+    settings: Mapping[str, BackendSettings] = field(default_factory=dict)
+    """By backend."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +86,10 @@ class IngressInputs:
     """Of type kubernetes.io/tls."""
     certificate_problems: Mapping[Key, CertificateProblem] = field(default_factory=dict)
     """By Secret."""
+    external_names: Mapping[str, str] = field(default_factory=dict)
+    """The address of each externalName that has one which may be used."""
+    default_certificate: bytes = b""
+    """PEM with key, for when Ingresses ask for TLS and none has a certificate."""
 
 
 def is_for_this_controller(
@@ -90,6 +98,8 @@ def is_for_this_controller(
     """Tell whether an Ingress is for this controller: by its class, or the default class."""
     mine = [item for item in classes if item.spec.controller == CONTROLLER]
     name = ingress.spec.ingress_class_name or ingress.metadata.annotations.get(LEGACY_CLASS)
+    if name == K3S_CLASS and all(item.metadata.name != name for item in classes):
+        return bool(mine)
     if name:
         return any(item.metadata.name == name for item in mine)
     return any(item.metadata.annotations.get(DEFAULT_CLASS) == "true" for item in mine)
@@ -115,6 +125,10 @@ class _Maker:
         self._routes: dict[str, dict[tuple[int, str], Route]] = {}
         self._redirects: set[str] = set()
         self._default = ""
+        self._settings: dict[str, BackendSettings] = {}
+        self._asked = read_annotations({})
+        """Of the Ingress that is being taken."""
+        self._wants_tls = False
         self._backends: dict[str, tuple[str, ...]] = {}
         self._certificates: dict[str, tuple[bytes, tuple[str, ...]]] = {}
         self._certified: dict[str, Key] = {}
@@ -123,6 +137,12 @@ class _Maker:
 
     def take(self, ingress: networking_v1.Ingress) -> None:
         """Add what one Ingress says."""
+        self._asked = asked = read_annotations(ingress.metadata.annotations)
+        self._wants_tls |= asked.tls or bool(ingress.spec.tls)
+        for problem in asked.problems:
+            self._complain(ingress, "BadAnnotation", problem)
+        if asked.redirect and asked.tls:
+            self._redirects |= {rule.host for rule in ingress.spec.rules if rule.host not in self._routes}
         if ingress.spec.default_backend is not None and not self._default:
             self._default = self._backend(ingress, ingress.spec.default_backend)
         for rule in ingress.spec.rules:
@@ -131,7 +151,7 @@ class _Maker:
                 self._route(ingress, routes, item)
         for entry in ingress.spec.tls:
             self._certificate(ingress, entry)
-            if ingress.metadata.annotations.get(REDIRECT) == "true":
+            if asked.redirect:
                 self._redirects |= set(entry.hosts)
 
     def table(self) -> RoutingTable:
@@ -140,7 +160,11 @@ class _Maker:
             VirtualHost(host, tuple(sorted(routes.values())), host in self._redirects)
             for host, routes in sorted(self._routes.items(), key=lambda pair: _rank(pair[0]))
         )
-        return RoutingTable(sites, self._default, self._backends, self._certificates, tuple(self._complaints))
+        if self._wants_tls and not self._certificates and self._world.default_certificate:
+            self._certificates["default"] = (self._world.default_certificate, ())
+        return RoutingTable(
+            sites, self._default, self._backends, self._certificates, tuple(self._complaints), self._settings
+        )
 
     def _route(
         self,
@@ -161,20 +185,36 @@ class _Maker:
             path = path.rstrip("/") or "/"
         if (kind, path) not in routes:
             routes[kind, path] = Route(kind, -len(path), path, self._backend(ingress, item.backend))
+        else:
+            self._complain(
+                ingress,
+                "PathTaken",
+                f"path {path} of that host is served by an earlier rule or an older Ingress",
+            )
+        if "*" in path or "(" in path:
+            self._complain(ingress, "BadPath", f"path {path} is taken literally: patterns are not supported")
 
     def _backend(self, ingress: networking_v1.Ingress, wish: networking_v1.IngressBackend) -> str:
         """Return the name of a backend, made if need be; one that leads nowhere answers 503."""
         if wish.service is None or wish.service.port is None:
             self._complain(ingress, "BadBackend", "resource backends are not supported")
             return "nowhere"
+        if self._asked.closed:
+            return "nowhere"
         namespace, service, port = ingress.metadata.namespace, wish.service.name, wish.service.port
         name = f"{namespace}_{service}_{port.name or port.number}"
-        if name not in self._backends:
-            self._backends[name] = self._servers(ingress, Key(namespace, service), port)
+        if self._asked.backend != BackendSettings():
+            name += f"_{ingress.metadata.name}"
+        self._backends[name] = self._servers(ingress, Key(namespace, service), port, backend=name)
         return name
 
     def _servers(
-        self, ingress: networking_v1.Ingress, key: Key, wish: networking_v1.ServiceBackendPort
+        self,
+        ingress: networking_v1.Ingress,
+        key: Key,
+        wish: networking_v1.ServiceBackendPort,
+        *,
+        backend: str,
     ) -> tuple[str, ...]:
         service = self._world.services.get(key)
         if service is None:
@@ -183,9 +223,22 @@ class _Maker:
         ports = [
             p for p in service.spec.ports if (p.name == wish.name if wish.name else p.port == wish.number)
         ]
+        external = service.spec.external_name if service.spec.type == "ExternalName" else ""
+        if external and not ports and wish.number:
+            ports = [core_v1.ServicePort(port=wish.number)]
         if not ports:
             self._complain(ingress, "BadBackend", f"Service {key} has no port {wish.name or wish.number}")
             return ()
+        self._settings[backend] = for_port(self._asked.backend, service, port=ports[0])
+        if external:
+            address, target = self._world.external_names.get(external), ports[0].target_port
+            if address is None:
+                self._complain(
+                    ingress, "BadBackend", f"Service {key}: {external} has no address, or a local one"
+                )
+                return ()
+            number = target if isinstance(target, int) and target else ports[0].port
+            return (f"[{address}]:{number}" if ":" in address else f"{address}:{number}",)
         slices = self._world.slices.get(key, ())
         # One family is enough: those of the other are the same pods.
         return _reached(slices, "IPv4", ports[0].name) or _reached(slices, "IPv6", ports[0].name)

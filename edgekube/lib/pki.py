@@ -111,6 +111,11 @@ def public_key(key: bytes) -> bytes:
     )
 
 
+def digest_of_key(key: bytes) -> str:
+    """Return what `CertificateRequestInfo.key` is for requests made with a PEM private key; raises ValueError."""
+    return _key_digest(_private(key))
+
+
 def new_authority(name: str, now: datetime, *, begin: datetime | None = None) -> KeyPair:
     """Return a self-signed CA, good from `begin` on; None: BACKDATE before now."""
     key = new_key()

@@ -92,7 +92,7 @@ def test_up_takes_no_cluster_of_another_directory_for_its_own(tmp_path):
     ("change", "said"),
     [
         ({"port": 7000}, "--port=7000"),
-        ({"ingress": True}, "--ingress"),
+        ({"ingress": False}, "--no-ingress"),
         ({"sandbox": False}, "--no-sandbox"),
         ({"run_dir": DEFAULT}, f"--run-dir={DEFAULT}"),
         ({"agent_flags": ("--max-pods=3",)}, "--agent-flag=--max-pods=3"),
@@ -108,4 +108,4 @@ def test_up_refuses_what_a_running_cluster_would_not_get(tmp_path, change, said)
     saved_options.save_options(wanted)
     saved = saved_options.load_options(tmp_path)
     saved_options.check_options(wanted, saved, is_running=True)
-    saved_options.check_options(replace(wanted, ingress=False, agent_flags=()), saved, is_running=True)
+    saved_options.check_options(replace(wanted, ingress=True, agent_flags=()), saved, is_running=True)

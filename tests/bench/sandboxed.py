@@ -29,14 +29,14 @@ SCRIPT = "trap 'exit 0' TERM; sleep 100000 & wait"
 
 
 @contextmanager
-def cluster():
+def cluster(**more):
     """Run server and agent in a sandbox under a temporary folder; give its options."""
     folder = Path(tempfile.mkdtemp(prefix="ekb-"))
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     options = UpOptions(
-        data_dir=folder / "data", run_dir=folder / "run", name=f"ekb-{os.getpid()}", port=port, node_name="edge1", patience=90
+        data_dir=folder / "data", run_dir=folder / "run", name=f"ekb-{os.getpid()}", port=port, node_name="edge1", patience=90, **more
     )  # fmt: skip
     # Ended by a signal, it tidies up all the same.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))

@@ -9,6 +9,7 @@ from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.types import batch_v1, core_v1, meta_v1
 from edgekube.control.clock import format_time, parse_time
+from edgekube.controllers.context import ControllerOptions
 from edgekube.controllers.cronjob.plan import job_name, plan, with_started_job
 
 NOW = parse_time("2026-11-23T10:30:20Z")
@@ -190,3 +191,10 @@ async def test_the_loop_starts_what_was_missed_and_writes_it_down(world):
         return {e.reason for e in await world.list(core.EVENTS, namespace="default")} >= {"SuccessfulCreate"}
 
     await world.eventually(told)
+
+
+def test_without_a_time_zone_a_schedule_is_in_the_servers(make, monkeypatch):
+    monkeypatch.setenv("TZ", "Europe/Berlin")
+    local = ControllerOptions().time_zone
+    assert plan(cron_job(make, schedule="0 11 * * *"), [], NOW, local=local).start == TEN
+    assert plan(cron_job(make, schedule="0 10 * * *", time_zone="Etc/UTC"), [], NOW, local=local).start == TEN

@@ -50,6 +50,7 @@ def test_dns_and_metrics_are_pods_in_kube_system(cluster):
         return {row[0] for row in rows if row[1:3] == ["1/1", "Running"]}
 
     eventually(lambda: ready() >= {"kube-dns-edge1", "metrics-server-edge1"}, "both are shown")
+    assert "control-plane" in cluster.kubectl("get", "node", "edge1")
     assert "at 10.96.0.10" in cluster.kubectl(
         "-n", "kube-system", "logs", "-l", "k8s-app=kube-dns", "--tail=-1"
     )

@@ -18,7 +18,6 @@ apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata: {name: shop}
 spec:
-  ingressClassName: edgekube
   tls: [{hosts: [shop.example.com], secretName: shop}]
   rules:
   - host: shop.example.com
@@ -42,7 +41,9 @@ def controller(cluster, tmp_path):
         # nsenter(1) waits for its child; what it started is known by its arguments.
         cluster.inside("pkill", "-TERM", "-f", f"{tmp_path}/ingress")
         process.wait(20)
-    assert not cluster.inside("pgrep", "-x", "haproxy").stdout, "the proxy ends with its controller"
+    assert not cluster.inside("pgrep", "-f", f"{tmp_path}/ingress").stdout, (
+        "the proxy ends with its controller"
+    )
 
 
 def inside_kubeconfig(cluster, tmp_path):
@@ -80,6 +81,9 @@ data: {{tls.crt: {data["crt"]}, tls.key: {data["key"]}}}
     k("apply", "-f", "-", stdin=secret + "---" + SITE)
     k("rollout", "status", "deployment/shop", "--timeout=60s")
     eventually(lambda: ask(cluster, "http://10.50.0.2:8088/").stdout == "hello\n", "the site answers")
+    eventually(
+        lambda: ask(cluster, "http://10.50.0.2/").stdout == "hello\n", "the server's own ingress answers"
+    )
     eventually(lambda: "10.50.0.2" in k("get", "ingress", "shop"), "its address is shown")
     assert "503" in ask(cluster, "http://10.50.0.2:8088/missing").stderr
     eventually(

@@ -59,7 +59,9 @@ async def proxy(api_carrier, monkeypatch):
     monkeypatch.setattr("edgekube.ingress.controller.GATHER", 0.02)
     client, proxy = Client(Refusing(api_carrier, "a")), Picky()
     informers = Informers(client)
-    controller = IngressController(client, informers, proxy, addresses=("192.0.2.1",), clock=time.time)
+    controller = IngressController(
+        client, informers, proxy, addresses=lambda: ("192.0.2.1",), clock=time.time
+    )
     async with asyncio.timeout(30):
         tasks = [asyncio.create_task(part.run()) for part in (controller, informers)]
         yield proxy

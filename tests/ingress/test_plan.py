@@ -13,13 +13,13 @@ from edgekube.ingress.plan import (
     CONTROLLER,
     DEFAULT_CLASS,
     LEGACY_CLASS,
-    REDIRECT,
     IngressInputs,
     is_for_this_controller,
     plan,
 )
 
 WEB = Key("default", "web")
+REDIRECT = "ingress.kubernetes.io/ssl-redirect"
 
 
 def ingress(

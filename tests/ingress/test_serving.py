@@ -4,14 +4,18 @@ import asyncio
 import shutil
 import ssl
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
 
-from edgekube.app.ingress import HaProxy, IngressFailed
+from edgekube.api.types import core_v1
+from edgekube.app.haproxy_process import HaProxy
+from edgekube.ingress.controller import IngressFailed
 from edgekube.ingress.haproxy import ProxyOptions
-from edgekube.ingress.plan import Route, RoutingTable, VirtualHost
+from edgekube.ingress.plan import Route, RoutingTable, VirtualHost, plan
 from edgekube.lib import pki
+from ingress.test_plan import WEB, ingress, rule, to, world
 from ports import free_port
 
 # The sample handshake of RFC 6455, 1.3.
@@ -20,7 +24,7 @@ ACCEPT = b"Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"
 
 
 @asynccontextmanager
-async def server(name):
+async def server(name, tls=None):
     """Answer every request with the server's name and the request; echo after an upgrade."""
 
     async def talk(reader, writer):
@@ -45,7 +49,7 @@ async def server(name):
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
 
-    made = await asyncio.start_server(quiet, "127.0.0.1", 0)
+    made = await asyncio.start_server(quiet, "127.0.0.1", 0, ssl=tls)
     async with made:
         yield f"127.0.0.1:{made.sockets[0].getsockname()[1]}"
 
@@ -177,9 +181,14 @@ async def test_a_websocket_outlives_a_reload_and_no_request_is_lost(proxy):
                 statuses.append((status, body.split("\n")[0]))
 
         asking = asyncio.create_task(ask())
-        for address in (two, one, two):
-            await proxy.serve(RoutingTable((site("", (1, "/", "one")),), "", {"one": (address,)}))
-            await asyncio.sleep(0.7)
+        for name, address, started in (("two", two, 1), ("one", one, 1), ("two", two, 1), ("one", one, 5)):
+            more = {"new": ()} if started > 1 else {}
+            await proxy.serve(RoutingTable((site("", (1, "/", "one")),), "", {"one": (address,), **more}))
+            assert f"description: {started}\n" in await proxy._ask("show info"), (
+                "servers change without a reload"
+            )
+            while statuses[-1:] != [("200", name)] and not asking.done():
+                await asyncio.sleep(0.01)
         stop.set()
         await asking
         assert {status for status, _ in statuses} == {"200"}
@@ -198,3 +207,42 @@ async def test_a_table_that_haproxy_refuses_leaves_the_old_one_and_says_why(prox
         with pytest.raises(IngressFailed, match="parsing"):
             await proxy.serve(wrong)
         assert (await get(proxy, "a.example.com"))[0] == "200"
+
+
+async def test_an_external_app_with_tls_of_its_own_and_the_annotations_people_know(proxy, tmp_path):
+    (tmp_path / "app.pem").write_bytes(certificate("unifi")[0])
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "app.pem")
+    asked = {
+        "small": {"proxy-body-size": "1k", "proxy-read-timeout": "90", "rewrite-target": "/"},
+        "lan": {"whitelist-source-range": "192.168.0.0/16, fd00::/8"},
+        "login": {"auth-url": "http://authelia"},
+    }
+    sites = [
+        ingress(
+            rule(host, ("/", "Prefix", to(port=443))), name=host, cls="traefik",
+            annotations={f"nginx.ingress.kubernetes.io/{name}": value for name, value in notes.items()},
+        )
+        for host, notes in asked.items()
+    ]  # fmt: skip
+    async with server("unifi", tls) as address:
+        ports = (core_v1.ServicePort(port=443, target_port=int(address.partition(":")[2])),)
+        service = core_v1.Service(
+            spec=core_v1.ServiceSpec(type="ExternalName", external_name="nas", ports=ports)
+        )
+        inputs = replace(world(*sites), services={WEB: service})
+        await proxy.serve(plan(inputs))
+        await proxy.serve(table := plan(replace(inputs, external_names={"nas": "127.0.0.1"})))
+        assert [(await get(proxy, host))[0] for host in asked] == ["200", "403", "503"]
+        assert (await get(proxy, "small", extra="Content-Length: 2000\r\n"))[0] == "413"
+    assert "timeout server 90s" in (tmp_path / "haproxy.cfg").read_text()
+    assert [(each.ingress.name, each.reason) for each in table.problems] == [
+        ("login", "BadAnnotation"),
+        ("small", "BadAnnotation"),
+    ]
+
+
+async def test_a_port_that_is_taken_is_named(proxy):
+    async with await asyncio.start_server(print, "127.0.0.1", proxy.ports[0]):
+        with pytest.raises(IngressFailed, match=f"may listen on 127.0.0.1:{proxy.ports[0]}"):
+            await proxy.serve(RoutingTable())

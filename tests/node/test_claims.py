@@ -83,7 +83,7 @@ async def test_a_generic_ephemeral_volume_is_the_claim_of_the_pod_and_the_volume
         ([claim(volume="other")], {}, 'persistentvolumeclaim "web" is not bound'),
         ([claim(uid="c2")], {}, 'persistentvolumeclaim "web" is not bound'),
         ([claim()], {"local": {"path": "/nonexistent/disk"}}, 'path "/nonexistent/disk" does not exist'),
-        ([claim()], {"nfs": {"server": "s", "path": "/"}}, "only hostPath and local volumes"),
+        ([claim()], {"fc": {"lun": 1}}, "no volume plugin matched"),
     ],
 )
 async def test_claims_that_cannot_be_mounted(tmp_path, pod_of, claims, source, message):

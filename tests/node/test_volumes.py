@@ -128,7 +128,8 @@ async def test_filled_volumes(manager, config, pod_of, volume, wanted):
             {"configMap": {"name": "c", "items": [{"key": "a", "path": "../../etc"}]}},
             "invalid path ../../etc",
         ),
-        ({"nfs": {"server": "x", "path": "/"}}, "no volume plugin matched nfs"),
+        ({"fc": {"lun": 1}}, "no volume plugin matched fc"),
+        ({"csi": {"driver": "nas"}}, "driver name nas not found in the list of registered CSI drivers"),
         ({"hostPath": {"path": "/proc/self/exe-none", "type": "File"}}, "is not a file"),
     ],
 )
@@ -248,6 +249,14 @@ async def test_mounts(manager, config, pod_of):
     with open(found["/c/a"].source) as file:
         assert file.read() == "1"
     assert {"/etc/hosts", "/etc/hostname", "/etc/resolv.conf", "/dev/termination-log"} <= set(found)
+
+
+async def test_a_sub_path_of_a_missing_optional_key_is_an_empty_folder(manager, pod_of):
+    container = {"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v", "subPath": "key"}]}
+    volume = {"name": "v", "secret": {"secretName": "none", "optional": True}}
+    await make(manager, pod := pod_of({"containers": [container], "volumes": [volume]}))
+    mount, *_ = await manager.mounts(pod, pod.spec.containers[0], {}, attempt=0)
+    assert (os.listdir(mount.source), mount.read_only) == ([], True)
 
 
 @pytest.mark.parametrize("sub_path", ["../out", "/abs", "link/x"])

@@ -236,3 +236,25 @@ async def test_what_is_left_of_a_pull_is_only_for_who_began_it(tmp_path):
         else:
             with pytest.raises(RegistryRefusal):
                 assert [piece async for piece in cache.read(digest)]
+
+
+def test_a_mirror_with_a_login_in_registries_yaml_gives_images_by_tag_and_by_digest(
+    pulling, registry, tmp_path
+):
+    file = tmp_path / "registries.yaml"
+    mirrors = "mirrors: {ghcr.io: {endpoint: ['http://127.0.0.1:5000'], rewrite: {'^home/(.*)': '$1'}}}\n"
+
+    async def test(_runtime):
+        images = PodmanRuntime(
+            registry.paths.socket, downloads=tmp_path / "downloads", registries=file
+        ).images
+        file.write_text("mirror: {}")
+        with pytest.raises(ImagePullError, match=r"registries.yaml: .*unknown field `mirror`"):
+            await images.pull("ghcr.io/home/big:1")
+        file.write_text(mirrors + "configs: {'127.0.0.1:5000': {auth: {username: ann, password: secret}}}")
+        identity = await images.pull("ghcr.io/home/big:1")
+        (by_digest,) = (await images.inspect("ghcr.io/home/big:1")).digests
+        await images.remove(identity)
+        assert await images.pull(by_digest) == (await images.inspect(by_digest)).id == identity
+
+    pulling(test)

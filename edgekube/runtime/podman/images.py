@@ -35,8 +35,9 @@ class PodmanImages:
         *,
         insecure: Sequence[str] = (),
         downloads: Path | None = None,
+        registries: Path | None = None,
     ) -> None:
-        self._podman, self._mounts = podman, mounts
+        self._podman, self._mounts, self._registries = podman, mounts, registries
         self._insecure, self._downloads = insecure, downloads
 
     async def inspect(self, image: str) -> ImageInfo:
@@ -78,7 +79,9 @@ class PodmanImages:
         """Asked for in a thread: its modules are loaded by the first pull, and many a node never pulls."""
         from edgekube.runtime.podman.pull import ImagePuller  # noqa: PLC0415
 
-        return ImagePuller(self._podman, insecure=self._insecure, downloads=self._downloads)
+        return ImagePuller(
+            self._podman, insecure=self._insecure, downloads=self._downloads, registries=self._registries
+        )
 
     async def load(self, archive: Path) -> Sequence[str]:
         """Load an archive, sent piece by piece; podman-py's own method reads all of it into memory."""

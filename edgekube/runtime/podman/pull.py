@@ -3,7 +3,8 @@
 import asyncio
 import base64
 import hashlib
-from collections.abc import Collection
+import logging
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +28,9 @@ from edgekube.runtime.registry.configuration import (
 )
 from edgekube.runtime.registry.pull_through import PullThroughRegistry
 from edgekube.runtime.registry.reference import ImageReference, parse_reference
+from edgekube.runtime.registry.registries_yaml import configured_endpoints
+
+log = logging.getLogger(__name__)
 
 PULL_STALL = 600.0
 """Seconds a pull may be silent: podman says nothing while a layer comes."""
@@ -37,21 +41,46 @@ class ImagePuller:
     """Pulls images. `insecure` lists registries without TLS verification; `downloads` is the folder of partial blobs."""
 
     def __init__(
-        self, podman: PodmanClientPool, *, insecure: Collection[str], downloads: Path | None
+        self,
+        podman: PodmanClientPool,
+        *,
+        insecure: Collection[str],
+        downloads: Path | None,
+        registries: Path | None = None,
     ) -> None:
+        self._registries = registries
+        """A registries.yaml; it is read at each pull."""
         self._podman, self._insecure, self._downloads = podman, frozenset(insecure), downloads
 
     async def pull(self, image: str, login: RegistryCredentials | None) -> str:
         """Pull; a name without a registry means docker.io, as everywhere in Kubernetes. Raises ImagePullError."""
         reference = parse_reference(image)
-        relay = await asyncio.to_thread(self._relay, reference, login)
+        places = (
+            await asyncio.to_thread(configured_endpoints, self._registries, reference)
+            if self._registries
+            else []
+        )
+        relay = await asyncio.to_thread(self._relay, reference, login, configured=places)
         if relay is not None:
             async with relay:
                 if identity := await self._by_relay(relay, reference):
+                    if places and reference.digest:
+                        # Podman itself may not reach the registry. It finds an image by digest in any repository that it has a tag in.
+                        reference = replace(
+                            reference, tag=reference.digest.replace(":", "-")[:128], digest=""
+                        )
                     identity = await self._name(relay, reference, login) or identity
                     relay.blobs.remove()
                     return identity
-        return await self._directly(reference, login)
+        if relay is not None and relay.refusals and places:
+            raise ImagePullError(f"{reference.exact}: {'; '.join(relay.refusals)}")
+        for place in places[:-1] if relay is None else ():
+            log.warning(
+                "mirror %s is not used: with a proxy or a signature policy, name it in registries.conf",
+                place.host,
+            )
+        own = next((place.login for place in places if place.host == reference.host), None)
+        return await self._directly(reference, login or own)
 
     async def remove_partial_downloads(self) -> None:
         """Delete partial blobs."""
@@ -59,13 +88,17 @@ class ImagePuller:
             await asyncio.to_thread(remove_older_than, self._downloads, 0.0)
 
     def _relay(
-        self, reference: ImageReference, login: RegistryCredentials | None
+        self,
+        reference: ImageReference,
+        login: RegistryCredentials | None,
+        *,
+        configured: Sequence[RegistryEndpoint],
     ) -> PullThroughRegistry | None:
         """Return a pull-through registry; None where podman must pull by itself (signatures, proxies)."""
         if self._downloads is None or not allows_direct_pull():
             return None
         try:
-            places = registry_endpoints(reference, read_registries_conf())
+            places = configured or registry_endpoints(reference, read_registries_conf())
         except (OSError, ValueError):
             return None
         upstreams = [
@@ -79,7 +112,9 @@ class ImagePuller:
     def _upstream(self, place: RegistryEndpoint, login: RegistryCredentials | None) -> RegistryClient:
         """Return a registry's client; a mirror never gets the credentials of the registry it mirrors."""
         insecure = place.insecure or place.host in self._insecure
-        return RegistryClient(replace(place, insecure=insecure), login or stored_credentials(place))
+        return RegistryClient(
+            replace(place, insecure=insecure), login or place.login or stored_credentials(place)
+        )
 
     async def _by_relay(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
         """Return the image's id; "" when podman should pull directly."""

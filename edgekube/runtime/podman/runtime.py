@@ -33,6 +33,7 @@ class PodmanRuntime:
         insecure: tuple[str, ...] = (),
         downloads: Path | None = None,
         storage: Path | None = None,
+        registries: Path | None = None,
         oci_runtime: tuple[str, ...] = (),
     ) -> None:
         self._podman = PodmanClientPool(socket, timeout=timeout)
@@ -45,7 +46,9 @@ class PodmanRuntime:
         )
         executor = OciExecutor(oci_runtime, storage) if oci_runtime and storage else None
         self.sessions = PodmanSessions(PodmanSocket(socket, timeout=timeout), executor)
-        self.images = PodmanImages(self._podman, mounts, insecure=insecure, downloads=downloads)
+        self.images = PodmanImages(
+            self._podman, mounts, insecure=insecure, downloads=downloads, registries=registries
+        )
 
     async def info(self) -> RuntimeInfo:
         """Return podman's version from a ping; asked for its version, podman looks up packages, slow on SD cards."""
@@ -59,13 +62,14 @@ class PodmanRuntime:
         self._podman.close()
 
 
-def open_runtime(url: str) -> PodmanRuntime:
+def open_runtime(url: str, *, registries: Path | None = None) -> PodmanRuntime:
     """Open `podman:///path/to/podman.sock[?state=/folder&timeout=30&insecure=host:port&downloads=/folder&storage=/folder&oci-runtime=crun]`."""
     parts = urlsplit(url)
     query = parse_qs(parts.query)
     state, downloads, storage = query.get("state"), query.get("downloads"), query.get("storage")
     return PodmanRuntime(
         Path(parts.path),
+        registries=registries,
         state=Path(state[0]) if state else None,
         timeout=float(query.get("timeout", ["30"])[0]),
         insecure=tuple(query.get("insecure", ())),

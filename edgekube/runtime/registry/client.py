@@ -78,7 +78,7 @@ class RegistryClient:
     def __init__(self, endpoint: RegistryEndpoint, login: RegistryCredentials | None) -> None:
         self._endpoint, self._login = endpoint, login
         host = HUB_HOST if endpoint.host == DOCKER_HUB else endpoint.host
-        self._base = f"https://{host}/v2/{endpoint.path}/"
+        self._base = f"{endpoint.url or f'https://{host}/v2'}/{endpoint.path}/"
         self._authorization = ""
 
     @asynccontextmanager
@@ -140,7 +140,7 @@ class RegistryClient:
         own = parts.netloc == self._endpoint.host
         try:
             async with asyncio.timeout(CONNECT):
-                context = self._tls(parts.netloc) if secure else None
+                context = await asyncio.to_thread(self._tls, parts.netloc) if secure else None
                 port = parts.port or (443 if secure else 80)
                 try:
                     return ClientConnection(*await asyncio.open_connection(host, port, ssl=context))
@@ -160,6 +160,10 @@ class RegistryClient:
         context = ssl.create_default_context()
         if netloc == self._endpoint.host and self._endpoint.insecure:
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        if self._endpoint.ca_file:
+            context.load_verify_locations(self._endpoint.ca_file)
+        if self._endpoint.cert_file and netloc == self._endpoint.host:
+            context.load_cert_chain(self._endpoint.cert_file, self._endpoint.key_file)
         for folder in (root / netloc for root in CERTIFICATES):
             for authority in folder.glob("*.crt"):
                 context.load_verify_locations(authority)

@@ -30,6 +30,12 @@ class RegistryEndpoint:
     host: str
     path: str
     insecure: bool = False
+    url: str = ""
+    """The root of its API; "": https://<host>/v2."""
+    login: RegistryCredentials | None = None
+    ca_file: str | None = None
+    cert_file: str | None = None
+    key_file: str | None = None
 
 
 def registry_endpoints(

@@ -47,6 +47,8 @@ class PullThroughRegistry:
         self.login = RegistryCredentials("edgekube", secrets.token_hex(16))
         self.connection_error = ""
         """Why the registry could not be reached; "" if it was."""
+        self.refusals: list[str] = []
+        """What the registries said when none of them gave a manifest."""
         self.failed = asyncio.Event()
         """Set with `connection_error`: the pull cannot succeed."""
         self._server: asyncio.Server | None = None
@@ -132,6 +134,7 @@ class PullThroughRegistry:
         failure = RegistryRefusal("no registry is configured for the image", 404)
         unreachable: RegistryConnectionError | None = None
         accept = {"Accept": request.headers.get("accept", "*/*")}
+        refusals = []
         for upstream in self._upstreams:
             try:
                 async with upstream.ask(f"manifests/{name}", accept, method=request.method) as reply:
@@ -144,6 +147,8 @@ class PullThroughRegistry:
                 unreachable = error
             except RegistryRefusal as error:
                 failure = error
+                refusals.append(str(error))
         if unreachable is not None:
-            raise unreachable
+            raise RegistryConnectionError("; ".join((*refusals, str(unreachable)))) from unreachable
+        self.refusals = refusals
         return failure.status, {}, b""

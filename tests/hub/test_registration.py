@@ -1,0 +1,50 @@
+"""What a node's first report may do, and what it gets for its volumes."""
+
+import msgspec
+
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
+from hub.conftest import until
+from hub.test_uplink import node_object
+
+
+async def test_taints_are_taken_from_the_first_report_only(world):
+    async with world.hub_running(), world.node_running() as link:
+        for key in ("first", "second"):
+            spec = core_v1.NodeSpec(taints=(core_v1.Taint(key=key, effect="NoSchedule"),))
+            link.node_status(msgspec.structs.replace(node_object(), spec=spec))
+            await until(lambda: link.unconfirmed == 0)
+        taints = (await world.client.get(core.NODES, Key("", "n1"))).spec.taints
+        assert {taint.key for taint in taints} & {"first", "second"} == {"first"}
+
+
+async def test_a_claim_that_names_anothers_volume_brings_no_secret(world):
+    async def create(kind, name, **tree):
+        meta = {"name": name, "namespace": "default" if kind.namespaced else ""}
+        await world.client.create(kind, msgspec.convert({"metadata": meta, **tree}, kind.type))
+
+    size, modes = {"storage": "1Gi"}, {"accessModes": ["ReadWriteOnce"]}
+    for name, owner in (("own", "default"), ("foreign", "bank")):
+        csi = {
+            "driver": "smb",
+            "volumeHandle": name,
+            "nodeStageSecretRef": {"name": name, "namespace": "default"},
+        }
+        await create(core.SECRETS, name)
+        spec = {"capacity": size, "csi": csi, "claimRef": {"name": name, "namespace": owner}}
+        await create(core.PERSISTENT_VOLUMES, name, spec=modes | spec)
+        await create(
+            core.PERSISTENT_VOLUME_CLAIMS,
+            name,
+            spec=modes | {"volumeName": name, "resources": {"requests": size}},
+        )
+    volumes = [{"name": name, "persistentVolumeClaim": {"claimName": name}} for name in ("own", "foreign")]
+    await create(
+        core.PODS,
+        "web",
+        spec={"nodeName": "n1", "containers": [{"name": "c", "image": "x"}], "volumes": volumes},
+    )
+    async with world.hub_running(), world.node_running() as link:
+        await until(lambda: link.cache.pods.get(Key("default", "web")))
+        assert [secret.metadata.name for secret in link.cache.secrets] == ["own"]
