@@ -75,6 +75,14 @@ dist: $(VENV)/test.stamp
 	rm -rf dist
 	$(BIN)/python -m build --outdir dist .
 
+# Debian packages in dist/, with a Python of their own. A module that has no wheel for armhf is cross-compiled.
+ARCHS ?= arm64 amd64 armhf
+.PHONY: deb
+deb: $(VENV)/test.stamp
+	tools/install-packages debian-archive-keyring $(if $(filter armhf,$(ARCHS)),gcc-arm-linux-gnueabihf libc6-dev-armhf-cross patchelf)
+	rm -f $(ARCHS:%=dist/edgekube_*_%.deb)
+	$(BIN)/python -m tools.deb $(ARCHS:%=--arch %)
+
 # The server as a container image; BASE=… takes another Debian.
 image: dist
 	podman build $(if $(BASE),--build-arg BASE=$(BASE)) --tag localhost/edgekube --file tools/Containerfile .

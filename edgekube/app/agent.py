@@ -16,6 +16,7 @@ from edgekube.app.node_network import NetworkOptions, NodeNetwork, current_node_
 from edgekube.app.options import AgentOptions, in_url
 from edgekube.app.paths import AgentPaths, close_to_others
 from edgekube.app.removal import RemovalNotice
+from edgekube.app.service_notify import ServiceNotifier
 from edgekube.board.clock import LinuxClock
 from edgekube.board.linux import LinuxBoard
 from edgekube.lib.errors import EdgekubeError
@@ -66,12 +67,17 @@ def run(options: AgentOptions) -> int:
     # Pods' files are for any user in their containers; it is their folder that others cannot enter.
     os.umask(0o022)
     close_to_others(options.data_dir, options.run_dir)
-    member = ensure_member(options, paths)
+    notifier = ServiceNotifier.from_environment()
+    # Whatever they find, the node starts: it can then say what is wrong, and run what it can.
+    for failure in LinuxBoard(server=False).preflight_failures():
+        log.warning("%s", failure.describe())
+    with notifier.waiting("waiting to join a cluster"):
+        member = ensure_member(options, paths)
     logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
     _protect(options.node.oom_score_adj)
     open_files.raise_limit()
     single_heap.share_between_threads()
-    asyncio.run(_until_signalled(options, paths, member))
+    asyncio.run(_until_signalled(options, paths, member, notifier))
     leave_if_copied(options, paths)
     return 0
 
@@ -84,7 +90,9 @@ def _protect(score: int) -> None:
         log.info("oom_score_adj %d: %s", score, error.strerror)
 
 
-async def _until_signalled(options: AgentOptions, paths: AgentPaths, member: Membership) -> None:
+async def _until_signalled(
+    options: AgentOptions, paths: AgentPaths, member: Membership, notifier: ServiceNotifier
+) -> None:
     loop = asyncio.get_running_loop()
     told = asyncio.Event()
     agent = asyncio.create_task(serve(options, paths, member, told))
@@ -93,11 +101,13 @@ async def _until_signalled(options: AgentOptions, paths: AgentPaths, member: Mem
         if told.is_set():
             agent.cancel()  # Said twice: at once.
         told.set()
+        notifier.stopping(options.node.shutdown_grace or options.node.shutdown_timeout)
 
     loop.add_signal_handler(signal.SIGTERM, stop)
     loop.add_signal_handler(signal.SIGINT, agent.cancel)
     with contextlib.suppress(asyncio.CancelledError):
-        await agent
+        podman = ServicePaths(paths.podman, options.run_dir).socket
+        await notifier.watch(agent, lambda: bool(options.runtime) or podman.exists())
 
 
 async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, told: asyncio.Event) -> None:
@@ -188,8 +198,11 @@ async def _farewell(
     (options.run_dir / MARKER).unlink(missing_ok=True)  # Of a shutdown that is over.
     await told.wait()
     grace, critical = options.node.shutdown_grace, options.node.shutdown_grace_critical
-    if grace > 0 and await is_machine_shutting_down(options.run_dir):
-        await kubelet.shut_down(grace=grace, critical=critical)
+    if await is_machine_shutting_down(options.run_dir):
+        if grace > 0:
+            await kubelet.shut_down(grace=grace, critical=critical)
+        else:
+            await kubelet.suspend(grace=options.node.shutdown_timeout)
         for _ in range(REPORTING):
             if not link.unconfirmed:
                 break

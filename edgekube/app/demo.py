@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -116,6 +117,8 @@ def wait(api: Api, say: Say) -> None:
 def ask(options: UpOptions, address: str) -> str:
     """Call the Service from the node, as a pod would; endpoints may need a moment to arrive there."""
     handle = sandbox.find(options.run_dir, options.name)
+    if not options.sandbox:
+        return _answer(f"http://{in_url(address)}/", list)
     if handle is None:
         raise UpError("the cluster is gone")
     return _answer(f"http://{in_url(address)}/", lambda command: sandbox.enter(handle, command))
@@ -124,7 +127,7 @@ def ask(options: UpOptions, address: str) -> str:
 def _answer(url: str, enter: Callable[[Sequence[str]], Sequence[str]]) -> str:
     """Return what a URL answers in the machine that `enter` leads a command into."""
     code = f"import urllib.request as u; print(u.urlopen('{url}', timeout=5).read().decode(), end='')"
-    command = enter(["python3", "-c", code])
+    command = enter([sys.executable, "-c", code])
     result = subprocess.CompletedProcess[str](command, 1, "", "")
     for _ in range(50):
         result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - our own command

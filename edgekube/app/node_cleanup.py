@@ -50,13 +50,25 @@ def clear_node(paths: AgentPaths, cgroup: str) -> None:
         asyncio.run(_clear_network(paths, membership.load(paths.membership).facts))
 
 
-def _processes(podman: Path, cgroup: str) -> Iterator[int]:
+def terminate_pods(cgroup: str, *, seconds: float) -> None:
+    """Send SIGTERM to the pods' processes, and wait a while for them to end."""
+    deadline = time.monotonic() + seconds
+    for pid in _processes(None, cgroup):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+    while any(_processes(None, cgroup)) and time.monotonic() < deadline:
+        time.sleep(0.2)
+
+
+def _processes(podman: Path | None, cgroup: str) -> Iterator[int]:
     """Yield the pids of pods' processes, and of their monitors, who name the pod's folder."""
     for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             places = [line.split(":", 2)[2] for line in (entry / "cgroup").read_text().splitlines()]
             words = (entry / "cmdline").read_bytes().split(b"\0")
-            monitor = words[0].endswith(b"conmon") and any(w.startswith(bytes(podman)) for w in words)
+            monitor = (
+                podman and words[0].endswith(b"conmon") and any(w.startswith(bytes(podman)) for w in words)
+            )
             if monitor or any(place.startswith(f"{cgroup}/") for place in places):
                 yield int(entry.name)
 

@@ -36,8 +36,10 @@ class NodeOptions:
     image_gc: ImageGcSettings = field(default_factory=ImageGcSettings)
     manifests: Path | None = None
     """The folder of static pods; None: `manifests` below the data directory."""
+    shutdown_timeout: float = 30.0
+    """How long containers may take to stop at a shutdown after which their pods go on."""
     shutdown_grace: float = 0.0
-    """How long the pods may take together when the machine is shut down; 0: they are not ended, as at the kubelet."""
+    """If not 0, a shutdown fails the pods as the kubelet does, and they may take this long together."""
     shutdown_grace_critical: float = 0.0
     """The part of it that is kept for critical pods."""
     private_registry: Path = Path("/etc/edgekube/registries.yaml")

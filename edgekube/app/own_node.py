@@ -7,13 +7,15 @@ from pathlib import Path
 
 from edgekube.app.paths import AgentPaths
 from edgekube.app.sandbox import MachineRef
+from edgekube.provision.systemd import RestartUnit
+from edgekube.provision.units import unit_name
 
 AGENT = b"\0edgekube.cli.main\0agent\0"
 
 
-def forget_membership(paths: AgentPaths, machine: MachineRef) -> bool:
+def forget_membership(paths: AgentPaths, machine: MachineRef | None) -> bool:
     """
-    Delete what the node joined with and end its agent, which joins when the supervisor starts it again.
+    Delete what the node joined with and end its agent, which joins when `machine` (None: systemd) starts it again.
 
     Returns whether there was a membership. Only who is root on the server's own machine gets here: any
     other board stays out until an administrator gives it a token.
@@ -22,6 +24,9 @@ def forget_membership(paths: AgentPaths, machine: MachineRef) -> bool:
         paths.membership.unlink()
     except FileNotFoundError:
         return False
+    if machine is None:
+        RestartUnit(unit_name("agent")).apply()
+        return True
     for pid in _children(machine.pid):
         with contextlib.suppress(OSError):
             if AGENT in Path(f"/proc/{pid}/cmdline").read_bytes():

@@ -1,9 +1,24 @@
-"""Preflight checks before a start; reports each problem with the command that fixes it."""
+"""Runs the table of checks for this machine, and puts what failed into words."""
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import urlsplit
 
+from edgekube.app import installation
+from edgekube.app.options import API_PORT, BROKER_PORT
+from edgekube.board.base import PreflightFailure
+from edgekube.board.checks.cgroups import NOT_APPLIED, REBOOT_PENDING
+from edgekube.board.checks.inputs import CheckInputs
 from edgekube.board.linux import LinuxBoard
+from edgekube.board.preflight import Depth, preflight_failures
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.files import write_atomic
+from edgekube.provision.settings import AGENT, DATA_DIR, SANDBOX, SERVER, Settings
+
+REBOOT_NOTE = DATA_DIR / "reboot-advised"
+"""The id of the boot during which a reboot was advised."""
 
 
 class PreflightError(EdgekubeError):
@@ -12,12 +27,59 @@ class PreflightError(EdgekubeError):
 
 def check(say: Callable[[str], None]) -> None:
     """Print warnings; raises PreflightError with the fatal problems and their fixes."""
-    failures = LinuxBoard().preflight_failures()
+    failures = run_checks(LinuxBoard().check_inputs(), Depth.START)
     for failure in failures:
         if not failure.fatal:
-            say(f"note: {failure.problem}; {failure.fix}")
-    fatal = [failure for failure in failures if failure.fatal]
-    if fatal:
-        raise PreflightError(
-            "this machine is not ready:\n" + "\n".join(f"  {o.problem}\n    fix: {o.fix}" for o in fatal)
-        )
+            say(failure.describe())
+    refuse([failure for failure in failures if failure.fatal])
+
+
+def refuse(failures: Sequence[PreflightFailure]) -> None:
+    """Raise PreflightError if there are any."""
+    if failures:
+        raise PreflightError("this machine is not ready:\n" + "\n".join(each.describe() for each in failures))
+
+
+def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> Sequence[PreflightFailure]:
+    """Run the checks; `remember` an advised reboot, so that the next boot can tell that it did not help."""
+    files, note = inputs.files, inputs.files.path(str(REBOOT_NOTE))
+    boot, advised = files.text("/proc/sys/kernel/random/boot_id"), files.text(str(REBOOT_NOTE))
+    failures = preflight_failures(replace(inputs, was_rebooted=advised not in {"", boot}), depth)
+    waits = any(failure.reason in {REBOOT_PENDING, NOT_APPLIED} for failure in failures)
+    with contextlib.suppress(OSError):
+        if remember and waits and not advised:
+            write_atomic(note, boot.encode(), mode=0o644)
+        elif remember and advised and not waits:
+            note.unlink()
+    return failures
+
+
+def failures_of(
+    settings: Settings, depth: Depth = Depth.MACHINE, *, remember: bool = True
+) -> Sequence[PreflightFailure]:
+    """Run the checks for what the settings say; a machine without any is checked as a future node."""
+    values, member = settings.values, installation.member(settings)
+    ports = {"port": API_PORT, "broker-port": BROKER_PORT} if SERVER in settings.services else {}
+    brokers = [urlsplit(url) for url in member.facts.brokers] if member and settings.role == AGENT else []
+    addresses = [(url.hostname or "", url.port or BROKER_PORT) for url in brokers]
+    if addresses and (host := urlsplit(str(values.get("server", ""))).hostname):
+        addresses.insert(0, (host, addresses[0][1]))
+    inputs = replace(
+        LinuxBoard().check_inputs(), server=bool({SERVER, SANDBOX} & set(settings.services)), agent=settings.role != SERVER,
+        data_dir=str(settings.data_dir.resolve()), brokers=tuple(dict.fromkeys(addresses)),
+        ports={key: int(text) for key, port in ports.items() if (text := str(values.get(key, port))).isdecimal()},
+        certificates=_certificate_dates(settings) if depth >= Depth.CLUSTER else {},
+    )  # fmt: skip
+    return run_checks(inputs, depth, remember=remember)
+
+
+def _certificate_dates(settings: Settings) -> dict[str, tuple[float, float]]:
+    from edgekube.lib import pki  # noqa: PLC0415 - takes seconds to load on a small board
+
+    files: list[Path] = sorted(settings.data_dir.glob("*/tls/*.crt"))
+    found = {}
+    for file in files:
+        with contextlib.suppress(OSError, ValueError):
+            pem = file.read_bytes()
+            found[str(file)] = pki.not_before(pem).timestamp(), pki.not_after(pem).timestamp()
+    return found

@@ -19,6 +19,7 @@ from edgekube.app.server_config import (
     downward_transport,
     hub_transport,
 )
+from edgekube.app.service_notify import ServiceNotifier, is_listening
 from edgekube.store.open import open_store
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.streams import NodeStreamGateway
@@ -49,7 +50,7 @@ async def _until_signalled(options: ServerOptions) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, server.cancel)
     with contextlib.suppress(asyncio.CancelledError):
-        await server
+        await ServiceNotifier.from_environment().watch(server, lambda: is_listening(options.port))
 
 
 async def serve(options: ServerOptions) -> None:

@@ -43,6 +43,22 @@ class NotFoundError(UpError):
 def up(options: UpOptions, say: Say) -> None:
     """Start the cluster and wait until its node is Ready; harmless when it runs already."""
     paths = ServerPaths(options.data_dir / "server")
+    if check_start(options) is None:
+        if stored_name(paths):
+            since = datetime.fromtimestamp(paths.name.stat().st_mtime).astimezone()
+            say(f"resuming cluster {options.name} of {since:%Y-%m-%d %H:%M} in {options.data_dir}")
+        else:
+            say(f"creating cluster {options.name} in {options.data_dir}")
+        say("starting server and agent" + (" in a sandbox" if options.sandbox else ""))
+        start_supervisor(options)
+    else:
+        say("already up")
+    wait_ready(options, say)
+
+
+def check_start(options: UpOptions) -> sandbox.MachineRef | None:
+    """Return the supervisor if it runs already; raises EdgekubeError for options that the cluster cannot get."""
+    paths = ServerPaths(options.data_dir / "server")
     check_name(options.name, paths)
     handle = sandbox.find(options.run_dir, options.name)
     logs = sandbox.log_dir_of(handle.pid) if handle else None
@@ -55,20 +71,15 @@ def up(options: UpOptions, say: Say) -> None:
         saved = saved_options.load_options(options.data_dir)
         handle = handle or sandbox.find(Path(saved.run_dir), options.name)
         saved_options.check_options(options, saved, is_running=handle is not None)
-    if handle is None:
-        if stored_name(paths):
-            since = datetime.fromtimestamp(paths.name.stat().st_mtime).astimezone()
-            say(f"resuming cluster {options.name} of {since:%Y-%m-%d %H:%M} in {options.data_dir}")
-        else:
-            say(f"creating cluster {options.name} in {options.data_dir}")
-        say("starting server and agent" + (" in a sandbox" if options.sandbox else ""))
-        with listen(options.port) as listener:
-            machine = machine_of(options, listener.fileno())
-            saved_options.save_options(options)
-            sandbox.start(machine, (listener.fileno(),))
-    else:
-        say("already up")
-    wait_ready(options, say)
+    return handle
+
+
+def start_supervisor(options: UpOptions) -> None:
+    """Start the process that runs server and agent; raises UpError."""
+    with listen(options.port) as listener:
+        machine = machine_of(options, listener.fileno())
+        saved_options.save_options(options)
+        sandbox.start(machine, (listener.fileno(),))
 
 
 def down(options: UpOptions, say: Say) -> None:
@@ -133,15 +144,15 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
     )
 
 
-def wait_ready(options: UpOptions, say: Say) -> None:
-    """Wait for the API, then for the node; raises UpError with the end of the logs."""
+def wait_ready(options: UpOptions, say: Say, *, supervised: bool = True) -> None:
+    """Wait for the API, then for the node, of a supervisor or else of systemd; raises UpError with the end of the logs."""
     paths = ServerPaths(options.data_dir / "server")
     deadline = time.monotonic() + options.patience
     api: Api | None = None
     said = False
     while time.monotonic() < deadline:
         machine = sandbox.find(options.run_dir, options.name)
-        if machine is None:
+        if machine is None and supervised:
             raise UpError(f"the supervisor ended\n{log_tails(options)}")
         if paths.kubeconfig.exists():
             # Until it is ready, the file may be that of the last start, with another port.
@@ -160,7 +171,8 @@ def wait_ready(options: UpOptions, say: Say) -> None:
                 ):
                     say(f"node {options.node_name} was deleted; it joins again")
         time.sleep(POLL)
-    raise UpError(f"not ready after {options.patience:.0f} s\n{log_tails(options)}")
+    logs = log_tails(options) if supervised else "See why: sudo edgekube status"
+    raise UpError(f"not ready after {options.patience:.0f} s\n{logs}")
 
 
 def wait_for(condition: Callable[[], bool], what: str, *, patience: float = 60.0) -> None:

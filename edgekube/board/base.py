@@ -4,6 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
+REBOOT = "sudo reboot"
+"""The fix of a failure for which nothing else is left to do."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BoardFacts:
@@ -62,7 +65,22 @@ class PreflightFailure:
 
     problem: str
     fix: str
-    fatal: bool
+    fatal: bool = False
+    reason: str = ""
+    """In CamelCase, for programs and events."""
+    file: str = ""
+    line: str = ""
+    """The line that `file` needs."""
+    undo: str = ""
+    check: str = ""
+    condition: str = ""
+    """The node condition that is true meanwhile."""
+
+    def describe(self) -> str:
+        """Return it as a few lines for a terminal."""
+        details = {"file": self.file, "line": self.line, "fix": self.fix, "undo": self.undo}
+        lines = [f"     {name + ':':<5} {text}" for name, text in details.items() if text]
+        return "\n".join([f"{'FAIL' if self.fatal else 'WARN'} {self.reason}: {self.problem}", *lines])
 
 
 class Board(Protocol):
@@ -78,6 +96,10 @@ class Board(Protocol):
 
     async def wait_for_memory_growth(self, size: int) -> None:
         """Return when `size` more bytes than now are in use; never, where the kernel has no notification."""
+        ...
+
+    def condition_failures(self) -> Sequence[PreflightFailure]:
+        """Run only the checks that are node conditions; cheap enough for every node status."""
         ...
 
     def preflight_failures(self) -> Sequence[PreflightFailure]:

@@ -73,6 +73,10 @@ class FakeBoard:
         finally:
             del self._waiting[reached]
 
+    def condition_failures(self) -> Sequence[PreflightFailure]:
+        """Return the given failures that are node conditions."""
+        return [failure for failure in self._failures if failure.condition]
+
     def preflight_failures(self) -> Sequence[PreflightFailure]:
         """Return the given failures."""
         return self._failures

@@ -8,9 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.board.base import BoardFacts, BoardStats, PreflightFailure
+from edgekube.board.checks.inputs import CheckInputs
+from edgekube.board.clock import INITIAL_PID_NAMESPACE, LinuxClock
 from edgekube.board.facts import read_facts
 from edgekube.board.memory_notifier import wait_for_memory_growth
-from edgekube.board.preflight import preflight_failures
+from edgekube.board.preflight import EARLIEST_CLOCK, Depth, preflight_failures
 from edgekube.board.stats import read_stats
 from edgekube.board.system_files import SystemFiles
 
@@ -71,12 +73,23 @@ class LinuxBoard:
         """Return when the kernel signals that `size` more bytes are in use."""
         await wait_for_memory_growth(self._files, size)
 
+    def condition_failures(self) -> Sequence[PreflightFailure]:
+        """Run the checks that are node conditions."""
+        return preflight_failures(self.check_inputs(), Depth.CONDITIONS)
+
     def preflight_failures(self) -> Sequence[PreflightFailure]:
         """Run the preflight checks; return what failed."""
-        return preflight_failures(
-            self._files,
+        return preflight_failures(self.check_inputs(), Depth.START)
+
+    def check_inputs(self) -> CheckInputs:
+        """Return what the checks look at; another machine's tree tells nothing about its clock."""
+        is_own = self._files.root == Path("/")
+        return CheckInputs(
+            files=self._files,
+            is_clock_synchronized=not is_own or LinuxClock().is_synchronized(),
+            is_container=is_own and Path("/proc/self/ns/pid").stat().st_ino != INITIAL_PID_NAMESPACE,
             now=self._now(),
-            not_before=self._not_before,
+            not_before=max(self._not_before, EARLIEST_CLOCK),
             user=os.geteuid() if self._process.user is None else self._process.user,
             page_size=self._page_size(),
             server=self._server,

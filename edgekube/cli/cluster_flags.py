@@ -73,3 +73,10 @@ def existing_cluster(options: argparse.Namespace) -> UpOptions:
             f"the cluster in {wanted.data_dir} has port {port}, not {options.port}; name the other one by its --data-dir"
         )
     return wanted
+
+
+def remembered_cluster(name: str) -> UpOptions:
+    """Return the cluster in the default directory, as its last `up` left it."""
+    parser = argparse.ArgumentParser()
+    add_cluster(parser)
+    return up_options(parser.parse_args([f"--name={name}"]))

@@ -3,8 +3,13 @@
 import argparse
 import shlex
 
+from edgekube.app import installation
+from edgekube.app.options import UpOptions
+from edgekube.app.uninstall import plan_uninstall
 from edgekube.cli.cluster_flags import add_cluster, existing_cluster
+from edgekube.cli.hints import command_line
 from edgekube.cli.machine import need_root
+from edgekube.provision import settings
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -18,6 +23,13 @@ def run(options: argparse.Namespace) -> int:
 
     need_root("down")
     wanted = existing_cluster(options)
+    if installation.is_installed() and wanted.data_dir == UpOptions().data_dir:
+        installed = settings.load()
+        for step in plan_uninstall(installed, keep_data=True):
+            print(step.summary, flush=True)
+            step.apply()
+        print(f"its data stays in {installed.data_dir}; to delete it: sudo {command_line('uninstall')}")
+        return 0
     up.down(wanted, print)
     if wanted.data_dir.exists():
         print(f"its data stays in {wanted.data_dir}; to delete it: rm -r {shlex.quote(str(wanted.data_dir))}")

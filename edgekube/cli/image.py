@@ -8,9 +8,9 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from edgekube.app.options import UpOptions
 from edgekube.cli.machine import need_root
 from edgekube.cli.parsing import UsageError
+from edgekube.provision import settings
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -21,20 +21,21 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="an archive that `podman save` or `docker save` wrote; it may be compressed by gzip, bzip2 or xz",
     )  # fmt: skip
     parser.add_argument(
-        "--data-dir", type=Path, default=UpOptions().data_dir, metavar="DIR", help="the cluster's files, as for `up`"
+        "--data-dir", type=Path, metavar="DIR", help="the cluster's files, as for `up`; default: those of the installation"
     )  # fmt: skip
 
 
 def run(options: argparse.Namespace) -> int:
     """Copy the archives to where the agent loads them from: pods that wait for the images start by themselves."""
     need_root("image", options.action)
-    folder = options.data_dir / "agent" / "images"
-    if not folder.parent.is_dir():
+    installed = settings.Settings() if options.data_dir else settings.load()
+    folder = (options.data_dir or installed.data_dir) / "agent" / "images"
+    if not folder.parent.is_dir() and settings.AGENT not in installed.services:
         raise UsageError(f"{folder.parent}: no node here; start one: edgekube up")
     for file in options.file:
         if not file.is_file():
             raise UsageError(f"{file}: no such file")
-    folder.mkdir(exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     for file in options.file:
         print(f"{file} imported: {', '.join(_place(file, folder))}", flush=True)
     print("pods that wait for these images start by themselves")

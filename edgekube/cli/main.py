@@ -42,7 +42,12 @@ class Command(NamedTuple):
 COMMANDS = (
     Command(MACHINE, "up", "start a cluster on this machine and wait until it is ready", "up", needs=NOTHING, linux=True),
     Command(MACHINE, "down", "stop the cluster on this machine; its data stays", "down", needs=NOTHING, linux=True),
-    Command(MACHINE, "status", "show whether the cluster on this machine runs, and where its files are", "status", needs=NOTHING, linux=True),
+    Command(MACHINE, "status", "show what runs on this machine, what is wrong, and what to do", "status", needs=NOTHING, linux=True),
+    Command(MACHINE, "install", "run server, agent or both as services that start at every boot", "install", needs=NOTHING, linux=True),
+    Command(MACHINE, "uninstall", "remove pods, services, settings and data from this machine", "uninstall", needs=NOTHING, linux=True),
+    Command(MACHINE, "doctor", "check this machine or all nodes, and fix their boot settings", "doctor"),
+    Command(MACHINE, "bundle", "collect packages and images for boards without a network", "bundle", needs=NOTHING),
+    Command(MACHINE, "service", "run an installed service in the foreground, as its unit does", "service", needs=NOTHING, linux=True),
     Command(MACHINE, "server", "run the control plane in the foreground", "server", needs=NOTHING, linux=True),
     Command(MACHINE, "agent", "run a node in the foreground", "agent", needs=NOTHING, linux=True),
     Command(MACHINE, "ingress", "run the ingress controller in the foreground, with HAProxy", "ingress", needs=KUBECONFIG, linux=True),

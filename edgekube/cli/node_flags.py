@@ -31,7 +31,8 @@ FLAGS: tuple[tuple[str, Parse, str, str], ...] = (
     ("--private-registry", Path, "FILE", f"mirrors and logins, as k3s has them; default: {DEFAULT.private_registry}"),
     ("--max-pods", int, "NUMBER", "on this node"),
     ("--pod-manifest-path", Path, "FOLDER", "of static pods; default: manifests below --data-dir"),
-    ("--shutdown-grace-period", parse_duration, "30s", "for pods to end when the machine is shut down; default 0: they come back with it"),
+    ("--shutdown-timeout", parse_duration, "30s", "for containers to stop when the machine is shut down; their pods come back with it"),
+    ("--shutdown-grace-period", parse_duration, "30s", "end pods for good at a shutdown instead, within this time"),
     ("--shutdown-grace-period-critical-pods", parse_duration, "10s", "of that, for critical pods"),
 )  # fmt: skip
 
@@ -103,6 +104,7 @@ def take(values: dict[str, Any]) -> NodeOptions:
         system_reserved=of("--system-reserved", {}), eviction=eviction, image_gc=collection,
         manifests=given["--pod-manifest-path"], kubelet={**DEFAULT.kubelet, **_kubelet_fields(values)},
         private_registry=of("--private-registry", DEFAULT.private_registry),
+        shutdown_timeout=of("--shutdown-timeout", DEFAULT.shutdown_timeout),
         shutdown_grace=of("--shutdown-grace-period", DEFAULT.shutdown_grace),
         shutdown_grace_critical=of("--shutdown-grace-period-critical-pods", DEFAULT.shutdown_grace_critical),
     )  # fmt: skip

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from edgekube.app.options import UpOptions
 from edgekube.app.paths import ServerPaths
-from edgekube.cli import agent
+from edgekube.cli import agent, up_services
 from edgekube.cli.cluster_flags import add_cluster, up_options
 from edgekube.cli.hints import command_line
 from edgekube.cli.machine import need_root, own_address
@@ -52,7 +52,10 @@ def run(options: argparse.Namespace) -> int:
         wanted, demo=options.demo, patience=options.patience, agent_flags=tuple(options.agent_flag), ingress=options.ingress
     )  # fmt: skip
     check(print)
-    up.up(wanted, print)
+    if up_services.is_managed(wanted):
+        wanted = up_services.start(wanted)
+    else:
+        up.up(wanted, print)
     if wanted.demo:
         demo.run(wanted, print)
     file = ServerPaths(wanted.data_dir / "server").kubeconfig

@@ -21,6 +21,7 @@ from edgekube.control.reporter import Reporter
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.network.base import NetworkError, PodNetwork
 from edgekube.node import shutdown
+from edgekube.node.check_conditions import memory_cgroup_problem
 from edgekube.node.clock import Clock
 from edgekube.node.config import KubeletConfig
 from edgekube.node.container_cache import ContainerCache
@@ -91,6 +92,7 @@ class Kubelet:
             prober=Prober(checker, clock=clock), status_checkpoint=StatusCheckpoint(config.status_dir),
             allocations=Allocations(config.pods_dir), cgroups=PodCgroups(config), devices=self.devices,
         )  # fmt: skip
+        self._context.memory_cgroup_problem = memory_cgroup_problem(board.condition_failures())
         self._dead = ContainerGc(self._context, self._is_over)
         self._collector = ImageGc(self._context, board, self._pods, pulled)
         self._evictor = EvictionManager(
@@ -180,6 +182,13 @@ class Kubelet:
         for pod in self._static:
             # They come back with the machine.
             self._context.status_checkpoint.forget(pod.metadata.uid)
+
+    async def suspend(self, *, grace: float) -> None:
+        """Stop the containers within `grace` seconds, for the machine is being shut down; pods go on after its boot."""
+        self._group = None  # Pods that arrive from now on get no worker.
+        self._node_status.trouble = shutdown.READY
+        self._node_status.look()
+        await shutdown.suspend_pods(tuple(self._workers.values()), grace=grace)
 
     # --- pods ---
 

@@ -55,6 +55,8 @@ class KubeletContext:
     plugins: PluginManager
     network: PodNetwork | None = None
     """None until the node's pod CIDR is known."""
+    memory_cgroup_problem: str = ""
+    """Why memory limits cannot be set until the next boot; "": they can."""
     network_problem: str = ""
     """Why other nodes do not reach this node's pods; "": they do."""
     allocatable: Callable[[], dict[str, str]] = dict

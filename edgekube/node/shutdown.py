@@ -6,7 +6,10 @@ of the two a SIGTERM means, systemd knows: while shutdown.target is about to be 
 `systemctl is-system-running` says "stopping" (systemctl(1)), for reboot, poweroff, halt and kexec
 alike. Other init systems say it by a file, `shutdown` in the agent's run directory. The agent's
 service needs no inhibitor lock, but time to end: TimeoutStopSec= beyond the grace period, and an
-order After=network-online.target, so that it is stopped while the network is there to report.
+order After=network.target, so that it is stopped while the network is there to report.
+
+The kubelet fails every pod, and leaves it to controllers to make new ones. A board may boot without its
+server, so by default pods are suspended instead: their containers stop in the same order, and start again.
 """
 
 import asyncio
@@ -14,12 +17,14 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Generic, TypeVar
 
 from edgekube.api.types import core_v1
 from edgekube.node.eviction.manager import EvictablePod
 from edgekube.node.eviction.rank import is_critical
 from edgekube.node.pod.spec import grace_of
 from edgekube.node.pod.state import TerminationReason
+from edgekube.node.pod.worker import PodWorker
 
 log = logging.getLogger(__name__)
 
@@ -35,19 +40,18 @@ ASK = 2.0
 POLL = 0.1
 SLACK = 3.0
 """Seconds beyond their grace that containers may take to be cleared away."""
+Pod = TypeVar("Pod", bound=EvictablePod)
 
 
 @dataclass(frozen=True, slots=True)
-class ShutdownGroup:
+class ShutdownGroup(Generic[Pod]):
     """Pods that are terminated together, and the seconds they have."""
 
-    pods: tuple[EvictablePod, ...]
+    pods: tuple[Pod, ...]
     seconds: float
 
 
-def shutdown_groups(
-    pods: Iterable[EvictablePod], *, grace: float, critical: float
-) -> tuple[ShutdownGroup, ...]:
+def shutdown_groups(pods: Iterable[Pod], *, grace: float, critical: float) -> tuple[ShutdownGroup[Pod], ...]:
     """Return the groups in order: critical pods get `critical` seconds at the end, others the rest of `grace`."""
     active = [pod for pod in pods if pod.active]
     groups = (
@@ -69,6 +73,25 @@ async def shut_down_pods(pods: Sequence[EvictablePod], *, grace: float, critical
             if not any(pod.active for pod in wave.pods):
                 break
             await asyncio.sleep(POLL)
+
+
+async def suspend_pods(workers: Sequence[PodWorker], *, grace: float) -> None:
+    """Stop all containers within about `grace` seconds, of which the last third is for critical pods, if there are any."""
+    critical = grace / 3 if any(worker.active and is_critical(worker.pod) for worker in workers) else 0.0
+    for wave in shutdown_groups(workers, grace=grace, critical=critical):
+        log.info("the machine is shutting down: stopping %d pods within %.0f s", len(wave.pods), wave.seconds)
+        for worker in wave.pods:
+            if worker.pod.spec.restart_policy in {"Never", "OnFailure"} and worker.running:
+                # A Job's program that exits with 0 on SIGTERM has not done its work.
+                worker.terminate(termination_reason(worker.pod, wave.seconds))
+            else:
+                worker.suspend(wave.seconds)
+        for _ in range(int((wave.seconds + SLACK) / POLL)):
+            await asyncio.sleep(POLL)
+            if not any(
+                worker.running or (worker.active and worker.memory.termination) for worker in wave.pods
+            ):
+                break
 
 
 def termination_reason(pod: core_v1.Pod, seconds: float) -> TerminationReason:

@@ -12,6 +12,7 @@ from edgekube.board.base import Board, BoardFacts, BoardStats
 from edgekube.lib.files import write_atomic
 from edgekube.node import node_events
 from edgekube.node.allocatable import allocatable_resources
+from edgekube.node.check_conditions import check_verdicts, check_warnings
 from edgekube.node.clock import format_time
 from edgekube.node.config import KubeletConfig
 from edgekube.node.eviction.settings import DISK, MEMORY, PIDS
@@ -216,6 +217,8 @@ class NodeStatusLoop:
     def _announce(self, node: core_v1.Node) -> None:
         """Report as events what is new."""
         name = node.metadata.name
+        for reason, message in check_warnings(self._before(), node.status.conditions):
+            self._context.tell(reason, message, warning=True)
         said = (
             []
             if self._told
@@ -258,6 +261,7 @@ class NodeStatusLoop:
         capacity = capacity_of(host.facts, usage, config)
         self._allocatable = self._of(capacity)
         verdicts = pressures(self._true()) | {
+            **check_verdicts(self._board.condition_failures()),
             "Ready": readiness(self._runtime, network=host.network is not None, trouble=self.trouble),
             "NetworkUnavailable": connectivity(host.network_problem),
         }

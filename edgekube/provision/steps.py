@@ -5,6 +5,7 @@ A plan is a list of steps. It is empty when there is nothing to do, which makes 
 """
 
 import difflib
+import hashlib
 import shlex
 import subprocess
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -140,10 +141,16 @@ def plan_file(path: Path, content: bytes | None, *, mode: int = 0o644, secret: b
     return [] if before == content else [FileChange(path, before, content, mode, secret)]
 
 
+def _digest(content: bytes | None) -> str:
+    return "" if content is None else hashlib.sha256(content).hexdigest()
+
+
 class _Original(msgspec.Struct, frozen=True):
     content: bytes | None
     mode: int
     secret: bool
+    written: str = ""
+    """The digest of what the first change made of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +168,7 @@ class UndoLog:
                 name = step.path.relative_to(self.root).as_posix()
                 if name not in originals:
                     mode = step.mode if step.before is None else step.path.stat().st_mode & 0o777
-                    originals[name] = _Original(step.before, mode, step.secret)
+                    originals[name] = _Original(step.before, mode, step.secret, _digest(step.after))
                     write_atomic(self.file, msgspec.json.encode(originals))
             step.apply()
 
@@ -175,6 +182,13 @@ class UndoLog:
                 raise ProvisionError(f"{self.file}: {name} is outside {self.root}")
             steps += plan_file(path, original.content, mode=original.mode & 0o777, secret=original.secret)
         return steps + plan_file(self.file, None, secret=True)
+
+    def edited_by_others(self) -> list[Path]:
+        """Return the files that hold neither their original nor what their first change made of it."""
+        known = {
+            self.root / name: {each.written, _digest(each.content)} for name, each in self._load().items()
+        }
+        return [path for path, digests in known.items() if _digest(content_of(path)) not in digests]
 
     def _load(self) -> dict[str, _Original]:
         try:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from edgekube.api.node_conditions import has_memory_limit
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 from edgekube.scheduler.plugins import FilterPlugin, Plugins, ScoreNormalization, ScorePlugin
 from edgekube.scheduler.scores import NodeScore
@@ -52,8 +53,9 @@ def equivalence_class(pod: PodInfo) -> bytes:
     spec = pod.pod.spec
     affinity = spec.affinity.node_affinity if spec.affinity else None
     names = (spec.node_name, [container.image for container in spec.containers])
+    resources = (pod.requests, pod.score_requests, has_memory_limit(spec))
     return msgspec.msgpack.encode(
-        (pod.requests, pod.score_requests, pod.ports, spec.node_selector, affinity, spec.tolerations, names)
+        (resources, pod.ports, spec.node_selector, affinity, spec.tolerations, names)
     )
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.node_conditions import lacks_memory_cgroup
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control.informer import Informers
@@ -63,7 +64,8 @@ class EventHandlers:
             self._queue.on_cluster_event(ClusterEvent.NODE_LABELS)
         if (old.spec.taints, old.spec.unschedulable) != (new.spec.taints, new.spec.unschedulable):
             self._queue.on_cluster_event(ClusterEvent.NODE_TAINTS)
-        if old.status.allocatable != new.status.allocatable:
+        mended = lacks_memory_cgroup(old) and not lacks_memory_cgroup(new)
+        if mended or old.status.allocatable != new.status.allocatable:
             self._queue.on_cluster_event(ClusterEvent.NODE_RESOURCES)
 
     def _claim(

@@ -9,6 +9,7 @@ against a node, in kube-scheduler's words.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from edgekube.api.node_conditions import has_memory_limit, lacks_memory_cgroup
 from edgekube.api.types import core_v1
 from edgekube.control.node_affinity import has_required_nodes, matches_node
 from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, UNSCHEDULABLE, find_untolerated_taint, tolerates
@@ -70,6 +71,14 @@ def node_affinity(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
         return None
     why = ("node(s) didn't match Pod's node affinity/selector",)
     return lambda node: FITS if matches_node(pod.pod.spec, node.name, node.labels) else why
+
+
+def memory_cgroup(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
+    """Keep pods with a memory limit off nodes whose kernel cannot enforce it."""
+    if not has_memory_limit(pod.pod.spec):
+        return None
+    why = ("node(s) had no memory cgroup for the pod's memory limit (MemoryCgroupMissing)",)
+    return lambda node: why if lacks_memory_cgroup(node.node) else FITS
 
 
 def node_ports(pod: PodInfo, _: Snapshot) -> NodeFilter | None:

@@ -84,6 +84,7 @@ FILTERS: tuple[FilterPlugin, ...] = (
     FilterPlugin("NodeName", filters.node_name, _ADDED, cacheable=True),
     FilterPlugin("TaintToleration", filters.taint_toleration, _ADDED | {ClusterEvent.NODE_TAINTS}, cacheable=True),
     FilterPlugin("NodeAffinity", filters.node_affinity, _ADDED | {ClusterEvent.NODE_LABELS}, cacheable=True),
+    FilterPlugin("MemoryCgroup", filters.memory_cgroup, _ADDED | {ClusterEvent.NODE_RESOURCES}, cacheable=True),
     FilterPlugin("NodePorts", filters.node_ports, _ADDED | {ClusterEvent.POD_GONE}, unresolvable=False, cacheable=True),
     FilterPlugin(
         "NodeResourcesFit", filters.resources_fit, _ADDED | {ClusterEvent.POD_GONE, ClusterEvent.NODE_RESOURCES}, unresolvable=False,

@@ -143,30 +143,6 @@ def test_a_good_pi_has_none(tmp_path, make):
     assert list(board(make(tmp_path)).preflight_failures()) == []
 
 
-def test_no_memory_controller(tmp_path):
-    [failure] = board(trees.pi_without_memory(tmp_path)).preflight_failures()
-    assert failure.fatal
-    assert "memory" in failure.problem
-    assert "/boot/firmware/cmdline.txt" in failure.fix
-    # The line really mends it, keeps one line and what was there; then only the reboot is left.
-    cmdline = tmp_path / "boot/firmware/cmdline.txt"
-    command = failure.fix.partition(" && ")[0].removeprefix("sudo ")
-    subprocess.run(["sh", "-c", command.replace("/boot/firmware/cmdline.txt", str(cmdline))], check=True)
-    assert (
-        cmdline.read_text() == "console=tty1 root=PARTUUID=1 rootwait ds=nocloud;i=x cgroup_enable=memory\n"
-    )
-    [failure] = board(tmp_path).preflight_failures()
-    assert failure.fix == "sudo reboot"
-
-
-def test_the_old_place_of_cmdline_and_grub(tmp_path):
-    trees.pi_without_memory(tmp_path)
-    (tmp_path / "boot/firmware/cmdline.txt").rename(tmp_path / "boot/cmdline.txt")
-    assert " /boot/cmdline.txt" in board(tmp_path).preflight_failures()[0].fix
-    (tmp_path / "boot/cmdline.txt").unlink()
-    assert "update-grub" in board(tmp_path).preflight_failures()[0].fix
-
-
 def test_cgroup_v1_trees_count(tmp_path):
     trees.pi4(tmp_path)
     (tmp_path / "sys/fs/cgroup/cgroup.controllers").unlink()
@@ -226,7 +202,7 @@ def test_a_kernel_with_all_built_in(tmp_path):
 def test_a_wrong_clock(tmp_path):
     trees.pi4(tmp_path)
     [failure] = board(tmp_path, now=lambda: 1_600_000_000.0).preflight_failures()
-    assert failure.fatal
+    assert (failure.condition, failure.fatal) == ("ClockUnsynchronized", False)
     assert "2020-09-13" in failure.problem
     [failure] = board(tmp_path, not_before=NOW + 60).preflight_failures()
     assert "certificates" in failure.problem
@@ -239,7 +215,7 @@ def test_big_pages_and_rights_are_noted(tmp_path):
     assert rights.fatal
     assert not pages.fatal
     assert "16 KiB" in pages.problem
-    assert "kernel8.img" in pages.fix
+    assert "kernel8.img" in pages.line
 
 
 def test_this_machines_numbers_agree_with_an_independent_witness():

@@ -25,6 +25,8 @@ COMMON: Mapping[str, str] = {
     ),
     "sys/fs/cgroup/cgroup.controllers": "cpuset cpu io memory pids\n",
     "sys/devices/system/cpu/online": "0-3\n",
+    "boot/firmware/start4.elf": "",
+    "boot/firmware/kernel8.img": "",
     "boot/firmware/config.txt": "[all]\n",
     "boot/firmware/cmdline.txt": "console=tty1 root=PARTUUID=1 rootwait ds=nocloud;i=x\n",
 }

@@ -27,7 +27,7 @@ NSPAWN = (
     *("--quiet", "--boot", "--register=no", "--keep-unit", "--console=read-only", "--link-journal=no"),
     *("--resolv-conf=off", "--timezone=off", "--setenv=SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1"),
     *("--capability=all", "--drop-capability=CAP_SYS_TIME,CAP_SYS_MODULE,CAP_SYS_RAWIO,CAP_WAKE_ALARM"),
-    "--system-call-filter=@keyring bpf adjtimex clock_adjtime",
+    "--system-call-filter=@keyring bpf pidfd_getfd adjtimex clock_adjtime",
     *("--bind=/dev/net/tun", "--bind=/dev/fuse"),
 )
 SSH_CONFIG = """\

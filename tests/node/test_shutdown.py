@@ -127,3 +127,35 @@ async def test_static_pods_come_back_with_the_machine(rig):
     rig.start()
     await runs(rig)
     assert msgspec.json.encode(rig.notes.statuses) == b"{}"
+
+
+@pytest.mark.looptime
+async def test_suspended_pods_stop_in_order_and_come_back_without_a_server(rig):
+    rig.start()
+    await running(rig, make_pod({"containers": [{"name": "main", "image": "fake/stubborn"}]}))
+    await running(rig, make_pod(SYSTEM, name="system", uid="uid-system"))
+    await running(rig, make_pod({"restartPolicy": "OnFailure"}, name="job", uid="uid-job"))
+
+    def alive():
+        return [info for info in rig.containers() if info.phase is ContainerPhase.RUNNING]
+
+    begun = rig.now()
+    ending = asyncio.create_task(rig.kubelet.suspend(grace=30))
+    await asyncio.sleep(15)
+    assert len(alive()) == 2
+    assert ready(rig).message == "node is shutting down"
+    rig.put(make_pod(name="late", uid="uid-late"))
+    await ending
+    assert 19 <= rig.now() - begun <= 25
+    await asyncio.sleep(60)
+    assert not alive()
+    assert [rig.notes.last(f"uid-{name}").phase for name in ("web", "system", "job")] == [
+        "Running",
+        "Running",
+        "Failed",
+    ]
+    await rig.stop()
+    rig.board.set_facts(boot_id="boot-2")
+    rig.start()
+    await rig.until(lambda: len(alive()) == 3)
+    assert rig.notes.last("uid-job").phase == "Failed"

@@ -105,3 +105,20 @@ def test_another_image_is_another_shape(make):
         snapshot = cache.snapshot()
         assert schedule_pod(info, snapshot, PLUGINS, memory=memory) == schedule_pod(info, snapshot, PLUGINS)
     assert schedule_pod(info, cache.snapshot(), PLUGINS, memory=memory).node == "n1"
+
+
+def test_only_pods_with_a_memory_limit_avoid_a_node_without_the_cgroup(make_any):
+    cache, memory = make_any.cache(make_any.node("n0", sick=("MemoryCgroupMissing",))), EquivalenceCache()
+
+    def fits(**limits):
+        resources = core_v1.ResourceRequirements(requests={"memory": "8Mi"}, limits=limits)
+        pod = make_any.info(
+            init_containers=(core_v1.Container(name="i", image="web:1", resources=resources),)
+        )
+        return isinstance(
+            schedule_pod(pod, cache.snapshot(), PLUGINS, start=0, memory=memory), ScheduleResult
+        )
+
+    assert (fits(), fits(memory="8Mi")) == (True, False)
+    cache.set_node(make_any.node("n0"))
+    assert fits(memory="8Mi")

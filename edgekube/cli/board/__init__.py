@@ -21,6 +21,7 @@ class Verb(NamedTuple):
 
 
 VERBS = (
+    Verb("check", "check that this board is fit to be a node", "check", linux=True),
     Verb("list", "list the cluster's boards, and those that wait for approval", "list_boards", api=True),
     Verb("approve", "let boards in that wait for approval", "approve", api=True),
     Verb("deny", "refuse boards that wait for approval", "deny", api=True),

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from edgekube.api.node_conditions import has_memory_limit
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.node.config import KubeletConfig
@@ -31,6 +32,9 @@ async def container_spec(
     pid_of: str,
 ) -> ContainerSpec:  # fmt: skip
     """Return the specification of one attempt; raises ConfigError."""
+    if context.memory_cgroup_problem and has_memory_limit(pod.spec):
+        # Bound without the scheduler, or before the reboot that lost the controller.
+        raise ConfigError(context.memory_cgroup_problem)
     if image.label_bytes > LABEL_BYTES:
         raise ConfigError(
             f'image "{container.image}" has {image.label_bytes >> 10} KiB of labels, more than {LABEL_BYTES >> 10} KiB'

@@ -75,7 +75,10 @@ def plan(pod: core_v1.Pod, observed: ObservedPod, memory: WorkerState, now: floa
     outcome = outcome_of(seen)
     if outcome is not None:
         return _rest(draft, outcome)
-    _sync(draft)
+    if memory.shutdown_grace is None:
+        _sync(draft)
+    elif stopping := _stops(seen):
+        draft.steps.append(stopping)
     return draft.finish(pod_status(seen))
 
 
@@ -310,6 +313,8 @@ def _stops(seen: PodSnapshot) -> StopContainers | None:
     grace, termination = grace_of(seen.pod), seen.memory.termination
     if termination is not None and termination.grace is not None:
         grace = max(1.0, min(grace, termination.grace))
+    if seen.memory.shutdown_grace is not None:
+        grace = max(1.0, min(grace, seen.memory.shutdown_grace))
     targets = tuple(
         ContainerToStop(
             row.name, row.current.id, grace, f"Stopping container {row.name}", turn=turns.get(row.name, 0)

@@ -63,6 +63,8 @@ class WorkerState:
     removed: bool = False
     """The pod is not in the cluster cache any more."""
     termination: TerminationReason | None = None
+    shutdown_grace: float | None = None
+    """Seconds its containers have to stop as the machine shuts down; the pod goes on after the next boot."""
     attachment: Attachment | None = None
     detached: bool = False
     volumes_ready: bool = False

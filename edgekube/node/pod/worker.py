@@ -137,6 +137,18 @@ class PodWorker:
             self._ending.set()
             self.wake()
 
+    @property
+    def running(self) -> bool:
+        """Whether any of its containers runs."""
+        infos = self._context.containers.of_pod(self.pod.metadata.uid)
+        return any(info.phase is ContainerPhase.RUNNING for info in infos)
+
+    def suspend(self, grace: float) -> None:
+        """Stop the containers within `grace` seconds, and start none; the next agent goes on with the pod."""
+        self.memory.shutdown_grace = grace
+        self._ending.set()
+        self.wake()
+
     def sources_changed(self) -> None:
         """A ConfigMap or Secret the pod uses changed."""
         self.memory.volumes_stale = True

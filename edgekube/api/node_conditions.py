@@ -1,0 +1,22 @@
+"""Node conditions from a board's checks, which agent and scheduler share. They are False when all is well."""
+
+from edgekube.api.types import core_v1
+
+MEMORY_CGROUP_MISSING = "MemoryCgroupMissing"
+CLOCK_UNSYNCHRONIZED = "ClockUnsynchronized"
+
+
+def lacks_memory_cgroup(node: core_v1.Node) -> bool:
+    """Tell whether a node cannot enforce memory limits."""
+    return any(
+        each.type == MEMORY_CGROUP_MISSING and each.status == "True" for each in node.status.conditions
+    )
+
+
+def has_memory_limit(spec: core_v1.PodSpec) -> bool:
+    """Tell whether a pod or any of its containers has a memory limit."""
+    parts = (
+        spec.resources,
+        *(container.resources for container in (*spec.init_containers, *spec.containers)),
+    )
+    return any(part is not None and part.limits.get("memory", "0") != "0" for part in parts)

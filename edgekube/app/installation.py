@@ -1,0 +1,96 @@
+"""This machine's installed services: what they should run with, what they do run with, and whether they are ready."""
+
+import contextlib
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from edgekube import __version__
+from edgekube.app import membership
+from edgekube.app.membership import Membership, NotJoined
+from edgekube.app.paths import RUN, AgentPaths, ServerPaths
+from edgekube.client import kubeconfig
+from edgekube.lib.files import write_unsynced
+from edgekube.provision import systemd, units
+from edgekube.provision.install import DesiredInstallation, ObservedServices, fingerprint
+from edgekube.provision.settings import AGENT, BOTH, SANDBOX, SERVER, Settings, local_url
+from edgekube.provision.steps import ProvisionError, content_of
+
+ROOT = Path("/")
+FINGERPRINTS = RUN / "services"
+
+
+def is_installed() -> bool:
+    """Tell whether systemd runs edgekube on this machine."""
+    return systemd.is_booted() and (units.FOLDER / units.SLICE).exists()
+
+
+def package_version() -> str:
+    """Return the version of the Debian package that this program is from; "" if it is from none."""
+    return (content_of(Path(sys.executable).parent.parent / "BUILD") or b"").decode().strip()
+
+
+def desired(
+    settings: Settings, arguments: Mapping[str, Sequence[str]], *, token: bytes | None = None
+) -> DesiredInstallation:
+    """Return the installation of this very program with these settings."""
+    packaged = package_version()
+    program = ("/usr/bin/edgekube",) if packaged else (sys.executable, "-m", "edgekube.cli.main")
+    return DesiredInstallation(
+        settings=settings, arguments=arguments, program=program, build=packaged or __version__, token=token
+    )
+
+
+def observe() -> ObservedServices:
+    """Ask systemd and the services; raises ProvisionError."""
+    noted = {file.name: file.read_text() for file in FINGERPRINTS.glob("*.service")}
+    return ObservedServices(states=systemd.unit_states(units.all_names()), fingerprints=noted)
+
+
+def note_start(service: str, arguments: Sequence[str]) -> None:
+    """Note what a service starts with. Without the note it is only restarted once too often."""
+    name = units.unit_name(service)
+    with contextlib.suppress(OSError):
+        noted = fingerprint(
+            arguments, unit=(units.FOLDER / name).read_text(), build=package_version() or __version__
+        )
+        write_unsynced(FINGERPRINTS / name, noted.encode())
+
+
+def member(settings: Settings) -> Membership | None:
+    """Return the node's membership; None before it has joined."""
+    try:
+        return membership.load(AgentPaths(settings.data_dir / AGENT).membership)
+    except NotJoined:
+        return None
+
+
+def check_change(before: Settings, after: Settings) -> None:
+    """Raise ProvisionError for a change that a node that has joined would ignore, or that would orphan its pods."""
+    joined = member(before)
+    if joined is None or AGENT not in before.services:
+        return
+    start_over = "to start over: sudo edgekube uninstall"
+    name = after.values.get("node-name")
+    if name is not None and str(name) not in {str(before.values.get("node-name")), joined.node_name}:
+        raise ProvisionError(f"node-name: this machine has joined as {joined.node_name}; {start_over}")
+    if before.role == AGENT and after.role in {BOTH, SANDBOX} and "server" not in after.values:
+        raise ProvisionError(
+            f"role: this machine is a node of the cluster {joined.facts.cluster}; {start_over}"
+        )
+    if before.data_dir != after.data_dir:
+        raise ProvisionError(f"data-dir: the node's data is in {before.data_dir}; {start_over}")
+    for key in ("run-dir", "cgroup-root"):
+        if is_installed() and before.values.get(key) != after.values.get(key):
+            raise ProvisionError(f"{key}: cannot change while pods run; first: sudo edgekube down")
+
+
+def is_api_ready(settings: Settings) -> bool:
+    """Tell whether this machine's own API server is ready."""
+    from edgekube.app.up import Api  # noqa: PLC0415 - services start without an HTTP client
+
+    try:
+        access = kubeconfig.load((ServerPaths(settings.data_dir / SERVER).kubeconfig,))
+    except kubeconfig.KubeconfigError:
+        return False
+    return Api(access._replace(server=local_url(settings))).ready()

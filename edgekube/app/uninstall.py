@@ -1,0 +1,103 @@
+"""Plans of `edgekube uninstall`, and the end of an installed node's pods."""
+
+import contextlib
+import os
+import shutil
+from functools import partial
+from pathlib import Path
+
+from edgekube.app import installation, join_status, sandbox, saved_options
+from edgekube.app.options import AgentOptions
+from edgekube.app.paths import NODE_RUN, RUN, AgentPaths
+from edgekube.app.preflight import REBOOT_NOTE
+from edgekube.lib.mounts import unmount, unmount_below
+from edgekube.node.shutdown import MARKER
+from edgekube.provision import systemd, units
+from edgekube.provision.install import plan_removal
+from edgekube.provision.settings import AGENT, FOLDER, SERVER, Settings
+from edgekube.provision.steps import Action, Step
+
+DATA = (SERVER, AGENT, "logs", saved_options.FILE, REBOOT_NOTE.name)
+"""What is ours in the data directory: it may be a disk with other things on it."""
+NAMESPACES, PODMAN = Path("/run/netns"), Path("/var/lib/containers")
+SHARED_FOLDERS = (
+    str(NAMESPACES),
+    str(PODMAN),
+    "/run/crun",
+    "/run/runc",
+    "/var/lib/cni/networks",
+    "/var/lib/cni",
+)
+LAST_GRACE_SECONDS = 10.0
+
+
+def stop_pods(settings: Settings) -> None:
+    """End what is left of the pods, and remove their mounts, links, packet rules and cgroups."""
+    from edgekube.app.node_cleanup import clear_node, terminate_pods  # noqa: PLC0415 - a dry run needs no netlink
+
+    cgroup = str(settings.values.get("cgroup-root", AgentOptions().cgroup_root))
+    terminate_pods(cgroup, seconds=LAST_GRACE_SECONDS)
+    clear_node(AgentPaths(settings.data_dir / AGENT), cgroup)
+    unmount_below(_run_dir(settings))
+    sandbox.remove_cgroups(cgroup)
+
+
+def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
+    """Return the steps that end pods and services and remove them; unless `keep_data`, settings and data as well."""
+    observed = installation.observe() if systemd.is_booted() else None
+    steps = plan_removal(observed, root=installation.ROOT)
+    if (
+        observed
+        and observed.states[units.unit_name(AGENT)].active == "active"
+        and _run_dir(settings).is_dir()
+    ):
+        steps.insert(0, Action("tell the agent to stop its pods", (_run_dir(settings) / MARKER).touch))
+    paths = [installation.FINGERPRINTS]
+    # Without settings, what is in the data directory is not of an installation, and may be in use.
+    if not keep_data and (settings.role or steps):
+        if AGENT in settings.services:
+            steps.append(
+                Action("remove the node's mounts, links and packet rules", partial(_clear_node, settings))
+            )
+        overrides = (units.FOLDER / f"{name}.d" for name in units.all_names())
+        paths += [
+            *overrides,
+            NODE_RUN,
+            Path("/run/edgekube-ingress"),
+            *(settings.data_dir / name for name in DATA),
+        ]
+        # Last: an uninstall that was interrupted finds the data directory again.
+        paths.append(FOLDER)
+    return [*steps, *(Action(f"remove {path}", partial(_remove, path)) for path in paths if path.exists())]
+
+
+def _clear_node(settings: Settings) -> None:
+    """Remove what a node has outside its own folders; what other programs use as well, only if it is empty."""
+    stop_pods(settings)
+    join_status.clear(AgentPaths(settings.data_dir / AGENT))
+    if NAMESPACES.is_dir() and not any(NAMESPACES.iterdir()):
+        unmount(NAMESPACES)
+    if not (PODMAN / "storage").exists():
+        shutil.rmtree(PODMAN / "cache", ignore_errors=True)
+    for folder in SHARED_FOLDERS:
+        with contextlib.suppress(OSError):
+            Path(folder).rmdir()
+
+
+def _run_dir(settings: Settings) -> Path:
+    return Path(str(settings.values.get("run-dir", NODE_RUN)))
+
+
+def _remove(path: Path) -> None:
+    """Remove a tree, but nothing of what is mounted in it; a mount point stays, and so does the target of a link."""
+    if path.is_dir():
+        unmount_below(path)
+        for entry in path.iterdir():
+            (shutil.rmtree if entry.is_dir() and not entry.is_symlink() else os.unlink)(entry)
+    if path.is_symlink() or not path.is_dir():
+        path.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):
+        path.rmdir()
+    if path.name in DATA or path.parent == RUN:
+        with contextlib.suppress(OSError):
+            path.parent.rmdir()

@@ -1,0 +1,74 @@
+"""Checks of ports, packet filters, DNS and the way to the broker."""
+
+import socket
+from collections.abc import Iterator
+
+from edgekube.board.base import PreflightFailure
+from edgekube.board.checks.inputs import CheckInputs
+from edgekube.board.listeners import listening_process
+from edgekube.board.system_files import read
+
+TIMEOUT_SECONDS = 3.0
+RESOLV_CONF = "/etc/resolv.conf"
+MAX_NAMESERVERS = 3
+ROOT_QUERY = bytes.fromhex("656b 0100 0001 0000 0000 0000  00 0002 0001")
+"""Who serves the root zone? (RFC 1035); any answer will do."""
+
+
+def ports(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check that no other program listens where the services are to."""
+    for setting, port in inputs.ports.items():
+        process = listening_process(port, inputs.files.root)
+        if process is not None and "/edgekube.slice/" not in read(process / "cgroup"):
+            problem = f"port {port} is taken by {read(process / 'comm')} (pid {process.name})"
+            fix = (
+                f"stop that program (systemctl status {process.name}), or choose another port by --{setting}"
+            )
+            yield PreflightFailure(problem, fix, fatal=True, reason="PortInUse")
+
+
+def packet_filters(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check for legacy iptables beside nftables: packets pass both, and each tool shows only its own rules."""
+    if tables := inputs.files.first("/proc/net/ip_tables_names", "/proc/net/ip6_tables_names").split():
+        problem = f"legacy iptables ({', '.join(sorted(tables))}) are in use beside nftables, and may drop pods' packets unseen"
+        fix = "see them: sudo iptables-legacy-save; switch: sudo update-alternatives --set iptables /usr/sbin/iptables-nft, and reboot"
+        yield PreflightFailure(problem, fix, reason="LegacyIptables")
+
+
+def dns(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check that some name server answers."""
+    rows = [line.split() for line in inputs.files.text(RESOLV_CONF).splitlines()]
+    servers = [row[1] for row in rows if len(row) > 1 and row[0] == "nameserver"][:MAX_NAMESERVERS]
+    if not any(map(_answers, servers)):
+        what = f"no name server answers ({', '.join(servers)})" if servers else "no name server is configured"
+        fix = "check the router's DHCP settings; a network without Internet needs none"
+        yield PreflightFailure(
+            f"{what}: images cannot be pulled by name", fix, reason="NoNameServer", file=RESOLV_CONF
+        )
+
+
+def broker(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check that one of the brokers takes a connection."""
+    faults = []
+    for host, port in inputs.brokers:
+        try:
+            socket.create_connection((host, port), TIMEOUT_SECONDS).close()
+        except OSError as error:
+            faults.append(f"{host} port {port}: {error.strerror or error}")
+        else:
+            return
+    if faults:
+        problem = f"the server's broker is unreachable ({'; '.join(faults)}); pods keep running meanwhile"
+        fix = "check cable and firewall, and on the server: sudo edgekube status"
+        yield PreflightFailure(problem, fix, reason="BrokerUnreachable")
+
+
+def _answers(server: str) -> bool:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(TIMEOUT_SECONDS)
+            sock.connect(socket.getaddrinfo(server, 53, flags=socket.AI_NUMERICHOST)[0][4])
+            sock.send(ROOT_QUERY)
+            return sock.recv(512)[:2] == ROOT_QUERY[:2]
+    except (OSError, UnicodeError):
+        return False

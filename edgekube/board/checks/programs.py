@@ -1,0 +1,62 @@
+"""Check of the programs that edgekube runs."""
+
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from edgekube.board.base import PreflightFailure
+from edgekube.board.checks.inputs import CheckInputs
+from edgekube.board.system_files import SystemFiles
+
+PROGRAM_FOLDERS = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
+HELPER_FOLDERS = (
+    "/usr/libexec/podman",
+    "/usr/lib/podman",
+    "/usr/local/libexec/podman",
+    "/usr/local/lib/podman",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """A required program (any of `names`) and its Debian package."""
+
+    names: tuple[str, ...]
+    package: str
+    fatal: bool = True
+
+
+PROGRAMS = (
+    Program(("podman",), "podman"),
+    Program(("conmon",), "conmon"),
+    Program(("crun", "runc"), "crun"),
+    Program(("netavark",), "netavark"),
+    Program(("ip",), "iproute2"),
+    Program(("setpriv", "nsenter", "unshare"), "util-linux"),
+    Program(("nft",), "nftables", fatal=False),
+)
+SERVER_PROGRAMS = (Program(("mosquitto",), "mosquitto"),)
+
+
+def installed(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check that they are installed."""
+    files = inputs.files
+    wanted = [*(PROGRAMS if inputs.agent else ()), *(SERVER_PROGRAMS if inputs.server else ())]
+    for fatal in (True, False):
+        missing = [p for p in wanted if p.fatal is fatal and not _is_installed(files, p)]
+        if missing:
+            names = ", ".join(" or ".join(program.names) for program in missing)
+            packages = " ".join(program.package for program in missing)
+            verb = "missing" if fatal else "not installed (optional)"
+            yield PreflightFailure(
+                f"{verb}: {names}",
+                f"sudo apt-get install -y {packages}",
+                fatal=fatal,
+                reason="ProgramMissing",
+            )
+
+
+def _is_installed(files: SystemFiles, program: Program) -> bool:
+    own = os.environ.get("PATH", "").split(os.pathsep) if str(files.root) == "/" else []
+    folders = (*PROGRAM_FOLDERS, *HELPER_FOLDERS, *(folder for folder in own if folder))
+    return any(files.exists(f"{folder}/{name}") for name in program.names for folder in folders)

@@ -1,0 +1,132 @@
+"""Checks of rights, clock, certificates' dates, swap, disk, watchdog, and what other container platforms left."""
+
+import os
+import time
+from collections.abc import Iterator
+from pathlib import PurePath
+
+from edgekube.board.base import PreflightFailure
+from edgekube.board.checks.inputs import CheckInputs
+
+SERVER_TIME_MARKER = "/run/edgekube-node/time-synchronized"
+"""There while the agent keeps the clock by a server whose own is synchronized."""
+FIRST_SYNC_SECONDS = 600.0
+"""After a boot NTP may take this long without a complaint: routers are slow to return, too."""
+EXPIRY_WARNING_SECONDS = 14 * 86400.0
+LEAST_FREE_BYTES = 1 << 30
+LEFTOVERS = (
+    ("/usr/local/bin/k3s-uninstall.sh", "k3s is installed", "sudo /usr/local/bin/k3s-uninstall.sh"),
+    ("/usr/local/bin/k3s-agent-uninstall.sh", "k3s is installed", "sudo /usr/local/bin/k3s-agent-uninstall.sh"),
+    ("/snap/microk8s", "MicroK8s is installed", "sudo snap remove microk8s"),
+    ("/etc/kubernetes/kubelet.conf", "a kubelet is configured", "sudo kubeadm reset"),
+    ("/sys/class/net/cni0", "another cluster's link cni0 is left", "sudo ip link delete cni0"),
+    ("/sys/class/net/flannel.1", "another cluster's link flannel.1 is left", "sudo ip link delete flannel.1"),
+    ("/sys/class/net/docker0", "Docker has set up its network", "sudo systemctl disable docker.socket docker.service && sudo reboot"),
+)  # fmt: skip
+"""A file that gives it away, what it is, and how to remove it."""
+
+
+def rights(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check for root."""
+    if inputs.user != 0:
+        yield PreflightFailure("containers need root", "run it with sudo", fatal=True, reason="NotRoot")
+
+
+def clock(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check the clock. It is never fatal: after a power cut the time comes later than the pods are needed."""
+    files = inputs.files
+    fix = "sudo timedatectl set-ntp true; if `timedatectl timesync-status` shows no server, set NTP= in /etc/systemd/timesyncd.conf"
+    if inputs.now < inputs.not_before:
+        problem = f"the clock says {_day(inputs.now)}, which is before {_day(inputs.not_before)}: certificates look invalid to pods"
+        yield PreflightFailure(problem, fix, reason="ClockBehind")
+        return
+    is_kept = inputs.is_clock_synchronized or inputs.is_container or files.exists(SERVER_TIME_MARKER)
+    if not is_kept and float(files.text("/proc/uptime").partition(" ")[0] or 0) > FIRST_SYNC_SECONDS:
+        yield PreflightFailure("no time server keeps the clock right", fix, reason="NoTimeSource")
+
+
+def certificates(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check that certificates are valid now, and not about to end; those with the same fault are named once."""
+    dates = inputs.certificates
+    fix = "check `date`; running services renew them by themselves, a node as soon as it reaches its server"
+    if early := [name for name, (begin, _) in dates.items() if inputs.now < begin]:
+        problem = f"{len(early)} certificate(s) not valid before {_day(dates[early[0]][0])}"
+        yield PreflightFailure(problem, fix, reason="CertificateNotYetValid", file=early[0])
+    if late := sorted(
+        (end, name) for name, (_, end) in dates.items() if end - inputs.now < EXPIRY_WARNING_SECONDS
+    ):
+        end, name = late[0]
+        state = "Expired" if end < inputs.now else "Expiring"
+        problem = f"{len(late)} certificate(s) {state.lower()} on {_day(end)}"
+        yield PreflightFailure(problem, fix, reason=f"Certificate{state}", file=name)
+
+
+def swap(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check for swap on an SD card or eMMC; zram and SSDs do no harm."""
+    for line in () if inputs.is_container else inputs.files.text("/proc/swaps").splitlines()[1:]:
+        name, kind = line.split()[:2]
+        if (name if kind == "partition" else _mount_of(inputs, name)[0]).startswith("/dev/mmcblk"):
+            file, fix = "/etc/fstab", f"sudo swapoff {name}, and remove its line from /etc/fstab"
+            if inputs.files.exists("/etc/dphys-swapfile"):
+                file, fix = "/etc/dphys-swapfile", "sudo systemctl disable --now dphys-swapfile"
+            yield PreflightFailure(f"swap in {name} wears out the card", fix, reason="SwapOnFlash", file=file)
+
+
+def disk(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check the file system of the data directory: writable, lasting, with room and without errors."""
+    folder, files = inputs.data_dir, inputs.files
+    device, point, kind, options = _mount_of(inputs, folder)
+    if not point:
+        return
+    replace = "look at `dmesg`; check the file system with fsck, and replace the card if it happens again"
+    elsewhere = "put the data on another file system: sudo edgekube install --data-dir DIR"
+    if {"ro", "emergency_ro"} & set(options.split(",")):
+        yield PreflightFailure(
+            f"{folder} is on a read-only file system ({device})",
+            replace,
+            fatal=True,
+            reason="ReadOnlyFileSystem",
+        )
+    if "noexec" in options.split(",") or kind in {"vfat", "exfat", "tmpfs", "overlay", "nfs", "nfs4"}:
+        problem = f"{folder} is on {kind} ({options.partition(',relatime')[0]}), which cannot keep containers and their data"
+        yield PreflightFailure(problem, elsewhere, reason="UnsuitableFileSystem")
+    if int(errors := files.text(f"/sys/fs/ext4/{PurePath(device).name}/errors_count") or "0"):
+        yield PreflightFailure(
+            f"the file system on {device} has had {errors} errors", replace, reason="FileSystemErrors"
+        )
+    space = os.statvfs(files.path(point))
+    if (free := space.f_bavail * space.f_frsize) < LEAST_FREE_BYTES:
+        fix = f"see what takes the room: sudo du -xhd2 {point} | sort -h | tail"
+        yield PreflightFailure(f"only {free >> 20} MiB are free for {folder}", fix, reason="DiskAlmostFull")
+
+
+def watchdog(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check that a hardware watchdog is in use, without opening it: that would start it."""
+    if not inputs.is_container and inputs.files.text("/sys/class/watchdog/watchdog0/state") == "inactive":
+        problem = (
+            "the hardware watchdog is off (a Pi's refuses more than 15 s): a board that hangs stays down"
+        )
+        fix = "sudo edgekube board prepare && sudo systemctl daemon-reexec"
+        undo = "sudo edgekube board prepare --undo"
+        yield PreflightFailure(problem, fix, reason="WatchdogInactive", undo=undo)
+
+
+def leftovers(inputs: CheckInputs) -> Iterator[PreflightFailure]:
+    """Check for other container platforms."""
+    for file, what, fix in LEFTOVERS:
+        if inputs.files.exists(file):
+            problem = f"{what}: its ports, routes and packet rules may get in the way of pods"
+            yield PreflightFailure(
+                problem, f"if it is not needed any more: {fix}", reason="OtherPlatform", file=file
+            )
+
+
+def _mount_of(inputs: CheckInputs, path: str) -> list[str]:
+    """Return device, mount point, type and options of the file system with `path` (fstab(5)); "" if unknown."""
+    rows = [line.split()[:4] for line in inputs.files.text("/proc/mounts").splitlines()]
+    above = [row for row in reversed(rows) if PurePath(path).is_relative_to(row[1])]
+    return max(above, key=lambda row: len(row[1]), default=[""] * 4)
+
+
+def _day(moment: float) -> str:
+    return time.strftime("%Y-%m-%d", time.gmtime(moment))

@@ -1,0 +1,28 @@
+"""Who listens on a TCP port (proc_net(5))."""
+
+import contextlib
+from pathlib import Path
+
+from edgekube.board.system_files import read
+
+LISTEN = "0A"
+
+
+def listening_sockets(port: int, root: Path = Path("/")) -> set[int]:
+    """Return the inode numbers of the sockets that listen on a port."""
+    rows = (
+        line.split() for name in ("tcp", "tcp6") for line in read(root / "proc/net" / name).splitlines()[1:]
+    )
+    return {int(row[9]) for row in rows if row[3] == LISTEN and row[1].endswith(f":{port:04X}")}
+
+
+def listening_process(port: int, root: Path = Path("/")) -> Path | None:
+    """Return the folder in /proc of a process that listens on a port, as far as we may see it."""
+    wanted = {f"socket:[{inode}]" for inode in listening_sockets(port, root)}
+    for process in root.glob("proc/[0-9]*") if wanted else ():
+        with contextlib.suppress(OSError):
+            for descriptor in (process / "fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if str(descriptor.readlink()) in wanted:
+                        return process
+    return None

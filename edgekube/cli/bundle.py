@@ -1,0 +1,50 @@
+"""`edgekube bundle`: everything that boards without a network need, in one folder."""
+
+import argparse
+import shlex
+from pathlib import Path
+
+from edgekube.cli.parsing import UsageError, dns_label
+from edgekube.provision import bundle
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    for name, kind, metavar, text in (
+        ("--package", Path, "DEB", "edgekube's package (make deb); default: those in ./dist"),
+        ("--release", dns_label, "NAME", f"the boards' Debian release; default: {' and '.join(bundle.RELEASES)}"),
+        ("--image", Path, "ARCHIVE", "what `podman save` or `docker save` wrote"),
+        ("--include", str, "PACKAGE", "another Debian package to install, e.g. etcd-server or nfs-common"),
+    ):  # fmt: skip
+        parser.add_argument(
+            name, type=kind, action="append", default=[], metavar=metavar, help=f"{text}; may be repeated"
+        )
+    parser.add_argument("--mirror", default="", metavar="URL", help="of Debian; default: this machine's")
+    parser.add_argument(
+        "--output", type=Path, default=Path("dist/bundle"), metavar="DIR", help="default: dist/bundle"
+    )
+    parser.add_argument("--verify", type=Path, metavar="DIR", help="check a bundle instead of making one")
+
+
+def run(options: argparse.Namespace) -> int:
+    """Make a bundle, or check one."""
+    if options.verify:
+        bundle.verify(options.verify)
+        print(f"bundle {options.verify} is complete")
+        return 0
+    packages = options.package or sorted(Path("dist").glob("edgekube_*.deb"))
+    if not packages:
+        raise UsageError("there is no package in ./dist: run `make deb`, or name one by --package")
+    for file in (*packages, *options.image):
+        if not file.is_file():
+            raise UsageError(f"{file}: no such file")
+    contents = bundle.BundleContents(
+        packages=packages, releases=options.release or bundle.RELEASES, images=options.image,
+        included=options.include, mirror=options.mirror,
+    )  # fmt: skip
+    bundle.build(contents, options.output, say=print)
+    installer = shlex.quote(f"{options.output.name}/{bundle.INSTALLER}")
+    print(
+        f"bundle {options.output} created; copy it to a board and run: sudo sh {installer} server|agent|both"
+    )
+    return 0

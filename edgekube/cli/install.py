@@ -1,0 +1,141 @@
+"""`edgekube install`: run server, agent or both as systemd services that come back after every boot."""
+
+import argparse
+import contextlib
+import sys
+import time
+from pathlib import Path
+
+from edgekube.app import installation, preflight, sandbox, up
+from edgekube.app.options import UpOptions
+from edgekube.cli import changes, service_flags
+from edgekube.cli.hints import command_line
+from edgekube.cli.machine import need_root
+from edgekube.cli.parsing import UsageError, timeout
+from edgekube.provision import settings, systemd, units
+from edgekube.provision.install import plan_install
+from edgekube.provision.settings import AGENT, BOTH, SERVER, TOKEN_FILE, Settings, below
+from edgekube.provision.steps import ProvisionError
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    parser.epilog = (
+        f"Settings are added to {settings.CONFIG_FILE}; only a service whose settings changed is restarted."
+    )
+    parser.add_argument("role", nargs="?", choices=(SERVER, AGENT, BOTH), help="default: the one installed")
+    parser.add_argument(
+        "--config", metavar="FILE", help="replace all settings by those of a YAML file; -: standard input"
+    )
+    parser.add_argument(
+        "--unset", action="append", default=[], metavar="KEY", help="remove a setting; may be repeated"
+    )
+    parser.add_argument(
+        "--no-start", action="store_true", help="enable the services, but neither start nor restart them"
+    )
+    parser.add_argument(
+        "--wait",
+        type=timeout,
+        default=0,
+        metavar="DURATION",
+        help="until the API is ready and the node has joined",
+    )
+    parser.add_argument(
+        "--root", type=Path, metavar="DIR", help="only write files, into the system mounted there"
+    )
+    changes.add(parser)
+    service_flags.add(parser)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Check everything, then change what differs."""
+    root, live = options.root or installation.ROOT, options.root is None
+    if live:
+        need_root("install")
+    wanted, token = _take_token(_wanted(options, root))
+    arguments = service_flags.checked_arguments(
+        wanted, has_token=bool(token) or below(root, TOKEN_FILE).exists()
+    )
+    if live:
+        _check_machine(wanted)
+    problems = preflight.failures_of(wanted, remember=not options.dry_run) if live else ()
+    if not options.dry_run:
+        # The agent runs with a node condition, and reports it.
+        preflight.refuse([problem for problem in problems if problem.fatal and not problem.condition])
+    desired = installation.desired(wanted, arguments, token=token)
+    steps = plan_install(desired, installation.observe() if live else None, root=root)
+    if options.no_start:
+        steps = [step for step in steps if not isinstance(step, systemd.RestartUnit)]
+    changes.carry_out(steps, options)
+    started = live and not options.dry_run and not options.no_start
+    if started and options.wait:
+        _wait(wanted, options.wait)
+    if options.output:
+        changes.print_json(steps, problems)
+        return 0
+    for problem in problems:
+        print(problem.describe())
+    if started and steps:
+        print(f"next: sudo {command_line('status')}")
+    return 0
+
+
+def _wanted(options: argparse.Namespace, root: Path) -> Settings:
+    """Return the settings of the file, or of --config, with the command line's on top."""
+    if options.config is None:
+        base = settings.load(root)
+    else:
+        content = sys.stdin.buffer.read() if options.config == "-" else Path(options.config).read_bytes()
+        base = settings.parse(content, f"--config {options.config}")
+    role = options.role or base.role or settings.load(root).role
+    if not role:
+        raise UsageError("nothing is installed yet; name a role: server, agent or both")
+    given, flags = service_flags.given(options), service_flags.flag_table()
+    settings.check_keys(Settings(role, dict.fromkeys(set(options.unset) - set(base.values), "/unset")), flags)
+    for key in given:
+        if not any(key in flags[service] for service in settings.ROLES[role]):
+            raise UsageError(f"--{key} is no setting of the role {role}")
+    return Settings(
+        role, {key: value for key, value in base.values.items() if key not in options.unset} | given
+    )
+
+
+def _take_token(wanted: Settings) -> tuple[Settings, bytes | None]:
+    """Return the settings without the token, which has a file of its own, and the token if there is a new one."""
+    values = dict(wanted.values)
+    text, file = values.pop("token", None), Path(str(values.pop("token-file", TOKEN_FILE)))
+    if file != TOKEN_FILE:
+        try:
+            text = file.read_text()
+        except OSError as error:
+            raise UsageError(f"--token-file {file}: {error.strerror}") from error
+    if text is not None and len(str(text).split()) != 1:
+        raise UsageError("the token must be the one line that `edgekube token create` printed")
+    return Settings(wanted.role, values), None if text is None else f"{str(text).strip()}\n".encode()
+
+
+def _check_machine(wanted: Settings) -> None:
+    if not systemd.is_booted():
+        raise UsageError(
+            "systemd does not run this machine; use `edgekube up`, or start `edgekube server` or `edgekube agent` from its init system"
+        )
+    if not installation.is_installed() and sandbox.find(UpOptions().run_dir, UpOptions().name):
+        raise UsageError("a cluster runs here without systemd; stop it first: sudo edgekube down")
+    before = Settings()
+    # --config is also the way out of a damaged file.
+    with contextlib.suppress(ProvisionError):
+        before = settings.load()
+    installation.check_change(before, wanted)
+
+
+def _wait(wanted: Settings, seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    for service, goal, is_reached in (
+        (SERVER, "the API server is ready", lambda: installation.is_api_ready(wanted)),
+        (AGENT, "the node has joined", lambda: installation.member(wanted) is not None),
+    ):
+        try:
+            if service in wanted.services:
+                up.wait_for(is_reached, goal, patience=deadline - time.monotonic())
+        except up.UpError as error:
+            raise ProvisionError(f"{error}\n{systemd.log_tail(units.unit_name(service))}") from error

@@ -1,0 +1,78 @@
+"""Downloads Debian packages of any release and architecture with this machine's apt, without touching its state."""
+
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from edgekube.provision.steps import ProvisionError, output_of
+
+KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
+SUITES = {"Debian": "{}", "Debian-Security": "{}-security"}
+"""Label of an archive → its suite for a release."""
+_CONFIGURATION = """\
+#clear APT::Update;
+#clear APT::Architectures;
+#clear Acquire::IndexTargets::deb::DEP-11;
+APT::Architecture "{architecture}";
+APT::Architectures {{ "{architecture}"; }};
+APT::Install-Recommends "false";
+Acquire::Languages "none";
+Acquire::Retries "3";
+Debug::NoLocking "true";
+Dir::State "{state}";
+Dir::State::status "{state}/status";
+Dir::Cache "{state}";
+Dir::Cache::pkgcache "pkgcache.bin";
+Dir::Etc::sourcelist "{state}/sources.list";
+Dir::Etc::sourceparts "-";
+"""
+
+
+def debian_sources(release: str, mirror: str = "") -> str:
+    """Return a sources.list(5) for a release at `mirror`, else at this machine's mirrors; raises ProvisionError."""
+    if shutil.which("apt-get") is None or not KEYRING.exists():
+        raise ProvisionError("this needs apt and debian-archive-keyring: run it on Debian, Ubuntu or a board")
+    found = {"Debian": mirror}
+    if not mirror:
+        targets = output_of(("apt-get", "indextargets", "--format", "$(LABEL)|$(REPO_URI)"))
+        found = {label: uri for label, _, uri in (line.partition("|") for line in targets.splitlines())}
+    if "Debian" not in found:
+        raise ProvisionError("apt knows no Debian mirror here: run `apt-get update`, or name one by --mirror")
+    return "".join(
+        f"deb [signed-by={KEYRING}] {found[label]} {suite.format(release)} main\n"
+        for label, suite in SUITES.items()
+        if label in found
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class AptDownloader:
+    """An apt for which nothing is installed, with its lists in the folder `state`. Methods raise ProvisionError."""
+
+    state: Path
+    architecture: str
+
+    def update(self, sources: str) -> None:
+        """Fetch the lists of packages, and check their signatures."""
+        (self.state / "lists/partial").mkdir(parents=True, exist_ok=True)
+        (self.state / "status").touch()
+        (self.state / "sources.list").write_text(sources)
+        settings = _CONFIGURATION.format(architecture=self.architecture, state=self.state.absolute())
+        (self.state / "apt.conf").write_text(settings)
+        output_of((*self._apt_get(), "update", "--error-on=any"))
+
+    def download(self, packages: Sequence[str], folder: Path) -> None:
+        """Put these packages, and no others, into a folder."""
+        folder.mkdir(parents=True, exist_ok=True)
+        output_of(("env", "--chdir", folder, *self._apt_get(), "download", *packages))
+
+    def satisfy(self, depends: str, folder: Path) -> None:
+        """Put all packages into a folder that a `Depends` field needs, directly or not."""
+        (folder / "partial").mkdir(parents=True, exist_ok=True)
+        archives = f"-oDir::Cache::archives={folder.absolute()}"
+        output_of((*self._apt_get(), archives, "satisfy", "--download-only", depends))
+        shutil.rmtree(folder / "partial")
+
+    def _apt_get(self) -> tuple[str, ...]:
+        return "apt-get", "-qq", "--config-file", str(self.state.absolute() / "apt.conf")

@@ -1,0 +1,54 @@
+"""What `edgekube doctor --fix` changes: for each reason of a failed check, an edit of the file that it names."""
+
+import re
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+
+from edgekube.board.base import PreflightFailure
+from edgekube.board.checks import cgroups, kernel
+from edgekube.provision.settings import DATA_DIR, below
+from edgekube.provision.steps import ProvisionError, Step, UndoLog, plan_file
+
+UNDO_FILE = DATA_DIR / "doctor-undo.json"
+
+
+def _replace_first_line(content: bytes, line: bytes) -> bytes:
+    return re.sub(rb"\s*[^\r\n]*", lambda _: line, content, count=1)
+
+
+def _append_for_all_models(content: bytes, line: bytes) -> bytes:
+    # The file may end within a filter such as [cm4].
+    return content.removesuffix(b"\n") + b"\n[all]\n" + line + b"\n"
+
+
+EDITS: Mapping[str, Callable[[bytes, bytes], bytes]] = {
+    cgroups.DISABLED: _replace_first_line,
+    kernel.LARGE_PAGES: _append_for_all_models,
+}
+
+
+def undo_log(root: Path) -> UndoLog:
+    """Return the record of what was fixed on the machine at `root`."""
+    return UndoLog(below(root, UNDO_FILE), root)
+
+
+def plan_fixes(failures: Iterable[PreflightFailure], root: Path) -> list[Step]:
+    """Return the edits for those failures that a line in a file mends; raises OSError."""
+    steps = []
+    for failure in failures:
+        if failure.reason in EDITS and failure.line:
+            file = below(root, Path(failure.file))
+            content = EDITS[failure.reason](file.read_bytes(), failure.line.encode())
+            steps += plan_file(file, content, mode=file.stat().st_mode & 0o777)
+    return steps
+
+
+def plan_undo(root: Path) -> list[Step]:
+    """Return the steps that take all fixes back; raises ProvisionError if that would lose somebody's later edit."""
+    log = undo_log(root)
+    # An old root= on the kernel command line is a board that does not boot.
+    if edited := log.edited_by_others():
+        raise ProvisionError(
+            f"{edited[0]} was edited after the fix; take the fix back by hand, and remove {log.file}"
+        )
+    return log.plan_undo()

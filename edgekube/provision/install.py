@@ -1,0 +1,115 @@
+"""Plans of `edgekube install`: settings file, token and units; a restart for each service that runs with other ones."""
+
+import contextlib
+import hashlib
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from edgekube.lib.files import sync_folder
+from edgekube.provision import settings, units
+from edgekube.provision.settings import Settings, below
+from edgekube.provision.steps import Action, ProvisionError, RunCommand, Step, plan_file
+from edgekube.provision.systemd import RestartUnit, UnitState
+
+RELOAD = RunCommand(("systemctl", "daemon-reload"))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DesiredInstallation:
+    """What a machine is to run. `arguments` are by service; `token` None keeps the one that is there."""
+
+    settings: Settings
+    arguments: Mapping[str, Sequence[str]]
+    program: Sequence[str]
+    build: str
+    token: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ObservedServices:
+    """By unit: systemd's state, and the `fingerprint` that the service noted when it started."""
+
+    states: Mapping[str, UnitState]
+    fingerprints: Mapping[str, str]
+
+
+def fingerprint(arguments: Sequence[str], *, unit: str, build: str) -> str:
+    """Return a digest of all that a service reads only at its start."""
+    return hashlib.sha256("\0".join((build, unit, *arguments)).encode()).hexdigest()
+
+
+def plan_install(
+    desired: DesiredInstallation, observed: ObservedServices | None, *, root: Path
+) -> list[Step]:
+    """Return the steps for the machine at `root`; `observed` is None if it is not running. Raises ProvisionError."""
+    texts = units.render(desired.settings, desired.program)
+    # First, while the settings that they ran with are still there.
+    steps = plan_removal(observed, root=root, keep=texts)
+    if desired.token is not None:
+        steps += plan_file(below(root, settings.TOKEN_FILE), desired.token, mode=0o600, secret=True)
+    steps += _plan_settings(desired.settings, root)
+    written = [
+        step
+        for name, text in texts.items()
+        for step in plan_file(below(root, units.FOLDER / name), text.encode())
+    ]
+    written += [
+        Action(f"enable {name}", partial(_enable, root, name))
+        for name in map(units.unit_name, desired.settings.services)
+        if not below(root, units.WANTS / name).is_symlink()
+    ]
+    steps += written
+    if observed is None:
+        return steps
+    if written or any(observed.states[name].needs_reload for name in texts):
+        steps.append(RELOAD)
+    return [*steps, *map(RestartUnit, outdated_units(desired, observed))]
+
+
+def outdated_units(desired: DesiredInstallation, observed: ObservedServices) -> list[str]:
+    """Return the services that do not run, or run with other flags, another unit or another build."""
+    texts = units.render(desired.settings, desired.program)
+    found = []
+    for service in desired.settings.services:
+        name = units.unit_name(service)
+        wanted = fingerprint(desired.arguments[service], unit=texts[name], build=desired.build)
+        if observed.states[name].active != "active" or observed.fingerprints.get(name) != wanted:
+            found.append(name)
+    return found
+
+
+def plan_removal(observed: ObservedServices | None, *, root: Path, keep: Collection[str] = ()) -> list[Step]:
+    """Return the steps that stop, disable and remove all units except `keep`."""
+    steps: list[Step] = []
+    for name in (name for name in units.all_names() if name not in keep):
+        if observed is not None and observed.states[name].active != "inactive":
+            steps.append(Action(f"systemctl stop {name}", partial(_stop, name)))
+        if (link := below(root, units.WANTS / name)).is_symlink():
+            steps.append(Action(f"disable {name}", link.unlink))
+        steps += plan_file(below(root, units.FOLDER / name), None)
+    return [*steps, RELOAD] if steps and observed is not None else steps
+
+
+def _plan_settings(wanted: Settings, root: Path) -> list[Step]:
+    # A file that says the same keeps its comments.
+    with contextlib.suppress(ProvisionError):
+        if settings.load(root) == wanted:
+            return []
+    return plan_file(below(root, settings.CONFIG_FILE), wanted.encode(), mode=0o600)
+
+
+def _enable(root: Path, name: str) -> None:
+    """Do as `systemctl enable`, also on a machine that is not running, and so that it survives a power cut."""
+    wants = below(root, units.WANTS)
+    wants.mkdir(exist_ok=True)
+    (wants / name).symlink_to(units.FOLDER / name)
+    sync_folder(wants)
+
+
+def _stop(name: str) -> None:
+    RunCommand(("systemctl", "stop", name)).apply()
+    # Else systemd would list it until the next boot. It refuses units that it has forgotten already.
+    with contextlib.suppress(ProvisionError):
+        RunCommand(("systemctl", "reset-failed", name)).apply()

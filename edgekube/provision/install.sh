@@ -1,0 +1,66 @@
+#!/bin/sh
+# Installs edgekube from this folder, without a network.
+#   sh install.sh                            the packages only; the last line is "changed" or "unchanged"
+#   sh install.sh server|agent|both [FLAG…]  and then `edgekube install` with these arguments, and the images
+set -eu
+fail() { echo "error: $*" >&2; exit 1; }
+installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
+
+bundle=$(dirname "$(readlink -f "$0")")
+[ "$(id -u)" = 0 ] || fail "this needs root: sudo sh $0 $*"
+(cd "$bundle" && sha256sum --check --quiet --strict SHA256SUMS >&2) || fail "the bundle is damaged; nothing was changed"
+architecture=$(dpkg --print-architecture)
+release=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
+package=$(grep -o "edgekube_.*_$architecture\.deb$" "$bundle/SHA256SUMS") ||
+    fail "the bundle has no package for $architecture; add one: edgekube bundle --package FILE"
+
+work=$(mktemp -d)
+masked=
+trap '[ -z "$masked" ] || systemctl --quiet --runtime unmask $masked; rm -rf "$work"' EXIT
+# apt takes no blanks in the name of a source.
+ln -s "$bundle" "$work/bundle"
+repository=$work/bundle/debs/$release-$architecture
+export DEBIAN_FRONTEND=noninteractive EDGEKUBE_SKIP_INSTALL=1
+apt="apt-get -qq -oDPkg::Lock::Timeout=300 -oAPT::Sandbox::User=root -oDpkg::Use-Pty=0"
+
+wanted=
+for name in $(cat "$repository/included" 2>/dev/null); do installed "$name" || wanted="$wanted $name"; done
+result=unchanged
+if [ -n "$wanted" ] || ! installed edgekube ||
+    [ "$(dpkg-query -W -f '${Version}' edgekube)" != "$(dpkg-deb --field "$bundle/$package" Version)" ]; then
+    if [ -d "$repository" ]; then
+        mkdir -p "$work/lists/partial"
+        echo "deb [trusted=yes] file:$repository ./" > "$work/sources.list"
+        apt="$apt -oDir::Etc::sourcelist=$work/sources.list -oDir::Etc::sourceparts=- -oDir::State::lists=$work/lists"
+        apt="$apt -oDir::Cache::pkgcache= -oDir::Cache::srcpkgcache="
+    else
+        echo "note: the bundle has no packages for $release on $architecture; using this machine's apt sources" >&2
+    fi
+    # edgekube runs these programs itself: Debian's services for them stay off, unless they were here before.
+    unused=
+    for pair in mosquitto:mosquitto.service haproxy:haproxy.service etcd-server:etcd.service \
+        podman:podman.service podman:podman.socket podman:podman-restart.service \
+        podman:podman-auto-update.service podman:podman-auto-update.timer; do
+        installed "${pair%:*}" || unused="$unused ${pair#*:}"
+    done
+    if [ -n "$unused" ] && [ -d /run/systemd/system ]; then
+        masked=$unused
+        systemctl --quiet --runtime mask $masked
+    fi
+    # A power cut may have interrupted the last attempt.
+    dpkg --configure --pending || true
+    $apt update || [ ! -d "$repository" ]
+    broken=$(dpkg-query -W -f '${db:Status-Eflag} ${Package}\n' | sed -n '/ edgekube$/d; s/^reinstreq //p')
+    $apt install --fix-broken --reinstall --no-remove --no-install-recommends --allow-downgrades \
+        "$work/bundle/$package" $wanted $broken
+    case "$wanted " in *" haproxy "*) apt-mark -qq auto haproxy ;; esac
+    for unit in $unused; do rm -f /etc/systemd/system/*.wants/"$unit"; done
+    sync
+    result=changed
+fi
+
+[ $# -gt 0 ] || { echo $result; exit 0; }
+edgekube install "$@"
+[ "$1" = server ] || for image in "$bundle"/images/*; do
+    [ ! -e "$image" ] || edgekube image import "$image" >&2
+done

@@ -1,0 +1,155 @@
+"""The systemd units of a machine, as text. They hold no flags: `edgekube service` reads the settings file."""
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+
+from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
+from edgekube.provision.steps import ProvisionError
+
+FOLDER = Path("/etc/systemd/system")
+WANTS = FOLDER / "multi-user.target.wants"
+SLICE = "edgekube.slice"
+PODS = "pods"
+STOP_ORDER = (SANDBOX, AGENT, PODS, SERVER)
+
+_HEADER = "# Written by `edgekube install`. Settings: /etc/edgekube/config.yaml; for the rest: systemctl edit {unit}\n"
+_SLICE = """\
+[Unit]
+Description=edgekube services
+
+[Slice]
+# Busy pods must not starve what supervises them.
+CPUWeight=400
+MemoryLow=64M
+"""
+_DAEMON = """\
+[Unit]
+Description=edgekube {service}
+# Neither network-online.target nor time-sync.target: what is on the disk starts without them.
+After=network.target
+RequiresMountsFor={data_dir}
+StartLimitIntervalSec=0
+{order}
+[Service]
+Type=notify
+ExecStart={program} service {service}
+EnvironmentFile=-/etc/default/edgekube
+SyslogIdentifier=edgekube-{service}
+Slice=edgekube.slice
+Restart=always
+RestartSec=3
+WatchdogSec=60
+TimeoutStartSec=300
+TimeoutStopSec=45
+TimeoutAbortSec=10
+TasksMax=infinity
+OOMPolicy=continue
+# A core dump would hold keys and Secrets.
+LimitCORE=0:infinity
+{body}
+[Install]
+WantedBy=multi-user.target
+"""
+_ORDER = {
+    AGENT: """\
+Requires=edgekube-pods.service
+# At shutdown the agent stops first, while the server still takes its reports.
+After=edgekube-pods.service edgekube-server.service
+""",
+}
+_BODY = {
+    SERVER: """\
+KillMode=mixed
+OOMScoreAdjust=-900
+ExecStartPre=+/bin/mkdir -p {writable}
+ProtectSystem=strict
+ReadWritePaths={optional}
+RuntimeDirectory=edgekube-ingress
+RuntimeDirectoryMode=0700
+ProtectHome=read-only
+PrivateTmp=yes
+PrivateDevices=yes
+ProtectControlGroups=yes
+ProtectHostname=yes
+ProtectKernelLogs=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+NoNewPrivileges=yes
+LockPersonality=yes
+RestrictNamespaces=yes
+RestrictRealtime=yes
+RestrictSUIDSGID=yes
+RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6 AF_NETLINK AF_PACKET
+CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW CAP_NET_BIND_SERVICE CAP_DAC_READ_SEARCH CAP_SYS_RESOURCE
+# For broker and ingress proxy, which may give up root.
+CapabilityBoundingSet=CAP_SETUID CAP_SETGID CAP_CHOWN CAP_KILL CAP_SYS_CHROOT
+SystemCallFilter=@system-service pidfd_getfd adjtimex clock_adjtime clock_adjtime64 chroot
+SystemCallErrorNumber=EPERM
+""",
+    AGENT: """\
+# Pods outlive the agent. They would inherit any filter of system calls, capabilities or mounts, so there is none.
+KillMode=process
+Delegate=yes
+""",
+    SANDBOX: """\
+KillMode=mixed
+Delegate=yes
+""",
+}
+_PODS = """\
+[Unit]
+Description=edgekube pods (stopping this ends them all)
+After=network.target
+RequiresMountsFor={data_dir}
+
+[Service]
+# systemd does not know the pods' processes, and would wait 90 s for those that no agent has ended.
+Type=oneshot
+RemainAfterExit=yes
+ExecStop={program} service stop-pods
+TimeoutStopSec=45
+Slice=edgekube.slice
+"""
+
+
+def unit_name(service: str) -> str:
+    """Return the name of a service's unit."""
+    return f"edgekube-{service}.service"
+
+
+def all_names() -> tuple[str, ...]:
+    """Return every unit that a machine may have, in the order in which they stop."""
+    return (*map(unit_name, STOP_ORDER), SLICE)
+
+
+def render(settings: Settings, program: Sequence[str]) -> dict[str, str]:
+    """Return name → text of a role's units; `program` runs edgekube. Raises ProvisionError."""
+    writable = [str(settings.data_dir / SERVER)]
+    if audit_log := settings.values.get("audit-log-path"):
+        writable.append(str(Path(audit_log).parent))
+    if (store := str(settings.values.get("store", ""))).startswith("sqlite:"):
+        writable.append(str(Path("/", store.removeprefix("sqlite:").lstrip("/")).parent))
+    fields = {
+        "program": _quoted(program), "data_dir": _quoted([str(settings.data_dir)]), "writable": _quoted(writable),
+        "optional": _quoted([f"-{path}" for path in writable]),
+    }  # fmt: skip
+    texts = {SLICE: _SLICE}
+    if AGENT in settings.services:
+        texts[unit_name(PODS)] = _PODS.format(**fields)
+    for service in settings.services:
+        body = _BODY[service].format(**fields)
+        texts[unit_name(service)] = _DAEMON.format(
+            service=service, order=_ORDER.get(service, ""), body=body, **fields
+        )
+    return {name: _HEADER.format(unit=name) + text for name, text in texts.items()}
+
+
+def _quoted(words: Sequence[str]) -> str:
+    """Return words as systemd.syntax(7) has them."""
+    for word in words:
+        if re.search(r"""["'\\$\x00-\x1f]""", word):
+            raise ProvisionError(
+                f"{word!r}: a unit's paths cannot have quotes, backslashes, $ or line breaks"
+            )
+    return " ".join(f'"{word}"' if " " in word else word for word in words).replace("%", "%%")

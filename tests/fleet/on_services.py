@@ -1,0 +1,264 @@
+"""`make services`: package, bundle, units and `make up` on booted systemd machines that have no network."""
+
+import json
+import os
+import sys
+import time
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from edgekube.app import demo
+from edgekube.provision.apt import AptDownloader, debian_sources
+from edgekube.provision.bundle import write_index
+from fleet.images import RUNTIME, Image, cached, run
+from fleet.machines import Lan
+
+pytestmark = pytest.mark.timeout(1200)
+TOP = Path(__file__).parents[2]
+HTTPD = "pgrep -x httpd"
+# It notes each SIGTERM, and goes on.
+STUBBORN = "trap 'echo $0 >> /notes/order; $1' TERM; touch /notes/$0; while :; do sleep 1 & wait; done"
+
+
+@pytest.fixture(scope="module")
+def bundle(tmp_path_factory):
+    """A bundle of this checkout with the demo's image, or the one that EDGEKUBE_BUNDLE names."""
+    if given := os.environ.get("EDGEKUBE_BUNDLE"):
+        return Path(given)
+    work, architecture = tmp_path_factory.mktemp("bundle"), run("dpkg", "--print-architecture").strip()
+    package = run(
+        sys.executable, "-m", "tools.deb", "--arch", architecture, "--fast", "--output", work, cwd=TOP
+    ).strip()
+    demo.place_image(work)
+    words = ("--package", package, "--image", work / "edgekube-demo.tar", "--output", work / "bundle")
+    run(sys.executable, "-m", "edgekube.cli.main", "bundle", *words)
+    return work / "bundle"
+
+
+@pytest.fixture
+def lan():
+    with Lan(f"services{os.getpid()}") as made:
+        yield made
+
+
+def boot(lan, image, *, host=11, **options):
+    machine = lan.create(f"m{host}", image, host=host, **options)
+    machine.start()
+    return machine
+
+
+def apply(machine, *manifests):
+    machine.run("edgekube apply -f -", stdin="\n---\n".join(map(json.dumps, manifests)))
+
+
+def deploy(machine):
+    """Run the demo; return the command that succeeds when its Service answers."""
+    apply(machine, demo.deployment(), demo.service())
+    machine.run("edgekube rollout status deployment/demo --timeout=180s")
+    return ask(machine)
+
+
+def ask(machine, edgekube="edgekube"):
+    address = json.loads(machine.run(f"{edgekube} get service demo -o json"))["spec"]["clusterIP"]
+    return f"timeout 3 bash -c 'exec 3<>/dev/tcp/{address}/80; echo -e \"GET / HTTP/1.0\\n\" >&3; grep Hello <&3'"
+
+
+def show(machine, service, name):
+    return machine.run(f"systemctl show --value -p {name} edgekube-{service}").strip()
+
+
+def install(machine, words=""):
+    return json.loads(machine.run(f"edgekube install -o json --wait 120s {words}"))
+
+
+def timed(what, action):
+    begun = time.monotonic()
+    action()
+    print(f"\n{what}: {time.monotonic() - begun:.0f} s")
+
+
+def left_behind(before, after):
+    ours = ("edgekube", "kube", "containers", "libpod", "pods", "crun", "cni", "ek-")
+    found = {kind: after[kind] - before[kind] for kind in before}
+    found["files"] = {name for name in found["files"] if any(word in name for word in ours)}
+    found["units"] = {name for name in found["units"] if "edgekube" in name}
+    found["cgroups"] = {name for name in found["cgroups"] if any(word in name for word in ours)}
+    return {kind: sorted(lines) for kind, lines in found.items() if lines}
+
+
+class TestInstalled:
+    """One machine's life, from a bare Debian 13 to the uninstall."""
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def life(bundle):
+        with Lan(f"installed{os.getpid()}") as lan:
+            machine = boot(lan, Image("trixie"), repository=False, read_only={"/mnt/a bundle": bundle})
+            installer = "sh '/mnt/a bundle/install.sh'"
+            assert [machine.run(installer).split()[-1] for _ in range(2)] == ["changed", "unchanged"]
+            assert machine.attempt("pgrep 'mosquitto|haproxy|podman|python'").stdout == ""
+            before = machine.state()
+            machine.run(f"{installer} both --shutdown-timeout 9s --wait 180s")
+            yield machine, deploy(machine), before
+
+    @pytest.fixture
+    def machine(self, life):
+        yield life[0]
+        print(life[0].journal(lines=25))
+
+    def test_status_and_doctor(self, machine):
+        print(
+            machine.run(
+                "edgekube status; edgekube board check; systemd-analyze security edgekube-server | tail -1"
+            )
+        )
+        assert json.loads(machine.run("edgekube status -o json"))["healthy"]
+        assert "not permitted" not in machine.journal("edgekube-server")
+        assert machine.run("systemd-analyze verify /etc/systemd/system/edgekube* 2>&1") == ""
+
+    def test_restarts_keep_pods_and_only_what_changed_restarts(self, machine, life):
+        pods = machine.run(HTTPD)
+        assert not install(machine)["changed"]
+        assert install(machine, "--max-pods 20")["restarted"] == ["edgekube-agent.service"]
+        machine.run("echo 'external-ip-cidr: 203.0.113.0/24' >> /etc/edgekube/config.yaml")
+        assert "RestartPending: edgekube-server" in machine.run("edgekube status")
+        assert install(machine)["restarted"] == ["edgekube-server.service"]
+        machine.wait_until("edgekube get node m11 -o yaml | grep 'pods: .20'")
+        machine.run(life[1])
+        assert machine.run(HTTPD) == pods
+
+    def test_the_watchdog_restarts_what_hangs(self, machine):
+        pods = machine.run(HTTPD)
+        machine.run(f"kill -STOP {show(machine, 'agent', 'MainPID')} {show(machine, 'server', 'MainPID')}")
+        for service in ("agent", "server"):
+            machine.wait_until(f"systemctl show -p NRestarts edgekube-{service} | grep =1")
+            assert "Watchdog timeout" in machine.journal(f"edgekube-{service}", lines=500)
+        machine.wait_until("edgekube status")
+        assert machine.run(HTTPD) == pods
+
+    def test_a_shutdown_stops_pods_in_order_and_they_come_back(self, machine, life):
+        def container(name, then, **more):
+            mounts = [{"name": "notes", "mountPath": "/notes"}]
+            return {
+                "name": name,
+                "image": demo.IMAGE,
+                "command": ["sh", "-c", STUBBORN, name, then],
+                "volumeMounts": mounts,
+                **more,
+            }
+
+        def pod(name, **spec):
+            spec |= {
+                "terminationGracePeriodSeconds": 3600,
+                "volumes": [{"name": "notes", "hostPath": {"path": "/srv"}}],
+            }
+            return {
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": {"name": name, "namespace": "kube-system"},
+                "spec": spec,
+            }
+
+        sidecar = container("sidecar", ":", restartPolicy="Always")
+        apply(
+            machine, pod("plain", containers=[container("main", "exit")], initContainers=[sidecar]),
+            pod("critical", containers=[container("critical", ":")], priorityClassName="system-node-critical"),
+        )  # fmt: skip
+        started = "cd /srv && ls main sidecar critical && rm main sidecar critical"
+        machine.wait_until(started)
+        timed("reboot with pods that ignore SIGTERM", machine.reboot)
+        assert machine.run("uniq /srv/order").split() == ["main", "sidecar", "critical"]
+        assert "timed out" not in machine.run("journalctl -b -1 -t systemd | sed -n '/Stopped target/,$p'")
+        machine.wait_until(started)
+        machine.wait_until(life[1])
+        machine.run("edgekube delete pod -n kube-system plain critical --grace-period=1")
+
+    def test_power_comes_back_before_the_network(self, machine, life):
+        script = f"ip address flush eth0; ip link set eth0 down; systemd-notify --ready; until {life[1]}; do sleep 1; done; ip link set eth0 up; ip address add {machine.address}/24 dev eth0; ip route add default via 10.60.0.254"
+        machine.path("/root/router").write_text(script)
+        unit = "[Unit]\nBefore=network.target ssh.service\nWants=network.target\n[Service]\nType=notify\nNotifyAccess=all\nExecStart=/bin/sh /root/router\n[Install]\nWantedBy=multi-user.target\n"
+        machine.path("/etc/systemd/system/router.service").write_text(unit)
+        machine.run("systemctl enable router")
+        machine.power_off()
+        # ssh answers only after the Service has.
+        timed("from power to the Service's answer, without a network", machine.start)
+        machine.run("systemctl disable router")
+        machine.wait_until(f"edgekube get nodes -o wide | grep ' Ready .*{machine.address}'")
+        assert [show(machine, service, "NRestarts") for service in ("agent", "server")] == ["0", "0"]
+
+    def test_removing_the_package_keeps_the_cluster(self, machine, life):
+        machine.run(f"dpkg --remove edgekube && ! {HTTPD} && test ! -e /usr/lib/edgekube")
+        machine.run("dpkg --install /mnt/*/edgekube_*.deb")
+        machine.wait_until(life[1])
+
+    def test_uninstall_leaves_nothing(self, machine, life):
+        assert "--yes" in machine.attempt("edgekube uninstall").stderr
+        machine.run("edgekube uninstall --yes && rm -rf /root/.kube /root/.cache")
+        assert machine.attempt("pgrep -a 'httpd|conmon|mosquitto|haproxy|podman|python'").stdout == ""
+        left = left_behind(life[2], machine.state())
+        assert not left, str(left)
+        assert not json.loads(machine.run("edgekube uninstall -o json"))["changed"]
+
+
+def wheels():
+    """Return a folder with all that pip needs for `make up` on Debian 12."""
+    project = tomllib.loads((TOP / "pyproject.toml").read_text())
+    needed = [*project["project"]["dependencies"], *project["build-system"]["requires"], "editables"]
+    pip = (sys.executable, "-m", "pip", "download", "--python-version=3.11", "--only-binary=:all:")
+    return cached("wheels", needed, lambda folder: run(*pip, "--dest", folder, *needed))
+
+
+def test_make_up_survives_a_reboot_and_a_power_cut(lan):
+    machine = boot(lan, Image("bookworm", RUNTIME), read_only={"/srv/wheels": wheels()})
+    clone = machine.path("/home/pi/clone")
+    clone.mkdir()
+    run("sh", "-c", f"git ls-files -zco --exclude-standard | tar --null -T - -c | tar -x -C {clone}", cwd=TOP)
+    machine.path("/etc/pip.conf").write_text("[global]\nno-index = yes\nfind-links = /srv/wheels\n")
+    machine.run("apt-get install -y make && chown -R pi: /home/pi && chmod 700 /home/pi")
+    edgekube, make = "/home/pi/clone/.venv/bin/edgekube", "sudo -u pi make -C /home/pi/clone"
+    in_sandbox = "nsenter -n -t $(pgrep -nf 'edgekube.app.[s]upervisor') "
+    # The second is what `make up` does on a board.
+    for up, enter in ((f"{make} up", in_sandbox), (f"{edgekube} up --demo --no-sandbox", "")):
+        assert "answers: Hello" in machine.run(up)
+        assert "systemctl" not in machine.run(up)
+        answers = enter + ask(machine, edgekube)
+        timed("reboot", machine.reboot)
+        machine.wait_until(answers)
+        machine.power_off()
+        machine.start()
+        machine.wait_until(answers)
+        print(machine.wait_until(f"{edgekube} status"))
+        machine.run(f"{make} down && ! {HTTPD} && ! ls /etc/systemd/system/edgekube*")
+        assert machine.attempt(f"{edgekube} status").returncode == 3
+
+
+def test_a_node_survives_the_upgrade_from_debian_12_to_13(lan, bundle):
+    machine = boot(lan, Image("bookworm"), repository=False, read_only={"/mnt": bundle})
+    machine.run("sh /mnt/install.sh both --wait 180s")
+    answers = deploy(machine)
+    repository = machine.path("/srv/trixie")
+    apt = AptDownloader(machine.directory / "apt", run("dpkg", "--print-architecture").strip())
+    apt.update(debian_sources("trixie"))
+    (apt.state / "status").write_bytes(machine.path("/var/lib/dpkg/status").read_bytes())
+    (repository / "partial").mkdir(parents=True)
+    run(
+        "apt-get",
+        "-qq",
+        "-c",
+        apt.state / "apt.conf",
+        f"-oDir::Cache::archives={repository}",
+        "dist-upgrade",
+        "--download-only",
+    )
+    write_index(repository)
+    machine.path("/etc/apt/sources.list").write_text("deb [trusted=yes] file:/srv/trixie ./\n")
+    machine.run(
+        "apt-get update && DEBIAN_FRONTEND=noninteractive apt-get -qq -oDpkg::Options::=--force-confold dist-upgrade --autoremove"
+    )
+    machine.run(answers)
+    machine.reboot()
+    assert machine.run("python3 -V").startswith("Python 3.13")
+    machine.wait_until(answers)
+    print(machine.wait_until("edgekube get nodes -o wide | grep ' Ready .*trixie'"))

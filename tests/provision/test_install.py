@@ -1,0 +1,102 @@
+"""`edgekube install` into a folder, its plan for a running machine, and bundles' checksums."""
+
+import json
+
+import pytest
+
+from edgekube.app import installation
+from edgekube.cli import main, service_flags
+from edgekube.lib.errors import EdgekubeError
+from edgekube.provision import bundle, settings, units
+from edgekube.provision.install import ObservedServices, fingerprint, outdated_units
+from edgekube.provision.settings import Settings
+from edgekube.provision.systemd import UnitState
+
+
+@pytest.fixture
+def root(tmp_path):
+    return tmp_path / "root"
+
+
+@pytest.fixture
+def install(root, capsys):
+    def run(*words):
+        assert main.run(["install", f"--root={root}", "-o", "json", *map(str, words)]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    return run
+
+
+def test_a_dry_run_tells_the_truth_and_a_second_run_changes_nothing(install, root, tmp_path):
+    (tmp_path / "token").write_text("very-secret\n")
+    words = ("agent", "--server", "https://pi1:6443", "--token-file", tmp_path / "token", "--max-pods", 20)
+    dry = install(*words, "--dry-run")
+    assert not root.exists()
+    assert "+max-pods: 20\n" in dry["diff"]
+    assert "very-secret" not in str(dry)
+    assert install(*words) == dry
+    assert (root / "etc/edgekube/token").stat().st_mode & 0o777 == 0o600
+    with (root / "etc/edgekube/config.yaml").open("a") as file:
+        file.write("# a comment\n")
+    assert not install(*words)["changed"]
+    assert not install()["changed"]
+
+
+def test_flags_add_to_the_settings_and_a_file_replaces_them(install, root, tmp_path):
+    install("both", "--max-pods=20", "--port=7443", "--node-name=007")
+    install("--bind=::1", "--bind=10.0.0.1", "--unset=port", "--verbose")
+    assert settings.load(root) == Settings(
+        "both", {"max-pods": 20, "node-name": "007", "bind": ["::1", "10.0.0.1"], "verbose": True}
+    )
+    (tmp_path / "new").write_text("role: server\nport: 1")
+    install("--config", tmp_path / "new")
+    assert settings.load(root) == Settings("server", {"port": 1})
+    assert {path.name for path in root.rglob("edgekube[.-]*")} == {
+        "edgekube.slice",
+        "edgekube-server.service",
+    }
+
+
+@pytest.mark.parametrize(("text", "said"), [
+    ("max-pod: 3", "did you mean max-pods"), ("port: 0", "--port: '0' is no port"), ("verbose: 3", "true or false"),
+    ("cluster-cidr: 10/8", "--cluster-cidr"), ("node-name: {a: b}", "setting node-name"), ("[1]", "key: value"),
+    ("data-dir: /", "folder of its own"), ('data-dir: "/a\\nExecStart=x"', "line breaks"), ("role: king", "role:"),
+    ("listen-fd: 3", "unknown setting"), ("token-file: /nowhere", "No such file"), ("token: ''", "one line"),
+])  # fmt: skip
+def test_what_a_service_would_refuse_changes_nothing(install, root, tmp_path, text, said):
+    (tmp_path / "new").write_text(text)
+    with pytest.raises(EdgekubeError, match=said):
+        install("both", "--config", tmp_path / "new")
+    assert not root.exists()
+
+
+@pytest.mark.parametrize(("values", "restarted"), [
+    ({}, ""), ({"verbose": False}, ""), ({"max-pods": 5}, "agent"), ({"cloud": ""}, "server"), ({"port": 7443}, "server agent"),
+])  # fmt: skip
+def test_only_what_a_setting_concerns_restarts(values, restarted):
+    old, new = (
+        installation.desired(each, service_flags.checked_arguments(each, has_token=False))
+        for each in (Settings("both"), Settings("both", values))
+    )
+    texts = units.render(old.settings, old.program)
+    running = {
+        units.unit_name(service): fingerprint(words, unit=texts[units.unit_name(service)], build=old.build)
+        for service, words in old.arguments.items()
+    }
+    observed = ObservedServices(states=dict.fromkeys(texts, UnitState(active="active")), fingerprints=running)
+    assert outdated_units(new, observed) == list(map(units.unit_name, restarted.split()))
+
+
+def test_a_bundle_knows_what_is_missing_and_replaces_no_other_folder(tmp_path):
+    for name in "ab":
+        (tmp_path / name).write_text(name)
+    with pytest.raises(EdgekubeError, match="is no bundle"):
+        bundle.verify(tmp_path)
+    with pytest.raises(EdgekubeError, match="not a bundle's"):
+        bundle.build(bundle.BundleContents(packages=()), tmp_path, say=print)
+    bundle.seal(tmp_path)
+    bundle.verify(tmp_path)
+    (tmp_path / "a").unlink()
+    (tmp_path / "b").write_text("c")
+    with pytest.raises(EdgekubeError, match="a is missing; b is damaged"):
+        bundle.verify(tmp_path)
