@@ -10,7 +10,7 @@ JOBS    ?= $(shell echo $$((2 * $$(nproc))))
 unexport PYTHONDONTWRITEBYTECODE
 
 RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv
-TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients nftables procps e2fsprogs mount haproxy docker-registry
+TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients nftables procps e2fsprogs mount haproxy docker-registry etcd-server
 # For the booted machines of tests/fleet.
 FLEET_PACKAGES := mmdebstrap systemd-container openssh-client dpkg-dev
 

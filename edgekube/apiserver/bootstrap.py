@@ -1,7 +1,7 @@
 """Objects of a new cluster: system namespaces, the `kubernetes` Service, default roles and flow schemas."""
 
 import contextlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_network
 from typing import Any, TypeVar
@@ -47,6 +47,7 @@ class BootstrapConfig:
     """The API server's address and port as pods reach it, Service ranges and client CAs."""
 
     address: str
+    """Empty where several servers are: their leader writes the endpoints."""
     port: int = 6443
     service_cidr: str = "10.43.0.0/16"
     client_authority: str = ""
@@ -70,15 +71,18 @@ async def bootstrap(client: Client, config: BootstrapConfig) -> None:
     await _provide(client, PRIORITY_LEVELS, flowcontrol.levels())
     await _provide(client, FLOW_SCHEMAS, flowcontrol.schemas())
     if config.front_proxy_authority:
-        await _replace(client, CONFIG_MAPS, _authentication(config))
+        await create_or_replace(client, CONFIG_MAPS, _authentication(config))
     await _ensure(client, SERVICES, _service(config))
-    await advertise(client, config)
+    if config.address:
+        await advertise(client, [config.address], port=config.port)
 
 
-async def advertise(client: Client, config: BootstrapConfig) -> None:
-    """Write the API server's address into the `kubernetes` Service's endpoints."""
-    await _replace(client, ENDPOINTS, _endpoints(config))
-    await _replace(client, ENDPOINT_SLICES, _slice(config))
+async def advertise(client: Client, addresses: Sequence[str], *, port: int) -> None:
+    """Write the API servers' addresses into the `kubernetes` Service's endpoints."""
+    await create_or_replace(client, ENDPOINTS, _endpoints(addresses, port))
+    await create_or_replace(
+        client, ENDPOINT_SLICES, endpoint_slice(KUBERNETES_SERVICE.name, addresses, ports={"https": port})
+    )
 
 
 async def _refresh(
@@ -115,7 +119,8 @@ async def _ensure(client: Client, resource: Resource[T], obj: T) -> None:
             await client.create(resource, obj)
 
 
-async def _replace(client: Client, resource: Resource[T], obj: T) -> None:
+async def create_or_replace(client: Client, resource: Resource[T], obj: T) -> None:
+    """Write an object, whatever is there."""
     try:
         await client.update(resource, obj)
     except NotFound:
@@ -157,21 +162,30 @@ def _service(config: BootstrapConfig) -> core_v1.Service:
     )
 
 
-def _endpoints(config: BootstrapConfig) -> core_v1.Endpoints:
+def _endpoints(addresses: Sequence[str], port: int) -> core_v1.Endpoints:
     subset = core_v1.EndpointSubset(
-        addresses=(core_v1.EndpointAddress(ip=config.address),),
-        ports=(core_v1.EndpointPort(name="https", port=config.port, protocol="TCP"),),
+        addresses=tuple(core_v1.EndpointAddress(ip=address) for address in addresses),
+        ports=(core_v1.EndpointPort(name="https", port=port, protocol="TCP"),),
     )
     return core_v1.Endpoints(
         metadata=_meta({"endpointslice.kubernetes.io/skip-mirror": "true"}), subsets=(subset,)
     )
 
 
-def _slice(config: BootstrapConfig) -> discovery_v1.EndpointSlice:
+def endpoint_slice(
+    name: str, addresses: Sequence[str], *, ports: Mapping[str, int]
+) -> discovery_v1.EndpointSlice:
+    """Return a slice of the `kubernetes` Service, with TCP ports by name."""
     ready = discovery_v1.EndpointConditions(ready=True)
     return discovery_v1.EndpointSlice(
-        metadata=_meta({"kubernetes.io/service-name": KUBERNETES_SERVICE.name}),
-        address_type="IPv6" if ":" in config.address else "IPv4",
-        endpoints=(discovery_v1.Endpoint(addresses=(config.address,), conditions=ready),),
-        ports=(discovery_v1.EndpointPort(name="https", port=config.port, protocol="TCP"),),
+        metadata=msgspec.structs.replace(
+            _meta({"kubernetes.io/service-name": KUBERNETES_SERVICE.name}), name=name
+        ),
+        address_type="IPv6" if any(":" in address for address in addresses) else "IPv4",
+        endpoints=tuple(
+            discovery_v1.Endpoint(addresses=(address,), conditions=ready) for address in addresses
+        ),
+        ports=tuple(
+            discovery_v1.EndpointPort(name=each, port=port, protocol="TCP") for each, port in ports.items()
+        ),
     )

@@ -82,6 +82,8 @@ class ApiHandler:
         self._transformer = transformer
         self._pages = pages
         self._metrics = metrics
+        self.serve = self.serve_locally
+        """Replaced where there are several servers (`replication`)."""
         self.filters = RequestFilters(dispatcher, metrics, services.authorization, auditor, failure)
         """For requests that somebody else answers."""
 
@@ -101,7 +103,7 @@ class ApiHandler:
             await self._dispatcher.acquire(seat)
             kind = self._metrics.begin(access.verb)
             try:
-                response = await self._serve(request, address, access)
+                response = await self.serve(request, address, access)
             finally:
                 self._metrics.end(kind)
                 self._dispatcher.release(seat)
@@ -137,9 +139,12 @@ class ApiHandler:
     async def dispatch(self, request: Request) -> Response:
         """Return the response of a successful request; raises StatusError."""
         address = parse_path(request.path)
-        return await self._serve(request, address, access_of(request, address))
+        return await self.serve(request, address, access_of(request, address))
 
-    async def _serve(self, request: Request, address: RequestInfo | None, access: AccessRequest) -> Response:
+    async def serve_locally(
+        self, request: Request, address: RequestInfo | None, access: AccessRequest
+    ) -> Response:
+        """Authorize and answer a request from this server's caches; raises StatusError."""
         if address is None:
             return await self._page(request, access)
         context = self.context_of(request, address, access)

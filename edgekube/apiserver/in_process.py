@@ -49,6 +49,7 @@ class InProcessTransport:
             headers={"content-type": call.content_type},
             body=call.body,
             ignores_warnings=True,
+            is_in_process=True,
         )
 
 

@@ -112,7 +112,7 @@ class ListWatch:
     async def _fresh(self, row: AnyResource, version: int) -> WatchCache:
         """Return the cache once it shows all acknowledged writes; raises Timeout for a version in the future."""
         cache = await self._caches.fresh(row)
-        if version > cache.revision and version > await self._caches.store.revision():
+        if version > max(cache.revision, cache.progress) and version > await self._caches.store.revision():
             raise too_large(version)
         return cache
 

@@ -25,6 +25,8 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     """Annotations of its audit event."""
     ignores_warnings: bool = False
     """Whether the client ignores warnings."""
+    is_in_process: bool = False
+    """Whether a part of this server makes it."""
 
 
 class Response:

@@ -84,6 +84,7 @@ from edgekube.apiserver.versions import VersionRegistry
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.apiserver.webhook_client import WebhookClient
 from edgekube.client.base import ApiTransport
+from edgekube.lib.aio import keep_running
 from edgekube.lib.metrics import Collector, MetricFamily, Sample
 from edgekube.store.base import Store, StoreError
 from edgekube.transport.base import StreamGateway
@@ -118,6 +119,8 @@ class ApiServerConfig:
     """Asked after the built-in rules."""
     front_proxy: FrontProxy | None = None
     """What extension servers know this server by; None: nothing."""
+    is_replicated: bool = False
+    """Whether other servers share the store: see `replication`."""
 
 
 class ApiServer:
@@ -140,8 +143,8 @@ class ApiServer:
             self.metrics.collect, self._admission_metrics.collect, self._server_metrics,
         ]  # fmt: skip
         """The sources of /metrics."""
-        self._caches = WatchCaches(store, [row for row in self.scheme if row not in ALTERNATE_VERSIONS])
-        self._storage = ObjectStorage(self._caches)
+        self.caches = WatchCaches(store, [row for row in self.scheme if row not in ALTERNATE_VERSIONS])
+        self._storage = ObjectStorage(self.caches)
         self._addresses = ServiceAddressAllocation(
             ClusterIpAllocator(*config.service_cidr.split(",")),
             AddressRegistry(self._storage),
@@ -156,7 +159,7 @@ class ApiServer:
         self.services = self._services(schemas)
         self._definitions = CrdController(
             self.scheme,
-            self._caches,
+            self.caches,
             self._versions,
             self.services.registry,
             converter=webhook_converter(self._webhooks),
@@ -164,11 +167,11 @@ class ApiServer:
         self._local_services = AutoRegistrationController(self.scheme, self.services.registry)
         prober = AvailabilityProber(self._storage, self._dialer, config.front_proxy)
         self._aggregation = ApiServiceController(
-            self._caches, self.services.registry, prober, deleted=self._local_services.look
+            self.caches, self.services.registry, prober, deleted=self._local_services.look
         )
-        self._ranges = ServiceCidrController(self._caches, self.services.registry, self._addresses.ranges)
+        self._ranges = ServiceCidrController(self.caches, self.services.registry, self._addresses.ranges)
         self.handler = ApiHandler(
-            self.services, ResponseTransformer(utcnow), self._pages(), self.metrics, FlowDispatcher(self._caches, seats=config.seats),
+            self.services, ResponseTransformer(utcnow), self._pages(), self.metrics, FlowDispatcher(self.caches, seats=config.seats),
             auditor=config.auditor,
         )  # fmt: skip
         upstreams = UpstreamRouter(
@@ -195,21 +198,35 @@ class ApiServer:
     async def run(self) -> None:
         """Fill the caches, become ready, and keep them until cancelled."""
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._caches.run(), name="caches")
+            group.create_task(self.caches.run(), name="caches")
             if self.config.auditor is not None:
                 group.create_task(self.config.auditor.sink.run(), name="audit")
-            await self._caches.filled()
-            await renew_held_leases(self._storage, utcnow())
+            await self.caches.filled()
             await self._ranges.load()
-            await self._addresses.load(await self._storage.all(SERVICES))
-            group.create_task(self._addresses.repair(lambda: self._storage.all(SERVICES)), name="addresses")
+            if not self.config.is_replicated:
+                await renew_held_leases(self._storage, utcnow())
+                await self.load_service_addresses()
+                group.create_task(self.repair_service_addresses(), name="addresses")
             await self._definitions.load()
             await self._aggregation.load()
             group.create_task(self._definitions.run(), name="definitions")
-            group.create_task(self._ranges.run(), name="service-ranges")
+            group.create_task(keep_running(self._ranges.run, "ServiceCIDRs"), name="service-ranges")
             group.create_task(self._local_services.run(), name="local-api-services")
             group.create_task(self._aggregation.run(), name="aggregation")
             self.ready.set()
+
+    async def load_service_addresses(self) -> None:
+        """Become the server that allocates cluster IPs and node ports; `repair_service_addresses` comes next."""
+        await self._addresses.load(await self._storage.all(SERVICES))
+
+    async def repair_service_addresses(self) -> None:
+        """Release leaked ones until cancelled."""
+        try:
+            await keep_running(
+                lambda: self._addresses.repair(lambda: self._storage.all(SERVICES)), "addresses"
+            )
+        finally:
+            self._addresses.forget()
 
     async def serve(self, sockets: Sequence[socket.socket], context: ssl.SSLContext | None) -> None:
         """Answer HTTP (HTTPS with a TLS context) on listening sockets until cancelled."""
@@ -233,10 +250,10 @@ class ApiServer:
             *((tokens,) if tokens else ()),
             BootstrapTokenAuthenticator(storage, utcnow),
         )
-        rbac = RbacAuthorizer(self._caches)
+        rbac = RbacAuthorizer(self.caches)
         authentication = AuthenticatorChain(authenticators, anonymous=config.anonymous)
         authorization = AuthorizerChain(
-            (BuiltInAuthorizer(config.trusted), NodeAuthorizer(self._caches), rbac, *config.authorizers)
+            (BuiltInAuthorizer(config.trusted), NodeAuthorizer(self.caches), rbac, *config.authorizers)
         )
         return ApiServices(
             scheme=self.scheme,
@@ -252,7 +269,7 @@ class ApiServer:
                 ),
                 versions=self._versions,
             ),
-            list_watch=ListWatch(self._caches),
+            list_watch=ListWatch(self.caches),
             authentication=authentication,
             authorization=authorization,
             rbac=rbac,
@@ -264,7 +281,7 @@ class ApiServer:
     async def _store_health(self) -> str:
         """Ask the store for something: what is wrong with it is what keeps it from answering."""
         try:
-            await self._caches.store.list("/health", limit=1)
+            await self.caches.store.list("/health", limit=1)
         except StoreError as error:
             return str(error)
         return ""
@@ -276,7 +293,7 @@ class ApiServer:
         escalation: EscalationCheck,
         certificates: CertificateRequests,
     ) -> AdmissionChain:
-        reviewed, meter = (self.scheme, self._caches, self._storage, self._webhooks), self._admission_metrics
+        reviewed, meter = (self.scheme, self.caches, self._storage, self._webhooks), self._admission_metrics
         return AdmissionChain((
             NamespaceLifecycle(self._storage),
             ProtectedNames(),
@@ -296,7 +313,7 @@ class ApiServer:
             PodSecurity(self._storage),
             ServiceAddressAnnouncer(),
             MutatingAdmissionPolicies(
-                self.scheme, self._caches, self._storage, authorization,
+                self.scheme, self.caches, self._storage, authorization,
                 field_schema_of=FieldManager(codec.schemas).field_schema_of, renew=_renewal(codec),
             ),
             MutatingWebhooks(
@@ -304,7 +321,7 @@ class ApiServer:
             ),
             self._addresses,
             NodeRestriction(self._storage),
-            ValidatingAdmissionPolicies(self.scheme, self._caches, self._storage, authorization),
+            ValidatingAdmissionPolicies(self.scheme, self.caches, self._storage, authorization),
             ValidatingWebhooks(*reviewed, meter=meter, authorization=authorization),
             ServiceExternalIps(self.config.external_ips),
             ServiceAddressRegistration(self._addresses.address_registry),
@@ -314,7 +331,7 @@ class ApiServer:
 
     def _pages(self) -> NonResourcePaths:
         alive = {"ping": lambda: True}
-        ready = {**alive, "caches": self.ready.is_set}
+        ready = self.readiness = {**alive, "caches": self.ready.is_set}
         discovery = non_resource_paths.discovery_page(self._discover)
         documents = OpenApiHandler(
             self.services.codec.schemas,
@@ -360,14 +377,14 @@ class ApiServer:
         )  # fmt: skip
         yield MetricFamily(
             "apiserver_storage_objects", "gauge", "Stored objects by resource.", ("resource",),
-            [Sample((name,), len(cache)) for name, cache in self._caches],
+            [Sample((name,), len(cache)) for name, cache in self.caches],
         )  # fmt: skip
         versions = {(row.group, row.plural): row.version for row in self.scheme}
         yield MetricFamily(
             "apiserver_watch_events_total", "counter", "Events sent to watches.", ("group", "version", "resource"),
             [
                 Sample((group, versions.get((group, plural), ""), plural), cache.told)
-                for name, cache in self._caches
+                for name, cache in self.caches
                 for plural, _, group in (name.partition("."),)
                 if cache.told
             ],

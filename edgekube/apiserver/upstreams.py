@@ -1,6 +1,6 @@
 """Routing of requests that are proxied: to extension API servers, to pods, Services and nodes, and to pod streams."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
@@ -12,7 +12,7 @@ from edgekube.apiserver.proxy.service_dialer import ServiceDialer
 from edgekube.apiserver.request import Request
 from edgekube.transport.base import StreamGateway
 
-SummarySource = Callable[[str], bytes | None]
+SummarySource = Callable[[str], bytes | Awaitable[bytes | None] | None]
 """Returns the newest summary of a node (kubelet summary API, JSON), None when it sent none yet."""
 
 

@@ -136,6 +136,12 @@ class WatchCaches:
         if revision > self._written.get(path, 0):
             self._written[path] = revision
 
+    def record_progress(self, row: AnyResource, revision: int) -> None:
+        """Record that a cache has had all changes up to `revision`: another server can be watched from its lists then."""
+        cache = self._caches.get((row.group, row.plural))
+        if cache is not None and cache.ready.is_set():
+            cache.progress = max(cache.progress, revision)
+
     async def fresh(self, row: AnyResource) -> WatchCache:
         """Return a resource's cache once it shows every write acknowledged so far."""
         path = (row.group, row.plural)

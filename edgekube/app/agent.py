@@ -9,6 +9,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from edgekube.app import nameservers, nodecertificate, open_files, single_heap
+from edgekube.app.broker_list import BrokerList
 from edgekube.app.child_process import keep_module_running
 from edgekube.app.joining import ServerSearch, ensure_member, leave_if_copied, stop_when_refused
 from edgekube.app.membership import ClusterFacts, Membership
@@ -115,6 +116,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     facts, name = member.facts, member.node_name
     transport = open_transport(_transport(options, facts, name, paths))
     link = NodeLink(transport, facts.cluster, name, paths.wish)
+    brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, use=transport.set_brokers)
     wish = _network(options, paths)
     network = NodeNetwork(wish, facts, link.cache, name, node_ips=await current_node_ips(wish.node, facts))
     policies = NetworkPolicyEnforcer(
@@ -166,7 +168,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
             group.create_task(service.run(), name="podman")
             await service.ready()
         search = ServerSearch(
-            options, transport, found=lambda now: transport.set_brokers(_brokers(options, now))
+            options, transport, found=lambda now: brokers.set_joined(_brokers(options, now))
         )
         group.create_task(search.run(), name="server-search")
         group.create_task(stop_when_refused(link.refused, paths, agent=itself), name="duplicate")

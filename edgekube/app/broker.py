@@ -12,15 +12,15 @@ import logging
 import os
 import signal
 from asyncio.subprocess import DEVNULL, Process
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from edgekube.app.child_process import die_with_parent
+from edgekube.app.child_process import die_with_parent, end_process
 from edgekube.lib import pki, tcp_keepalive
 from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.files import write_atomic
+from edgekube.lib.files import write_atomic, write_changed
 from edgekube.network.netlink import NetlinkError
 from edgekube.network.nftables import connection_limit
 
@@ -35,7 +35,6 @@ CONNECTIONS_PER_MACHINE = 1024
 CALM = 30.0
 """Seconds the broker must live for the back-off to start afresh."""
 START_TIMEOUT = 15.0
-STOP_TIMEOUT = 5.0
 PROBE = 0.05
 """Seconds between two looks whether it accepts."""
 
@@ -105,9 +104,15 @@ def configuration(options: BrokerOptions) -> str:
     return "\n".join(lines) + "\n"
 
 
-def access(cluster: str, boards: Mapping[str, str]) -> str:
+def gateway_user(address: str) -> str:
+    """Return the common name of the stream gateway of the server at `address`, where there are several."""
+    return f"streams-{address}"
+
+
+def access(cluster: str, boards: Mapping[str, str], *, servers: Sequence[str] = ()) -> str:
     """Return the ACL file: users are common names of certificates, `boards` names of Nodes by those."""
-    return f"user {HUB}\ntopic readwrite ek/#\n\nuser {HUB_DOWN}\ntopic write ek/#\n" + "".join(
+    gateways = "".join(f"\nuser {gateway_user(address)}\ntopic readwrite ek/#\n" for address in servers)
+    return f"user {HUB}\ntopic readwrite ek/#\n\nuser {HUB_DOWN}\ntopic write ek/#\n{gateways}" + "".join(
         f"\nuser {identity}\ntopic readwrite ek/{cluster}/n/{name}/#\ntopic read ek/{cluster}/all/#\n"
         for identity, name in sorted(boards.items())
     )
@@ -140,6 +145,7 @@ class Broker:
         self._file = options.directory / "boards.json"
         """Boards that are let in and those that were, by the names in their certificates."""
         self._boards, self._removed = self._load()
+        self._servers: Sequence[str] = ()
 
     @property
     def options(self) -> BrokerOptions:
@@ -157,13 +163,22 @@ class Broker:
             return removed
         revoked, folder = sorted((self._removed | removed.keys()) - boards.keys()), self._options.directory
         numbers = [int(identity, 16) for identity in revoked]
-        write_atomic(folder / "acl", access(self._options.cluster, boards).encode())
+        write_atomic(folder / "acl", access(self._options.cluster, boards, servers=self._servers).encode())
         write_atomic(folder / "revoked.crl", pki.revocation_list(authority, numbers))
         # Last, here as on the disk: who could not write all of it has to try again.
         write_atomic(self._file, json.dumps([dict(boards), revoked]).encode())
         self._boards, self._removed = dict(boards), set(revoked)
         self.reload()
         return removed
+
+    def set_servers(self, addresses: Sequence[str]) -> None:
+        """Let in the stream gateways of these servers."""
+        self._servers = addresses
+        write_changed(
+            self._options.directory / "acl",
+            access(self._options.cluster, self._boards, servers=addresses).encode(),
+        )
+        self.reload()
 
     def _load(self) -> tuple[dict[str, str], set[str]]:
         try:
@@ -208,7 +223,7 @@ class Broker:
         finally:
             self.up.clear()
             self.pid = 0
-            await _end(process)
+            await end_process(process)
 
     async def _spawn(self, path: Path) -> Process:
         try:
@@ -245,15 +260,3 @@ class Broker:
             log.warning(
                 "no TCP keepalive at the broker, so silent boards are missed after a minute: %s", error
             )
-
-
-async def _end(process: Process) -> None:
-    if process.returncode is not None:
-        return
-    process.terminate()
-    try:
-        async with asyncio.timeout(STOP_TIMEOUT):
-            await process.wait()
-    except TimeoutError:
-        process.kill()
-        await process.wait()

@@ -6,6 +6,7 @@ import logging
 import os
 import signal
 import sys
+from asyncio.subprocess import Process
 from collections.abc import Callable
 
 from edgekube.lib.aio import RESTART_SECONDS
@@ -13,6 +14,7 @@ from edgekube.lib.aio import RESTART_SECONDS
 log = logging.getLogger(__name__)
 
 PR_SET_PDEATHSIG = 1
+STOP_SECONDS = 5.0
 
 
 def die_with_parent(parent: int) -> Callable[[], None]:
@@ -42,3 +44,16 @@ async def keep_module_running(module: str, *arguments: object) -> None:
                 process.terminate()
                 await process.wait()
         await asyncio.sleep(RESTART_SECONDS)
+
+
+async def end_process(process: Process) -> None:
+    """End a child by SIGTERM, after STOP_SECONDS by SIGKILL."""
+    if process.returncode is not None:
+        return
+    process.terminate()
+    try:
+        async with asyncio.timeout(STOP_SECONDS):
+            await process.wait()
+    except TimeoutError:
+        process.kill()
+        await process.wait()

@@ -13,6 +13,7 @@ from edgekube.api.schema import Schemas
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.bootstrap import advertise, bootstrap
 from edgekube.apiserver.server import ApiServer
+from edgekube.apiserver.upstreams import SummarySource
 from edgekube.app import credentials, dns_service
 from edgekube.app.addons import Addons
 from edgekube.app.board_access import BoardAccess
@@ -24,7 +25,14 @@ from edgekube.app.join import JoinHandler
 from edgekube.app.leader import Leader
 from edgekube.app.membership import AUTHORITY_PATH, JOIN_PATH
 from edgekube.app.options import ServerOptions
-from edgekube.app.paths import ENCRYPTION_PATH, SNAPSHOT_KEY_PATH, SNAPSHOT_PATH, ServerPaths
+from edgekube.app.paths import (
+    ENCRYPTION_PATH,
+    SCHEDULED_SNAPSHOTS_PATH,
+    SNAPSHOT_KEY_PATH,
+    SNAPSHOT_PATH,
+    ServerPaths,
+)
+from edgekube.app.scheduled_snapshots import ScheduledSnapshots
 from edgekube.app.secrets_encryption import SecretsEncryption
 from edgekube.app.server_address import ServerAddressFollower
 from edgekube.app.server_config import (
@@ -74,9 +82,15 @@ class ControlPlane:
             _routes(self.joining, secret.authorities.server.certificate, self.snapshots, encryption)
         )
         """By `METHOD /path`; more may be added until `start`."""
+        self._scheduled = ScheduledSnapshots(
+            self.snapshots.take, paths.snapshots, retention=options.snapshot_retention
+        )
+        self.routes[f"GET {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_list
+        self.routes[f"POST {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_prune
+        self.summary_of: SummarySource = self.own_summary_of
         self.api: ApiServer = ApiServer(
             encryption.store, Schemas.load(), api_config(options, secret, paths), gateway=gateway,
-            summaries=lambda node: self.leader.hub.stats.get(node) if self.leader else None, extra_routes=self.routes,
+            summaries=lambda node: self.summary_of(node), extra_routes=self.routes,  # noqa: PLW0108 - it may be replaced
         )  # fmt: skip
         self.manager = component_client(self.api, "system:kube-controller-manager")
         self.informers = Informers(self.manager)
@@ -111,6 +125,10 @@ class ControlPlane:
         """Tell whether this server's hub has a connection to a node."""
         return self.leader is not None and self.leader.hub.is_connected(node)
 
+    def own_summary_of(self, node: str) -> bytes | None:
+        """Return the newest statistics of a node that this server's hub has."""
+        return self.leader.hub.stats.get(node) if self.leader else None
+
     async def furnish(self) -> None:
         """Make the objects that a cluster always has; the API must be ready."""
         await _furnish(self.manager, self.options, self.secret)
@@ -126,9 +144,9 @@ class ControlPlane:
         group.create_task(serve_discovery(self.joining, lambda: renewal.options), name="discovery")
         group.create_task(self._addons.run(lambda: renewal.options.advertise), name="addons")
         if not options.settled:
-            group.create_task(
-                _follow_address(renewal, self.joining, self.manager, self.secret), name="residence"
-            )
+            group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
+        if options.snapshot_schedule:
+            group.create_task(self._scheduled.run(options.snapshot_schedule), name="snapshots")
         log.info("serving %s:%d", options.advertise, options.port)
 
     async def run_broker(self) -> None:
@@ -143,16 +161,14 @@ async def _standing_by() -> str:
     return ""
 
 
-async def _follow_address(
-    renewal: CertificateRenewal, joining: JoinHandler, client: Client, secret: Credentials
-) -> None:
+async def _follow_address(renewal: CertificateRenewal, joining: JoinHandler, client: Client) -> None:
     """Tell everybody when this machine has another address."""
 
     async def move(address: str) -> None:
         options = renewal.options = replace(renewal.options, advertise=address)
         renewal.look(datetime.now(UTC))
         joining.facts = cluster_facts(options)
-        await advertise(client, bootstrap_config(options, secret))
+        await advertise(client, [address], port=options.port)
         log.info("serving %s:%d", address, options.port)
 
     async with LinuxHostAddresses() as host:

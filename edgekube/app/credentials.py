@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from edgekube.app.broker import gateway_user
 from edgekube.app.cluster_name import claim_name
 from edgekube.app.options import ServerOptions, in_url
 from edgekube.app.paths import ServerPaths
@@ -75,7 +76,9 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
     tls = paths.tls
     authorities = _authorities(tls, now)
     api = pki.Subject(name="kube-apiserver", hosts=_api_hosts(options))
-    broker = pki.Subject(name="broker", hosts=("127.0.0.1", "localhost", options.advertise))
+    broker = pki.Subject(
+        name="broker", hosts=("127.0.0.1", "localhost", options.advertise, *_shared_hosts(options))
+    )
     doubt = clock_doubt(paths, now)
     if doubt:
         log.warning("%s: certificates are not renewed until it is right", doubt)
@@ -83,6 +86,7 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
         ("apiserver", authorities.server, api), ("broker", authorities.broker, broker), ("hub", authorities.broker, HUB),
         ("hub-down", authorities.broker, HUB_DOWN),
         ("admin", authorities.client, ADMIN), ("front-proxy-client", authorities.front_proxy, FRONT_PROXY),
+        *(_replica_leaves(options, _authority(tls, "peer-ca", now), broker=authorities.broker) if options.is_replicated else ()),
     )  # fmt: skip
     made = [_leaf(tls, stem, signer, subject, now=None if doubt else now) for stem, signer, subject in leaves]
     access = kubeconfig.ClientConfig(
@@ -92,12 +96,37 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
         key=(tls / "admin.key").read_bytes(),
     )
     write_changed(paths.kubeconfig, kubeconfig.render(access, name=options.cluster).encode())
+    if options.virtual_ip:
+        remote = access._replace(server=f"https://{in_url(options.virtual_ip)}:{options.port}")
+        write_changed(paths.remote_kubeconfig, kubeconfig.render(remote, name=options.cluster).encode())
+    else:
+        paths.remote_kubeconfig.unlink(missing_ok=True)
     return any(made)
+
+
+def _replica_leaves(
+    options: ServerOptions, peers: pki.KeyPair, *, broker: pki.KeyPair
+) -> list[tuple[str, pki.KeyPair, pki.Subject]]:
+    """Return what one of several servers needs besides: for etcd and the other servers, and for its stream gateway."""
+    own = (options.advertise,)
+    return [
+        ("peer", peers, pki.Subject(name="peer", hosts=own, is_peer=True)),
+        # With its address as a host, too, so that it is made anew for another.
+        ("streams", broker, pki.Subject(name=gateway_user(options.advertise), hosts=own, is_peer=True)),
+    ]
+
+
+def _shared_hosts(options: ServerOptions) -> tuple[str, ...]:
+    return tuple(filter(None, (options.virtual_ip, *options.tls_san)))
 
 
 def clock_doubt(paths: ServerPaths, now: datetime) -> str:
     """Return why the clock cannot be true, going by what was stored last; "" if it may be."""
-    files = (paths.store, paths.store.with_name(f"{paths.store.name}-wal"))
+    files = (
+        paths.store,
+        paths.store.with_name(f"{paths.store.name}-wal"),
+        paths.etcd / "member" / "snap" / "db",
+    )
     times = [file.stat().st_mtime for file in files if file.exists()]
     if not times:
         return ""
@@ -154,7 +183,9 @@ def _api_hosts(options: ServerOptions) -> tuple[str, ...]:
     names = ("kubernetes", "kubernetes.default", "kubernetes.default.svc")
     full = f"kubernetes.default.svc.{options.cluster_domain}"
     addresses = ("127.0.0.1", "::1", options.advertise, options.external, options.kubernetes_address)
-    return tuple(dict.fromkeys(("localhost", socket.gethostname(), *names, full, *addresses)))
+    return tuple(
+        dict.fromkeys(("localhost", socket.gethostname(), *names, full, *addresses, *_shared_hosts(options)))
+    )
 
 
 def _node_token(paths: ServerPaths, authority: pki.KeyPair) -> JoinToken:

@@ -60,6 +60,12 @@ def send_request(server: str, authority: bytes, *, request: JoinRequest) -> Join
     return read_answer(*_call(server, JOIN_PATH, context=context, body=msgspec.json.encode(request)))
 
 
+def post(server: str, authority: bytes, *, path: str, body: bytes, limit: int) -> bytes:
+    """Return the successful answer (`limit` bytes at most) of a server of the CA `authority`; raises JoinRefused, ServerAway."""
+    context = ignore_dates(ssl.create_default_context(cadata=authority.decode()))
+    return _successful(*_call(server, path, context=context, body=body, limit=limit))
+
+
 def read_answer(status: int, data: bytes) -> JoinAnswer | JoinPending:
     """Decode the answer to a JoinRequest; raises JoinRefused, ServerAway."""
     try:
@@ -80,7 +86,9 @@ def _successful(status: int, data: bytes) -> bytes:
     raise error(printable(message, 300) or f"HTTP {status}")
 
 
-def _call(server: str, path: str, *, context: ssl.SSLContext, body: bytes = b"") -> tuple[int, bytes]:
+def _call(
+    server: str, path: str, *, context: ssl.SSLContext, body: bytes = b"", limit: int = MAX_ANSWER_BYTES
+) -> tuple[int, bytes]:
     try:
         url = urlsplit(server)
         connection = http.client.HTTPSConnection(
@@ -96,7 +104,7 @@ def _call(server: str, path: str, *, context: ssl.SSLContext, body: bytes = b"")
             stack.callback(timer.cancel)
             connection.request("POST" if body else "GET", path, body, {"Content-Type": "application/json"})
             answer = stack.enter_context(connection.getresponse())
-            return answer.status, answer.read(MAX_ANSWER_BYTES)
+            return answer.status, answer.read(limit)
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise ServerAway(printable(str(error), 300)) from error
 

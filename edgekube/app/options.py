@@ -68,8 +68,22 @@ class ServerOptions:
     """MiB after which the audit log is turned over."""
     audit_log_maxbackup: int = 10
     """How many older audit logs are kept."""
-    leader_elect: bool = False
-    """Whether other servers share the store, so that only the elected one runs controllers and scheduler."""
+    cluster_init: bool = False
+    """Whether to keep the state in an etcd of its own, which other servers can join."""
+    cluster_reset: bool = False
+    server: str = ""
+    """`https://host:6443` of a server to join, with `token_file`; needed once."""
+    token_file: Path | None = None
+    node_name: str = ""
+    """Among the servers; "": the host name."""
+    virtual_ip: str = ""
+    """The address that the leader of several servers holds."""
+    tls_san: tuple[str, ...] = ()
+    etcd_port: int = 2379
+    is_replicated: bool = False
+    """Whether other servers may share the store; found out at the start."""
+    snapshot_schedule_cron: str = ""
+    snapshot_retention: int = 5
     cluster_cidr: str = "10.244.0.0/16"
     """Pods' addresses: a CIDR, in dual-stack clusters a comma and one of the other family after it."""
     service_cidr: str = "10.96.0.0/16"
@@ -85,6 +99,17 @@ class ServerOptions:
     """The cloud provider's URL; "" for none."""
 
     @property
+    def peer_port(self) -> int:
+        """Where servers talk to each other."""
+        return self.port + 1
+
+    @property
+    def snapshot_schedule(self) -> str:
+        """When snapshots are taken, as cron writes it; "": never."""
+        schedule = self.snapshot_schedule_cron or ("0 */12 * * *" if self.is_replicated else "")
+        return "" if schedule == "off" else schedule
+
+    @property
     def broker_urls(self) -> tuple[str, ...]:
         """Where nodes find the broker."""
         return (self.broker or f"mqtts://{in_url(self.advertise)}:{self.broker_port}",)
@@ -92,7 +117,8 @@ class ServerOptions:
     @property
     def server_ports(self) -> frozenset[int]:
         """The TCP ports of this machine that nodes and users need: the API's and the broker's."""
-        return frozenset({self.port, self.broker_port})
+        shared = (self.peer_port, self.etcd_port, self.etcd_port + 1) if self.is_replicated else ()
+        return frozenset({*shared, self.port, self.broker_port})
 
     @property
     def external_ip_cidrs(self) -> tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...]:

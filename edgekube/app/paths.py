@@ -16,6 +16,10 @@ SNAPSHOT_PATH = "/edgekube/v1/snapshot"
 """The URL path of the API server's route that answers with a snapshot."""
 SNAPSHOT_KEY_PATH = "/edgekube/v1/snapshot-key"
 """The route that answers with the key of snapshots."""
+SCHEDULED_SNAPSHOTS_PATH = "/edgekube/v1/scheduled-snapshots"
+"""The route that lists (GET) and prunes (POST) a server's scheduled snapshots."""
+SERVERS_PATH = "/edgekube/v1/servers"
+"""The route that lists the servers' etcd members; below it `tokens`, `join` and `leave`."""
 ENCRYPTION_PATH = "/edgekube/v1/secrets-encryption"
 """The route that tells of the encryption of Secrets (GET) and replaces its key (POST)."""
 
@@ -43,6 +47,26 @@ class ServerPaths:
     def store(self) -> Path:
         """The embedded store."""
         return self.root / "state.db"
+
+    @property
+    def etcd(self) -> Path:
+        """The data of the server's etcd member."""
+        return self.root / "etcd"
+
+    @property
+    def member(self) -> Path:
+        """The server's place among several; a single one has no such file."""
+        return self.root / "member.json"
+
+    @property
+    def snapshots(self) -> Path:
+        """Scheduled snapshots."""
+        return self.root / "snapshots"
+
+    @property
+    def remote_kubeconfig(self) -> Path:
+        """The administrator's kubeconfig with the virtual IP, if there is one."""
+        return self.root / "remote.kubeconfig"
 
     @property
     def encryption_config(self) -> Path:

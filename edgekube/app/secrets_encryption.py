@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from edgekube.api.errors import Forbidden
+from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.registry.store_keys import prefix_of
@@ -114,9 +114,12 @@ class SecretsEncryption:
         """Finish what was interrupted, then replace the key when old values may be on the disk; until cancelled."""
         if len(self._keys) > 1:
             await self._finish()
+        await self._rotate_regularly()
+
+    async def _rotate_regularly(self) -> None:
         while True:
             await asyncio.sleep(ROTATION_SECONDS)
-            if self.store.outdated and not self._is_recent(self._kept):
+            if (self.store.outdated or len(self._keys) > 1) and not self._is_recent(self._kept):
                 try:
                     await self.rotate()
                 except (StoreError, OSError) as error:
@@ -125,15 +128,19 @@ class SecretsEncryption:
     async def rotate(self) -> int:
         """Encrypt all Secrets with a new key and erase the old one; return how many. Raises StoreError, OSError."""
         async with self._rotating:
-            keys = new_key() | self._keys
             # Both are on the disk before anything is encrypted with the new one.
-            await asyncio.to_thread(write_erasing, self._config, configuration_of(keys))
-            self._keys = keys
-            self.store.cipher = ValueCipher(keys)
+            await self._use(new_key() | self._keys)
             count = await self._finish()
-            if self._kept.exists():
-                await asyncio.to_thread(erase, self._kept)
+            await self._erase_kept()
             return count
+
+    async def _use(self, keys: Keys) -> None:
+        await asyncio.to_thread(write_erasing, self._config, configuration_of(keys))
+        self._keys, self.store.cipher = keys, ValueCipher(keys)
+
+    async def _erase_kept(self) -> None:
+        if self._kept.exists():
+            await asyncio.to_thread(erase, self._kept)
 
     @staticmethod
     def _is_recent(path: Path) -> bool:
@@ -142,8 +149,7 @@ class SecretsEncryption:
     async def _finish(self) -> int:
         count = await self.store.reencrypt()
         current = dict([next(iter(self._keys.items()))])
-        await asyncio.to_thread(write_erasing, self._config, configuration_of(current))
-        self._keys, self.store.cipher = current, ValueCipher(current)
+        await self._use(current)
         log.info("%d Secrets are encrypted with the key %s", count, next(iter(current)))
         return count
 
@@ -159,7 +165,10 @@ class SecretsEncryption:
         """Replace the key for an administrator."""
         if refused := refusal(user):
             return refused
-        count = await self.rotate()
+        try:
+            count = await self.rotate()
+        except StoreUnavailable as error:
+            raise ServiceUnavailable(str(error)) from error
         return _json({"keys": list(self._keys), "encrypted": count})
 
 

@@ -20,6 +20,7 @@ from edgekube.app.server_config import (
     hub_transport,
 )
 from edgekube.app.service_notify import ServiceNotifier, is_listening
+from edgekube.store.base import StoreError
 from edgekube.store.open import open_store
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.streams import NodeStreamGateway
@@ -56,6 +57,13 @@ async def _until_signalled(options: ServerOptions) -> None:
 async def serve(options: ServerOptions) -> None:
     """Compose everything and run it until cancelled."""
     paths = ServerPaths(options.data_dir)
+    if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):
+        from edgekube.app.ha import startup  # noqa: PLC0415 - a single server loads none of it
+
+        await startup.serve(options)
+        return
+    if options.virtual_ip:
+        raise StoreError("--virtual-ip moves between several servers: add --cluster-init")
     secret = credentials.prepare(options, paths)
     store = open_store(options.store or f"sqlite:///{paths.store}")
     try:

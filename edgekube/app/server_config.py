@@ -47,7 +47,7 @@ def scheduler_profiles(options: ServerOptions) -> Mapping[str, Plugins] | None:
 def bootstrap_config(options: ServerOptions, secret: Credentials) -> BootstrapConfig:
     """Return what the objects of a new cluster are made from."""
     return BootstrapConfig(
-        address=options.advertise, port=options.port, service_cidr=options.service_cidr.partition(",")[0],
+        address="" if options.is_replicated else options.advertise, port=options.port, service_cidr=options.service_cidr.partition(",")[0],
         client_authority=secret.authorities.client.certificate.decode(),
         front_proxy_authority=secret.authorities.front_proxy.certificate.decode(),
     )  # fmt: skip
@@ -70,6 +70,7 @@ def api_config(options: ServerOptions, secret: Credentials, paths: ServerPaths) 
         account_tokens=ServiceAccountTokenConfig(
             key=secret.service_account_key, issuer=ISSUER, audiences=(ISSUER,)
         ),
+        is_replicated=options.is_replicated,
         auditor=auditor(options),
         anonymous=options.anonymous_auth,
         authenticators=(TokenFileAuthenticator(options.token_auth_file, time.monotonic),)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.authn.user import User
 from edgekube.app.identity_files import read_identity_files
 from edgekube.app.secrets_encryption import SecretsEncryption, refusal
@@ -69,11 +70,18 @@ class Snapshots:
         """Answer with the file's bytes."""
         if refused := refusal(user):
             return refused
+        try:
+            return 200, "application/octet-stream", await self.take()
+        except StoreError as error:
+            raise ServiceUnavailable(str(error)) from error
+
+    async def take(self) -> bytes:
+        """Return a snapshot; raises StoreError."""
         async with self._lock:
             with tempfile.TemporaryDirectory() as folder:
                 path = Path(folder) / "snapshot"
                 await self._encryption.store.snapshot(path)
-                return 200, "application/octet-stream", await asyncio.to_thread(self._sealed, path)
+                return await asyncio.to_thread(self._sealed, path)
 
     async def get_key(
         self, _body: bytes, _headers: Mapping[str, str], user: User | None

@@ -102,10 +102,11 @@ def cgroup_of(options: UpOptions) -> str:
     return f"/{options.name}"
 
 
-def listen(port: int) -> socket.socket:
+def listen(port: int, *, is_shared: bool = False) -> socket.socket:
     """Return the API's listening socket on 127.0.0.1; raises UpError when the port is taken."""
     listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
     try:
         listener.bind(("127.0.0.1", port))
     except OSError as error:

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from edgekube.app.paths import ServerPaths
 from edgekube.cli.hints import command_line
 from edgekube.cli.output import as_yaml
 from edgekube.cli.parsing import UsageError
@@ -39,7 +40,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Print or merge."""
-    source = options.source or options.data_dir / "server" / LOCAL.name
+    paths = ServerPaths(options.data_dir / "server")
+    has_virtual_ip = os.path.exists(paths.remote_kubeconfig)  # noqa: PTH110 - Path.exists raises where we may not look
+    source = options.source or (paths.remote_kubeconfig if has_virtual_ip else paths.kubeconfig)
     text = _read(source)
     merging = options.merge or options.into
     if not (merging or options.server or options.name):

@@ -28,6 +28,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
     up = _action(actions, "up", "start a lab and wait until its nodes are Ready")
     up.add_argument("--nodes", type=int, default=3)
+    up.add_argument("--masters", type=int, default=1, help="three go on when any one is lost; needs etcd")
     up.add_argument("--lan", type=int, default=1, metavar="NUMBER", help="of LANs, joined by a router")
     up.add_argument("--port", type=port_number, default=16443, help="of the API on 127.0.0.1")
     add_network(up)
@@ -141,11 +142,15 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
             raise UsageError(f"{image}: no such file")
     Lab.check_port(directory, options.port)
     check(print)
+    if options.masters > 1:
+        from edgekube.app.ha.etcd_process import find_program  # noqa: PLC0415
+
+        find_program()
     demo.place_image(directory / "images")
     images = (*sorted((directory / "images").glob("*.tar")), *(image.absolute() for image in options.image))
     lab = Lab(
         LabOptions(
-            directory=directory, name=options.name or NAME, nodes=options.nodes, lans=options.lan, port=options.port,
+            directory=directory, name=options.name or NAME, nodes=options.nodes, masters=options.masters, lans=options.lan, port=options.port,
             network=options.network, families=options.families, images=images,
         )
     )  # fmt: skip

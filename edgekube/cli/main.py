@@ -70,6 +70,8 @@ COMMANDS = (
     Command(FLEET, "board", "list, approve, remove, prepare and check boards", "board", needs=NOTHING),
     Command(FLEET, "token", "create, list and delete join tokens for nodes", "token"),
     Command(FLEET, "snapshot", "save the cluster's state to a file, or restore it", "snapshot"),
+    Command(FLEET, "etcd", "list the members of a cluster of several servers, or remove one", "etcd"),
+    Command(FLEET, "store", "move a stopped server's state between the embedded store and etcd", "store", needs=NOTHING, linux=True),
     Command(FLEET, "secrets-encrypt", "show or replace the key that Secrets are encrypted with on the server's disk", "secrets_encrypt"),
     Command(OTHER, "completion", "print the completion script for a shell", "completion", needs=NOTHING),
     Command(OTHER, "version", "print the client and server version", "version"),

@@ -4,6 +4,8 @@ import argparse
 from pathlib import Path
 
 from edgekube.app.options import BROKER_PORT, ServerOptions
+from edgekube.app.paths import ServerPaths
+from edgekube.cli import server_ha_flags
 from edgekube.cli.machine import NETWORKS, own_address, start_logging
 from edgekube.cli.parsing import UsageError, dns_label, port_number
 
@@ -34,16 +36,15 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--broker-port", type=port_number, default=BROKER_PORT, help="of the MQTT broker this server starts"
     )
     parser.add_argument(
-        "--store", default="", metavar="URL", help="default: an embedded store below --data-dir"
+        "--store",
+        default="",
+        metavar="URL",
+        help="etcd://a,b,c?cacert=FILE&cert=FILE&key=FILE; default: an embedded store below --data-dir",
     )
     parser.add_argument(
         "--scheduler-config", type=Path, metavar="FILE", help="a KubeSchedulerConfiguration with profiles"
     )
-    parser.add_argument(
-        "--leader-elect",
-        action="store_true",
-        help="other servers share the store: only the elected one controls",
-    )
+    server_ha_flags.add(parser)
     parser.add_argument("--token-auth-file", type=Path, metavar="FILE", help="lines of token,user,uid,groups")
     parser.add_argument(
         "--no-ingress",
@@ -112,6 +113,14 @@ def run(options: argparse.Namespace) -> int:
     from edgekube.app import server  # noqa: PLC0415
 
     start_logging(verbose=options.verbose)
+    if options.cluster_reset:
+        from edgekube.app.ha import migration  # noqa: PLC0415
+
+        migration.reset(ServerPaths(options.data_dir))
+        print(
+            "this server is the only member now; start it without --cluster-reset. The others join it empty when they return"
+        )
+        return 0
     return server.run(options_of(options))
 
 
@@ -121,7 +130,9 @@ def options_of(options: argparse.Namespace) -> ServerOptions:
     values["bind"] = tuple(options.bind) or ServerOptions().bind
     values["advertise"] = options.advertise or own_address(ipv6=":" in options.cluster_cidr.partition(",")[0])
     values["settled"] = bool(options.advertise)
+    values["tls_san"] = tuple(options.tls_san)
     wish = ServerOptions(**values)
+    server_ha_flags.check(wish)
     try:
         _ = wish.cluster_cidrs
     except ValueError as error:

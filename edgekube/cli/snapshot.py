@@ -4,9 +4,10 @@ import argparse
 import os
 from pathlib import Path
 
-from edgekube.app.paths import RUN, SNAPSHOT_KEY_PATH, SNAPSHOT_PATH
+from edgekube.app.paths import RUN, SCHEDULED_SNAPSHOTS_PATH, SNAPSHOT_KEY_PATH, SNAPSHOT_PATH
 from edgekube.cli.hints import command_line
 from edgekube.cli.lab import LABS
+from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import LOCAL, kubeconfig_files, open_session
 
@@ -14,8 +15,8 @@ from edgekube.cli.session import LOCAL, kubeconfig_files, open_session
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     parser.add_argument(
-        "action", choices=("save", "restore", "undo", "key"),
-        help="save to a file; restore a file into a stopped server; undo the last restore; print the key of snapshots",
+        "action", choices=("save", "restore", "undo", "key", "ls", "prune"),
+        help="save to a file; restore a file into a stopped server; undo the last restore; print the key of snapshots; list or prune the scheduled ones of the server that answers",
     )  # fmt: skip
     parser.add_argument("file", nargs="?", type=Path, help="encrypted: another machine needs the key, too")
     parser.add_argument(
@@ -29,6 +30,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--force", action="store_true", help="for restore: replace the state of another cluster, too"
     )
+    parser.add_argument(
+        "--snapshot-retention",
+        type=int,
+        metavar="NUMBER",
+        help="for prune: how many stay; default: as the server has it",
+    )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -37,11 +44,27 @@ def run(options: argparse.Namespace) -> int:
         with open_session(options) as session:
             print(session.client.request("GET", SNAPSHOT_KEY_PATH).decode(), end="")
         return 0
+    if options.action in {"ls", "prune"}:
+        return _scheduled(options)
     if options.action == "undo":
         return _undo(options)
     if options.file is None:
         raise UsageError(f"name the file: edgekube snapshot {options.action} FILE")
     return _save(options) if options.action == "save" else _restore(options)
+
+
+def _scheduled(options: argparse.Namespace) -> int:
+    with open_session(options) as session:
+        if options.action == "prune":
+            for name in session.client.send(
+                "POST", SCHEDULED_SNAPSHOTS_PATH, {"retention": options.snapshot_retention}
+            )["deleted"]:
+                print(f'snapshot "{name}" deleted')
+            return 0
+        found = session.get(SCHEDULED_SNAPSHOTS_PATH)["snapshots"]
+    columns = ["NAME", "LOCATION", "SIZE", "CREATED"]
+    print_table(columns, [[str(each[column.lower()]) for column in columns] for each in found])
+    return 0
 
 
 def _save(options: argparse.Namespace) -> int:
@@ -65,10 +88,11 @@ def _save(options: argparse.Namespace) -> int:
 
 def _restore(options: argparse.Namespace) -> int:
     from edgekube.app import restore  # noqa: PLC0415 - needs Linux
+    from edgekube.app.ha import migration  # noqa: PLC0415
     from edgekube.app.paths import ServerPaths  # noqa: PLC0415
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
-    with restore.opened(paths, options.file, options.key_file) as snapshot:
+    with restore.opened(paths, options.file, options.key_file) as snapshot, migration.restoring(paths):
         replaced = restore.check(paths, snapshot.state, force=options.force)
         if paths.store.exists():
             print(
@@ -86,6 +110,7 @@ def _restore(options: argparse.Namespace) -> int:
 
 def _undo(options: argparse.Namespace) -> int:
     from edgekube.app import restore  # noqa: PLC0415 - needs Linux
+    from edgekube.app.ha import migration  # noqa: PLC0415
     from edgekube.app.paths import ServerPaths  # noqa: PLC0415
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
@@ -95,7 +120,8 @@ def _undo(options: argparse.Namespace) -> int:
     print(
         f"replacing the state of the cluster in {paths.root} by the one before the last restore", flush=True
     )
-    restore.put_back(paths, restore.kept_snapshot(paths))
+    with migration.restoring(paths):
+        restore.put_back(paths, restore.kept_snapshot(paths))
     print(f"the state before the last restore is back in {paths.root}; start the server")
     return 0
 

@@ -7,6 +7,7 @@ import ssl
 from datetime import UTC, datetime, timedelta
 
 from edgekube.api.join_tokens import NODE_NAMES, SERIALS, USED_BY, USES, TokenTerms
+from edgekube.cli import etcd
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, duration
 from edgekube.cli.session import Session, open_session
@@ -45,13 +46,23 @@ def add(parser: argparse.ArgumentParser) -> None:
         metavar="NUMBER",
         help="only for the board with this serial number; may be repeated",
     )
+    parser.add_argument(
+        "--role",
+        choices=("agent", "server"),
+        default="agent",
+        help="who joins with it; a server gets all keys of the cluster",
+    )
     parser.add_argument("--description", default="made by edgekube token create", metavar="TEXT")
 
 
 def run(options: argparse.Namespace) -> int:
     """Create, list or delete join tokens."""
     with open_session(options) as session:
-        if options.action == "create":
+        if options.action == "create" and options.role == "server":
+            if options.uses is not None or options.node_name or options.serial:
+                raise UsageError("--uses, --node-name and --serial limit tokens of agents only; use --ttl")
+            print(etcd.call(session, "tokens", {"seconds": options.ttl, "description": options.description}))
+        elif options.action == "create":
             print(_create(session, options))
         elif options.action == "ca-hash":
             print(f"edge1::{authority_hash(session)}")

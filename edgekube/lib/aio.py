@@ -5,7 +5,7 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 log = logging.getLogger(__name__)
 
@@ -87,3 +87,67 @@ class DaemonThreads:
         self._hanging[key] -= 1
         if not self._hanging[key]:
             del self._hanging[key]
+
+
+async def race(*works: Coroutine[Any, Any, T]) -> T:
+    """Return or raise what the first to end does; the others are cancelled, and have ended by then."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return next(task for task in tasks if task.done()).result()
+    finally:
+        await drop(*tasks)
+
+
+class Signal:
+    """Wakes those who wait for a condition: asyncio.Condition without the lock."""
+
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+
+    def notify(self) -> None:
+        """Have all who wait test their conditions again."""
+        self._event.set()
+        self._event.clear()
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Return as soon as `condition` holds."""
+        while not condition():
+            await self._event.wait()
+
+    async def until_changed(self, read: Callable[[], object], value: object) -> None:
+        """Return as soon as `read` returns something else than `value`."""
+        await self.until(lambda: read() != value)
+
+
+class SharedCall(Generic[T]):
+    """
+    One call at a time for many callers: each gets the result of a call that began after it asked.
+
+    An error goes to all who wait, so that nobody waits for two time-outs.
+    """
+
+    def __init__(self, call: Callable[[], Coroutine[Any, Any, T]]) -> None:
+        self._call = call
+        self._task: asyncio.Task[T] | None = None
+        self._has_begun = False
+
+    async def __call__(self) -> T:
+        """Return the result."""
+        if self._task is not None and self._has_begun and not self._task.done():
+            await asyncio.shield(self._task)
+        if self._task is None or self._task.done():
+            self._has_begun = False
+            self._task = asyncio.create_task(self._run())
+            # Its callers may all be gone by then.
+            self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return await asyncio.shield(self._task)
+
+    async def cancel(self) -> None:
+        """End the call under way."""
+        if self._task is not None:
+            await drop(self._task)
+
+    async def _run(self) -> T:
+        self._has_begun = True
+        return await self._call()

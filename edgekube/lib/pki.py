@@ -76,6 +76,8 @@ class Subject:
     hosts: tuple[str, ...] = ()
     uid: str = ""
     serial: str = ""
+    is_peer: bool = False
+    """Whether a server is a client of its like, too, as etcd's members are."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -302,7 +304,10 @@ def _sign(
     builder = (
         _builder(_name(subject), issuer.subject, public, begin, end, serial_number=serial_number)
         .add_extension(_key_usage("digital_signature"), critical=True)
-        .add_extension(x509.ExtendedKeyUsage([usage]), critical=False)
+        .add_extension(
+            x509.ExtendedKeyUsage([usage, ExtendedKeyUsageOID.CLIENT_AUTH] if subject.is_peer else [usage]),
+            critical=False,
+        )
     )
     return _signed(builder, authority, _alternatives(subject.hosts))
 

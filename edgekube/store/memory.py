@@ -62,10 +62,7 @@ class MemoryStore:
         check_revision(key, current, expected)
         revision = self._feed.revision + 1
         record = Record(key, value, revision, current.create_revision if current else revision)
-        if current is None:
-            insort(self._keys, key)
-        self._records[key] = record
-        self._feed.publish([StoreEvent(record, current)], revision)
+        self.apply(StoreEvent(record, current))
         return record
 
     async def delete(self, key: str, *, expected: int, durability: Durability = Durability.DURABLE) -> Record:
@@ -75,10 +72,26 @@ class MemoryStore:
         current = check_existing(key, self._records.get(key), expected)
         revision = self._feed.revision + 1
         record = Record(key, current.value, revision, current.create_revision)
-        del self._records[key]
-        del self._keys[bisect_left(self._keys, key)]
-        self._feed.publish([StoreEvent(record, current, deleted=True)], revision)
+        self.apply(StoreEvent(record, current, deleted=True))
         return record
+
+    def apply(self, event: StoreEvent) -> None:
+        """Make a change that was decided already, here or in the store of which this is a copy."""
+        record, key = event.record, event.record.key
+        previous = self._records.get(key)
+        if event.deleted:
+            del self._records[key], self._keys[bisect_left(self._keys, key)]
+        else:
+            if previous is None:
+                insort(self._keys, key)
+            self._records[key] = record
+        self._feed.publish([StoreEvent(record, previous, event.deleted)], record.revision)
+
+    def replace(self, page: RecordPage) -> None:
+        """Become a copy of another store; watches end with Compacted."""
+        self._records = {record.key: record for record in page.records}
+        self._keys = sorted(self._records)
+        self._feed.restart(page.revision)
 
     def watch(self, prefix: str, *, after: int) -> AsyncIterator[Sequence[StoreEvent]]:
         """Yield batches of changes after revision `after`."""

@@ -78,6 +78,16 @@ class WatchHistory:
             watcher.waiting.append(change)
         watcher.wake.set()
 
+    def restart(self, revision: int) -> None:
+        """Go on at `revision` without knowing what led there: every watch ends with Compacted."""
+        self.revision = self.compacted_revision = revision
+        self._history.clear()
+        self._bytes = 0
+        for watchers in self._watchers.values():
+            for watcher in watchers:
+                watcher.lagging = True
+                watcher.wake.set()
+
     def close(self) -> None:
         """End every watch."""
         self._closed = True

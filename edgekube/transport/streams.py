@@ -67,9 +67,9 @@ class _StreamMultiplexer:
         if state is ConnectionState.DISCONNECTED:
             self._abort_streams("connection lost")
 
-    def _abort_streams(self, reason: str, *, node: str = "") -> None:
-        for (name, _), line in tuple(self._streams.items()):
-            if node in {"", name}:
+    def _abort_streams(self, reason: str, *, node: str = "", prefix: str = "") -> None:
+        for (name, stream), line in tuple(self._streams.items()):
+            if node in {"", name} and stream.startswith(prefix):
                 line.abort(reason)
 
     def _reset_unknown_stream(self, topic: str, frame: Frame) -> None:
@@ -97,12 +97,14 @@ class NodeStreamGateway(_StreamMultiplexer):
 
     def __init__(
         self, transport: Transport, topics: Topics, *, is_connected: Callable[[str], bool] | None = None,
-        open_timeout: float = OPEN_TIMEOUT_SECONDS,
+        open_timeout: float = OPEN_TIMEOUT_SECONDS, prefix: str = "",
     ) -> None:  # fmt: skip
         super().__init__(transport)
         self._topics = topics
         self._is_connected = is_connected or (lambda _node: True)
         self._open_timeout = open_timeout
+        self._prefix = prefix
+        """What its streams' ids begin with, and its will says: other servers' streams are left alone."""
         transport.subscribe(topics.stream_from_node("+", "+"), self._handle_message)
         transport.subscribe(
             topics.node_will("+"), lambda message: self.node_disconnected(node_of(message.topic))
@@ -112,7 +114,7 @@ class NodeStreamGateway(_StreamMultiplexer):
         """Open a stream; raises ServiceUnavailable when the node is away, Timeout if it does not answer."""
         if not self._is_connected(node):
             raise ServiceUnavailable(f"node {node} is not connected")
-        stream = secrets.token_hex(8)
+        stream = self._prefix + secrets.token_hex(8)
         line = self._add_stream((node, stream), self._topics.stream_to_node(node, stream))
         try:
             await line.send_frame(FrameType.OPEN, data=msgspec.msgpack.encode(request))
@@ -139,7 +141,7 @@ class NodeStreamGateway(_StreamMultiplexer):
             return
         if line is not None:
             line.handle_frame(frame)
-        else:
+        elif stream.startswith(self._prefix):
             self._reset_unknown_stream(self._topics.stream_to_node(node, stream), frame)
 
 
@@ -150,7 +152,10 @@ class StreamServer(_StreamMultiplexer):
         super().__init__(transport)
         self._topics, self._node, self._handler = topics, node, handler
         transport.subscribe(topics.stream_to_node(node, "+"), self._handle_message)
-        transport.subscribe(topics.hub_will, lambda _message: self._abort_streams("the master went away"))
+        transport.subscribe(
+            topics.hub_will,
+            lambda will: self._abort_streams("the master went away", prefix=will.payload.decode()),
+        )
 
     def _handle_message(self, message: Message) -> None:
         stream, frame = stream_of(message.topic), decode_frame(message)

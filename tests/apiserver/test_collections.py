@@ -222,7 +222,7 @@ async def test_a_list_that_expired_can_be_taken_up_again(api, config_map):
     for number in range(4):
         await api.post(MAPS, config_map(f"c{number}"))
     first = await api.get(f"{MAPS}?limit=2")
-    cache = api.server._caches.of(api.server.scheme.by_path("", "v1", "configmaps"))
+    cache = api.server.caches.of(api.server.scheme.by_path("", "v1", "configmaps"))
     cache.floor = cache.revision + 1
     status = await api.get(f"{MAPS}?limit=2&continue={first['metadata']['continue']}", 410)
     assert status["reason"] == "Expired"

@@ -136,7 +136,7 @@ async def test_objects_are_there_and_answers_name_them(api):
 
 
 async def test_a_gate_lets_quiet_clients_pass(api):
-    dispatcher = FlowDispatcher(api.server._caches, seats=13)  # One seat for the level of everybody.
+    dispatcher = FlowDispatcher(api.server.caches, seats=13)  # One seat for the level of everybody.
     served = []
 
     async def ask(name):
@@ -156,7 +156,7 @@ async def test_a_gate_lets_quiet_clients_pass(api):
 
 
 async def test_who_waits_too_long_is_told_to_come_again(api):
-    dispatcher = FlowDispatcher(api.server._caches, seats=13, patience=0.01)
+    dispatcher = FlowDispatcher(api.server.caches, seats=13, patience=0.01)
     seat = dispatcher.classify(User("joe", (KNOWN,)), PODS)
     while seat.level.try_start():
         pass

@@ -1,6 +1,7 @@
 """What every store promises."""
 
 import asyncio
+import os
 import tempfile
 from contextlib import aclosing
 from pathlib import Path
@@ -8,7 +9,14 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import (
+    Bundle,
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    rule,
+    run_state_machine_as_test,
+)
 
 from edgekube.api.resource import Durability
 from edgekube.store.base import (
@@ -22,6 +30,7 @@ from edgekube.store.base import (
 from edgekube.store.encryption import EncryptedStore, ValueCipher
 from edgekube.store.memory import MemoryStore
 from edgekube.store.sqlite import SqliteStore
+from etcd_cluster import running_etcd
 
 HISTORY = 20
 
@@ -41,9 +50,24 @@ def encrypted(folder):
 ADAPTERS = {"memory": memory, "sqlite": sqlite, "encrypted": encrypted}
 
 
-@pytest.fixture(params=ADAPTERS)
-async def store(request, tmp_path):
-    store = ADAPTERS[request.param](tmp_path)
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory):
+    """One member; `make masters` asks for three."""
+    with running_etcd(tmp_path_factory.mktemp("etcd"), int(os.environ.get("ETCD_MEMBERS", "1"))) as cluster:
+        yield cluster
+
+
+@pytest.fixture(params=[*ADAPTERS, "etcd"])
+def open_store(request):
+    if request.param == "etcd":
+        etcd = request.getfixturevalue("etcd")
+        return lambda _folder: etcd.store(changes=HISTORY)
+    return ADAPTERS[request.param]
+
+
+@pytest.fixture
+async def store(open_store, tmp_path):
+    store = open_store(tmp_path)
     yield store
     await store.close()
 
@@ -266,10 +290,10 @@ async def test_watch_can_be_cancelled(store):
 
 async def test_concurrent_writers_are_told_in_order(store):
     """Every change is seen once, in order of revision, and answers agree with the events."""
-    seen = []
+    seen, start = [], await store.revision()
 
     async def watch():
-        async for batch in store.watch("/a/", after=1):
+        async for batch in store.watch("/a/", after=start):
             seen.extend(batch)
 
     async def write(index):
@@ -526,3 +550,10 @@ TestMemoryStateful = StoreMachine.TestCase
 TestMemoryStateful.settings = CHECKS
 TestSqliteStateful = SqliteMachine.TestCase
 TestSqliteStateful.settings = settings(CHECKS, max_examples=15)
+
+
+def test_etcd_against_the_model(etcd):
+    class EtcdMachine(StoreMachine):
+        open_store = staticmethod(lambda _folder: etcd.store(changes=HISTORY))
+
+    run_state_machine_as_test(EtcdMachine, settings=settings(CHECKS, max_examples=5 * len(etcd.members) ** 2))

@@ -8,6 +8,7 @@ Service any more, and removed after it.
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from datetime import timedelta
@@ -67,6 +68,7 @@ class ServiceAddressAllocation:
     async def load(self, services: Iterable[Tree]) -> None:
         """Mark the addresses of stored Services as allocated, and repair their IPAddress objects."""
         services = tuple(services)
+        self.forget()
         for service in services:
             for address in addresses_of(service):
                 self.ranges.allocate(address)
@@ -74,6 +76,11 @@ class ServiceAddressAllocation:
                 self.allocated_ports.allocate(port)
         # Nothing is under way yet.
         await self.address_registry.repair(services, utcnow(), timedelta())
+
+    def forget(self) -> None:
+        """Take nothing for allocated: another server allocates now."""
+        self.ranges.retain((), math.inf)
+        self.allocated_ports.retain((), math.inf)
 
     async def repair(self, services: Callable[[], Awaitable[Iterable[Tree]]]) -> None:
         """Release leaked addresses every few minutes, until cancelled."""

@@ -54,6 +54,8 @@ class WatchCache:
         self.prefix = prefix
         self.ready = asyncio.Event()
         self.revision = 0
+        self.progress = 0
+        """A revision of the store that the cache is known to show, where there are several servers."""
         self.floor = 0
         """The oldest revision a watch may start after."""
         self.told = 0
@@ -98,7 +100,8 @@ class WatchCache:
         chosen = WatchFilter(namespace, "", labels, fields)
         start, end = self._range(chosen)
         paths: Sequence[str] = self._paths
-        at = min(at, self.revision)
+        newest = max(self.revision, self.progress)
+        at = min(at, newest)
         past = self._past(at) if at else {}
         if past:
             others = (path for path in past if not namespace or path.startswith(f"{namespace}/"))
@@ -107,9 +110,9 @@ class WatchCache:
         if after:
             start = max(start, bisect_right(paths, after))
         if not past and not limit and labels.empty and fields.empty:
-            return ListPage(self._listed[start:end], at or self.revision)
+            return ListPage(self._listed[start:end], at or newest)
         forms = CacheSnapshot(self._entries, past)
-        return select_page(forms, paths[start:end], chosen, limit=limit, revision=at or self.revision)
+        return select_page(forms, paths[start:end], chosen, limit=limit, revision=at or newest)
 
     def _range(self, chosen: WatchFilter) -> tuple[int, int]:
         """Return the part of the paths that a filter can match."""
@@ -212,6 +215,7 @@ class WatchCache:
                 await self._follow()
             except Compacted:
                 log.info("%s: watch expired (revision compacted); listing again", self.prefix)
+                self.ready.clear()
                 listed = False
             except StoreUnavailable as error:
                 log.warning("%s: watch failed: %s; retrying in %g s", self.prefix, error, RETRY_SECONDS)

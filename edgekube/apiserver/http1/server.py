@@ -84,6 +84,7 @@ class HttpServer:
             max_line_size=REQUEST_LINE_LIMIT,
         )
         self.protocols = ConnectionManager(self, full)
+        self._watching: set[asyncio.Transport] = set()
         self._writes: set[asyncio.Task[Response]] = set()
 
     async def close(self) -> None:
@@ -91,6 +92,11 @@ class HttpServer:
         if self._writes:
             await asyncio.wait(self._writes)
         await self.protocols.close()
+
+    def end_watches(self) -> None:
+        """Close the connections of all watches: this server no longer hears of changes."""
+        for transport in tuple(self._watching):
+            transport.abort()
 
     def plain(self, method: str, path: str) -> bool:
         """Whether a request's response is neither a stream nor an extra route's."""
@@ -178,7 +184,7 @@ class HttpServer:
         if requested_protocol(raw).lower() == "websocket":
             from edgekube.apiserver.http1 import websocket  # noqa: PLC0415 - for browsers only
 
-            async with self._followed(events):
+            async with self._followed(events, raw.transport):
                 return await websocket.send_events(raw, events, text="json" in content_type)
         headers = {"Content-Type": content_type, CACHE_CONTROL[0]: CACHE_CONTROL[1]}
         answer = web.StreamResponse(headers=headers)
@@ -201,7 +207,7 @@ class HttpServer:
                 log.warning("watch of %s by %s: closed, the client does not read events", path, peer)
                 transport.abort()
 
-        async with self._followed(events):
+        async with self._followed(events, transport):
             if isinstance(events, WatchStream):
                 events.deliver_to(write)
             async for batch in events:
@@ -210,12 +216,15 @@ class HttpServer:
                     return
 
     @asynccontextmanager
-    async def _followed(self, events: Events) -> AsyncIterator[None]:
+    async def _followed(self, events: Events, transport: asyncio.Transport | None) -> AsyncIterator[None]:
         self._metrics.watchers += 1
+        if transport is not None:
+            self._watching.add(transport)
         try:
             yield
         finally:
             self._metrics.watchers -= 1
+            self._watching -= {transport}
             await close(events)
 
 

@@ -17,7 +17,9 @@ SERVER_USER = User("system:apiserver", (MASTERS,))
 class KubeletEndpoints:
     """Answers /pods, /stats/summary, /metrics and /healthz for every node; needs `get nodes/proxy`."""
 
-    def __init__(self, handler: ApiHandler, summaries: Callable[[str], bytes | None]) -> None:
+    def __init__(
+        self, handler: ApiHandler, summaries: Callable[[str], bytes | Awaitable[bytes | None] | None]
+    ) -> None:
         self._handler, self._summaries = handler, summaries
         self._pages: Mapping[str, Callable[[str], Awaitable[Response]]] = {
             "healthz": self._health,
@@ -53,18 +55,22 @@ class KubeletEndpoints:
         return await self._get("/api/v1/pods", {"fieldSelector": f"spec.nodeName={node}"})
 
     async def _summary(self, node: str) -> Response:
-        return Response(body=self._newest(node))
+        return Response(body=await self._newest(node))
 
     async def _resources(self, node: str) -> Response:
-        return await metrics_response(metrics.resources(msgspec.json.decode(self._newest(node))))
+        return await metrics_response(metrics.resources(msgspec.json.decode(await self._newest(node))))
 
     async def _cadvisor(self, node: str) -> Response:
         pods = msgspec.json.decode((await self._pods(node)).body)["items"]
         statuses = metrics.container_statuses(pods)
-        return await metrics_response(metrics.cadvisor(msgspec.json.decode(self._newest(node)), statuses))
+        return await metrics_response(
+            metrics.cadvisor(msgspec.json.decode(await self._newest(node)), statuses)
+        )
 
-    def _newest(self, node: str) -> bytes:
+    async def _newest(self, node: str) -> bytes:
         summary = self._summaries(node)
+        if isinstance(summary, Awaitable):
+            summary = await summary
         if summary is None:
             raise ServiceUnavailable(f"node {node} has not reported what it uses yet")
         return summary

@@ -37,6 +37,9 @@ class EventRetention:
         self._sizes: dict[str, int] = {}
         self._size = 0
 
+    def __contains__(self, key: Key) -> bool:
+        return key in self._namespaces.get(key.namespace, ())
+
     def add(self, key: Key, revision: int, size: int) -> dict[Key, int]:
         """Note a written Event; return those to delete, with their revisions."""
         now = self._clock()

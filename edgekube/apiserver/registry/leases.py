@@ -36,16 +36,24 @@ def _without_renewal(lease: Tree) -> Tree:
     return {**lease, "spec": spec}
 
 
+def renew_if_held(lease: Tree, now: datetime) -> bool:
+    """Renew a Lease in place; False if nobody holds it, or it is a node's."""
+    meta, spec = lease["metadata"], lease.get("spec") or {}
+    if not spec.get("holderIdentity") or meta["namespace"] == NODE_LEASES:
+        return False
+    renewed = spec.get("renewTime")
+    if not renewed or parse(renewed) < now:
+        spec["renewTime"] = format_micro_time(now.timestamp())
+    return True
+
+
 async def renew_held_leases(storage: ObjectStorage, now: datetime) -> None:
     """Renew the Leases that somebody held when the server ended; call before any request is answered."""
     for stored in await storage.list_stored(LEASES, ""):
         lease = stored.tree()
-        meta, spec = lease["metadata"], lease.get("spec") or {}
-        if not spec.get("holderIdentity") or meta["namespace"] == NODE_LEASES:
+        if not renew_if_held(lease, now):
             continue
-        renewed = spec.get("renewTime")
-        if not renewed or parse(renewed) < now:
-            spec["renewTime"] = format_micro_time(now.timestamp())
+        meta = lease["metadata"]
         # Written even if the clock is behind: what was read before the crash must not pass for current.
         try:
             with suppress(RevisionMismatch):

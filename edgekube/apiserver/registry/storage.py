@@ -110,9 +110,7 @@ class ObjectStorage:
             raise
         self._caches.record_write(row, record.revision)
         if row is EVENTS:
-            for gone, revision in self._events.add(key, record.revision, len(value)).items():
-                with suppress(RevisionMismatch):  # Written again meanwhile, or deleted.
-                    await self.remove(row, gone, expected=revision)
+            await self._retain_event(key, record.revision, size=len(value))
         return StoredObject(with_revision(value, record.revision), record.revision)
 
     async def remove(self, row: AnyResource, key: Key, *, expected: int) -> int:
@@ -127,6 +125,19 @@ class ObjectStorage:
         if row is EVENTS:
             self._events.discard(key)
         return record.revision
+
+    async def adopt_events(self) -> None:
+        """Let the Events that other servers wrote expire here, too: those may be gone."""
+        for entry in sorted(
+            (await self._caches.fresh(EVENTS)).page().entries, key=lambda each: each.revision
+        ):
+            if entry.key not in self._events:
+                await self._retain_event(entry.key, entry.revision, size=len(entry.raw))
+
+    async def _retain_event(self, key: Key, revision: int, *, size: int) -> None:
+        for gone, expected in self._events.add(key, revision, size).items():
+            with suppress(RevisionMismatch):  # Written again meanwhile, or deleted.
+                await self.remove(EVENTS, gone, expected=expected)
 
     def _lost(self, row: AnyResource, current: Record | None) -> None:
         """After a conflict, make the next read wait for the revision that won."""

@@ -12,14 +12,17 @@ from edgekube.app.lab import link_setup
 from edgekube.app.lab.machine_links import SWITCH, MachineLinks
 from edgekube.app.lab.machines import AT_ONCE, Machines
 from edgekube.app.lab.state import MachineState, StateFile
-from edgekube.app.lab.topology import NODE_INTERFACE, LabError, LabOptions, Role
+from edgekube.app.lab.topology import NODE_INTERFACE, LabError, LabOptions, Role, virtual_ip
 from edgekube.app.node_options import SHARED_DISK
 from edgekube.app.options import family_flags, in_url
-from edgekube.app.paths import ServerPaths
+from edgekube.app.paths import SERVERS_PATH, ServerPaths
 from edgekube.app.up import Api, listen, wait_for
 from edgekube.client import kubeconfig
+from edgekube.lib.files import write_atomic
 
 PROGRAM = (sys.executable, "-m", "edgekube.cli.main")
+SERVER_TOKEN = "server-token"  # noqa: S105 - a file's name
+JOIN_SECONDS = 120.0
 IDLE = (("idle", ("sleep", "infinity")),)
 
 
@@ -43,21 +46,36 @@ class Lab:
     @classmethod
     def remains(cls, directory: Path, name: str) -> "Lab":
         """Return what is left in `directory` of a lab of which no state says anything: good for `down` alone."""
-        nodes, lans = (len(list(directory.glob(f"{role}[0-9]*"))) for role in (Role.NODE, Role.CLIENT))
-        return cls(LabOptions(directory=directory, name=name, nodes=max(nodes, 1), lans=max(lans, 1)))
+        nodes, lans, more = (
+            len(list(directory.glob(f"{role}[0-9]*"))) for role in (Role.NODE, Role.CLIENT, Role.MASTER)
+        )
+        return cls(
+            LabOptions(
+                directory=directory, name=name, nodes=max(nodes, 1), masters=1 + more, lans=max(lans, 1)
+            )
+        )
 
     @staticmethod
     def check_port(directory: Path, port: int) -> None:
         """Raise UpError if the lab's master is still to be started and its port is taken; nothing has changed then."""
         state = StateFile(directory).read()
-        master = state.machines["master"].handle if state is not None else None
-        if master is None or not sandbox.alive(master):
+        masters = (
+            [each.handle for name, each in state.machines.items() if name.startswith(Role.MASTER)]
+            if state
+            else []
+        )
+        if not any(master and sandbox.alive(master) for master in masters):
             listen(port).close()
 
     @property
     def names(self) -> tuple[str, ...]:
         """The nodes."""
         return tuple(place.name for place in self.places.values() if place.role is Role.NODE)
+
+    @property
+    def masters(self) -> tuple[str, ...]:
+        """The servers."""
+        return tuple(place.name for place in self.places.values() if place.role is Role.MASTER)
 
     @property
     def clients(self) -> tuple[str, ...]:
@@ -67,7 +85,11 @@ class Lab:
     @property
     def server_paths(self) -> ServerPaths:
         """The master's files."""
-        return ServerPaths(self._machines.folder("master") / "server")
+        return self.paths_of("master")
+
+    def paths_of(self, master: str) -> ServerPaths:
+        """Return the files of one of the masters."""
+        return ServerPaths(self._machines.folder(master) / "server")
 
     @property
     def state_path(self) -> Path:
@@ -81,9 +103,12 @@ class Lab:
     def up(self) -> None:
         """Start what does not run and wait until all nodes are Ready."""
         self.check_port(self.options.directory, self.options.port)
-        self.start([name for name in self.places if name not in (SWITCH, *self.names)])
+        joining = [name for name in self.masters[1:] if not self.paths_of(name).member.exists()]
+        self.start([name for name in self.places if name not in (SWITCH, *self.names, *joining)])
         # Nodes that try to join before there is a master only take its processor time.
         wait_for(self.server_paths.kubeconfig.exists, "the master writes its kubeconfig")
+        if joining:
+            self._join_masters(joining)
         self.start(self.names)
         self.wait_ready(self.names)
 
@@ -99,18 +124,18 @@ class Lab:
         self._machines.end_all()
         self._machines.forget(keep=keep)
 
-    def start_master(self) -> None:
+    def start_master(self, name: str = "master") -> None:
         """Start the master's machine; raises UpError when the port is taken."""
-        master = self.places["master"].address
-        with listen(self.options.port) as listener:
+        master = self.places[name].address
+        with listen(self.options.port, is_shared=self.options.masters > 1) as listener:
             server = (
-                *PROGRAM, "server", "--data-dir", str(self.server_paths.root), "--cluster", self.options.name,
+                *PROGRAM, "server", "--data-dir", str(self.paths_of(name).root), "--cluster", self.options.name,
                 "--listen-fd", str(listener.fileno()), "--advertise", master, "--external-port", str(self.options.port),
                 "--bind", "127.0.0.1", "--bind", master, "--network", self.options.network,
-                *family_flags(self.options.families),
+                *family_flags(self.options.families), *self._member_flags(name),
             )  # fmt: skip
-            self._machines.start("master", (("server", server),), listener.fileno())
-        self.plug("master")
+            self._machines.start(name, (("server", server),), listener.fileno())
+        self.plug(name)
 
     def start_node(self, node: str, *, plugged: bool = True) -> None:
         """Start a node's machine (again, after a power cut); without its cable if not `plugged`."""
@@ -193,7 +218,7 @@ class Lab:
             return
         role = self._machines.place(machine).role
         if role is Role.MASTER:
-            self.start_master()
+            self.start_master(machine)
         elif role is Role.NODE:
             self.start_node(machine)
         elif role is Role.SWITCH:
@@ -204,6 +229,27 @@ class Lab:
             self.plug(machine)
             if role is Role.ROUTER:
                 link_setup.forward(self._machines.pid(machine))
+
+    def _member_flags(self, master: str) -> tuple[str, ...]:
+        if self.options.masters == 1:
+            return ()
+        address, token = virtual_ip(self.options), self._machines.folder("master") / SERVER_TOKEN
+        if master == "master" and (self.server_paths.member.exists() or not token.exists()):
+            return "--cluster-init", "--virtual-ip", address
+        return "--server", f"https://{in_url(address)}:6443", "--token-file", str(token)
+
+    def _join_masters(self, masters: Sequence[str]) -> None:
+        api = self.api()
+        wait_for(api.ready, "the first master is ready")
+        token = api.json("POST", f"{SERVERS_PATH}/tokens", {"seconds": 0, "description": "the lab's"})
+        write_atomic(self._machines.folder("master") / SERVER_TOKEN, f"{token}\n".encode())
+        self.start(masters)
+        for name in masters:
+            wait_for(
+                (self.paths_of(name).broker / "mosquitto.conf").exists,
+                f"{name} has joined",
+                patience=JOIN_SECONDS,
+            )
 
     def _place_images(self, folder: Path) -> None:
         for image in self.options.images:

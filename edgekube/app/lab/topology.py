@@ -11,7 +11,8 @@ NETWORKS = tuple(f"10.{50 + number}.0" for number in range(4))
 NETWORKS6 = tuple(f"fd00:50:{number}" for number in range(4))
 """The same of IPv6: the first three groups."""
 ROUTER_HOST, FIRST_NODE, CLIENT_HOST = 1, 10, 250
-MOST_NODES = 100
+FIRST_MASTER, VIRTUAL_HOST = 2, 9
+MOST_NODES, MOST_MASTERS = 100, 5
 NODE_INTERFACE = "eth0"
 
 
@@ -38,6 +39,8 @@ class LabOptions:
     directory: Path
     name: str = "lab"
     nodes: int = 3
+    masters: int = 1
+    """More than one share etcd, the virtual IP, and `port`."""
     lans: int = 1
     port: int = 16443
     """Of the API on the host's 127.0.0.1."""
@@ -106,17 +109,27 @@ def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
         raise LabError(f"a lab has 1 to {MOST_NODES} nodes, not {options.nodes}")
     if not 1 <= options.lans <= len(NETWORKS):
         raise LabError(f"a lab has 1 to {len(NETWORKS)} LANs, not {options.lans}")
+    if not 1 <= options.masters <= MOST_MASTERS:
+        raise LabError(f"a lab has 1 to {MOST_MASTERS} masters, not {options.masters}")
     lans = range(options.lans)
     made = [LabMachine("switch", Role.SWITCH)]
     if options.lans > 1:
         ports = (_cable(f"eth{lan}", f"p-router{lan + 1}", lan, ROUTER_HOST, options) for lan in lans)
         made.append(LabMachine("router", Role.ROUTER, tuple(ports)))
-    made.append(_host("master", Role.MASTER, 0, 2, options))
+    made.extend(
+        _host(f"master{number + 1}" if number else "master", Role.MASTER, 0, FIRST_MASTER + number, options)
+        for number in range(options.masters)
+    )
     for number in range(options.nodes):
         lan = number % options.lans
         made.append(_host(f"node{number + 1}", Role.NODE, lan, FIRST_NODE + number, options))
     made.extend(_host(f"client{lan + 1}", Role.CLIENT, lan, CLIENT_HOST, options) for lan in lans)
     return {place.name: place for place in made}
+
+
+def virtual_ip(options: LabOptions) -> str:
+    """Return the address that moves between several masters."""
+    return _host("", Role.MASTER, 0, VIRTUAL_HOST, options).address
 
 
 def _host(name: str, role: Role, lan: int, host: int, options: LabOptions) -> LabMachine:

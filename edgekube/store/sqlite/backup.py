@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from edgekube.store.base import Record, StoreError, StoreUnavailable
+from edgekube.store.base import Record, RecordPage, StoreError, StoreUnavailable
 from edgekube.store.sqlite import rows
 from edgekube.store.sqlite.database_file import lock, path_of
 
@@ -72,6 +72,24 @@ def read(path: Path, key: str) -> bytes | None:
     except sqlite3.Error as error:
         raise StoreUnavailable(f"{path}: {error}") from error
     return record.value if record else None
+
+
+def read_all(path: Path) -> RecordPage:
+    """Return all records of a store that nobody has open, at a revision above all it gave away. Raises StoreError."""
+    try:
+        with closing(_opened(path)) as connection:
+            return RecordPage(
+                rows.read_range(connection, "", after="", limit=0), rows.reserved(connection) + 1
+            )
+    except sqlite3.Error as error:
+        raise StoreUnavailable(f"{path}: {error}") from error
+
+
+def bump(path: Path, target: Path) -> None:
+    """Make `target`, whose lock the caller holds, a copy of a backup with its revisions far ahead. Raises StoreError."""
+    _remove_logs(target)
+    with closing(_opened(path)) as source:
+        _produce(target, lambda connection: _bumped(source, connection, 0))
 
 
 def _settled(target: Path) -> int:

@@ -2,6 +2,8 @@
 
 import fcntl
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -34,3 +36,13 @@ def lock(path: Path) -> int:
 def check_unused(path: Path) -> None:
     """Raise StoreUnavailable if another process has the store open."""
     os.close(lock(path))
+
+
+@contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Hold the store's lock without opening it; raises StoreUnavailable."""
+    handle = lock(path)
+    try:
+        yield
+    finally:
+        os.close(handle)

@@ -1,0 +1,68 @@
+"""A server's connections to the brokers of all servers: its stream gateway's, and while it leads the hub's."""
+
+import secrets
+from dataclasses import replace
+
+from edgekube.app.options import ServerOptions, in_url
+from edgekube.app.paths import ServerPaths
+from edgekube.app.server_config import downward_transport, hub_transport
+from edgekube.lib.aio import race
+from edgekube.store.etcd.election import Election, ServerIdentity
+from edgekube.transport.base import Message
+from edgekube.transport.mqtt import open_transport
+from edgekube.transport.multi_broker import MultiBrokerTransport, NodeRoute
+from edgekube.transport.options import TransportOptions
+from edgekube.transport.streams import NodeStreamGateway
+from edgekube.transport.topics import Topics
+
+KEEP_ALIVE_SECONDS = 10
+
+
+class BrokerLinks:
+    """Makes transports that follow the list of servers."""
+
+    def __init__(self, options: ServerOptions, election: Election) -> None:
+        self._options, self._election = options, election
+        self._paths, self._topics = ServerPaths(options.data_dir), Topics(options.cluster)
+        prefix, tls = secrets.token_hex(4), self._paths.tls
+        self._streams = self._open(
+            replace(
+                hub_transport(options, self._paths), client_id=f"{options.cluster}-streams-{prefix}",
+                certificate=tls / "streams.crt", key=tls / "streams.key", will=Message(self._topics.hub_will, prefix.encode()),
+            )
+        )  # fmt: skip
+        self.gateway = NodeStreamGateway(self._streams, self._topics, prefix=prefix)
+        self._streams.on_node_unreachable(self.gateway.node_disconnected)
+
+    def url_of(self, server: ServerIdentity) -> str:
+        """Return the URL of a server's broker."""
+        return f"mqtts://{in_url(server.address)}:{self._options.broker_port}"
+
+    def open_hub(self) -> tuple[MultiBrokerTransport, MultiBrokerTransport]:
+        """Return the hub's two transports. Every leader has the same client ids, so brokers drop a deposed one."""
+        upward = self._open(replace(hub_transport(self._options, self._paths), will=None))
+        return upward, self._open(downward_transport(self._options, self._paths), upward.routes)
+
+    async def run_gateway(self) -> None:
+        """Carry logs, exec and the like until cancelled."""
+        await race(self.gateway.run(), self.run(self._streams))
+
+    async def run(self, transport: MultiBrokerTransport) -> None:
+        """Keep a transport connected to the brokers of all servers until cancelled."""
+        election = self._election
+
+        async def follow() -> None:
+            while True:
+                known, alive = election.known, election.alive
+                transport.set_brokers(list(map(self.url_of, known)), alive=list(map(self.url_of, alive)))
+                await election.changed.until_changed(lambda: (election.known, election.alive), (known, alive))
+
+        await race(transport.run(), follow())
+
+    def _open(
+        self, options: TransportOptions, routes: dict[str, NodeRoute] | None = None
+    ) -> MultiBrokerTransport:
+        options = replace(options, keep_alive_seconds=KEEP_ALIVE_SECONDS)
+        return MultiBrokerTransport(
+            lambda url: open_transport(replace(options, brokers=(url,))), self._topics, routes=routes
+        )

@@ -1,0 +1,99 @@
+"""A server's port for the other servers, and its calls to theirs."""
+
+import asyncio
+import socket
+import ssl
+from collections import Counter
+from dataclasses import replace
+from typing import Any, TypeVar
+
+from edgekube.app.ha.state import peer_tls
+from edgekube.app.options import ServerOptions
+from edgekube.app.paths import ServerPaths
+from edgekube.app.server_config import listening_sockets
+from edgekube.lib import tcp_keepalive
+from edgekube.store.etcd.election import ServerIdentity
+from edgekube.store.peers import CONNECT_SECONDS, PeerConnection, PeerHandler, ask_peer
+
+T = TypeVar("T")
+CALL_SECONDS = 30.0
+CONTEXT_SECONDS = 600.0
+"""After which the certificate is read again: it is renewed while the server runs."""
+SILENCE_SECONDS = 30
+MAX_HANDSHAKES, MAX_HANDSHAKES_PER_MACHINE = 128, 8
+ACCEPT_RETRY_SECONDS = 0.1
+
+
+class PeerService:
+    """Answers `methods`, to which more may be added at any time, for whoever has a server's certificate."""
+
+    def __init__(self, options: ServerOptions) -> None:
+        self.methods: dict[str, tuple[Any, PeerHandler]] = {}
+        self._options, self._tls = options, peer_tls(ServerPaths(options.data_dir))
+        self._handshakes = Counter[str]()
+
+    async def connect(self, server: ServerIdentity) -> PeerConnection:
+        """Return a new connection to a server; raises StoreUnavailable."""
+        return await PeerConnection.open((server.address, self._options.peer_port), self._tls.context())
+
+    async def ask(self, server: ServerIdentity, method: str, *, argument: object, returns: type[T]) -> T:
+        """Make one call; raises StoreUnavailable."""
+        endpoint = (server.address, self._options.peer_port)
+        return await ask_peer(
+            endpoint,
+            self._tls.context(),
+            method=method,
+            argument=argument,
+            returns=returns,
+            seconds=CALL_SECONDS,
+        )
+
+    async def run(self) -> None:
+        """Accept connections until cancelled; raises OSError when the port is taken."""
+        loop, options = asyncio.get_running_loop(), self._options
+        (listener,) = listening_sockets(
+            replace(options, bind=(options.advertise,), port=options.peer_port, listen_fd=-1)
+        )
+        for option in tcp_keepalive.socket_options(SILENCE_SECONDS):
+            listener.setsockopt(*option)
+        stale_at = 0.0
+        with listener:
+            async with asyncio.TaskGroup() as group:
+                while True:
+                    try:
+                        accepted, (host, *_) = await loop.sock_accept(listener)
+                    except OSError:
+                        await asyncio.sleep(ACCEPT_RETRY_SECONDS)
+                        continue
+                    if loop.time() >= stale_at:
+                        context, stale_at = (
+                            self._tls.context(ssl.Purpose.CLIENT_AUTH),
+                            loop.time() + CONTEXT_SECONDS,
+                        )
+                    if (
+                        self._handshakes[host] >= MAX_HANDSHAKES_PER_MACHINE
+                        or self._handshakes.total() >= MAX_HANDSHAKES
+                    ):
+                        accepted.close()
+                    else:
+                        self._handshakes[host] += 1
+                        group.create_task(self._serve(accepted, host, context=context), name=f"peer-{host}")
+
+    async def _serve(self, accepted: socket.socket, host: str, *, context: ssl.SSLContext) -> None:
+        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+        try:
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            transport, protocol = await loop.connect_accepted_socket(
+                lambda: asyncio.StreamReaderProtocol(reader),
+                accepted,
+                ssl=context,
+                ssl_handshake_timeout=CONNECT_SECONDS,
+            )
+        except OSError:
+            accepted.close()
+            return
+        finally:
+            self._handshakes -= Counter([host])
+        await PeerConnection(reader, asyncio.StreamWriter(transport, protocol, reader, loop)).run(
+            self.methods
+        )

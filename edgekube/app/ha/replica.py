@@ -1,0 +1,210 @@
+"""One of several servers at work: it answers the API, follows the leader, and leads when it is elected."""
+
+import asyncio
+import logging
+from contextlib import suppress
+
+import msgspec
+
+from edgekube.api.errors import ServiceUnavailable, StatusError
+from edgekube.apiserver.registry.volatile_keys import volatile_keys
+from edgekube.apiserver.replication import ReplicatedHandler
+from edgekube.app.broker import limit_connections
+from edgekube.app.control_plane import ControlPlane
+from edgekube.app.credentials import Credentials
+from edgekube.app.ha import joining
+from edgekube.app.ha.brokers import BrokerLinks
+from edgekube.app.ha.leadership import Leadership
+from edgekube.app.ha.peer_service import PeerService
+from edgekube.app.ha.roster import Roster
+from edgekube.app.ha.routes import server_routes
+from edgekube.app.ha.server_tokens import ServerTokens
+from edgekube.app.ha.shared_keys import SharedSecretsEncryption
+from edgekube.app.ha.state import MembershipError, MemberState, Phase, has_etcd_data, save_state
+from edgekube.app.options import ServerOptions
+from edgekube.app.paths import ServerPaths
+from edgekube.lib.aio import keep_running, race
+from edgekube.store.base import StoreUnavailable
+from edgekube.store.etcd import EtcdStore
+from edgekube.store.etcd.election import Election, ServerIdentity
+from edgekube.store.etcd.maintenance import Maintenance
+from edgekube.store.peers import PeerConnection
+from edgekube.store.replicated import ReplicatedStore
+
+log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 0.2
+ISOLATION_SECONDS = 7.0
+"""Without a leader, longer than a takeover, after which a server sends its watchers and boards to the others."""
+ISOLATED_READ_SECONDS = 1.0
+GENERATION_SECONDS = 5.0
+REMINDER_SECONDS = 60.0
+NO_QUORUM = (
+    "This server does not reach a majority of etcd's members; pods keep running. See `edgekube etcd member-list`, and "
+    "start the missing ones."
+)
+RESET = " If they are lost for good, stop this server and run `edgekube server --cluster-reset` once."
+
+
+class Replica:
+    """Composes a server around a store on etcd; `state` is kept as it is on the disk."""
+
+    def __init__(
+        self, options: ServerOptions, secret: Credentials, *, state: MemberState, durable: EtcdStore
+    ) -> None:
+        self.state = state
+        self._options, self._paths = options, ServerPaths(options.data_dir)
+        self._advice = NO_QUORUM if options.store else NO_QUORUM + RESET
+        self._is_isolated = False
+        self._store = store = ReplicatedStore(durable, volatile_keys())
+        self._election = election = Election(durable, ServerIdentity(state.name, state.address))
+        self._peers = peers = PeerService(options)
+        self._brokers = BrokerLinks(options, election)
+        self._encryption = SharedSecretsEncryption(store, self._paths, election=election, peers=peers)
+        self._plane = plane = ControlPlane(
+            options, secret, encryption=self._encryption, gateway=self._brokers.gateway
+        )
+        roster = Roster(options, durable, election=election, generation=state.generation)
+        self._leadership = Leadership(plane, store, election=election, brokers=self._brokers, roster=roster)
+        handler = ReplicatedHandler(plane.api.handler, plane.api.caches, store=store, catch_up=self._catch_up)
+        plane.api.handler.serve = handler.serve
+        plane.api.readiness["etcd"] = lambda: store.has_leader
+        plane.summary_of = self._summary_of
+        tokens = ServerTokens(plane.manager, secret.authorities.server)
+        plane.routes.update(server_routes(roster, tokens, election=election, peers=peers))
+        peers.methods |= {
+            **store.methods, **handler.methods,
+            "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
+            "join": (joining.ServerJoinRequest, lambda _peer, request: roster.admit(request)),
+            "leave": (str, lambda _peer, name: roster.remove(name)),
+            "summary": (str, lambda _peer, node: self._summary_of(node)),
+        }  # fmt: skip
+
+    async def run(self) -> None:
+        """Work until cancelled; raises MembershipError when the cluster goes on without this server."""
+        plane, options = self._plane, self._options
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._peers.run(), name="peers")
+            group.create_task(self._check_generation(), name="generation")
+            for port in () if options.store else (options.etcd_port, options.etcd_port + 1):
+                group.create_task(limit_connections(port), name="etcd-connections")
+            await self._wait_for_quorum()
+            self.state = save_state(self._paths, self.state, phase=Phase.MEMBER, peer_port=options.peer_port)
+            group.create_task(Maintenance(self._store.durable.client).run(), name="maintenance")
+            group.create_task(self._election.observe(), name="servers")
+            await self._encryption.check()
+            group.create_task(plane.api.run(), name="api")
+            await plane.api.ready.wait()
+            group.create_task(self._election.campaign(self._leadership.lead), name="election")
+            group.create_task(self._follow_leader(), name="follower")
+            await self._start_plane(group)
+            group.create_task(keep_running(self._follow_servers, "servers"), name="server-list")
+            group.create_task(self._encryption.run(), name="secrets-encryption")
+            group.create_task(plane.informers.run(), name="informers")
+            group.create_task(self._brokers.run_gateway(), name="streams")
+            group.create_task(self._serve_while_led(), name="broker")
+
+    async def _wait_for_quorum(self) -> None:
+        now = asyncio.get_running_loop().time
+        due = now() + (REMINDER_SECONDS if self.state.phase is Phase.JOINING else 0)
+        while True:
+            try:
+                await self._store.revision()
+            except StoreUnavailable as error:
+                if now() >= due:
+                    if not self._options.store and not has_etcd_data(self._paths):
+                        raise MembershipError("this server's etcd does not start; see above") from error
+                    log.warning("waiting for %s. %s", error, self._advice)
+                    due = now() + REMINDER_SECONDS
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                return
+
+    async def _start_plane(self, group: asyncio.TaskGroup) -> None:
+        while True:
+            try:
+                await self._plane.furnish()
+                await self._store.sync()
+                await self._plane.api.services.registry.storage.adopt_events()
+                await self._plane.start(group)
+            except (StatusError, StoreUnavailable) as error:
+                log.warning("starting the API: %s", error)
+                await asyncio.sleep(1)
+            else:
+                return
+
+    async def _catch_up(self) -> int:
+        try:
+            async with asyncio.timeout(ISOLATED_READ_SECONDS if self._is_isolated else None):
+                return await self._store.revision()
+        except (StoreUnavailable, TimeoutError) as error:
+            raise StoreUnavailable(f"{str(error) or 'etcd does not answer'}. {self._advice}") from error
+
+    async def _summary_of(self, node: str) -> bytes | None:
+        try:
+            leader = await self._store.leader()
+            if isinstance(leader, PeerConnection):
+                found = await leader.call("summary", node, returns=object)
+                return found if isinstance(found, bytes) else None
+        except StoreUnavailable as error:
+            raise ServiceUnavailable(str(error)) from error
+        return self._plane.own_summary_of(node)
+
+    async def _follow_leader(self) -> None:
+        election = self._election
+
+        async def follow(leader: ServerIdentity) -> None:
+            while True:
+                with suppress(StoreUnavailable):
+                    await self._store.follow(await self._peers.connect(leader), self.state.name)
+                await asyncio.sleep(RETRY_SECONDS)
+
+        while True:
+            leader = election.leader
+            changed = election.changed.until_changed(lambda: election.leader, leader)
+            await (
+                changed if leader is None or leader == election.identity else race(changed, follow(leader))
+            )
+
+    async def _follow_servers(self) -> None:
+        """Let all servers into the broker, name them to joining boards, and note them for the next start."""
+        election, plane = self._election, self._plane
+        while True:
+            known = election.known
+            others = [each for each in known if each != election.identity]
+            brokers = tuple(map(self._brokers.url_of, (election.identity, *others)))
+            plane.joining.facts = msgspec.structs.replace(plane.joining.facts, brokers=brokers)
+            plane.broker.set_servers([each.address for each in known])
+            self.state = save_state(self._paths, self.state, peers=tuple(each.address for each in others))
+            await election.changed.until_changed(lambda: election.known, known)
+
+    async def _serve_while_led(self) -> None:
+        """Run the broker, except while no leader is in reach: its boards would be heard by nobody."""
+        store = self._store
+        while True:
+            await race(self._plane.run_broker(), self._until_isolated())
+            log.error("no leader for %.0f s. %s", ISOLATION_SECONDS, self._advice)
+            self._is_isolated = True
+            while not store.has_leader:
+                self._plane.api.http.end_watches()
+                await race(store.changed.until(lambda: store.has_leader), asyncio.sleep(ISOLATION_SECONDS))
+            log.info("the leader is in reach again")
+            self._is_isolated = False
+
+    async def _until_isolated(self) -> None:
+        store = self._store
+        with suppress(TimeoutError):
+            while True:
+                await store.changed.until(lambda: not store.has_leader)
+                async with asyncio.timeout(ISOLATION_SECONDS):
+                    await store.changed.until(lambda: store.has_leader)
+
+    async def _check_generation(self) -> None:
+        """Ask servers that are missed: two from before a reset would otherwise be a majority of the old cluster."""
+        while True:
+            await asyncio.sleep(GENERATION_SECONDS)
+            is_whole = self._store.has_leader and self._election.alive == self._election.known
+            if not is_whole and await joining.is_superseded(self._paths, self.state):
+                raise MembershipError(
+                    "the cluster was reset or restored on another server; this one joins it at its next start"
+                )

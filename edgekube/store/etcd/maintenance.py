@@ -1,0 +1,81 @@
+"""
+Compaction, defragmentation and the space alarm (etcd's operations guide, "Maintenance").
+
+Every server does this, not only the leader: under the alarm etcd grants no lease, so there may be none.
+"""
+
+import asyncio
+import logging
+import random
+from contextlib import closing, suppress
+
+from edgekube.api.protobuf.wire import write_number
+from edgekube.store.base import StoreUnavailable
+from edgekube.store.etcd import members
+from edgekube.store.etcd.client import EtcdClient, EtcdRefused
+
+log = logging.getLogger(__name__)
+
+CHECK_SECONDS = 10.0
+COMPACTION_SECONDS = 300.0
+"""How long old revisions are kept at least (kube-apiserver's --etcd-compaction-interval)."""
+WASTE_BYTES = 64 << 20
+"""Free space in a member's file from which on it is written anew, if that is most of it."""
+DEFRAGMENT_SECONDS = 120.0
+_NOSPACE, _DEACTIVATE = 1, 2
+
+
+class Maintenance:
+    """Keeps the members that a client knows small; an idle cluster is not written to."""
+
+    def __init__(self, client: EtcdClient) -> None:
+        self._client = client
+        self._compacted = self._previous = 0
+        self._due = 0.0
+
+    async def run(self) -> None:
+        """Check regularly until cancelled."""
+        while True:
+            # Members must not all be defragmented, and so stand still, at the same moment.
+            await asyncio.sleep(CHECK_SECONDS * random.uniform(0.5, 1.5))  # noqa: S311 - spreading
+            try:
+                await self.reconcile(asyncio.get_running_loop().time())
+            except StoreUnavailable as error:
+                log.debug("maintenance of etcd: %s", error)
+
+    async def reconcile(self, now: float) -> None:
+        """Do what is due at `now` (monotonic seconds); raises StoreUnavailable."""
+        status = await members.status(self._client)
+        if "NOSPACE" in status.error:
+            log.warning("etcd is out of space and refuses writes: compacting and defragmenting it")
+            await self._compact(status.revision)
+            await self._defragment(waste_bytes=0, waste_share=0.1)
+            await self._disarm()
+        elif now >= self._due:
+            await self._compact(self._previous)
+            self._previous, self._due = status.revision, now + COMPACTION_SECONDS
+            await self._defragment(waste_bytes=WASTE_BYTES, waste_share=0.5)
+
+    async def _compact(self, revision: int) -> None:
+        if revision > self._compacted:
+            with suppress(EtcdRefused):  # Another server was first.
+                await self._client.call_once("KV/Compact", write_number(1, revision) + write_number(2, 1))
+            self._compacted = revision
+
+    async def _defragment(self, *, waste_bytes: int, waste_share: float) -> None:
+        for endpoint in self._client.endpoints:
+            with closing(EtcdClient([endpoint], self._client.tls)) as member, suppress(StoreUnavailable):
+                status = await members.status(member)
+                if status.size_bytes - status.used_bytes > max(waste_bytes, status.size_bytes * waste_share):
+                    member.timeout = DEFRAGMENT_SECONDS
+                    await member.call_once("Maintenance/Defragment")
+
+    async def _disarm(self) -> None:
+        for alarm in (await self._client.call("Maintenance/Alarm")).messages(2):
+            if alarm.number(2) == _NOSPACE:
+                request = (
+                    write_number(1, _DEACTIVATE)
+                    + write_number(2, alarm.number(1))
+                    + write_number(3, _NOSPACE)
+                )
+                await self._client.call("Maintenance/Alarm", request)

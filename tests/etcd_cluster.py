@@ -1,0 +1,82 @@
+"""Real etcd members with mutual TLS on the loopback, started with the command line that servers use."""
+
+import contextlib
+import itertools
+import random
+import signal
+import subprocess
+from datetime import UTC, datetime
+
+from edgekube.app.ha.etcd_process import EtcdOptions, command, peer_url
+from edgekube.lib import pki
+from edgekube.store.etcd import EtcdStore
+from edgekube.store.etcd.client import EtcdClient, TlsFiles
+
+PORT = 12379
+PATIENCE = 60.0
+
+
+class EtcdCluster:
+    def __init__(self, folder, size, flags):
+        # Addresses that no other test has.
+        chance = random.SystemRandom()
+        network = f"127.{chance.randrange(1, 255)}.{chance.randrange(255)}"
+        addresses = [f"{network}.{number + 1}" for number in range(size)]
+        self.tls = TlsFiles(
+            authority=folder / "ca.crt", certificate=folder / "peer.crt", key=folder / "peer.key"
+        )
+        now = datetime.now(UTC)
+        authority = pki.new_authority("etcd", now)
+        authority.save(self.tls.authority, folder / "ca.key")
+        subject = pki.Subject(name="peer", hosts=("127.0.0.1", *addresses), is_peer=True)
+        pki.issue(authority, subject, now).save(self.tls.certificate, self.tls.key)
+        everybody = ",".join(f"{address}={peer_url(address, PORT)}" for address in addresses)
+        self.members = [
+            EtcdOptions(
+                name=address, address=address, port=PORT, directory=folder / address, tls=self.tls,
+                flags=(f"--initial-cluster={everybody}", *flags),
+            )
+            for address in addresses
+        ]  # fmt: skip
+        self.processes = {}
+        self._prefixes = itertools.count()
+
+    @property
+    def url(self):
+        hosts = ",".join(f"{member.address}:{PORT}" for member in self.members)
+        return f"etcd://{hosts}?cacert={self.tls.authority}&cert={self.tls.certificate}&key={self.tls.key}"
+
+    def client(self, *numbers, timeout=PATIENCE):
+        members = [self.members[number] for number in numbers] or self.members
+        return EtcdClient([(member.address, PORT) for member in members], self.tls, timeout=timeout)
+
+    def store(self, prefix="", **options):
+        """Return a store; without a prefix an empty one."""
+        return EtcdStore(self.client(), prefix or f"/{next(self._prefixes)}", **options)
+
+    def start(self, number):
+        self.processes[number] = subprocess.Popen(command(self.members[number]), stderr=subprocess.DEVNULL)
+
+    def kill(self, number):
+        self.processes[number].kill()
+        self.processes[number].wait()
+
+    def freeze(self, number):
+        self.processes[number].send_signal(signal.SIGSTOP)
+
+    async def ready(self):
+        store = self.store()
+        await store.revision()
+        await store.close()
+
+
+@contextlib.contextmanager
+def running_etcd(folder, size=1, *flags):
+    cluster = EtcdCluster(folder, size, flags)
+    try:
+        for number in range(size):
+            cluster.start(number)
+        yield cluster
+    finally:
+        for number in cluster.processes:
+            cluster.kill(number)
