@@ -1,0 +1,85 @@
+"""
+Three masters fail in turn while clients work: ROUNDS faults, at instants drawn from SEED; FAULTS=a,b chooses kinds.
+
+The first pass through the kinds hits the leader, the next a follower, and so on.
+"""
+
+import contextlib
+import os
+import random
+import statistics
+import time
+
+import pytest
+
+from e2e.harness import running_lab
+from masters.cluster import Masters
+from masters.faults import FAULTS, small_disk
+from masters.history import LONGEST_SILENCE, silence, violations
+from masters.workload import Workload
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(0)]
+
+
+@pytest.fixture
+def masters(tmp_path):
+    with contextlib.ExitStack() as stack:
+        for name in ("master", "master2", "master3"):
+            stack.enter_context(small_disk(tmp_path / name / "server"))
+        made = Masters(stack.enter_context(running_lab(tmp_path, name="faults", masters=3, nodes=2)))
+        made.wait_healthy()
+        made.start_pods()
+        yield made
+
+
+def one_round(workload, kind, victim, seconds):
+    """Return the seconds until another master had the virtual IP (None: it stayed), and how often the log broke."""
+    masters, began = workload.masters, time.monotonic()
+    leader = masters.leader()
+    with FAULTS[kind](masters, victim):
+        time.sleep(seconds)
+    masters.wait_healthy()
+    masters.wait_logs()
+    reigns = workload.history.reigns["the virtual IP"]
+    takeover = next(
+        (each.began - began for each in reigns if each.began > began and each.who != leader), None
+    )
+    breaks = sum(each > began for each in workload.log_breaks)
+    print(
+        f"{time.strftime('%T')} ({began:.0f}) {victim} {kind}, {leader} led: takeover {f'{takeover:.1f} s' if takeover else 'none'}, "
+        f"logs -f broke {breaks}x, all well after {time.monotonic() - began:.0f} s",
+        flush=True,
+    )
+    return takeover, breaks
+
+
+def test_every_promise_is_kept(masters):
+    seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
+    chance, kinds = random.Random(seed), (os.environ.get("FAULTS") or ",".join(FAULTS)).split(",")
+    print(f"\nSEED={seed}")
+    rounds = []
+    with Workload(masters).running() as workload:
+        for number in range(int(os.environ.get("ROUNDS", "50"))):
+            time.sleep(chance.uniform(1, 3))
+            turn, kind, leader = number // len(kinds), kinds[number % len(kinds)], masters.leader()
+            victim = chance.choice([name for name in masters.names if name != leader]) if turn % 2 else leader
+            # Longer than clients may wait: none of them is saved by the fault's end.
+            rounds.append(
+                (kind, *one_round(workload, kind, victim, LONGEST_SILENCE + chance.uniform(0.5, 3)))
+            )
+    history = workload.history
+    if takeovers := [seconds for kind, seconds, _ in rounds if seconds and kind != "stopped"]:
+        print(
+            f"{len(takeovers)} takeovers: median {statistics.median(takeovers):.1f} s, longest {max(takeovers):.1f} s"
+        )
+    print(
+        f"{len(history.revisions)} writes, {len(history.reads)} reads, {sum(len(each.revisions) for each in history.watches)} "
+        f"events in {len(history.watches)} watches, {len(history.reigns['the operator'])} renewals of the operator's Lease"
+    )
+    for client, times in {**history.answers, "logs -f": workload.log_lines}.items():
+        print(f"longest silence, {client}: {silence(times)[0]:.1f} s")
+    assert history.increments and all(history.reigns.values()) and len(history.reigns) == 2
+    assert violations(history) == []
+    assert masters.containers() == masters.first_containers
+    assert [each for each in rounds if each[2] > 1] == []
+    assert [name for name in masters.names if "Traceback" in masters.log(name)] == []
