@@ -6,10 +6,10 @@ It is on the loopback interface, so that nothing takes it for the machine's own,
 """
 
 import asyncio
+from collections.abc import Callable
 from contextlib import closing
 
-from edgekube.lib.aio import race
-from edgekube.network.announce import AddressAnnouncer
+from edgekube.network.address_claims import ANNOUNCEMENTS, AddressClaims, OutgoingPacket, PacketKind
 from edgekube.network.neighbour_socket import dual_stack_socket
 from edgekube.network.rtnetlink import Rtnetlink, size_of
 
@@ -19,22 +19,37 @@ LABEL = "ekvip"
 """Agents do not wake up for changes of addresses whose label begins with `ek`."""
 
 
-async def hold(address: str) -> None:
-    """Have the address and announce it by ARP or NDP, until cancelled; raises NetlinkError, OSError."""
-    announcer = AddressAnnouncer(dual_stack_socket())
-    # Only the first addresses are probed for; this one is taken over.
-    announcer.set_addresses(())
-    announcer.set_addresses((address,))
-    with closing(Rtnetlink()) as kernel:
+class _ElectedClaims(AddressClaims):
+    """Holds its address by election: it never gives way, and is silent from the moment the term may be over."""
 
-        async def keep() -> None:
-            while True:
-                await asyncio.sleep(RENEW_SECONDS)
-                await _renew(kernel, address)
+    def __init__(self, is_entitled: Callable[[], bool]) -> None:
+        super().__init__()
+        self._is_entitled = is_entitled
 
+    def is_held(self, address: str) -> bool:
+        return address in self.addresses and self._is_entitled()
+
+
+async def hold(address: str, is_entitled: Callable[[], bool]) -> None:
+    """Have the address and announce it by ARP or NDP while `is_entitled`; raises NetlinkError, OSError."""
+    claims, announcements = _ElectedClaims(is_entitled), ANNOUNCEMENTS
+    claims.set_addresses((address,), 0)
+
+    def announce_again(heard: str = address) -> None:
+        nonlocal announcements
+        if heard == address:
+            announcements = ANNOUNCEMENTS
+
+    with closing(Rtnetlink()) as kernel, closing(dual_stack_socket()) as lan:
+        lan.open(claims, announce_again, announce_again)
         try:
-            await _renew(kernel, address)
-            await race(keep(), announcer.run())
+            # Asked each time: a process that stood still gets here before it is cancelled.
+            while is_entitled():
+                await _renew(kernel, address)
+                if announcements and is_entitled():
+                    announcements -= 1
+                    lan.send(OutgoingPacket(PacketKind.ANNOUNCE, address))
+                await asyncio.sleep(RENEW_SECONDS)
         finally:
             await kernel.remove_address(LOOPBACK_INDEX, address)
 

@@ -79,7 +79,7 @@ def test_every_promise_is_kept(masters):
     for client, times in {**history.answers, "logs -f": workload.log_lines}.items():
         print(f"longest silence, {client}: {silence(times)[0]:.1f} s")
     assert history.increments and all(history.reigns.values()) and len(history.reigns) == 2
-    assert violations(history) == []
+    assert not violations(history), "\n".join(violations(history))
     assert masters.containers() == masters.first_containers
     assert [each for each in rounds if each[2] > 1] == []
     assert [name for name in masters.names if "Traceback" in masters.log(name)] == []

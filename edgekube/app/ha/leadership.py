@@ -50,7 +50,8 @@ class Leadership:
                 log.info("leading the cluster, term %d", term.token.revision)
                 if address := plane.options.virtual_ip:
                     group.create_task(
-                        keep_running(partial(virtual_ip.hold, address), "--virtual-ip"), name="virtual-ip"
+                        keep_running(partial(virtual_ip.hold, address, term.is_valid), "--virtual-ip"),
+                        name="virtual-ip",
                     )
                 group.create_task(self._advertise(), name="endpoints")
                 group.create_task(self._roster.run(), name="roster")
