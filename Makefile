@@ -44,6 +44,19 @@ day: $(VENV)/test.stamp
 	tools/install-packages gcc libc6-dev
 	PYTHONPATH=tests unshare --mount $(BIN)/python -m day $(DAY)
 
+# The Ansible collection on three booted machines, from bare to bare. PREVIOUS=REV: the commit to upgrade from.
+.PHONY: fleet ansible-lint
+fleet: ansible-lint
+	tools/install-packages $(FLEET_PACKAGES)
+	$(SUDO) env PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no tests/fleet/on_ansible.py
+
+ansible-lint: export PATH := $(abspath $(BIN)):$(PATH)
+ansible-lint: export ANSIBLE_COLLECTIONS_PATH := $(abspath $(VENV))/collections
+ansible-lint: $(VENV)/test.stamp
+	$(BIN)/pip install --quiet --editable '.[fleet]'
+	$(BIN)/ansible-galaxy collection install --offline --force ./ansible
+	cd ansible && ansible-lint
+
 # Ten applications as they are written for k3s; then a NAS (NFS, SMB, iSCSI) in a virtual machine.
 .PHONY: homelab
 homelab: $(VENV)/test.stamp
@@ -53,7 +66,7 @@ homelab: $(VENV)/test.stamp
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack day homelab conformance bench
+	$(MAKE) --keep-going test search attack fleet day homelab conformance bench
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

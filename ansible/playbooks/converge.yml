@@ -1,0 +1,37 @@
+---
+- name: Servers, one at a time
+  hosts: "{{ hostvars.localhost.edgekube_order.servers | default('!all', true) }}"
+  serial: 1
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  force_handlers: true
+  pre_tasks:
+    - name: Wait until the cluster can do without this server
+      ansible.builtin.import_role:
+        name: edgekube.fleet.edgekube
+        tasks_from: quorum
+  roles:
+    - edgekube.fleet.board
+    - edgekube.fleet.server
+
+- name: Agents that run pods, in batches
+  hosts: "{{ hostvars.localhost.edgekube_order.joined_agents | default('!all', true) }}"
+  serial: "{{ hostvars.localhost.edgekube_order.batch | default(1) }}"
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  force_handlers: true
+  roles:
+    - edgekube.fleet.board
+    - edgekube.fleet.agent
+
+- name: New agents, all at once
+  hosts: "{{ hostvars.localhost.edgekube_order.new_agents | default('!all', true) }}"
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  force_handlers: true
+  roles:
+    - edgekube.fleet.board
+    - edgekube.fleet.agent

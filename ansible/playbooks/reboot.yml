@@ -1,0 +1,42 @@
+---
+- name: Look at the fleet
+  hosts: "{{ groups | edgekube.fleet.members or 'server' }}"
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  roles:
+    - edgekube.fleet.edgekube
+  tasks:
+    - name: Order the hosts
+      ansible.builtin.import_role:
+        name: edgekube.fleet.edgekube
+        tasks_from: order
+
+- name: Servers, one at a time
+  hosts: "{{ hostvars.localhost.edgekube_order.servers | default('!all', true) }}"
+  serial: 1
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  tasks:
+    - name: Wait until the cluster can do without this server
+      ansible.builtin.import_role:
+        name: edgekube.fleet.edgekube
+        tasks_from: quorum
+
+    - name: Reboot
+      ansible.builtin.import_role:
+        name: edgekube.fleet.edgekube
+        tasks_from: reboot
+
+- name: Agents, in batches
+  hosts: "{{ groups | edgekube.fleet.members('agent') or '!all' }}"
+  serial: "{{ hostvars.localhost.edgekube_order.batch | default(1) }}"
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  tasks:
+    - name: Reboot
+      ansible.builtin.import_role:
+        name: edgekube.fleet.edgekube
+        tasks_from: reboot

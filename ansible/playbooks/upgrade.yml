@@ -1,0 +1,26 @@
+---
+# Pods run on while their agent restarts, so no node is drained.
+- name: Check hosts and files
+  ansible.builtin.import_playbook: preflight.yml
+
+- name: Keep a way back
+  hosts: "{{ groups | edgekube.fleet.members or 'server' }}"
+  gather_facts: false
+  become: true
+  any_errors_fatal: true
+  tasks:
+    - name: Check that the host is in the cluster
+      ansible.builtin.assert:
+        that: ansible_facts.edgekube.node_of != '' or ansible_facts.edgekube.server_of != ''
+        fail_msg: This host is in no cluster; run edgekube.fleet.add_node, or leave it out by --limit.
+        quiet: true
+
+    - name: Save a snapshot on each server
+      ansible.builtin.command:
+        argv: [edgekube, snapshot, save, before-upgrade.snapshot, --kubeconfig=admin.kubeconfig]
+        chdir: "{{ ansible_facts.edgekube.data_dir }}/server"
+      when: ansible_facts.edgekube.server_is_running and ansible_facts.edgekube.version != edgekube_files.version
+      changed_when: true
+
+- name: Install the bundle's version
+  ansible.builtin.import_playbook: converge.yml

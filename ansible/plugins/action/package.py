@@ -1,0 +1,45 @@
+"""Sends a host the files of a bundle that it lacks, as one archive, and runs the module of this name."""
+
+import shlex
+import tempfile
+from pathlib import Path
+
+from ansible.plugins.action import ActionBase
+
+from ..module_utils.program import PROGRAM
+from ..plugin_utils.bundle import files_to_send, write_archive
+
+INSTALLED = shlex.join(["dpkg-query", "--show", r"--showformat=${db:Status-Status} ${Package} ${Version}\n"])
+
+
+class ActionModule(ActionBase):
+    """The control node's half of edgekube.fleet.package."""
+
+    def run(self, tmp=None, task_vars=None):
+        """Return the task's result."""
+        super().run(tmp, task_vars)
+        try:
+            if self._task.args.get("state") == "absent" or "bundle" not in self._task.args:
+                return self._execute_module(task_vars=task_vars)
+            return self._install(self._task.args["bundle"], task_vars)
+        finally:
+            self._remove_tmp_path(self._connection._shell.tmpdir)
+
+    def _install(self, bundle, task_vars):
+        rows = map(str.split, self._low_level_execute_command(INSTALLED, sudoable=False)["stdout_lines"])
+        installed = {row[1]: row[2] for row in rows if len(row) == 3 and row[0] == "installed"}
+        before = installed.get("edgekube", "")
+        missing = "".join(f"{name}\n" for name in bundle["included"] if name not in installed)
+        if before == bundle["version"] and not missing:
+            return {"changed": False, "program": PROGRAM}
+        names = [bundle["package"]] if self._task.check_mode else files_to_send(bundle, installed)
+        remote = f"{self._connection._shell.tmpdir or self._make_tmp_path()}/bundle.tar"
+        with tempfile.NamedTemporaryFile() as archive:
+            write_archive(archive.name, Path(bundle["folder"]), names=names)
+            self._transfer_file(archive.name, remote)
+        result = self._execute_module(module_args={"bundle": bundle, "archive": remote}, task_vars=task_vars)
+        diff = {
+            "before": before and f"edgekube {before}\n",
+            "after": f"edgekube {bundle['version']}\n{missing}",
+        }
+        return {**result, "diff": diff}

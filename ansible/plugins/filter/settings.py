@@ -1,0 +1,99 @@
+"""Filter that reads the flags and configuration files of k3s as settings of edgekube."""
+
+import re
+import shlex
+from collections.abc import Mapping
+
+DOCUMENTATION = """
+name: settings
+short_description: Merge command lines and configurations, of edgekube or k3s, into settings
+description:
+  - Later values win; those of flags that may be repeated add up. Flags of k3s get their names in edgekube.
+  - Flags for parts of k3s that edgekube does not have are left out. All others are left for edgekube to check.
+author: The edgekube authors
+options:
+  _input: {description: Command lines and dictionaries., type: list, elements: raw, required: true}
+"""
+EXAMPLES = """
+# {"settings": {"node-interface": "eth0", "max-pods": "20"}, "ignored": ["write-kubeconfig-mode=644"]}
+merged: "{{ ['--flannel-iface eth0 --write-kubeconfig-mode 644', {'kubelet-arg': ['max-pods=20']}] | edgekube.fleet.settings }}"
+"""
+RETURN = """
+_value: {description: C(settings) and the list of C(ignored) flags., type: dict}
+"""
+RENAMED = {
+    "advertise-address": "advertise",
+    "bind-address": "bind",
+    "debug": "verbose",
+    "etcd-snapshot-retention": "snapshot-retention",
+    "etcd-snapshot-schedule-cron": "snapshot-schedule-cron",
+    "flannel-iface": "node-interface",
+    "https-listen-port": "port",
+    "node-label": "node-labels",
+    "node-taint": "register-with-taints",
+}
+REPLACED = {
+    "disable=traefik": ("no-ingress", True),
+    "disable-agent=True": ("role", "server"),
+    "flannel-backend=host-gw": ("network", "routes"),
+    "flannel-backend=vxlan": ("network", "vxlan"),
+}
+# Other backends of flannel are not among them: who asks for WireGuard must not get plain text.
+IGNORED = re.compile(
+    r"disable(-agent|-cloud-controller|-helm-controller)?|write-kubeconfig.*|secrets-encryption|snapshotter"
+    r"|prefer-bundled-bin|etcd-expose-metrics|kube-(controller-manager|scheduler|proxy)-arg|(agent-)?token"
+)
+WRAPPERS = {"kubelet-arg", "kube-apiserver-arg"}
+REPEATED = {"bind", "pin-image", "tls-san"}
+COMMA_SEPARATED = {"node-labels", "register-with-taints"}
+
+
+def parse(line):
+    """Return the flags of a command line as pairs; a flag without a value has True. Raises ValueError."""
+    pairs = []
+    for word in shlex.split(line):
+        if word.startswith("--"):
+            name, equals, value = word[2:].partition("=")
+            pairs.append((name, {"true": True, "false": False}.get(value, value) if equals else True))
+        elif pairs and pairs[-1][1] is True:
+            pairs[-1] = (pairs[-1][0], word)
+        else:
+            raise ValueError(f"{word!r} in {line!r} is neither a --flag nor the value of one")
+    return pairs
+
+
+def flatten(source):
+    """Yield each flag of a command line or dictionary with one value at a time."""
+    for name, values in source.items() if isinstance(source, Mapping) else parse(source or ""):
+        for value in values if isinstance(values, list) else [values]:
+            if name in WRAPPERS:
+                yield from parse(shlex.quote(f"--{value.lstrip('-')}"))
+            elif name in {"disable", "tls-san"} and value:
+                yield from ((name, each) for each in value.split(","))
+            elif value is not None:
+                yield name, value
+
+
+def settings(sources):
+    """Return the merged settings, and the flags that were left out."""
+    merged, ignored = {}, []
+    for source in sources:
+        for flag, given in flatten(source):
+            name, value = REPLACED.get(f"{flag}={given}", (RENAMED.get(flag, flag), given))
+            if IGNORED.fullmatch(name):
+                ignored.append(name if name.endswith("token") else f"{name}={value}")
+            elif name in REPEATED:
+                merged[name] = list(dict.fromkeys([*merged.get(name, ()), value]))
+            elif name in COMMA_SEPARATED and name in merged:
+                merged[name] += f",{value}"
+            else:
+                merged[name] = value
+    return {"settings": merged, "ignored": ignored}
+
+
+class FilterModule:
+    """edgekube.fleet.settings."""
+
+    def filters(self):
+        """Return the filters by name."""
+        return {"settings": settings}

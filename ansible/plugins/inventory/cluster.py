@@ -1,0 +1,111 @@
+"""Inventory plug-in that reads the nodes of a cluster."""
+
+import ipaddress
+import json
+import subprocess
+
+from ansible.errors import AnsibleParserError
+from ansible.utils.unsafe_proxy import wrap_var
+
+from ansible.plugins.inventory import BaseInventoryPlugin, Constructable
+
+DOCUMENTATION = """
+name: cluster
+short_description: The nodes of an edgekube cluster
+description:
+  - Reads a file whose name ends with C(edgekube.yml) or C(edgekube.yaml), and asks the cluster by C(edgekube get).
+  - Makes the groups C(server) and C(agent) below C(k3s_cluster), and C(ready) and C(not_ready).
+  - Hosts have C(ansible_host), C(edgekube_labels), C(edgekube_conditions) and C(edgekube_node_info).
+author: The edgekube authors
+extends_documentation_fragment: ansible.builtin.constructed
+options:
+  plugin: {description: Marks the file as this plug-in's., required: true, choices: [edgekube.fleet.cluster]}
+  kubeconfig: {description: By default the one that kubectl uses., type: path}
+  context: {description: By default the current one., type: str}
+  program: {description: The edgekube program., type: str, default: edgekube}
+"""
+EXAMPLES = """
+plugin: edgekube.fleet.cluster
+context: edgekube
+compose:
+  ansible_user: "'pi'"
+keyed_groups:
+  - {key: edgekube_labels.room, prefix: room}
+groups:
+  weak_power: edgekube_conditions.UnderVoltage == "True"
+"""
+CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+
+
+def address_of(node):
+    """Return a node's first IP address, None if it has none. The board wrote it: nothing else may reach ssh."""
+    for entry in node.get("status", {}).get("addresses", ()):
+        try:
+            return str(ipaddress.ip_address(entry["address"].partition("%")[0]))
+        except ValueError:
+            continue
+    return None
+
+
+class InventoryModule(BaseInventoryPlugin, Constructable):
+    """edgekube.fleet.cluster."""
+
+    NAME = "edgekube.fleet.cluster"
+
+    def verify_file(self, path):
+        """Tell whether the file is meant for this plug-in."""
+        return super().verify_file(path) and path.endswith(("edgekube.yml", "edgekube.yaml"))
+
+    def parse(self, inventory, loader, path, cache=True):  # noqa: FBT002 - Ansible's signature
+        """Add the cluster's machines to the inventory."""
+        super().parse(inventory, loader, path, cache)
+        self._read_config_data(path)
+        for group in ("k3s_cluster", "server", "agent", "ready", "not_ready"):
+            inventory.add_group(group)
+        for group in ("server", "agent"):
+            inventory.add_child("k3s_cluster", group)
+        subsets = self._get("/api/v1/namespaces/default/endpoints/kubernetes").get("subsets", ())
+        servers = {address["ip"] for subset in subsets for address in subset.get("addresses", ())}
+        # A board that never reported has no address, and its name is not to be trusted as one (localhost).
+        nodes = list(filter(address_of, self._get("/api/v1/nodes")["items"]))
+        for node in nodes:
+            is_server = address_of(node) in servers or CONTROL_PLANE in node["metadata"].get("labels", {})
+            self._add_node(node, "server" if is_server else "agent")
+        for address in sorted(servers - set(map(address_of, nodes))):
+            self._add(address, "server", variables={"ansible_host": address})
+
+    def _add_node(self, node, group):
+        name, status = node["metadata"]["name"], node["status"]
+        conditions = {each["type"]: each["status"] for each in status.get("conditions", ())}
+        variables = {
+            "ansible_host": address_of(node),
+            "edgekube_labels": node["metadata"].get("labels", {}),
+            "edgekube_conditions": conditions,
+            "edgekube_node_info": status.get("nodeInfo", {}),
+        }
+        self._add(name, group, variables=wrap_var(variables))
+        self.inventory.add_host(name, "ready" if conditions.get("Ready") == "True" else "not_ready")
+
+    def _add(self, name, group, *, variables):
+        self.inventory.add_host(name, group)
+        for key, value in variables.items():
+            self.inventory.set_variable(name, key, value)
+        strict = self.get_option("strict")
+        self._set_composite_vars(self.get_option("compose"), variables, name, strict=strict)
+        self._add_host_to_composed_groups(self.get_option("groups"), variables, name, strict=strict)
+        self._add_host_to_keyed_groups(self.get_option("keyed_groups"), variables, name, strict=strict)
+
+    def _get(self, path):
+        flags = [
+            f"--{name}={value}" for name in ("kubeconfig", "context") if (value := self.get_option(name))
+        ]
+        command = [self.get_option("program"), "get", "--raw", path, *flags]
+        try:
+            result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - the user's own
+        except OSError as error:
+            raise AnsibleParserError(
+                f"{command[0]}: {error.strerror}; install edgekube on this computer"
+            ) from error
+        if result.returncode:
+            raise AnsibleParserError(result.stderr.strip())
+        return json.loads(result.stdout)

@@ -1,0 +1,104 @@
+"""Module that tells what a host is, and what it has of edgekube."""
+
+import hashlib
+import json
+import re
+import socket
+from pathlib import Path
+
+from ansible.module_utils.basic import AnsibleModule
+
+from ..module_utils.program import output_of
+
+DOCUMENTATION = """
+module: board_facts
+short_description: Gather facts about edgekube on a host
+description:
+  - Sets C(ansible_facts.edgekube). It works before edgekube is installed, and reads no secret.
+author: The edgekube authors
+options:
+  data_dir:
+    description: The data directory, unless the host's settings name one.
+    type: path
+    default: /var/lib/edgekube
+"""
+EXAMPLES = """
+- name: Gather facts about edgekube
+  edgekube.fleet.board_facts:
+"""
+RETURN = """
+ansible_facts:
+  description: The facts, below the key C(edgekube). What a host does not have is an empty string.
+  returned: success
+  type: dict
+  contains:
+    architecture: {description: As dpkg names it., type: str}
+    release: {description: Code name of the distribution., type: str}
+    hostname: {description: In lower case., type: str}
+    version: {description: Of the installed package., type: str}
+    has_etcd: {description: Whether that program is installed., type: bool}
+    config: {description: Text of the settings file., type: str}
+    data_dir: {description: The data directory., type: str}
+    server_of: {description: Fingerprint of the cluster whose server this is., type: str}
+    server_is_running: {description: Whether its unit is active., type: bool}
+    node_of: {description: Fingerprint of the cluster that its agent has joined., type: str}
+    node_name: {description: The name by which it has joined., type: str}
+    join_code: {description: The code that it shows while it waits for approval., type: str}
+    join_status: {description: Why it has not joined., type: str}
+    images: {description: Checksums of the image archives that the collection has imported., type: list}
+"""
+
+
+def read(path):
+    """Return the text of a file, "" if there is none."""
+    try:
+        return Path(path).read_text(encoding="utf-8")
+    except FileNotFoundError:
+        return ""
+
+
+def search(pattern, text):
+    """Return the group of the first line that matches, "" if none does."""
+    found = re.search(pattern, text, re.MULTILINE)
+    return found[1].strip("\"'") if found else ""
+
+
+def fingerprint(path):
+    """Return a short hash of a CA's certificate."""
+    text = read(path).strip()
+    return text and hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def main():
+    """Run the module."""
+    module = AnsibleModule(
+        {"data_dir": {"type": "path", "default": "/var/lib/edgekube"}}, supports_check_mode=True
+    )
+    if not module.get_bin_path("dpkg") or not Path("/run/systemd/system").is_dir():
+        module.fail_json(msg="edgekube needs Raspberry Pi OS, Debian or Ubuntu, booted with systemd")
+    config = read("/etc/edgekube/config.yaml")
+    data = Path(search(r"^data-dir: (.+)", config) or module.params["data_dir"])
+    membership = json.loads(read(data / "agent/membership.json") or "{}")
+    join_status = json.loads(read(data / "agent/join-status.json") or "{}")
+    _, package, _ = module.run_command(["dpkg-query", "--status", "edgekube"])
+    facts = {
+        "architecture": output_of(module, ["dpkg", "--print-architecture"]).strip(),
+        "release": search(r"^VERSION_CODENAME=(.+)", read("/etc/os-release")),
+        "hostname": socket.gethostname().lower(),
+        "version": search(r"^Version: (.+)", package) if " ok installed" in package else "",
+        "has_etcd": bool(module.get_bin_path("etcd")),
+        "config": config,
+        "data_dir": str(data),
+        "server_of": fingerprint(data / "server/tls/server-ca.crt"),
+        "server_is_running": not module.run_command(["systemctl", "is-active", "edgekube-server"])[0],
+        "node_of": fingerprint(data / "agent/tls/server-ca.crt") if membership else "",
+        "node_name": membership.get("nodeName", ""),
+        "join_code": next(iter(join_status.get("codes", ())), ""),
+        "join_status": join_status.get("text", ""),
+        "images": sorted(file.name for file in data.glob("agent/imported/*")),
+    }
+    module.exit_json(changed=False, ansible_facts={"edgekube": facts})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,66 @@
+"""Chooses a host's part of a bundle: the folder that `edgekube bundle` or `make deb` wrote."""
+
+import io
+import re
+import tarfile
+from pathlib import Path
+
+CHECKSUMS = "SHA256SUMS"
+
+
+def select(folder, architecture, *, release, version=""):
+    """Return the package, the repository of dependencies and the images for a host; raises ValueError."""
+    packages = {
+        file.name.split("_")[1]: file.name for file in folder.glob("edgekube_*_*.deb")
+        if file.name.endswith(f"_{architecture}.deb")
+    }  # fmt: skip
+    matching = [
+        each for each in packages if not version or version.lstrip("v") in {each, each.partition("+")[0]}
+    ]
+    if len(matching) != 1:
+        raise ValueError(
+            f"{folder}: expected one edgekube_{version or '*'}_{architecture}.deb, found the versions {sorted(packages)}; "
+            "set airgap_dir to the output of `edgekube bundle`, and edgekube_version if it has several"
+        )
+    repository = f"debs/{release}-{architecture}" if (folder / "install.sh").exists() else ""
+    if repository and not any(name.startswith(f"{repository}/") for name in checksums(folder)):
+        raise ValueError(f"{folder} has no {repository}; make it with `edgekube bundle --release {release}`")
+    images = {
+        value: str(folder / name) for name, value in checksums(folder).items() if name.startswith("images/")
+    }
+    return {
+        "folder": str(folder), "version": matching[0], "package": packages[matching[0]], "repository": repository,
+        "images": images, "included": (folder / repository / "included").read_text().split() if repository else [],
+    }  # fmt: skip
+
+
+def checksums(folder):
+    """Return the bundle's checksums by relative path."""
+    lines = (folder / CHECKSUMS).read_text().splitlines() if (folder / CHECKSUMS).exists() else ()
+    return {name: value for value, name in (line.split(maxsplit=1) for line in lines)}
+
+
+def files_to_send(bundle, installed):
+    """Return the relative paths that a host needs; `installed` has the versions of its packages by name."""
+    repository = bundle["repository"]
+    if not repository:
+        return [bundle["package"]]
+    names = [bundle["package"], "install.sh", f"{repository}/included", f"{repository}/Packages"]
+    for paragraph in Path(bundle["folder"], names[-1]).read_text(encoding="utf-8").strip().split("\n\n"):
+        fields = dict(re.findall(r"^(\w+): (.*)", paragraph, re.MULTILINE))
+        if installed.get(fields["Package"]) != fields["Version"]:
+            names.append(f"{repository}/{Path(fields['Filename']).name}")
+    return names
+
+
+def write_archive(path, folder, *, names):
+    """Write a tar file that is a bundle itself: these files, and their checksums."""
+    text = "".join(
+        f"{value}  {name}\n" for name, value in checksums(folder).items() if name in names
+    ).encode()
+    with tarfile.open(path, "w", dereference=True) as archive:
+        for name in names:
+            archive.add(folder / name, name)
+        entry = tarfile.TarInfo(CHECKSUMS)
+        entry.size = len(text)
+        archive.addfile(entry, io.BytesIO(text))

@@ -1,0 +1,6 @@
+---
+backup_dir: "{{ inventory_dir }}/backups"
+backup_key_dir: ~/.config/edgekube/backup-keys
+backup_volumes: false
+backup_paths: [/var/lib/edgekube/storage]
+backup_name: ""

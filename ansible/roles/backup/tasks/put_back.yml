@@ -1,0 +1,49 @@
+---
+- name: Create a temporary folder
+  ansible.builtin.tempfile:
+    path: /var/tmp
+    prefix: edgekube-
+    state: directory
+  register: backup_temporary
+
+- name: Send and unpack
+  block:
+    - name: Send the files
+      ansible.builtin.copy:
+        src: "{{ item.stat.path }}"
+        dest: "{{ backup_temporary.path }}/{{ item.item.kind }}"
+        mode: "0600"
+        decrypt: false
+      loop: "{{ backup_checked.results }}"
+      loop_control:
+        label: "{{ item.item.name }}"
+      diff: false
+
+    - name: Unpack the volumes
+      ansible.builtin.command:
+        argv: "{{ backup_tar + ['--extract', '--file', backup_temporary.path ~ '/volumes'] }}"
+        removes: "{{ backup_temporary.path }}/volumes"
+
+    - name: Restore the snapshot
+      when: inventory_hostname == edgekube_primary
+      block:
+        - name: Install the package
+          edgekube.fleet.package:
+            bundle: "{{ edgekube_files }}"
+
+        - name: Stop the server
+          ansible.builtin.systemd_service:
+            name: edgekube-server
+            state: stopped
+          when: edgekube_present_settings.role | default('agent') != 'agent'
+
+        - name: Replace the server's state
+          ansible.builtin.command:
+            argv: [edgekube, snapshot, restore, snapshot, --key-file=key, --data-dir, "{{ ansible_facts.edgekube.data_dir }}/server"]
+            chdir: "{{ backup_temporary.path }}"
+          changed_when: true
+  always:
+    - name: Remove the temporary folder
+      ansible.builtin.file:
+        path: "{{ backup_temporary.path }}"
+        state: absent

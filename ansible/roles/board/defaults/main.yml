@@ -1,0 +1,4 @@
+---
+board_prepare: true
+board_skip: []
+board_reboot: true

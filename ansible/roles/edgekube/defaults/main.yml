@@ -1,0 +1,9 @@
+---
+edgekube_bundle: "{{ airgap_dir | default(inventory_dir | default('.', true) ~ '/bundle') }}"
+edgekube_version: ""
+edgekube_settings: {}
+edgekube_program: edgekube
+edgekube_timeout: 300
+edgekube_replace: false
+edgekube_drain: false
+edgekube_drain_flags: [--ignore-daemonsets, --delete-emptydir-data]

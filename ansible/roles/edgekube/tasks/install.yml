@@ -1,0 +1,52 @@
+---
+# Takes edgekube_role_settings, and edgekube_token_flags, which are empty where the host needs no token.
+- name: Create a join token
+  ansible.builtin.command:
+    argv: "{{ ['edgekube', 'token', 'create', '--ttl=1h', '--description=for ' ~ inventory_hostname] + edgekube_token_flags }}"
+  environment: "{{ edgekube_primary_environment }}"
+  delegate_to: "{{ edgekube_primary }}"
+  # The server is a small board, and its sshd takes ten sessions.
+  throttle: 4
+  when: edgekube_token_flags | length > 0 and not ansible_check_mode
+  register: edgekube_token
+  changed_when: true
+  failed_when: false
+  no_log: true
+
+- name: Report why there is no token
+  ansible.builtin.fail:
+    msg: "{{ edgekube_primary }}: {{ edgekube_token.stderr or edgekube_token.msg }}"
+  when: edgekube_token.rc | default(0) != 0
+
+- name: Install settings and services
+  edgekube.fleet.services:
+    program: "{{ board_package.program | default(omit) }}"
+    settings: "{{ edgekube_merged.settings }}"
+    token: "{{ edgekube_token.stdout | default('check-mode' if edgekube_token_flags else omit) }}"
+  vars:
+    edgekube_merged: "{{ ([edgekube_role_settings] + edgekube_sources) | edgekube.fleet.settings }}"
+
+- name: Set up the node
+  when: edgekube_given.settings.role | default('') != 'server'
+  block:
+    - name: Write the settings of registries
+      ansible.builtin.copy:
+        content: "{{ registries_config_yaml }}"
+        dest: /etc/edgekube/registries.yaml
+        mode: "0600"
+      when: registries_config_yaml | default('', true) | length > 0
+      diff: false
+
+    - name: Import images
+      ansible.builtin.include_tasks: image.yml
+      loop: "{{ edgekube_files.images | default({}) | dict2items | rejectattr('key', 'in', ansible_facts.edgekube.images) }}"
+      loop_control:
+        loop_var: edgekube_image
+        label: "{{ edgekube_image.value | basename }}"
+
+    - name: Join the cluster
+      ansible.builtin.include_tasks: join.yml
+      when: not ansible_facts.edgekube.node_of and not ansible_check_mode
+
+- name: Wait until it is healthy
+  ansible.builtin.import_tasks: wait.yml

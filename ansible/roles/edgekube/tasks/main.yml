@@ -1,0 +1,12 @@
+---
+- name: Gather facts
+  edgekube.fleet.board_facts:
+    data_dir: "{{ edgekube_given.settings['data-dir'] | default(omit) }}"
+
+- name: Gather facts of the servers outside this run
+  edgekube.fleet.board_facts:
+  loop: "{{ edgekube_servers | difference(ansible_play_hosts_all + edgekube_leaving | default([])) }}"
+  when: inventory_hostname == ansible_play_hosts[0]
+  delegate_to: "{{ item }}"
+  delegate_facts: true
+  ignore_unreachable: true

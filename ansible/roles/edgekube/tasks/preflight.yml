@@ -1,0 +1,73 @@
+---
+- name: Find each host's files in the bundle
+  ansible.builtin.set_fact:
+    edgekube_files: >-
+      {{ lookup('edgekube.fleet.bundle', edgekube_bundle, version=edgekube_version,
+                architecture=ansible_facts.edgekube.architecture, release=ansible_facts.edgekube.release) }}
+    edgekube_claimed_name: "{{ edgekube_node_name }}"
+
+- name: Check the fleet
+  when: inventory_hostname == ansible_play_hosts[0]
+  vars:
+    edgekube_hosts: "{{ ansible_play_hosts | map('extract', hostvars, ['ansible_facts', 'edgekube']) | list }}"
+    edgekube_names: "{{ ansible_play_hosts | map('extract', hostvars, 'edgekube_claimed_name') | list }}"
+  block:
+    - name: Check that there is a server, or that a cluster may be founded
+      ansible.builtin.assert:
+        that:
+          - edgekube_servers | length > 0
+          - edgekube_installed_servers | length > 0 or edgekube_servers is subset(ansible_play_hosts)
+          - >-
+            edgekube_installed_servers | length > 0 or edgekube_restoring | default(false)
+            or edgekube_hosts | selectattr('node_of') | list == []
+        fail_msg: >-
+          No host of the group "server" has a cluster. A new one needs all servers in the run, and boards that are in no cluster.
+          If the server's card was lost, run edgekube.fleet.restore; to begin anew, edgekube.fleet.reset.
+        quiet: true
+
+    - name: Check that no two hosts have the same node name
+      ansible.builtin.assert:
+        that: edgekube_names | unique | length == edgekube_names | length
+        fail_msg: >-
+          Hosts have the same name: {{ dict(ansible_play_hosts | zip(edgekube_names)) }}.
+          Give them host names of their own, or a node-name in edgekube_settings.
+        quiet: true
+
+    - name: Check the bundle, and edgekube on the control node
+      ansible.builtin.command:
+        argv: "{{ [edgekube_program] + (['bundle', '--verify', item] if (item ~ '/install.sh') is file else ['--version']) }}"
+      loop: "{{ ansible_play_hosts | map('extract', hostvars, ['edgekube_files', 'folder']) | unique }}"
+      delegate_to: localhost
+      vars:
+        ansible_become: false
+      changed_when: false
+      check_mode: false
+
+- name: Check each host
+  ansible.builtin.fail:
+    msg: "{{ edgekube_problems | select | join(' ') }}"
+  when: edgekube_problems is any
+  vars:
+    edgekube_clusters: "{{ [ansible_facts.edgekube.server_of, ansible_facts.edgekube.node_of, edgekube_primary_facts.server_of] }}"
+    edgekube_problems:
+      - >-
+        {{ 'It belongs to another cluster than ' ~ edgekube_primary ~ '; run edgekube.fleet.reset on it first.'
+           if edgekube_clusters | select | unique | length > 1 else '' }}
+      - >-
+        {{ 'It is a server, but not in the group "server"; move it there, or run edgekube.fleet.remove_node.'
+           if ansible_facts.edgekube.server_of and not edgekube_is_server else '' }}
+      - >-
+        {{ 'Several servers need etcd; make the bundle with --include etcd-server, or install that package.'
+           if edgekube_is_server and edgekube_servers | length > 1
+           and not ansible_facts.edgekube.has_etcd and 'etcd-server' not in edgekube_files.included else '' }}
+      - >-
+        {{ extra_manifests | default([]) | reject('file') | map('regex_replace', '^', 'extra_manifests: no file ') | join(' ') }}
+
+- name: Name the settings of k3s that have no effect
+  ansible.builtin.debug:
+    msg: "Ignored: {{ edgekube_ignored | join(', ') }}"
+  when: edgekube_ignored | length > 0
+  vars:
+    edgekube_ignored: >-
+      {{ edgekube_given.ignored
+         + (query('ansible.builtin.varnames', edgekube_ignored_variables) if inventory_hostname == ansible_play_hosts[0] else []) }}

@@ -1,0 +1,21 @@
+---
+- name: Drain the node
+  ansible.builtin.import_tasks: drain.yml
+  when: edgekube_drain | bool and ansible_facts.edgekube.node_of != ''
+
+- name: Reboot
+  ansible.builtin.reboot:
+    reboot_timeout: "{{ edgekube_timeout }}"
+
+- name: Wait until it is healthy
+  ansible.builtin.import_tasks: wait.yml
+  when: ansible_facts.edgekube.node_of != '' or ansible_facts.edgekube.server_is_running
+
+- name: Uncordon the node, unless it was cordoned before
+  ansible.builtin.command:
+    argv: [edgekube, uncordon, --, "{{ edgekube_node_name }}"]
+  environment: "{{ edgekube_primary_environment }}"
+  delegate_to: "{{ edgekube_primary }}"
+  throttle: 4
+  when: edgekube_drained is not skipped and 'already cordoned' not in edgekube_drained.stdout
+  changed_when: true

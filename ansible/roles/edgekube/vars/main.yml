@@ -1,0 +1,32 @@
+---
+edgekube_servers: "{{ groups | edgekube.fleet.members('server') }}"
+edgekube_is_server: "{{ inventory_hostname in edgekube_servers }}"
+edgekube_installed_servers: >-
+  {{ edgekube_servers | map('extract', hostvars)
+     | selectattr('ansible_facts.edgekube.server_of', 'defined') | selectattr('ansible_facts.edgekube.server_of')
+     | map(attribute='inventory_hostname') | list }}
+# The server that makes tokens and answers questions. A blank card in the first server must not found a second cluster.
+edgekube_primary: "{{ (edgekube_installed_servers + edgekube_servers) | reject('in', edgekube_leaving | default([])) | first }}"
+edgekube_primary_facts: "{{ hostvars[edgekube_primary].ansible_facts.edgekube }}"
+edgekube_primary_address: "{{ hostvars[edgekube_primary].ansible_host | default(edgekube_primary) }}"
+edgekube_primary_port: "{{ api_port | default((edgekube_primary_facts.config | from_yaml or {}).port | default(6443)) }}"
+edgekube_primary_environment:
+  KUBECONFIG: "{{ edgekube_primary_facts.data_dir }}/server/admin.kubeconfig"
+edgekube_own_environment:
+  KUBECONFIG: "{{ ansible_facts.edgekube.data_dir }}/server/admin.kubeconfig"
+
+edgekube_endpoint: >-
+  {{ api_endpoint | default(apiserver_endpoint) | default(hostvars[edgekube_servers[0]].ansible_host) | default(edgekube_servers[0]) }}
+edgekube_url: "https://{{ edgekube_endpoint | regex_replace('^(.*:.*)$', '[\\1]') }}:{{ edgekube_primary_port }}"
+edgekube_primary_url: "https://{{ edgekube_primary_address | regex_replace('^(.*:.*)$', '[\\1]') }}:{{ edgekube_primary_port }}"
+edgekube_context: "{{ cluster_context | default('edgekube') }}"
+
+edgekube_present_settings: "{{ ansible_facts.edgekube.config | from_yaml or {} }}"
+edgekube_sources:
+  - "{{ (server_config_yaml if edgekube_is_server else agent_config_yaml) | default('{}', true) | from_yaml }}"
+  - "{{ (extra_server_args if edgekube_is_server else extra_agent_args) | default('') }}"
+  - "{{ edgekube_settings }}"
+edgekube_given: "{{ edgekube_sources | edgekube.fleet.settings }}"
+edgekube_node_name: >-
+  {{ ansible_facts.edgekube.node_name or edgekube_given.settings['node-name'] | default(ansible_facts.edgekube.hostname) }}
+edgekube_ignored_variables: ^(k3s_version|k3s_token|token|k3s_server_location|systemd_dir|extra_service_envs|manage_firewall|system_timezone)$

@@ -1,0 +1,44 @@
+---
+- name: Install the server
+  ansible.builtin.import_role:
+    name: edgekube.fleet.edgekube
+    tasks_from: install
+  vars:
+    edgekube_role_settings: "{{ server_settings | combine(server_optional_settings | dict2items | selectattr('value') | items2dict) }}"
+    edgekube_token_flags: "{{ ['--role=server'] if server_is_joining else [] }}"
+
+- name: Create the folder of manifests
+  ansible.builtin.file:
+    path: "{{ ansible_facts.edgekube.data_dir }}/server/manifests"
+    state: directory
+    mode: "0700"
+  when: extra_manifests is defined or metal_lb_ip_range is defined
+
+- name: Send the extra manifests
+  ansible.builtin.copy:
+    src: "{{ item | realpath }}"
+    dest: "{{ ansible_facts.edgekube.data_dir }}/server/manifests/{{ item | basename }}"
+    mode: "0600"
+  loop: "{{ extra_manifests | default([]) }}"
+
+- name: Write the address pool of load balancers
+  ansible.builtin.copy:
+    content: "{{ server_address_pool | to_nice_yaml }}"
+    dest: "{{ ansible_facts.edgekube.data_dir }}/server/manifests/address-pool.yaml"
+    mode: "0600"
+  when: metal_lb_ip_range is defined
+
+- name: Give the login user a context
+  ansible.builtin.command:
+    argv: [edgekube, kubeconfig, --merge, --data-dir, "{{ ansible_facts.edgekube.data_dir }}"]
+  register: server_user_context
+  changed_when: "' written to ' in server_user_context.stdout"
+  when: user_kubectl | default(false) | bool
+
+- name: Give the control node a context
+  ansible.builtin.import_role:
+    name: edgekube.fleet.edgekube
+    tasks_from: kubeconfig
+  when:
+    - inventory_hostname == ansible_play_hosts_all[-1]
+    - ansible_facts.edgekube.server_of != '' or not ansible_check_mode

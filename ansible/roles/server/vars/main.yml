@@ -1,0 +1,19 @@
+---
+server_is_joining: "{{ not ansible_facts.edgekube.server_of and inventory_hostname != edgekube_primary }}"
+# How a server came into the cluster stays in its settings, whichever server is the primary one today.
+server_joined_by: "{{ edgekube_primary_url if server_is_joining else edgekube_present_settings.server | default('') }}"
+server_settings:
+  role: both
+  node-name: "{{ edgekube_node_name }}"
+  tls-san: ["{{ edgekube_endpoint }}", "{{ ansible_host | default(inventory_hostname) }}"]
+server_optional_settings:
+  server: "{{ server_joined_by }}"
+  cluster-init: "{{ not server_joined_by and (edgekube_servers | length > 1 or 'cluster-init' in edgekube_present_settings) }}"
+  port: "{{ api_port | default('') }}"
+  virtual-ip: "{{ apiserver_endpoint | default('') }}"
+server_address_pool:
+  apiVersion: v1
+  kind: ConfigMap
+  metadata: {namespace: kube-system, name: cloud-config}
+  data:
+    pool.default: "{{ metal_lb_ip_range }}"
