@@ -11,6 +11,8 @@ from typing import Any
 
 from edgekube.api import structural
 from edgekube.api.errors import Cause
+from edgekube.api.structural.pruning import PruneMetadata
+from edgekube.api.structural.ratcheting import NEW
 from edgekube.api.validation.field_errors import FieldErrors
 
 Tree = dict[str, Any]
@@ -63,9 +65,9 @@ class CustomKind:
     revision: str = ""
     """Changes with the definition."""
 
-    def prune(self, tree: Tree) -> list[str]:
+    def prune(self, tree: Tree, embedded: PruneMetadata | None = None) -> list[str]:
         """Drop unknown fields in place; return their paths."""
-        return [] if self.preserve else structural.prune(tree, self.schema)
+        return [] if self.preserve else structural.prune(tree, self.schema, embedded=embedded)
 
     def fill(self, tree: Tree) -> None:
         """Fill in defaults."""
@@ -74,7 +76,7 @@ class CustomKind:
     def check(self, tree: Tree, old: Tree | None = None) -> list[Cause]:
         """Return what is wrong with an object."""
         errors = FieldErrors()
-        structural.validate(tree, self.schema, "", errors)
+        structural.validate(tree, self.schema, "", errors, old=NEW if old is None else old)
         if self.rules is not None:
             if any(cause.reason in BLOCKING_REASONS for cause in errors.causes):
                 errors.invalid("<nil>", None, UNCHECKED)

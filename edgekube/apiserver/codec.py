@@ -185,11 +185,16 @@ class Codec:
 
     def _custom(self, tree: Tree, kind: CustomKind, validation: str, warnings: list[str]) -> Normalised:
         """Clean a custom resource: its metadata as everybody's, the rest by its own schema."""
-        found = self.schemas.normalise(OBJECT_META, tree.get("metadata") or {})
-        sent, tree = tree, {**tree, "metadata": found.tree}
-        if found.malformed:
-            raise BadRequest(_cannot(tree["apiVersion"], tree["kind"], found.malformed[0].message))
-        unknown = [*(f"metadata.{path}" for path in found.unknown), *kind.prune(tree)]
+
+        def prune_metadata(obj: Tree) -> list[str]:
+            found = self.schemas.normalise(OBJECT_META, obj.get("metadata") or {})
+            if found.malformed:
+                raise BadRequest(_cannot(tree["apiVersion"], tree["kind"], found.malformed[0].message))
+            obj["metadata"] = found.tree
+            return [f"metadata.{path}" for path in found.unknown]
+
+        sent, tree = tree, dict(tree)
+        unknown = [*prune_metadata(tree), *kind.prune(tree, prune_metadata)]
         self._report(sent, unknown, validation, warnings)
         return Normalised(tree, tuple(unknown))
 

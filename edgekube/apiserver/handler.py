@@ -22,6 +22,7 @@ from edgekube.apiserver import reviews
 from edgekube.apiserver.audit.auditor import AuditContext, Auditor
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.codec import yaml_of
+from edgekube.apiserver.converted_selection import selecting
 from edgekube.apiserver.field_selectors import convert_selector
 from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher
 from edgekube.apiserver.metrics import RequestMetrics
@@ -241,7 +242,7 @@ def _in_protobuf(context: RequestContext, response: Response) -> Response:
     if response.events is None:
         return protobuf.answer(response, fallback=fallback)
     row = context.target.row
-    if protobuf.encodable(row.api_version, row.kind):
+    if context.media.transform or protobuf.encodable(row.api_version, row.kind):
         response.events, response.content_type = protobuf.events(response.events), protobuf.STREAM
     elif not fallback:
         raise not_acceptable()
@@ -263,6 +264,7 @@ async def _viewed(context: RequestContext, view: ServedVersion, serve: VerbHandl
         context.sent = await view.stored(found.tree)
     context.target = msgspec.structs.replace(shown, row=view.storage)
     if chosen := context.query.get("fieldSelector"):
+        serve = selecting(view, context.verb, selector=chosen) or serve
         query = {**context.query, "fieldSelector": convert_selector(view.row, chosen)}
         context.request = msgspec.structs.replace(context.request, query=query)
     try:

@@ -30,6 +30,8 @@ class MediaType:
     transform: str = ""
     fallback: bool = False
     """Whether JSON will do where this type cannot be had (custom resources have no protobuf form)."""
+    version: str = "v1"
+    """Of meta.k8s.io, for a transform."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,11 +62,12 @@ def choose(accept: str) -> MediaType:
     for offer in offers(accept or "*/*"):
         media = ALIASES.get(offer.type)
         transform = offer.parameters.get("as", "")
-        known = transform in TRANSFORMS and (not transform or offer.parameters.get("v") == "v1")
-        if media == PROTOBUF and transform:
+        version = offer.parameters.get("v", "") if transform else "v1"
+        known = transform in TRANSFORMS and version in {"v1", "v1beta1"}
+        if media == PROTOBUF and transform == "Table":
             continue
         if media and known:
-            return MediaType(media, transform, media == PROTOBUF and _takes_json(accept))
+            return MediaType(media, transform, media == PROTOBUF and _takes_json(accept), version)
     raise not_acceptable()
 
 

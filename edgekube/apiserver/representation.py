@@ -31,15 +31,15 @@ class ResponseTransformer:
         include = context.query.get("includeObject", "")
         if include not in INCLUDES:
             raise BadRequest(f'unrecognized includeObject value: "{include}"')
-        row = context.target.row
+        row, version = context.target.row, f"meta.k8s.io/{context.media.version}"
         if response.events is not None:
-            response.events = self._events(row, response.events, transform, include)
+            response.events = self._events(row, response.events, transform, include, version=version)
             return response
         tree = msgspec.json.decode(response.body)
         if tree.get("kind") == "Status":
             return response
         shaped = self._shape(row, tree, transform, include, listed=context.verb in LISTS)
-        response.body = msgspec.json.encode(shaped)
+        response.body = msgspec.json.encode(_in_version(shaped, version))
         return response
 
     def _shape(self, row: AnyResource, tree: Tree, transform: str, include: str, *, listed: bool) -> Tree:
@@ -69,7 +69,9 @@ class ResponseTransformer:
         table["rows"] = [{"cells": printer.cells(item, now), "object": shown(item)} for item in items]
         return table
 
-    async def _events(self, row: AnyResource, events: Events, transform: str, include: str) -> Events:
+    async def _events(
+        self, row: AnyResource, events: Events, transform: str, include: str, *, version: str
+    ) -> Events:
         headers = True
         try:
             async for batch in events:
@@ -84,7 +86,7 @@ class ResponseTransformer:
                         headers = headers and item.type == "BOOKMARK"
                     else:
                         tree = partial_of(tree)
-                    shaped.append(event(item.type, msgspec.json.encode(tree)))
+                    shaped.append(event(item.type, msgspec.json.encode(_in_version(tree, version))))
                 yield shaped
         finally:
             await close(events)
@@ -104,6 +106,15 @@ class ResponseTransformer:
             "columnDefinitions": None,
             "rows": rows,
         }
+
+
+def _in_version(shaped: Tree, version: str) -> Tree:
+    """Return a representation in a version of meta.k8s.io; v1beta1 differs from v1 in its name only."""
+    if version != META:
+        for tree in (shaped, *shaped.get("items", ()), *(row["object"] for row in shaped.get("rows", ()))):
+            if tree and tree.get("apiVersion") == META:
+                tree["apiVersion"] = version
+    return shaped
 
 
 def partial_of(tree: Tree) -> Tree:

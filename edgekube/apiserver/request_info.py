@@ -94,7 +94,8 @@ def not_served() -> NotFound:
 def verb_of(method: str, address: RequestInfo, query: Mapping[str, str]) -> str:
     """Return the API verb; raises MethodNotAllowed."""
     table = ON_OBJECT if address.name else ON_COLLECTION
-    verb = table.get(method)
+    # Browsers ask the server behind a proxy for its OPTIONS (CORS), which only reads.
+    verb = "get" if method == "OPTIONS" and address.subresource == "proxy" else table.get(method)
     if verb is None:
         raise MethodNotAllowed("the server does not allow this method on the requested resource")
     if address.watching and method == "GET":

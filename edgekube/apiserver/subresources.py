@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import msgspec
 
 from edgekube.api.errors import BadRequest, Cause, Conflict, NotFound
+from edgekube.api.resource import Key
 from edgekube.apiserver import eviction, scale, verbs
 from edgekube.apiserver.authn.service_accounts import BOUND_OBJECTS
 from edgekube.apiserver.node.restriction import check_token
@@ -151,7 +152,11 @@ async def _bound(context: RequestContext, reference: Mapping[str, str]) -> dict[
             f"cannot bind token for serviceaccount {context.target.name!r} to pod running with different "
             f"serviceaccount name {account!r}"
         )
-    return {"pod": {"name": name, "uid": uid}}
+    claims = {"pod": {"name": name, "uid": uid}}
+    if node_name := found["spec"].get("nodeName"):
+        node = await context.services.registry.storage.find(BOUND_OBJECTS["node"], Key("", node_name))
+        claims["node"] = {"name": node_name} | ({"uid": node["metadata"]["uid"]} if node else {})
+    return claims
 
 
 # --- boards

@@ -103,7 +103,9 @@ def apply_patch(context: RequestContext, tree: Tree, api_version: str, kind: str
     definition = context.services.codec.definition(api_version, kind)
     if definition is None:
         raise _unaccepted([one for one in PATCH_TYPES if one != media])
-    return _object(patch.strategic_patch(tree, change, context.services.codec.schemas.patch_meta(definition)))
+    patched = patch.strategic_patch(tree, change, context.services.codec.schemas.patch_meta(definition))
+    # Kubernetes reads the result into the resource's Go type, whatever kind it names.
+    return {**_object(patched), "apiVersion": api_version, "kind": kind}
 
 
 def _unaccepted(accepted: Sequence[str]) -> UnsupportedMediaType:

@@ -1,5 +1,7 @@
+import json
 from base64 import b64decode
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -239,7 +241,7 @@ def test_damaged_bodies_are_read_or_refused(sent, data):
         decode(bytes(damaged), table=TABLE)
 
 
-JSON_ONLY = {"metrics.k8s.io", "edgekube.io", "apiextensions.k8s.io", "apiregistration.k8s.io"}
+JSON_ONLY = {"metrics.k8s.io", "edgekube.io"}
 """Groups of other API servers, whose clients speak JSON too."""
 
 
@@ -252,3 +254,12 @@ def test_every_row_of_the_scheme_has_a_message_that_fits_its_schema():
         definition = schemas.definition(schemas.definition_of(row.api_version, row.kind))
         names = {field.name for field in TABLE.fields(message).values()}
         assert names == definition["properties"].keys() - {"apiVersion", "kind"}
+
+
+def test_what_kube_apiserver_encoded_in_both_ways(table):
+    for recorded in json.loads(Path(__file__).with_name("recorded_protobuf.json").read_text()):
+        tree = recorded["json"]
+        for item in tree.get("items", ()):
+            del item["kind"], item["apiVersion"]
+        assert decode(b64decode(recorded["protobuf"]), table=table) == tree
+        assert decode(encode(tree, table=table), table=table) == tree

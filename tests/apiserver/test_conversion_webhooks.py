@@ -2,6 +2,7 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 THINGS = "/apis/example.com/{}/namespaces/default/things"
@@ -36,7 +37,8 @@ async def things(api, judge):
     flat = {"host": {"type": "string"}, "port": {"type": "integer"}}
     versions = [
         {"name": "v1", "served": True, "storage": True, "schema": schema(**flat)},
-        {"name": "v2", "served": True, "storage": False, "schema": schema(address={"type": "object", "properties": flat})},
+        {"name": "v2", "served": True, "storage": False, "schema": schema(address={"type": "object", "properties": flat}),
+         "selectableFields": [{"jsonPath": ".spec.address.host"}]},
     ]  # fmt: skip
     client = {"url": f"{judge.url}/convert", "caBundle": judge.bundle}
     await api.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", {
@@ -110,3 +112,24 @@ async def test_ordinary_writes_take_over_in_their_version(things):
         ("hand", "Update", "v2"): {"f:address": {"f:host": {}}},
     }
     assert (await things.get(f"{V1}/t"))["spec"] == {"host": "b", "port": 1}
+
+
+async def test_each_version_selects_by_its_own_fields(things):
+    selector = "?fieldSelector=spec.address.host=a"
+    await things.get(V1 + selector, 400)
+    events = await things.watch(f"{V2}{selector}&watch=true")
+    await things.post(V1, thing("v1", host="b") | {"metadata": {"name": "other"}})
+    await things.post(V1, thing("v1", host="a"))
+    for spec in ({"port": 1}, {"host": "b"}, {"port": 2}, {"host": "a"}):
+        await things.patch(f"{V1}/t", {"spec": spec})
+    assert [item["spec"] for item in (await things.get(V2 + selector))["items"]] == [
+        {"address": {"host": "a", "port": 2}}
+    ]
+    await things.delete(V2 + selector)
+    assert [item["metadata"]["name"] for item in (await things.get(V1))["items"]] == ["other"]
+    seen = []
+    while len(seen) < 5:
+        seen += await anext(events)
+    await events.aclose()
+    assert [item.type for item in seen] == ["ADDED", "MODIFIED", "DELETED", "ADDED", "DELETED"]
+    assert {msgspec.json.decode(item.raw)["apiVersion"] for item in seen} == {"example.com/v2"}

@@ -344,3 +344,66 @@ async def test_rules_wait_until_the_object_is_sound(api):
     status = await api.post(WIDGETS, {**body, "spec": {"a": "x"}}, code=422)
     assert [cause["field"] for cause in status["details"]["causes"]] == ["spec.a", "<nil>"]
     assert "some validation rules were not checked because the object was invalid" in status["message"]
+
+
+def with_spec(spec):
+    schema = {"type": "object", "properties": {"spec": spec}}
+    return definition(schema={"openAPIV3Schema": schema}, selectableFields=[])
+
+
+def with_rule(schema, rule):
+    return {**schema, "x-kubernetes-validations": [{"rule": rule}]}
+
+
+async def test_a_stricter_schema_blocks_only_what_changes(api):
+    def spec(number, text):
+        parts = SCHEMA["properties"]["spec"]["properties"]["parts"]
+        part = {**parts["items"], "properties": {"id": {"type": "string"}, "count": number}}
+        fields = {"size": number, "parts": {**parts, "items": part}, "tags": {"type": "array", "items": text}}
+        return with_spec({"type": "object", "properties": fields})
+
+    async def is_strict():
+        return (await api.send("POST", f"{WIDGETS}?dryRun=All", widget("new"))).code == 422
+
+    await define(api, spec({"type": "integer"}, {"type": "string"}))
+    old = {"id": "old", "count": 1}
+    await api.post(WIDGETS, widget(parts=[old], tags=["bad"]))
+    strict = spec({"type": "integer", "minimum": 5}, with_rule({"type": "string"}, "self != 'bad'"))
+    await api.patch(f"{DEFINITIONS}/widgets.example.com", strict)
+    await until(is_strict)
+    for change, code in (
+        ({"parts": [{"id": "new", "count": 5}, old]}, 200), ({"parts": [{"id": "other", "count": 1}]}, 422),
+        ({"size": 2}, 422), ({"size": True}, 422), ({"size": 5}, 200), ({"tags": ["bad", "good"]}, 422),
+    ):  # fmt: skip
+        await api.patch(f"{WIDGETS}/w", {"spec": change}, code)
+
+
+async def test_rules_that_may_cost_too_much_are_refused_as_by_kube_apiserver(api):
+    text = {"type": "string"}
+    numbers, texts = ({"type": "array", "items": item} for item in ({"type": "integer"}, text))
+    pairs = "self.all(x, self.exists(y, x == y))"
+    for spec, code in (
+        (with_rule(numbers, "self.all(x, x == 5)"), 201), (with_rule(numbers, pairs), 422),
+        (with_rule({**numbers, "maxItems": 1000}, pairs), 201),
+        ({"type": "array", "items": with_rule(texts, "self.all(s, s == 'a')")}, 422),
+        (with_rule(texts, "self.all(s, s.contains('a'))"), 422), (with_rule(text, "self.matches('^a')"), 201),
+        ({"type": "array", "items": with_rule({**text, "maxLength": 10}, "self.contains('a')")}, 201),
+    ):  # fmt: skip
+        answer = await api.post(f"{DEFINITIONS}?dryRun=All", with_spec(spec), code)
+        assert (
+            code == 201
+            or "estimated rule cost exceeds budget by factor of more than 100x" in answer["message"]
+        )
+
+
+async def test_the_metadata_of_embedded_objects_has_known_fields_only(api):
+    embedded = {
+        "type": "object",
+        "x-kubernetes-embedded-resource": True,
+        "x-kubernetes-preserve-unknown-fields": True,
+    }
+    await define(api, with_spec(embedded))
+    tree = widget(apiVersion="v1", kind="Pod", metadata={"name": "p", "nmae": "p"})
+    refused = await api.post(f"{WIDGETS}?fieldValidation=Strict", tree, 400)
+    assert 'unknown field "spec.metadata.nmae"' in refused["message"]
+    assert (await api.post(WIDGETS, tree))["spec"]["metadata"] == {"name": "p"}

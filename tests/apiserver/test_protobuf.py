@@ -1,13 +1,15 @@
 """Answers in protobuf: what they say is what JSON says."""
 
 import struct
+from base64 import b64decode
+from pathlib import Path
 
 import msgspec
 import pytest
 
 from edgekube.api import protobuf
 from edgekube.api.protobuf import FieldTable
-from edgekube.api.protobuf.wire import records
+from edgekube.api.protobuf.wire import records, write_bytes
 
 TYPE = "application/vnd.kubernetes.protobuf"
 MAPS = "/api/v1/namespaces/default/configmaps"
@@ -62,3 +64,38 @@ async def test_what_has_no_such_form(api, accept, code, kind):
         "GET", MAPS, accept=f"{TYPE};as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1;g=meta.k8s.io"
     )
     assert msgspec.json.decode(table.body)["kind"] == "Table"
+
+
+@pytest.mark.parametrize("version", ["v1", "v1beta1"])
+async def test_metadata_alone_and_tables_in_both_versions(api, version):
+    await api.post(MAPS, config(a="1"))
+    group = f"g=meta.k8s.io;v={version}"
+    listed = decoded(
+        (await api.send("GET", MAPS, accept=f"{TYPE};as=PartialObjectMetadataList;{group}")).body
+    )
+    one = decoded(
+        (await api.send("GET", f"{MAPS}/c", accept=f"{TYPE};as=PartialObjectMetadata;{group}")).body
+    )
+    assert listed["items"] == [{"metadata": one["metadata"]}]
+    table = await api.get(MAPS, accept=f"application/json;as=Table;{group}")
+    assert {tree["apiVersion"] for tree in (listed, one, table, table["rows"][0]["object"])} == {
+        f"meta.k8s.io/{version}"
+    }
+
+
+async def test_definitions_and_api_services_are_created_as_go_encodes_them(api):
+    for recorded in msgspec.json.decode(
+        (Path(__file__).parents[1] / "api/recorded_protobuf.json").read_bytes()
+    )[:2]:
+        tree = recorded["json"]
+        version = tree["metadata"]["resourceVersion"].encode()
+        body = b64decode(recorded["protobuf"]).replace(
+            write_bytes(6, version), write_bytes(6, b"0" * len(version)), 1
+        )
+        path = f"/apis/{tree['apiVersion']}/{tree['kind'].lower()}s"
+        answer = await api.send("POST", path, body, content_type=TYPE, accept=TYPE)
+        assert answer.code == 201, answer.body
+        assert decoded(answer.body)["spec"] == tree["spec"]
+        assert tree["spec"] in [
+            item["spec"] for item in decoded((await api.send("GET", path, accept=TYPE)).body)["items"]
+        ]

@@ -173,3 +173,14 @@ async def test_a_pod_whose_node_claims_another_machines_address_is_reached_throu
         assert await reader.read() == b""
         writer.close()
     assert asked == [("n1", "p")]
+
+
+async def test_browsers_ask_for_options_and_are_led_to_the_root(served):
+    root = f"{BASE}/services/web/proxy"
+    async with served.options(f"{root}/a") as answer:
+        assert await answer.text() == "OPTIONS /a  "
+    for method in ("GET", "HEAD"):
+        async with served.request(method, f"{root}?a=b", allow_redirects=False) as answer:
+            assert (answer.status, answer.headers["Location"]) == (301, f"{root}/?a=b")
+    async with served.post(root, allow_redirects=False) as answer:
+        assert answer.status == 200

@@ -88,3 +88,15 @@ async def test_a_review_of_one_namespace(api):
 async def test_static_tokens_are_known(api):
     user = await api.server.services.authentication.user_of(Credentials(token="joe-token"))
     assert user.name == "joe"
+
+
+async def test_a_pods_token_names_itself_and_the_node(api, account, pod):
+    node = await api.post("/api/v1/nodes", {"metadata": {"name": "pi"}})
+    await api.post("/api/v1/namespaces/default/pods", pod("p", nodeName="pi"))
+    token = await request(api, boundObjectRef={"kind": "Pod", "name": "p"})
+    await api.delete("/api/v1/nodes/pi")
+    extra = {
+        key.partition("/")[2]: value for key, (value,) in (await review(api, token))["user"]["extra"].items()
+    }
+    assert extra["credential-id"] == f"JTI={msgspec.json.decode(decoded(token.split('.')[1]))['jti']}"
+    assert (extra["node-name"], extra["node-uid"]) == ("pi", node["metadata"]["uid"])

@@ -16,7 +16,10 @@ from edgekube.api.schema.zeros import is_pointer
 
 FIELDS = Path(__file__).parent / "protobuf_fields.json"
 META = "k8s.io.apimachinery.pkg.apis.meta.v1"
+EXTENSIONS = "k8s.io.apiextensions_apiserver.pkg.apis.apiextensions.v1"
 SPECIAL = {
+    f"{EXTENSIONS}.JSON": "json",
+    **{f"{EXTENSIONS}.JSONSchemaPropsOr{other}": "union" for other in ("Array", "Bool", "StringArray")},
     f"{META}.Time": "time",
     f"{META}.MicroTime": "microtime",
     f"{META}.FieldsV1": "json",
@@ -24,12 +27,12 @@ SPECIAL = {
     "k8s.io.apimachinery.pkg.api.resource.Quantity": "quantity",
     "k8s.io.apimachinery.pkg.util.intstr.IntOrString": "intstr",
 }
-SCALARS = {3: "int64", 5: "int32", 8: "bool", 9: "string", 12: "bytes"}
+SCALARS = {1: "double", 3: "int64", 5: "int32", 8: "bool", 9: "string", 12: "bytes"}
 RENAMED = {"uID": "uid", "aPIGroup": "apiGroup"}
 
 
 def definition_name(message: str) -> str:
-    return message.replace("k8s.io.", "io.k8s.", 1)
+    return message.replace("k8s.io.", "io.k8s.", 1).replace("_", "-")
 
 
 class Builder:
@@ -39,13 +42,13 @@ class Builder:
         packages = {name.rpartition(".")[0] for name in definitions}
         self.wanted = {
             name for name in messages
-            if any(definition_name(name).startswith(f"{package}.") for package in packages) or ".runtime." in name
+            if any(definition_name(name).startswith(f"{package}.") for package in packages) or ".runtime." in name or name.startswith(META)
         }  # fmt: skip
 
     def kinds(self) -> dict[str, str]:
-        found = {}
+        found = {"meta.k8s.io/v1beta1/PartialObjectMetadataList": f"{META}beta1.PartialObjectMetadataList"}
         for name, definition in self.definitions.items():
-            message = name.replace("io.k8s.", "k8s.io.", 1)
+            message = name.replace("io.k8s.", "k8s.io.", 1).replace("-", "_")
             for gvk in definition.get("x-kubernetes-group-version-kind", ()):
                 if message in self.wanted:
                     found["/".join(filter(None, (gvk["group"], gvk["version"], gvk["kind"])))] = message
@@ -75,7 +78,7 @@ class Builder:
             name,
             kind,
             repeated,
-            target if kind in ("message", "map", "inline") else "",
+            target if kind in ("message", "map", "inline", "union") else "",
             keep,
         ]
 

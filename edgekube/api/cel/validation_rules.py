@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from datetime import date, timedelta
 from typing import Any
 
-import msgspec
-
 from edgekube.api.cel.cel_types import UNKNOWN, CelType, escape, type_of_schema
+from edgekube.api.cel.cost import check_cost
 from edgekube.api.cel.functions import parse_timestamp
 from edgekube.api.cel.optionals import optional
 from edgekube.api.cel.program import Budget, CelError, CostExceeded, Program, compile_expression, compile_with
 from edgekube.api.cel.type_checker import type_error
-from edgekube.api.structural.schema import EMBEDDED, LIST_TYPE, MAP_KEYS, RULES, field_path, field_schema
+from edgekube.api.structural.ratcheting import NEW, is_unchanged, old_field, with_old_items
+from edgekube.api.structural.schema import EMBEDDED, RULES, field_path, field_schema
 from edgekube.api.validation.field_errors import FieldErrors
 
 Tree = dict[str, Any]
@@ -47,8 +47,6 @@ class _Node:
     rules: tuple[Rule, ...] = ()
     fields: "dict[str, _Node]" = field(default_factory=dict)
     items: "_Node | None" = None
-    keys: tuple[str, ...] | None = None
-    """What tells items apart, so that an item's old form can be found; None: nothing does."""
     more: "_Node | None" = None
 
 
@@ -60,7 +58,7 @@ def compiled_rules(schema: Tree) -> Callable[[Tree, Tree | None, FieldErrors], N
 
     def check(tree: Tree, old: Tree | None, errors: FieldErrors) -> None:
         try:
-            _Run(errors, Budget()).node(node, tree, old, "", had=old is not None)
+            _Run(errors, Budget()).node(node, tree, NEW if old is None else old, "")
         except CostExceeded as error:
             errors.invalid("", "", str(error))
 
@@ -68,7 +66,7 @@ def compiled_rules(schema: Tree) -> Callable[[Tree, Tree | None, FieldErrors], N
 
 
 def check_rules(schema: Tree, path: str, errors: FieldErrors) -> None:
-    """Note the rules of a definition that cannot be compiled."""
+    """Note the rules of a definition that cannot be compiled, or may cost too much."""
     for where, rule, node in _rules_in(schema, path):
         if not rule.get("rule", "").strip():
             errors.required(f"{where}.rule")
@@ -79,6 +77,8 @@ def check_rules(schema: Tree, path: str, errors: FieldErrors) -> None:
         for name, wanted in (("rule", "bool"), ("messageExpression", "string")):
             if name in rule and (why := _refused(rule[name], scope, wanted)):
                 errors.invalid(f"{where}.{name}", rule[name], why)
+    if not errors.causes:
+        check_cost(schema, path, errors)
 
 
 def _scope(schema: Tree, *, optional_old: bool, root: bool) -> Mapping[str, CelType]:
@@ -116,8 +116,7 @@ def _compile(schema: Tree) -> _Node | None:
     rules = tuple(_rule(rule) for rule in schema.get(RULES) or ())
     if not (fields or items or others or rules):
         return None
-    keys = tuple(schema.get(MAP_KEYS) or ()) if schema.get(LIST_TYPE) == "map" else None
-    return _Node(schema.get("type", ""), _needs(schema), schema, rules, fields, items, keys, others)
+    return _Node(schema.get("type", ""), _needs(schema), schema, rules, fields, items, others)
 
 
 def _rule(rule: Tree) -> Rule:
@@ -150,25 +149,24 @@ class _Run:
     errors: FieldErrors
     budget: Budget
 
-    def node(self, node: _Node, value: Any, old: Any, path: str, *, had: bool) -> None:
-        """Run a node's rules and those below it; raises CostExceeded."""
+    def node(self, node: _Node, value: Any, old: Any, path: str, *, unchanged: bool = False) -> None:
+        """Run a node's rules and those below it, of an `unchanged` value only transition rules; raises CostExceeded."""
         if value is None:
             return
+        had = old is not NEW
+        unchanged = unchanged or (had and is_unchanged(value, old))
         for rule in node.rules:
-            if not rule.transition or had or rule.optional_old:
+            if (had or rule.optional_old) if rule.transition else not unchanged:
                 self._judge(node, rule, value, old if had else None, path)
         if isinstance(value, dict):
-            before = old if isinstance(old, dict) else {}
             for name, item in value.items():
                 inner = node.fields.get(name) or node.more
                 if inner is not None:
                     where = field_path(path, name) if name in node.fields else f"{path}[{name}]"
-                    self.node(inner, item, before.get(name), where, had=had and name in before)
+                    self.node(inner, item, old_field(old, name), where, unchanged=unchanged)
         elif isinstance(value, list) and node.items is not None:
-            known = _by_key(node, old)
-            for number, item in enumerate(value):
-                mark = _mark(node, item)
-                self.node(node.items, item, known.get(mark), f"{path}[{number}]", had=mark in known)
+            for number, (item, before) in enumerate(with_old_items(value, old, schema=node.schema)):
+                self.node(node.items, item, before, f"{path}[{number}]", unchanged=unchanged)
 
     def _judge(self, node: _Node, rule: Rule, value: Any, old: Any, path: str) -> None:
         variables = {"self": _cel(value, node.schema) if node.convert else value}
@@ -189,18 +187,6 @@ class _Run:
             self.errors.invalid(where, node.type, f'rule "{rule.text}" failed: {error}')
             return
         _note(self.errors, rule.reason, where.removeprefix("."), node.type, message)
-
-
-def _by_key(node: _Node, old: Any) -> dict[bytes | None, Any]:
-    if node.keys is None or not isinstance(old, list):
-        return {}
-    return {_mark(node, item): item for item in old}
-
-
-def _mark(node: _Node, item: Any) -> bytes | None:
-    if node.keys is None or not isinstance(item, dict):
-        return None
-    return msgspec.json.encode([item.get(key) for key in node.keys])
 
 
 def _message(rule: Rule, variables: Mapping[str, Any], budget: Budget) -> str:
@@ -238,7 +224,7 @@ def _cel(value: Any, schema: Tree | None) -> Any:
         return [_cel(item, items) for item in value]
     if isinstance(value, str):
         return _text(value, schema.get("format", ""))
-    if schema.get("type") == "number" and not isinstance(value, bool):
+    if schema.get("type") == "number" and type(value) is int:
         return float(value)
     return value
 

@@ -1,5 +1,7 @@
 """Decoding of protobuf bodies to JSON trees."""
 
+import math
+import struct
 from base64 import b64encode
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -9,7 +11,7 @@ import msgspec
 
 from edgekube.api.errors import BadRequest
 from edgekube.api.protobuf.table import TYPE_META, Field, FieldTable
-from edgekube.api.protobuf.wire import BYTES, VARINT, records, signed, varint
+from edgekube.api.protobuf.wire import BYTES, FIXED64, VARINT, records, signed, varint
 
 MAGIC = b"k8s\x00"
 DEEPEST = 64
@@ -90,7 +92,9 @@ def _elements(field: Field, wire: int, value: int | memoryview, table: FieldTabl
             packed.append(_number(field.kind, number))
         return packed
     element = _value(field, wire, value, table, depth)
-    return [] if element is _ABSENT else [element]
+    if element is _ABSENT:
+        return [None] if field.kind == "json" else []
+    return [element]
 
 
 def _entry(data: memoryview, field: Field, table: FieldTable, depth: int) -> tuple[str, Any]:
@@ -117,9 +121,12 @@ def _value(field: Field, wire: int, value: int | memoryview, table: FieldTable, 
         if wire != VARINT or not isinstance(value, int):
             raise BadRequest(f"proto: wrong wireType = {wire} for field {field.name}")
         return _number(kind, value)
+    if kind == "double":
+        return _double(value, wire)
     data = _bytes(value, wire)
-    if kind == "string":
-        return _text(data)
+    if kind == "union":
+        members = _message(data, field.message, table, depth + 1)
+        return members.get("schema", next(iter(members.values()), _ABSENT))
     if kind == "message":
         return _message(data, field.message, table, depth + 1)
     if kind == "json":
@@ -134,6 +141,15 @@ def _number(kind: str, value: int) -> int | bool:
     if kind == "bool":
         return value != 0
     return signed(value, 32 if kind == "int32" else 64)
+
+
+def _double(value: int | memoryview, wire: int) -> float:
+    if wire != FIXED64 or isinstance(value, int):
+        raise BadRequest(f"proto: wrong wireType = {wire} for a double")
+    number: float = struct.unpack("<d", value)[0]
+    if not math.isfinite(number):
+        raise BadRequest(f"proto: JSON has no number {number}")
+    return int(number) if number.is_integer() and abs(number) < 2**63 else number
 
 
 def _bytes(value: int | memoryview, wire: int) -> memoryview:
@@ -216,6 +232,7 @@ def _micro_time(data: memoryview) -> Any:
 
 
 _READERS: dict[str, Callable[[memoryview], Any]] = {
+    "string": _text,
     "bytes": lambda data: b64encode(data).decode(),
     "quantity": _quantity,
     "intstr": _int_or_string,

@@ -1,5 +1,6 @@
 """Encoding of JSON trees as protobuf bodies."""
 
+import struct
 from base64 import b64decode
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
@@ -10,7 +11,7 @@ import msgspec
 from edgekube.api.errors import NotAcceptable
 from edgekube.api.protobuf.decode import MAGIC
 from edgekube.api.protobuf.table import Field, FieldTable
-from edgekube.api.protobuf.wire import write_bytes, write_number
+from edgekube.api.protobuf.wire import FIXED64, write_bytes, write_number, write_varint
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
@@ -57,7 +58,12 @@ def _entry(entry: tuple[str, Any], field: Field, table: FieldTable) -> bytes:
 def _field(field: Field, value: Any, table: FieldTable) -> bytes:
     if field.kind in ("int32", "int64", "bool"):
         return write_number(field.number, int(value))
-    if field.kind == "message":
+    if field.kind == "double":
+        return write_varint(field.number << 3 | FIXED64) + struct.pack("<d", value)
+    if field.kind == "union":
+        other = next(each.name for each in table.fields(field.message).values() if each.name != "schema")
+        value = {"schema": value, "allows": True} if isinstance(value, dict) else {other: value}
+    if field.kind in ("message", "union"):
         return write_bytes(field.number, _message(value, field.message, table))
     return write_bytes(field.number, _WRITERS[field.kind](value))
 

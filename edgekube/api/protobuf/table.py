@@ -18,12 +18,12 @@ class Field(NamedTuple):
     name: str
     """In JSON."""
     kind: str
-    """int32, int64, bool, string, bytes, message, map, inline (a struct whose fields JSON has one
+    """int32, int64, double, bool, string, bytes, message, map, inline (a struct whose fields JSON has one
     level up), strings (a message that is a list of strings in JSON), time, microtime, quantity,
-    intstr or json (a message holding JSON bytes)."""
+    intstr, json (a message holding JSON bytes) or union (in JSON its `schema`, else its other field)."""
     repeated: bool
     message: str
-    """Of message, inline and map (there: of the entries, key = 1 and value = 2)."""
+    """Of message, union, inline and map (there: of the entries, key = 1 and value = 2)."""
     keeps_zero: bool
     """Whether an empty value says something; where not, Go always sends it and JSON never has it."""
 

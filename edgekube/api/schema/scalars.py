@@ -1,6 +1,7 @@
 """Decoders of single values, which check and return them as Go's encoding/json would."""
 
 import re
+import sys
 from base64 import b64decode
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -52,7 +53,7 @@ def number(owner: str) -> Walk:
     """Return a walker of float64."""
 
     def walk(value: Any, path: Path, found: DecodeErrors) -> Any:
-        if type(value) not in (int, float):
+        if type(value) not in (int, float) or abs(value) > sys.float_info.max:
             found.mismatch(value, path, owner, "float64")
         return value
 

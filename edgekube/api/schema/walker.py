@@ -93,6 +93,8 @@ class Compiler:
             return ZEROS[kind]
         if kind == "array":
             return []
+        if kind.endswith(".JSON"):
+            return None
         return self.walker(kind)({}, path, found) if "$ref" in spec else {}
 
 

@@ -33,6 +33,15 @@ _VALUES = frozenset({
     "timeoutSeconds", "tty", "unavailableReplicas", "unschedulable", "updatedNumberScheduled",
     "updatedReplicas",
 })  # fmt: skip
+_VALUES_BY_STRUCT = {
+    "CustomResourceColumnDefinition": {"priority"},
+    "CustomResourceDefinitionSpec": {"preserveUnknownFields"},
+    "CustomResourceDefinitionVersion": {"deprecated"},
+    "JSONSchemaProps": {
+        "exclusiveMaximum", "exclusiveMinimum", "nullable", "uniqueItems", "x-kubernetes-embedded-resource",
+        "x-kubernetes-int-or-string",
+    },
+}  # fmt: skip
 _VALUES_OF_STATUS = frozenset({"replicas"})
 
 
@@ -51,4 +60,6 @@ def is_pointer(struct: str, field: str, *, text: bool) -> bool:
         return True
     if text:
         return field in _POINTER_STRINGS
+    if field in _VALUES_BY_STRUCT.get(struct, ()):
+        return False
     return field not in _VALUES and not (struct.endswith("Status") and field in _VALUES_OF_STATUS)

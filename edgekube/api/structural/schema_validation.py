@@ -84,12 +84,10 @@ def _type(schema: Schema, path: str, errors: FieldErrors, *, root: bool) -> None
 
 
 def _map_or_struct(schema: Schema, path: str, errors: FieldErrors) -> None:
-    if schema.get("properties") and schema.get("additionalProperties"):
+    if schema.get("properties") and schema.get("additionalProperties", True) is not True:
         errors.forbidden(
             f"{path}.additionalProperties", "additionalProperties and properties are mutual exclusive"
         )
-    if schema.get("additionalProperties") is False:
-        errors.forbidden(f"{path}.additionalProperties", "additionalProperties cannot be set to false")
     kind = schema.get(MAP_TYPE)
     if kind is not None and kind not in {"atomic", "granular"}:
         errors.unsupported(f"{path}.{MAP_TYPE}", kind, ("atomic", "granular"))

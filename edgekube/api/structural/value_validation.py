@@ -1,13 +1,14 @@
 """Validation of values against a structural schema (kube-openapi validation, apiextensions)."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
 from edgekube.api.cel.regex_match import matches
 from edgekube.api.structural.formats import CHECKS
+from edgekube.api.structural.ratcheting import NEW, is_unchanged, old_field, with_old_items
 from edgekube.api.structural.schema import (
     EMBEDDED,
     IDENTITY,
@@ -21,14 +22,15 @@ from edgekube.api.structural.schema import (
 )  # fmt: skip
 from edgekube.api.validation.field_errors import FieldErrors
 
-Check = Callable[[Any, Schema, str, FieldErrors], None]
 _TYPES: Mapping[str, type | tuple[type, ...]] = {
     "object": dict, "array": list, "string": str, "boolean": bool, "number": (int, float), "integer": int,
 }  # fmt: skip
 
 
-def validate(value: Any, schema: Schema, path: str, errors: FieldErrors) -> None:
-    """Note what is wrong with `value`; the root's path is ""."""
+def validate(value: Any, schema: Schema, path: str, errors: FieldErrors, *, old: Any = NEW) -> None:
+    """Note what is wrong with the parts of `value` that differ from `old`; the root's path is ""."""
+    if old is not NEW and is_unchanged(value, old):
+        return
     if value is None:
         if not (schema.get("nullable") or not schema.get("type")):
             _mistyped(value, schema["type"], path, errors)
@@ -40,10 +42,20 @@ def validate(value: Any, schema: Schema, path: str, errors: FieldErrors) -> None
             one if isinstance(one, str) else msgspec.json.encode(one).decode() for one in schema["enum"]
         ]
         errors.unsupported(path, value, supported)
-    for kind, checks in _CHECKS.items():
-        if isinstance(value, kind) and not (kind is not bool and isinstance(value, bool)):
-            checks(value, schema, path, errors)
+    _by_type(value, schema, path, errors, old=old)
     _composed(value, schema, path, errors)
+
+
+def _by_type(value: Any, schema: Schema, path: str, errors: FieldErrors, *, old: Any) -> None:
+    match value:
+        case str():
+            _string(value, schema, path, errors)
+        case dict():
+            _object(value, schema, path, errors, old=old)
+        case list():
+            _array(value, schema, path, errors, old=old)
+        case int() | float() if not isinstance(value, bool):
+            _number(value, schema, path, errors)
 
 
 def _type_fits(value: Any, schema: Schema, path: str, errors: FieldErrors) -> bool:
@@ -139,7 +151,7 @@ def _text(number: float) -> str:
     return str(int(number)) if isinstance(number, float) and number.is_integer() else str(number)
 
 
-def _array(value: list[Any], schema: Schema, path: str, errors: FieldErrors) -> None:
+def _array(value: list[Any], schema: Schema, path: str, errors: FieldErrors, *, old: Any) -> None:
     if len(value) > schema.get("maxItems", len(value)):
         errors.too_many(path, len(value), schema["maxItems"])
         return
@@ -147,9 +159,12 @@ def _array(value: list[Any], schema: Schema, path: str, errors: FieldErrors) -> 
         errors.invalid(path, len(value), f"{path} in body should have at least {schema['minItems']} items")
     items = schema.get("items")
     if isinstance(items, dict):
-        for number, item in enumerate(value):
-            validate(item, items, f"{path}[{number}]", errors)
-    _unique(value, schema, path, errors)
+        for number, (item, before) in enumerate(with_old_items(value, old, schema=schema)):
+            validate(item, items, f"{path}[{number}]", errors, old=before)
+    # A list that had duplicates before it became a set or a map may keep them.
+    _unique(old if isinstance(old, list) else [], schema, path, duplicates := FieldErrors())
+    if not duplicates.causes:
+        _unique(value, schema, path, errors)
 
 
 def _unique(value: list[Any], schema: Schema, path: str, errors: FieldErrors) -> None:
@@ -174,7 +189,7 @@ def _unique(value: list[Any], schema: Schema, path: str, errors: FieldErrors) ->
         seen.add(key)
 
 
-def _object(value: dict[str, Any], schema: Schema, path: str, errors: FieldErrors) -> None:
+def _object(value: dict[str, Any], schema: Schema, path: str, errors: FieldErrors, *, old: Any) -> None:
     for name in schema.get("required") or ():
         if name not in value:
             errors.required(field_path(path, name))
@@ -194,12 +209,7 @@ def _object(value: dict[str, Any], schema: Schema, path: str, errors: FieldError
         if inner is None or (name in IDENTITY and not path):
             continue
         where = field_path(path, name) if name in known else f"{path}.{name}"
-        validate(item, inner, where, errors)
-
-
-_CHECKS: Mapping[type | tuple[type, ...], Check] = {
-    str: _string, (int, float): _number, list: _array, dict: _object,
-}  # fmt: skip
+        validate(item, inner, where, errors, old=old_field(old, name))
 
 
 def _composed(value: Any, schema: Schema, path: str, errors: FieldErrors) -> None:

@@ -154,7 +154,7 @@ def token_volume(name: str) -> Tree:
 class DefaultTolerationSeconds:
     """Lets Pods tolerate five minutes on a node that is not ready or unreachable."""
 
-    verbs, resources = CREATE, PODS
+    verbs, resources = CREATE | {"update"}, PODS
 
     async def admit(self, attributes: Attributes) -> None:
         """Add a toleration for each taint that none of the pod's own covers."""

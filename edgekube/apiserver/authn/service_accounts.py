@@ -2,6 +2,7 @@
 
 import hashlib
 import time
+import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -62,6 +63,7 @@ class ServiceAccountTokens:
             "exp": now + seconds,
             "iat": now,
             "iss": self.config.issuer,
+            "jti": str(uuid.uuid4()),
             KUBERNETES_CLAIM: {"namespace": namespace, "serviceaccount": dict(account), **(bound or {})},
             "nbf": now,
             "sub": f"system:serviceaccount:{namespace}:{account['name']}",
@@ -88,15 +90,19 @@ class ServiceAccountTokens:
         if not await self._lives(SERVICE_ACCOUNTS, namespace, account):
             return None
         extra: dict[str, Sequence[str]] = {}
+        if "jti" in claims:
+            extra["authentication.kubernetes.io/credential-id"] = (f"JTI={claims['jti']}",)
         for kind, row in BOUND_OBJECTS.items():
             if (reference := private.get(kind)) is None:
                 continue
-            if not await self._lives(row, namespace if row.namespaced else "", reference):
+            # A pod's token names its node, but lives as long as the pod (KEP-4193).
+            binds = kind != "node" or "pod" not in private
+            if binds and not await self._lives(row, namespace if row.namespaced else "", reference):
                 return None
-            if kind not in BOUND_IN_EXTRA:
-                continue
-            extra[f"authentication.kubernetes.io/{kind}-name"] = (reference["name"],)
-            extra[f"authentication.kubernetes.io/{kind}-uid"] = (reference["uid"],)
+            if kind in BOUND_IN_EXTRA:
+                extra |= {
+                    f"authentication.kubernetes.io/{kind}-{key}": (reference[key],) for key in reference
+                }
         return service_account(namespace, account["name"], account["uid"], extra)
 
     def audiences(self, token: str, wanted: Sequence[str]) -> list[str]:

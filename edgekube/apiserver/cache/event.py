@@ -21,10 +21,12 @@ LINE_PREFIXES = {kind: b'{"type":"%s","object":' % kind.value.encode() for kind 
 class WatchEvent:
     """One watch event, shared by all watchers that get it."""
 
-    __slots__ = ("_frame", "entry", "type")
+    __slots__ = ("_frame", "entry", "previous", "type")
 
-    def __init__(self, kind: EventType, entry: CacheEntry) -> None:
+    def __init__(self, kind: EventType, entry: CacheEntry, *, previous: CacheEntry | None = None) -> None:
         self.type = kind
+        self.previous = previous
+        """What a MODIFIED object was before."""
         self.entry = entry
         """The object to show; `entry.revision` is the event's."""
         self._frame: bytes | None = None
@@ -69,7 +71,8 @@ class CacheEvent:
     def _event(self, kind: EventType) -> WatchEvent:
         event = self._shared.get(kind)
         if event is None:
-            event = self._shared[kind] = WatchEvent(kind, self._shown(kind))
+            previous = self.previous if kind is EventType.MODIFIED else None
+            event = self._shared[kind] = WatchEvent(kind, self._shown(kind), previous=previous)
         return event
 
     def _shown(self, kind: EventType) -> CacheEntry:

@@ -103,6 +103,9 @@ class ProxyHandler:
             raise not_served()
         target = parse_proxy_target(address.name)
         await connect(context, "", path=f"/{address.rest}" if address.rest else "")
+        is_page = request.method in {"GET", "HEAD"} and not requested_protocol(raw)
+        if is_page and not address.rest and not request.path.endswith("/"):
+            return await _redirect_to_root(raw, in_flight)
         if address.plural == NODES:
             return await self._node(raw, address, target, in_flight)
         endpoint = await self._targets[address.plural](address, target)
@@ -163,6 +166,18 @@ class ProxyHandler:
 Headers = Sequence[tuple[str, str]]
 Begun = Callable[[int], Headers]
 """Told an answer's code before its first byte goes out; returns headers to add."""
+
+
+async def _redirect_to_root(raw: web.BaseRequest, in_flight: InFlightRequest) -> web.StreamResponse:
+    """Add the slash without which a page's relative links would leave the proxy."""
+    path, mark, query = raw.raw_path.partition("?")
+    location = f"/{path.lstrip('/')}/{mark}{query}"
+    response = web.Response(
+        status=301, headers=CIMultiDict((("Location", location), *in_flight.response_started(301)))
+    )
+    await response.prepare(raw)
+    await response.write_eof()
+    return response
 
 
 async def _forward(

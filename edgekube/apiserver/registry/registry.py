@@ -104,7 +104,8 @@ class Registry:
         obj = found.tree
         _check_namespace(obj, action.target)
         generated = not obj["metadata"].get("name")
-        if obj["metadata"].get("resourceVersion"):
+        version = obj["metadata"].pop("resourceVersion", "")
+        if version.isdecimal() and version.strip("0"):
             raise BadRequest("resourceVersion should not be set on objects to be created")
         metadata.fill_new_metadata(
             obj, action.target.namespace, uid=self._uids.draw(), now=timestamp(self.now())
@@ -217,6 +218,9 @@ class Registry:
         metadata.keep_immutable_metadata(new, old)
         defaults.apply(row, new)
         part.prepare(row, new, old)
+        if found.missing:
+            # What the write may not touch is the stored object's again, and lacks nothing.
+            found = self.codec.normalise(new, row, "Ignore", [])
         attributes = self._attributes("update", action, new, old)
         try:
             await self.admission.admit(attributes, whole=part.admitted)
