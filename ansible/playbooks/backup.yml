@@ -6,7 +6,9 @@
   become: true
   any_errors_fatal: true
   vars:
-    backup_wanted: "{{ groups | edgekube.fleet.members | map('extract', hostvars | default({})) | map(attribute='backup_volumes', default=false) | map('bool') }}"
+    backup_wanted: >-
+      {{ groups | edgekube.fleet.members | map('extract', hostvars | default({}))
+         | map(attribute='backup_volumes', default=false) | map('bool') }}
   roles:
     - edgekube.fleet.edgekube
     - edgekube.fleet.backup
