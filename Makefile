@@ -64,9 +64,16 @@ homelab: $(VENV)/test.stamp
 	$(BIN)/pytest tests/homelab/applications.py
 	VM_MEMORY=2048 VM_PACKAGES="nfs-kernel-server ksmbd-tools open-iscsi tgt" tools/vm '$(BIN)/pytest tests/homelab/nas.py'
 
+# The web page in Chromium, Grafana's queries in Prometheus; leaves pictures in build/screens.
+.PHONY: dashboards
+dashboards: $(VENV)/test.stamp
+	tools/install-packages chromium prometheus
+	$(BIN)/pip install --quiet --editable '.[browser]'
+	$(BIN)/pytest --capture no tests/dashboards/with_*.py
+
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack fleet day homelab conformance bench
+	$(MAKE) --keep-going test search attack fleet day homelab dashboards conformance bench
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

@@ -55,14 +55,20 @@ data:
     global:
       scrape_interval: 1m
     scrape_configs:
-      - job_name: apiserver
+      - job_name: apiserver # each server: the one that leads has the metrics of boards
         scheme: https
         tls_config: &tls
           ca_file: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt
         authorization: &token
           credentials_file: /var/run/secrets/kubernetes.io/serviceaccount/token
-        static_configs:
-          - targets: [kubernetes.default.svc:443]
+        kubernetes_sd_configs:
+          - role: endpoints
+            namespaces:
+              names: [default]
+        relabel_configs:
+          - source_labels: [__meta_kubernetes_service_name]
+            regex: kubernetes
+            action: keep
       - job_name: cadvisor # what containers use; boards are asked through the API server
         scheme: https
         tls_config: *tls

@@ -18,6 +18,8 @@ ANNOTATIONS = frozenset({KEY_ANNOTATION, SERIAL_ANNOTATION, TOKEN_ANNOTATION})
 """Written when a board joins; not the node's to change."""
 FIRMWARE_ANNOTATION = "edgekube.io/firmware"
 """Annotation of a Node: the version of the board's firmware."""
+REBOOT_ANNOTATION = "edgekube.io/reboot"
+"""Annotation of a Node: the board reboots if this is its boot id (status.nodeInfo.bootID)."""
 LINK_ANNOTATION = "edgekube.io/link"
 """Annotation of a Node: `intermittent` or `metered` say that its silence is no fault."""
 

@@ -2,3 +2,5 @@
 
 SSH, KUBELET, PROXY_HEALTH = 22, 10250, 10256
 MACHINE_PORTS = frozenset({SSH, KUBELET, PROXY_HEALTH})
+DASHBOARD, DASHBOARD_BROKER = 6446, 6883
+"""Of servers only, by default: the web page, and the MQTT broker for dashboards. Passwords are sent there."""

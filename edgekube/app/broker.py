@@ -118,10 +118,10 @@ def access(cluster: str, boards: Mapping[str, str], *, servers: Sequence[str] = 
     )
 
 
-async def limit_connections(port: int) -> None:
+async def limit_connections(port: int, limit: int = CONNECTIONS_PER_MACHINE) -> None:
     """Have no machine take the broker's memory by idle connections; until cancelled."""
     try:
-        await asyncio.to_thread(connection_limit.program, port, CONNECTIONS_PER_MACHINE)
+        await asyncio.to_thread(connection_limit.program, port, limit)
     except (NetlinkError, OSError) as error:
         log.warning("connections to the broker are not limited: %s", error)
         return

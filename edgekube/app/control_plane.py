@@ -20,12 +20,14 @@ from edgekube.app.board_access import BoardAccess
 from edgekube.app.broker import Broker, limit_connections
 from edgekube.app.certificate_renewal import CertificateRenewal
 from edgekube.app.credentials import Credentials
+from edgekube.app.dashboard_page import DashboardPage
 from edgekube.app.discovery import serve_discovery
 from edgekube.app.join import JoinHandler
 from edgekube.app.leader import Leader
 from edgekube.app.membership import AUTHORITY_PATH, JOIN_PATH
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import (
+    DASHBOARD_LINK_PATH,
     ENCRYPTION_PATH,
     SCHEDULED_SNAPSHOTS_PATH,
     SNAPSHOT_KEY_PATH,
@@ -143,6 +145,9 @@ class ControlPlane:
         group.create_task(renewal.run(), name="renewal")
         group.create_task(serve_discovery(self.joining, lambda: renewal.options), name="discovery")
         group.create_task(self._addons.run(lambda: renewal.options.advertise), name="addons")
+        page = DashboardPage(self.api, options, secret=self.secret, address=lambda: renewal.options.advertise)
+        self.routes[f"POST {DASHBOARD_LINK_PATH}"] = page.answer_link
+        group.create_task(page.run(), name=page.name)
         if not options.settled:
             group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
         if options.snapshot_schedule:

@@ -4,8 +4,13 @@ import asyncio
 from collections.abc import Iterable
 
 from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS
+from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.registry.read_only import ReadOnlyObjects
 from edgekube.apiserver.server import ApiServer
+from edgekube.app.dashboard_broker import dashboard_broker_options
+from edgekube.app.mqtt_dashboards import MqttDashboards
+from edgekube.app.options import ServerOptions
+from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.controllers.context import Runnable
 from edgekube.dashboards.api_publisher import ApiPublisher, differs_in_figures_only
@@ -16,13 +21,15 @@ from edgekube.dashboards.metrics import collect_metrics
 from edgekube.lib.aio import keep_running
 from edgekube.lib.metrics import MetricFamily
 
+MQTT_USER = "system:edgekube-mqtt"
+
 
 class Dashboards:
-    """Serves boards, interruptions, history and metrics through `api` while it runs."""
+    """Serves boards, interruptions, history, metrics and MQTT topics while it runs."""
 
     name = "dashboards"
 
-    def __init__(self, api: ApiServer, informers: Informers) -> None:
+    def __init__(self, api: ApiServer, informers: Informers, *, options: ServerOptions) -> None:
         self._api = api
         self.controller = BoardController(informers)
         boards, storage = self.controller.boards, api.services.registry.storage
@@ -31,6 +38,16 @@ class Dashboards:
         self._parts: tuple[Runnable, ...] = (
             self.controller,
             self._history,
+            MqttDashboards(
+                Client(api.local(User(MQTT_USER, (MASTERS,)))),
+                informers,
+                boards=boards,
+                own=dashboard_broker_options(options),
+                commanding=lambda key: Client(
+                    api.audited(User(f"{MQTT_USER}:{key or 'users'}", (MASTERS,))),
+                    field_manager="edgekube-mqtt",
+                ),
+            ),
             ApiPublisher(
                 boards, ReadOnlyObjects(storage, BOARDS), name="boards-api", can_wait=differs_in_figures_only
             ),

@@ -56,7 +56,7 @@ class Leader:
         )
         self._queues = [*(part for part in controllers if isinstance(part, Controller)), *hub.controllers]
         self._health = LeaderTasks(informers)
-        self.dashboards = Dashboards(api, informers)
+        self.dashboards = Dashboards(api, informers, options=options)
         hub.on_summary(self.dashboards.controller.observe_summary)
         self.parts: list[Runnable] = [*controllers, self._scheduler, hub, self.dashboards, informers]
 

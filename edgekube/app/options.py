@@ -4,6 +4,7 @@ import ipaddress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from edgekube.api.machine_ports import DASHBOARD, DASHBOARD_BROKER
 from edgekube.app.node_options import NodeOptions
 from edgekube.app.paths import DEFAULT, NODE_RUN, RUN
 
@@ -50,6 +51,9 @@ class ServerOptions:
     broker: str = ""
     """An MQTT broker to use instead of starting one: `mqtts://host:port`, trusting this cluster's CA."""
     broker_port: int = BROKER_PORT
+    dashboard_port: int = DASHBOARD
+    """Of the web page; 0: none is served."""
+    dashboard_broker_port: int = DASHBOARD_BROKER
     store: str = ""
     """The store's URL; "" is the embedded one below `data_dir`."""
     scheduler_config: Path | None = None
@@ -116,9 +120,11 @@ class ServerOptions:
 
     @property
     def server_ports(self) -> frozenset[int]:
-        """The TCP ports of this machine that nodes and users need: the API's and the broker's."""
+        """The TCP ports of this machine that nodes and users need: the API's, the broker's, the dashboards'."""
         shared = (self.peer_port, self.etcd_port, self.etcd_port + 1) if self.is_replicated else ()
-        return frozenset({*shared, self.port, self.broker_port})
+        return frozenset(
+            {*shared, self.port, self.broker_port, self.dashboard_port, self.dashboard_broker_port}
+        ) - {0}
 
     @property
     def external_ip_cidrs(self) -> tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...]:

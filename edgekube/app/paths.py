@@ -20,6 +20,8 @@ SCHEDULED_SNAPSHOTS_PATH = "/edgekube/v1/scheduled-snapshots"
 """The route that lists (GET) and prunes (POST) a server's scheduled snapshots."""
 SERVERS_PATH = "/edgekube/v1/servers"
 """The route that lists the servers' etcd members; below it `tokens`, `join` and `leave`."""
+DASHBOARD_LINK_PATH = "/edgekube/v1/dashboard-link"
+"""POST returns the code of a link to the server's web page."""
 ENCRYPTION_PATH = "/edgekube/v1/secrets-encryption"
 """The route that tells of the encryption of Secrets (GET) and replaces its key (POST)."""
 

@@ -66,6 +66,8 @@ COMMANDS = (
     Command(FLEET, "cordon", "mark a node as unschedulable", "drain", "add_cordon", "run_cordon"),
     Command(FLEET, "uncordon", "mark a node as schedulable", "drain", "add_cordon", "run_uncordon"),
     Command(FLEET, "drain", "evict the pods of a node in preparation for maintenance", "drain"),
+    Command(FLEET, "dashboard", "open the web page that says whether everything is all right", "dashboard"),
+    Command(FLEET, "mqtt", "publish the state of boards to Home Assistant and other MQTT dashboards", "mqtt"),
     Command(FLEET, "kubeconfig", "print this machine's admin kubeconfig, or merge it into yours", "kubeconfig", needs=NOTHING),
     Command(FLEET, "board", "list, approve, remove, prepare and check boards", "board", needs=NOTHING),
     Command(FLEET, "token", "create, list and delete join tokens for nodes", "token"),

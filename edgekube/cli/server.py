@@ -3,6 +3,7 @@
 import argparse
 from pathlib import Path
 
+from edgekube.api.machine_ports import DASHBOARD, DASHBOARD_BROKER
 from edgekube.app.options import BROKER_PORT, ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.cli import server_ha_flags
@@ -35,6 +36,14 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--broker-port", type=port_number, default=BROKER_PORT, help="of the MQTT broker this server starts"
     )
+    parser.add_argument(
+        "--dashboard-port", type=lambda text: 0 if text == "0" else port_number(text), default=DASHBOARD, metavar="PORT",
+        help="of the web page, open while `edgekube dashboard --phone` has a link or session; 0: never",
+    )  # fmt: skip
+    parser.add_argument(
+        "--dashboard-broker-port", type=port_number, default=DASHBOARD_BROKER, metavar="PORT",
+        help="of the MQTT broker for dashboards, open while `edgekube mqtt add-user` has users",
+    )  # fmt: skip
     parser.add_argument(
         "--store",
         default="",

@@ -104,7 +104,7 @@ class HttpsTransport:
             ) as answer:
                 if answer.status >= 400:
                     raise error_of(answer.status, await answer.read())
-                async for line in _lines(answer.content):
+                async for line in lines_of(answer.content):
                     event = decoder.decode(line)
                     if event.type == "ERROR":
                         raise from_tree(msgspec.json.decode(event.object))
@@ -115,7 +115,7 @@ class HttpsTransport:
             raise Unreachable(f"{self.config.server}: {error or type(error).__name__}") from error
 
 
-async def _lines(content: aiohttp.StreamReader) -> AsyncIterator[bytes]:
+async def lines_of(content: aiohttp.StreamReader) -> AsyncIterator[bytes]:
     """Yield lines of any length (StreamReader.readline has a limit)."""
     parts: list[bytes] = []
     async for chunk in content.iter_any():

@@ -1,5 +1,6 @@
 """The Board of a Node, its pods and its statistics. Pure."""
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import get_args
@@ -18,6 +19,8 @@ TOGETHER_SECONDS = 60
 """Boards that fall silent within this time do so for one reason."""
 MAX_PROBLEMS, MAX_WORKLOADS, MAX_WORD, MAX_MESSAGE = 8, 110, 64, 300
 """Limits of what a board says of itself: every dashboard gets it."""
+_OWNER = re.compile(r"\w{1,63} [a-z0-9][a-z0-9.-]{0,252}", re.ASCII)
+"""Kind and name; an owner reference may hold any text."""
 SILENCE = {
     "Offline": "It went silent without a sign before.",
     "NoLink": "Its link is known to come and go. It goes on by itself and reports when it is back.",
@@ -40,6 +43,8 @@ def plan_board(
     problems = sorted(_problems(node, status, since=since, cut_off=cut_off), key=_rank)[:MAX_PROBLEMS]
     cpus, memory = (_capacity(node, name) for name in ("cpu", "memory"))
     active = [pod for pod in pods if pod.status.phase not in {"Succeeded", "Failed"}]
+    # A silent board does not know that its pods are deleted.
+    running = [pod for pod in active if status in SILENCE or not pod.metadata.deletion_timestamp]
     return Board(
         metadata=meta_v1.ObjectMeta(name=meta.name, uid=meta.uid, creation_timestamp=meta.creation_timestamp, labels=meta.labels),
         status=status, since=since, health=problems[0].severity if problems else "Healthy",
@@ -47,7 +52,7 @@ def plan_board(
         serial=_text(meta.annotations.get(SERIAL_ANNOTATION, "")), firmware=_text(meta.annotations.get(FIRMWARE_ANNOTATION, "")),
         address=_text(next((each.address for each in node.status.addresses if each.type == "InternalIP"), "")),
         version=_text(info.kubelet_version if info else ""), kernel=_text(info.kernel_version if info else ""),
-        boot_id=_text(info.boot_id if info else ""), memory_bytes=memory, pods=len(active), workloads=_workloads(active),
+        boot_id=_text(info.boot_id if info else ""), memory_bytes=memory, pods=len(active), workloads=_workloads(running),
         usage=usage_of(sample, cpus=cpus, memory=memory) if sample else None, problems=tuple(problems),
     )  # fmt: skip
 
@@ -123,15 +128,20 @@ def _text(text: str, limit: int = MAX_WORD) -> str:
 def _workloads(pods: Iterable[core_v1.Pod]) -> tuple[BoardWorkload, ...]:
     groups: dict[tuple[str, str, str], list[core_v1.Pod]] = {}
     for pod in pods:
-        if not pod.metadata.deletion_timestamp:
-            groups.setdefault((pod.metadata.namespace, *_controller(pod)), []).append(pod)
+        groups.setdefault((pod.metadata.namespace, *_controller(pod)), []).append(pod)
     found = []
     for (namespace, kind, name), own in sorted(groups.items())[:MAX_WORKLOADS]:
-        reason, since = next(filter(None, map(_unready, own)), ("", ""))
+        unready, reason, since = next(filter(None, map(_unready, own)), ("", "", ""))
         restarts = sum(each.restart_count for pod in own for each in pod.status.container_statuses)
         found.append(
             BoardWorkload(
-                namespace=namespace, kind=kind, name=name, restarts=restarts, reason=reason, since=since
+                namespace=namespace,
+                kind=kind,
+                name=name,
+                restarts=restarts,
+                reason=reason,
+                pod=unready,
+                since=since,
             )
         )
     return tuple(found)
@@ -142,22 +152,26 @@ def _controller(pod: core_v1.Pod) -> tuple[str, str]:
     owner = next(
         (each for each in pod.metadata.owner_references if each.controller and each.kind != "Node"), None
     )
-    if owner is None:
+    if owner is None or not _OWNER.fullmatch(f"{owner.kind} {owner.name}"):
         return "Pod", pod.metadata.name
-    name, suffix = _text(owner.name, MAX_MESSAGE), "-" + pod.metadata.labels.get("pod-template-hash", "")
+    name, suffix = owner.name, "-" + pod.metadata.labels.get("pod-template-hash", "")
     if owner.kind == "ReplicaSet" and name.endswith(suffix):
         return "Deployment", name.removesuffix(suffix)
-    return _text(owner.kind), name
+    return owner.kind, name
 
 
-def _unready(pod: core_v1.Pod) -> tuple[str, str] | None:
-    """Return why a pod is not ready, and since when."""
+def _unready(pod: core_v1.Pod) -> tuple[str, str, str] | None:
+    """Return the name of a pod that is not ready, why, and since when."""
     ready = next((each for each in pod.status.conditions if each.type == "Ready"), None)
     if ready is not None and ready.status == "True":
         return None
     reasons = map(_reason, (*pod.status.init_container_statuses, *pod.status.container_statuses))
     reason = next(filter(None, reasons), "Unready" if pod.status.phase == "Running" else "ContainerCreating")
-    return _text(reason), (ready.last_transition_time if ready else "") or pod.metadata.creation_timestamp
+    return (
+        pod.metadata.name,
+        _text(reason),
+        (ready.last_transition_time if ready else "") or pod.metadata.creation_timestamp,
+    )
 
 
 def _reason(container: core_v1.ContainerStatus) -> str:

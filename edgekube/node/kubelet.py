@@ -43,6 +43,7 @@ from edgekube.node.pod_cgroups import PodCgroups
 from edgekube.node.probes.check import ProbeResult, ProbeTarget, check
 from edgekube.node.probes.prober import Prober
 from edgekube.node.pulled_images import PulledImages
+from edgekube.node.reboot import reboot_command, reboot_on_request
 from edgekube.node.static_pod_manifest import pod_from_api
 from edgekube.node.static_pods import MirrorReporter, StaticPods
 from edgekube.node.stats import StatsLoop
@@ -164,6 +165,14 @@ class Kubelet:
             "logs": self._rotate_logs,
             "node-status": self._node_status.run,
             "stats": partial(self.system_pods.run, METRICS, self._stats.run),
+            "reboot": partial(
+                reboot_on_request,
+                self._cache.nodes,
+                self._config.node_name,
+                boot_id=host.facts.boot_id,
+                command=reboot_command(),
+                tell=host.tell,
+            ),
             "orphans": self._sweep,
             "plugins": host.plugins.run,
             "volumes": VolumeReclaimer(self._cache, host.reporter).run,

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
-from edgekube.api.machine_ports import MACHINE_PORTS
+from edgekube.api.machine_ports import DASHBOARD, DASHBOARD_BROKER, MACHINE_PORTS
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.control.reporter import NodeEvent, Reporter
@@ -44,6 +44,7 @@ def plan_reserved_ports(node: core_v1.Node | None, servers: Collection[ServerPor
     own = node_addresses(node) if node is not None else frozenset()
     # A node that does not know itself yet may be any of the servers.
     here = {port for host, port in servers if not own or host in own or _is_loopback(host)}
+    here |= {DASHBOARD, DASHBOARD_BROKER} if here else set()
     return ReservedPorts(MACHINE_PORTS | here, own, frozenset(host for host, _port in servers))
 
 

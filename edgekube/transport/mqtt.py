@@ -72,7 +72,9 @@ class MqttTransport:
         """Set: the connection, or the wait for the next, is not worth keeping."""
         self._publish_timeouts: set[asyncio.Timeout] = set()
         """Of the publishes under way."""
-        self._backoff = Backoff[str](first=0.1, limit=30.0)
+        self._backoff = Backoff[str](first=0.1, limit=options.max_reconnect_seconds)
+        self.last_error = ""
+        """Why the last connection failed or ended."""
         self._jitter = jitter
         self._delivery = MessageDelivery()
 
@@ -87,7 +89,9 @@ class MqttTransport:
             try:
                 await self._connect(*address)
             except (aiomqtt.MqttError, OSError) as error:
-                log.info("broker %s:%d: %s", address[1], address[2], error)
+                if str(error) != self.last_error:
+                    log.info("broker %s:%d: %s", address[1], address[2], error)
+                self.last_error = str(error)
             if loop.time() - started >= STABLE_SECONDS:
                 self._backoff.forget("connect")
             if tried % len(self._addresses) == 0 or loop.time() - started >= STABLE_SECONDS:
@@ -141,7 +145,7 @@ class MqttTransport:
             made: set[str] = set()
             await self._subscribe(client, made)
             _raise_if_cancelled()
-            self._client = client
+            self._client, self.last_error = client, ""
             self._notify_state(ConnectionState.CONNECTED)
             keeper = asyncio.create_task(self._subscribe_new_filters(client, made), name="mqtt-filters")
             try:
@@ -195,6 +199,7 @@ class MqttTransport:
         client = MqttClient(
             host, port, identifier=self._options.client_id, protocol=aiomqtt.ProtocolVersion(MQTTv5),
             clean_start=MQTT_CLEAN_START_FIRST_ONLY, properties=properties, keepalive=self._options.keep_alive_seconds,
+            username=self._options.username or None, password=self._options.password or None,
             will=aiomqtt.Will(will.topic, will.payload, 1, will.retain) if will else None,
             tls_context=self._tls() if scheme == "mqtts" else None, timeout=TIMEOUT_SECONDS, queue_type=Inbox,
             max_inflight_messages=MAX_IN_FLIGHT, max_concurrent_outgoing_calls=MAX_PENDING_PUBLISHES,
@@ -206,7 +211,8 @@ class MqttTransport:
     def _tls(self) -> ssl.SSLContext:
         # Made anew for every connection: certificates are renewed while we run.
         context = ssl.create_default_context(
-            cafile=str(self._options.ca_certificate) if self._options.ca_certificate else None
+            cafile=str(self._options.ca_certificate) if self._options.ca_certificate else None,
+            cadata=self._options.ca_data or None,
         )
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         if self._options.certificate and self._options.key:

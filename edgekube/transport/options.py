@@ -1,6 +1,6 @@
 """How a client reaches the broker: what every adapter's `open_transport` takes."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from edgekube.transport.base import Message
@@ -16,6 +16,12 @@ class TransportOptions:
     """Unique among the broker's clients; a second connection of the same name ends the first."""
     ca_certificate: Path | None = None
     """CA certificate (PEM) that the broker's certificate must come from."""
+    ca_data: str = ""
+    """The same as text. Without either, the system's CAs count."""
+    username: str = ""
+    password: str = field(default="", repr=False)
+    max_reconnect_seconds: float = 30.0
+    """The longest wait between two tries, before jitter."""
     certificate: Path | None = None
     key: Path | None = None
     will: Message | None = None

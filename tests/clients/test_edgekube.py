@@ -63,7 +63,7 @@ def barred(platform):
     foreign = [
         name for name, owners in packages.items() if not there & {canonicalize_name(each) for each in owners}
     ]
-    assert {"aiohttp", "cryptography", "uvloop", "aiomqtt"} <= set(foreign)
+    assert {"cryptography", "uvloop", "aiomqtt"} <= set(foreign)
     return ",".join([*LINUX, *foreign])
 
 

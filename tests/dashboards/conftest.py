@@ -2,16 +2,28 @@
 
 import asyncio
 import json
+import subprocess
 import time
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
+from edgekube.apiserver.authn.user import AUTHENTICATED, MASTERS, User
+from edgekube.apiserver.server import ApiServerConfig
+from edgekube.app import credentials
 from edgekube.app.dashboards import Dashboards
+from edgekube.app.options import ServerOptions
+from edgekube.app.paths import ServerPaths
+from edgekube.app.server_config import listening_sockets, tls_context
+from edgekube.cli import main
 from edgekube.control.clock import format_time
 from edgekube.control.informer import Informers
 from edgekube.lib.aio import drop
+from ports import free_port
 
 
 async def until(check, seconds=60):
@@ -30,9 +42,9 @@ def summary(*, cpu=1.0, memory=1 << 29, disk=40, received=0, **sensors):
 
 
 class Fleet:
-    def __init__(self, api, client):
+    def __init__(self, api, client, options):
         self.client, self.informers = client, Informers(client)
-        self.dashboards = Dashboards(api, self.informers)
+        self.dashboards = Dashboards(api, self.informers, options=options)
         self.boards = self.dashboards.controller.boards
 
     async def add(self, name, *, place="", model="raspberry-pi-4-model-b-rev-1.5", annotations=None, **state):
@@ -42,6 +54,14 @@ class Fleet:
 
     async def report(self, name, **state):
         await self.client.patch(NODES, Key("", name), {"status": self._status(**state)}, subresource="status")
+
+    async def deploy(self, name, *, image="x", replicas=1):
+        labels = {"app": name}
+        template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": image}]}}
+        spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
+        await self.client.post(
+            DEPLOYMENTS, Key("default", ""), "", {"metadata": {"name": name}, "spec": spec}
+        )
 
     def measure(self, name, **figures):
         self.dashboards.controller.observe_summary(name, summary(**figures))
@@ -72,9 +92,43 @@ async def background():
 
 
 @pytest.fixture
-async def fleet(api_server, api_client, background):
-    made = Fleet(api_server, api_client)
+def options(tmp_path):
+    port = free_port()
+    return ServerOptions(
+        data_dir=tmp_path / "server", cluster="farm", bind=("127.0.0.1",), port=port, external_port=port,
+        dashboard_port=free_port(), dashboard_broker_port=free_port(),
+    )  # fmt: skip
+
+
+@pytest.fixture
+def api_config():
+    users = {"admin-token": User("admin", (MASTERS,)), "joe-token": User("joe", (AUTHENTICATED,))}
+    return ApiServerConfig(tokens=users)
+
+
+@pytest.fixture
+async def served(api_server, options, background):
+    """The API on loopback, with a real server's keys and kubeconfig."""
+    paths = ServerPaths(options.data_dir)
+    secret = replace(credentials.prepare(options, paths), admin_token="admin-token")
+    task = background(api_server.serve(listening_sockets(options), tls_context(paths)))
+
+    async def edgekube(*words):
+        return await asyncio.to_thread(main.run, [*words, "--kubeconfig", str(paths.kubeconfig)])
+
+    return SimpleNamespace(paths=paths, secret=secret, task=task, edgekube=edgekube)
+
+
+@pytest.fixture
+async def fleet(api_server, api_client, options, background):
+    made = Fleet(api_server, api_client, options)
     background(made.informers.run())
     background(made.dashboards.run())
     await made.boards.synced.wait()
     return made
+
+
+@pytest.fixture
+def isolated(namespace):
+    """A network of loopback alone, for programs that would look for updates or devices."""
+    subprocess.run(("ip", "link", "set", "lo", "up"), check=True)

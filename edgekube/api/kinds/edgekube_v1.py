@@ -65,6 +65,7 @@ class BoardWorkload(_Value, frozen=True, kw_only=True):
     restarts: int = 0
     reason: str = ""
     """Why a pod is not ready, e.g. CrashLoopBackOff; "" when all are."""
+    pod: str = ""
     since: str = ""
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
-from edgekube.api.boards import ANNOTATIONS, SIGNER
+from edgekube.api.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.node_labels import forbidden_labels
@@ -182,6 +182,9 @@ def _node(attributes: Attributes, node: str) -> None:
     )
     if any(notes.get(name) != noted.get(name) for name in ANNOTATIONS):
         raise attributes.forbid(f'node "{node}" is not allowed to say which board it is')
+    if notes.get(LINK_ANNOTATION) != noted.get(LINK_ANNOTATION):
+        # It would hide that it is being carried away.
+        raise attributes.forbid(f'node "{node}" is not allowed to modify the annotation {LINK_ANNOTATION}')
     if old is None:
         return
     if _part(attributes.obj, "spec", "taints") != _part(old, "spec", "taints"):

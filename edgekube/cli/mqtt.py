@@ -1,0 +1,183 @@
+"""`edgekube mqtt`: where the server publishes the state of boards, and who may read it."""
+
+import argparse
+import secrets
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from edgekube.api.errors import AlreadyExists, NotFound
+from edgekube.cli.output import print_table
+from edgekube.cli.parsing import UsageError, duration
+from edgekube.cli.session import Session, open_session
+from edgekube.dashboards.mqtt import settings
+from edgekube.dashboards.mqtt.settings import BROKER_PREFIX, BROKER_TYPE, NAMESPACE, USER_PREFIX, USER_TYPE
+
+SECRETS, EVENTS = (f"/api/v1/namespaces/{NAMESPACE}/{plural}" for plural in ("secrets", "events"))
+DEFAULT_NAME = "default"
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    option = parser.add_argument
+    option(
+        "action", choices=tuple(ACTIONS),
+        help="connect URL: publish to a broker of yours, e.g. Home Assistant's; add-user NAME: let a dashboard connect "
+        "to the server's own, and print its password",
+    )  # fmt: skip
+    option("target", nargs="?", default="", metavar="URL|NAME")
+    option(
+        "--allow", action="append", default=[], metavar="COMMAND",
+        help="cordon, reboot, restart, or one topic: node/NAME/reboot, deployment/NAMESPACE.NAME/restart; default: none",
+    )  # fmt: skip
+    option("--name", default=DEFAULT_NAME, help="connect: tells several brokers apart")
+    option("--username", default="", metavar="NAME", help="connect: the user at that broker")
+    option(
+        "--password-file",
+        metavar="FILE",
+        help="connect: its password; -: standard input; default: ask for it",
+    )
+    option(
+        "--ca-file",
+        type=Path,
+        metavar="FILE",
+        help="connect: the CA of an mqtts:// broker; default: the system's",
+    )
+    option(
+        "--discovery-prefix",
+        default=settings.DISCOVERY_PREFIX,
+        metavar="TOPIC",
+        help="connect: Home Assistant's; '': no discovery",
+    )
+    option(
+        "--wait",
+        type=duration,
+        default="15s",
+        metavar="DURATION",
+        help="how long to wait for the connection; 0: not at all",
+    )
+
+
+def run(options: argparse.Namespace) -> int:
+    """Do what the action says."""
+    if options.action.endswith("-user") and not options.target:
+        raise UsageError(f"name the user: edgekube mqtt {options.action} NAME")
+    with open_session(options) as session:
+        ACTIONS[options.action](session, options)
+    return 0
+
+
+def _connect(session: Session, options: argparse.Namespace) -> None:
+    values = {
+        "url": options.target, "username": options.username, "allow": ",".join(options.allow),
+        "discovery-prefix": options.discovery_prefix, "ca.crt": options.ca_file.read_text() if options.ca_file else "",
+    }  # fmt: skip
+    settings.parse_broker(values)
+    secret = _save(
+        session,
+        BROKER_PREFIX + options.name,
+        kind=BROKER_TYPE,
+        values=values | {"password": _password(options)},
+    )
+    print(f'broker "{options.name}": {_wait(session, secret, seconds=options.wait)}')
+
+
+def _password(options: argparse.Namespace) -> str:
+    import getpass  # noqa: PLC0415 - only here
+
+    if options.password_file:
+        return (
+            sys.stdin.read() if options.password_file == "-" else Path(options.password_file).read_text()  # noqa: S105 - a file
+        ).rstrip("\r\n")
+    return (
+        getpass.getpass(f"Password of {options.username}: ")
+        if options.username and sys.stdin.isatty()
+        else ""
+    )
+
+
+def _add_user(session: Session, options: argparse.Namespace) -> None:
+    name, password = USER_PREFIX + options.target, secrets.token_hex(16)
+    values = {
+        "password-hash": settings.hash_password(password, secrets.token_bytes(12)),
+        "allow": ",".join(options.allow),
+    }
+    settings.parse_user(name, values)
+    secret = _save(session, name, kind=USER_TYPE, values=values)
+    print(password, flush=True)
+    print(
+        f'user "{options.target}" has this password, which is not shown again.\n'
+        f"{urlsplit(session.client.config.server).hostname}: {_wait(session, secret, seconds=options.wait)}, with TLS. "
+        "Its CA: edgekube mqtt ca > ca.crt",
+        file=sys.stderr,
+    )
+
+
+def _save(session: Session, name: str, *, kind: str, values: Mapping[str, str]) -> Any:
+    body = {
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": {"name": name},
+        "type": kind,
+        "stringData": values,
+    }
+    try:
+        return session.client.send("POST", SECRETS, body)
+    except AlreadyExists:
+        return session.client.send("PUT", f"{SECRETS}/{name}", body)
+
+
+def _state(session: Session, secret: Any) -> tuple[str, str]:
+    """Return what the server says of this version of a Secret."""
+    with suppress(NotFound):
+        event = session.get(f"{EVENTS}/{secret['metadata']['name']}")
+        if event["involvedObject"].get("resourceVersion") == secret["metadata"]["resourceVersion"]:
+            return event["reason"], event["message"]
+    return "Pending", "the server has not tried yet"
+
+
+def _wait(session: Session, secret: Any, *, seconds: float) -> str:
+    if not seconds:
+        return "saved"
+    deadline = time.monotonic() + seconds
+    while (state := _state(session, secret))[0] != "Connected":
+        if time.monotonic() > deadline:
+            raise UsageError(
+                f"not connected: {state[1]}\nIt is saved, and the server keeps trying: edgekube mqtt list"
+            )
+        time.sleep(0.25)
+    return state[1]
+
+
+def _remove(session: Session, options: argparse.Namespace) -> None:
+    word, prefix = ("user", USER_PREFIX) if options.action == "remove-user" else ("broker", BROKER_PREFIX)
+    name = options.target or options.name
+    try:
+        session.client.request("DELETE", f"{SECRETS}/{prefix}{name}")
+    except NotFound as error:
+        raise UsageError(f'there is no {word} "{name}"; see their names: edgekube mqtt list') from error
+    print(f'{word} "{name}" removed')
+
+
+def _list(session: Session, _options: argparse.Namespace) -> None:
+    rows = [
+        [word, each["metadata"]["name"].removeprefix(prefix), settings.decode_data(each.get("data", {})).get("allow") or "<none>", *_state(session, each)]
+        for word, prefix, kind in (("broker", BROKER_PREFIX, BROKER_TYPE), ("user", USER_PREFIX, USER_TYPE))
+        for each in session.get(SECRETS, fieldSelector=f"type={kind}")["items"]
+    ]  # fmt: skip
+    print_table(["TYPE", "NAME", "COMMANDS", "STATUS", "MESSAGE"], rows)
+
+
+def _print_authority(session: Session, _options: argparse.Namespace) -> None:
+    print(
+        session.get(f"/api/v1/namespaces/{NAMESPACE}/configmaps/kube-root-ca.crt")["data"]["ca.crt"], end=""
+    )
+
+
+ACTIONS = {
+    "connect": _connect, "disconnect": _remove, "add-user": _add_user, "remove-user": _remove, "list": _list, "ca": _print_authority,
+}  # fmt: skip

@@ -1,0 +1,1 @@
+"""Retained JSON, commands and Home Assistant discovery over MQTT (docs/dashboards.md)."""

@@ -1,0 +1,78 @@
+"""The retained messages of a board, a workload and the fleet: payloads by topic, empty for what must go. Pure."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from edgekube.api.kinds.edgekube_v1 import Board
+from edgekube.dashboards.mqtt.home_assistant import Tree, board_device, fleet_device, workload_device
+from edgekube.dashboards.mqtt.topics import FLEET, NODE, OFFLINE, ONLINE, DashboardTopics, TopicSubject
+
+Retained = dict[str, bytes]
+MAX_STATE = 255
+"""Characters of an entity's state in Home Assistant."""
+
+
+def plan_board(board: Board, topics: DashboardTopics) -> Retained:
+    """Return a board's messages. Its state is flat, and has figures only while they are of now."""
+    worst = board.problems[0] if board.problems else None
+    state = {
+        "status": board.status, "since": board.since, "online": board.is_online, "health": board.health,
+        "problem": _has_problem(board), "problems": ",".join(each.type for each in board.problems),
+        "summary": ", ".join(each.summary for each in board.problems)[:MAX_STATE] or "Working",
+        "message": worst.message if worst else "",
+        "remedy": (f"{worst.remedy} {worst.command}".strip()[:MAX_STATE] if worst else "") or "Nothing",
+        "unschedulable": board.unschedulable, "pods": board.pods, "place": board.place, "model": board.model,
+        "version": board.version, "kernel": board.kernel, "firmware": board.firmware,
+    }  # fmt: skip
+    measured = state | (msgspec.to_builtins(board.usage) or {})
+    return _messages(
+        TopicSubject(NODE, board.metadata.name), topics, device=board_device(board, measured, topics=topics),
+        availability=ONLINE if board.is_online else OFFLINE, state=measured if board.is_online else state,
+    )  # fmt: skip
+
+
+def plan_workload(subject: TopicSubject, workload: Any, *, topics: DashboardTopics) -> Retained:
+    """Return the messages of a Deployment, StatefulSet or DaemonSet."""
+    if subject.kind == "daemonset":
+        desired, ready = workload.status.desired_number_scheduled or 0, workload.status.number_ready or 0
+    else:
+        desired, ready = workload.spec.replicas or 0, workload.status.ready_replicas or 0
+    state = {"desired": desired, "ready": ready, "problem": ready < desired}
+    return _messages(
+        subject, topics, device=workload_device(subject, topics), availability=ONLINE, state=state
+    )
+
+
+def plan_fleet(boards: Sequence[Board], topics: DashboardTopics) -> Retained:
+    """Return the messages about all boards together."""
+    troubled = sorted(
+        filter(_has_problem, boards), key=lambda board: (board.health != "Critical", board.metadata.name)
+    )
+    said = [f"{board.metadata.name} {board.problems[0].singular}" for board in troubled[:2]]
+    more = f" and {len(troubled) - 2} more need a look" if len(troubled) > 2 else ""
+    state = {
+        "boards": len(boards), "ready": sum(board.status == "Ready" for board in boards), "problem": bool(troubled),
+        "summary": (", ".join(said) + more)[:MAX_STATE] or "All boards are well",
+    }  # fmt: skip
+    return _messages(FLEET, topics, device=fleet_device(topics), availability=ONLINE, state=state)
+
+
+def plan_removal(subject: TopicSubject, topics: DashboardTopics) -> Retained:
+    """Return what removes a subject. Its availability goes last: leftovers are found by that topic."""
+    return dict(reversed(_messages(subject, topics, device=None, availability=b"", state=None).items()))
+
+
+def _has_problem(board: Board) -> bool:
+    return any(each.remedy for each in board.problems)
+
+
+def _messages(
+    subject: TopicSubject, topics: DashboardTopics, *, device: Tree | None, availability: bytes, state: Tree | None
+) -> Retained:  # fmt: skip
+    trees = {topics.of(subject, "state"): state} | (
+        {topics.discovery(subject): device} if topics.discovery_prefix else {}
+    )
+    encoded = {topic: msgspec.json.encode(tree) if tree else b"" for topic, tree in trees.items()}
+    return {topics.of(subject, "availability"): availability, **encoded}

@@ -1,0 +1,104 @@
+"""Brokers and users of MQTT dashboards, as Secrets in kube-system. The command line uses this on any system."""
+
+import base64
+import hashlib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from urllib.parse import urlsplit
+
+from edgekube.lib.errors import EdgekubeError
+
+NAMESPACE = "kube-system"
+BROKER_TYPE, USER_TYPE = "edgekube.io/mqtt-broker", "edgekube.io/mqtt-user"
+BROKER_PREFIX, USER_PREFIX = "mqtt-broker-", "mqtt-user-"
+DISCOVERY_PREFIX = "homeassistant"
+SHORT_FORMS = {"cordon": "node/+/cordon", "reboot": "node/+/reboot", "restart": "+/+/restart"}
+_NAME = r"(\+|[a-z0-9][a-z0-9.-]*)"
+_COMMAND = re.compile(rf"node/{_NAME}/(cordon|reboot)|(\+|deployment|statefulset|daemonset)/{_NAME}/restart")
+_ROUNDS = 101
+"""mosquitto's own number; passwords are drawn, not chosen."""
+
+
+class InvalidSettings(EdgekubeError):
+    """A value cannot be used; the message names it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BrokerSettings:
+    """A broker that the server publishes to."""
+
+    url: str
+    username: str = ""
+    password: str = field(default="", repr=False)
+    authority: str = ""
+    """CA certificates (PEM); "": the system's."""
+    allowed: tuple[str, ...] = ()
+    """Filters of the command topics that are obeyed, below `edgekube/<cluster>/`."""
+    discovery_prefix: str = DISCOVERY_PREFIX
+    """Home Assistant's; "": no discovery."""
+
+
+@dataclass(frozen=True, slots=True)
+class BrokerUser:
+    """A user of the server's own dashboard broker."""
+
+    name: str
+    password_hash: str
+    allowed: tuple[str, ...]
+
+
+def decode_data(data: Mapping[str, str]) -> dict[str, str]:
+    """Return a Secret's data as text."""
+    return {key: base64.b64decode(value).decode(errors="replace") for key, value in data.items()}
+
+
+def parse_broker(values: Mapping[str, str]) -> BrokerSettings:
+    """Return the settings in a Secret of BROKER_TYPE; raises InvalidSettings."""
+    url, prefix = values.get("url", "").strip(), values.get("discovery-prefix", DISCOVERY_PREFIX)
+    try:
+        parts = urlsplit(url)
+        valid = (
+            parts.scheme in {"mqtt", "mqtts"} and (parts.hostname or "").encode("idna") and parts.port != 0
+        )
+    except ValueError:
+        valid = False
+    if not valid or "@" in url:
+        raise InvalidSettings(
+            "url: must be mqtt://HOST[:PORT] or mqtts://HOST[:PORT], without user and password"
+        )
+    if not re.fullmatch(r"[\w/-]*", prefix):
+        raise InvalidSettings(
+            f"discovery-prefix {prefix!r}: must consist of letters, digits, '-', '_' and '/'"
+        )
+    return BrokerSettings(
+        url=url, username=values.get("username", ""), password=values.get("password", ""),
+        authority=values.get("ca.crt", ""), allowed=_allowed(values), discovery_prefix=prefix,
+    )  # fmt: skip
+
+
+def parse_user(name: str, values: Mapping[str, str]) -> BrokerUser:
+    """Return the user in the Secret `name` of USER_TYPE; raises InvalidSettings."""
+    hashed = values.get("password-hash", "")
+    if not re.fullmatch(r"\$7\$[1-9]\d{0,3}\$[A-Za-z0-9+/]{16}\$[A-Za-z0-9+/]{86}==", hashed):
+        raise InvalidSettings(
+            "password-hash: must be sha512-pbkdf2 as mosquitto_passwd writes it, without the name"
+        )
+    return BrokerUser(name.removeprefix(USER_PREFIX), hashed, _allowed(values))
+
+
+def hash_password(password: str, salt: bytes) -> str:
+    """Return a password as mosquitto's password file has it; `salt` has 12 bytes."""
+    digest = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, _ROUNDS)
+    return f"$7${_ROUNDS}${base64.b64encode(salt).decode()}${base64.b64encode(digest).decode()}"
+
+
+def _allowed(values: Mapping[str, str]) -> tuple[str, ...]:
+    found = tuple(SHORT_FORMS.get(word, word) for word in values.get("allow", "").replace(",", " ").split())
+    for word in found:
+        if not _COMMAND.fullmatch(word):
+            raise InvalidSettings(
+                f"allow {word!r}: must be cordon, reboot, restart, or one topic such as "
+                "node/NAME/reboot or deployment/NAMESPACE.NAME/restart"
+            )
+    return found

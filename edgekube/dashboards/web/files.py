@@ -1,0 +1,57 @@
+"""The page's files: compressed once, answered with an ETag."""
+
+import gzip
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from aiohttp import web
+
+FOLDER = Path(__file__).with_name("static")
+TYPES = {
+    ".html": "text/html; charset=utf-8", ".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8",
+    ".woff2": "font/woff2", ".LICENSE": "text/plain; charset=utf-8",
+}  # fmt: skip
+SECURITY_HEADERS = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; font-src 'self'; "
+    "img-src 'self' data:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class StaticFile:
+    """One file in memory."""
+
+    content_type: str
+    plain: bytes
+    compressed: bytes
+    etag: str
+
+    def answer(self, request: web.BaseRequest) -> web.Response:
+        """Return the file, or that the browser has it."""
+        headers = SECURITY_HEADERS | {
+            "Content-Type": self.content_type, "ETag": self.etag, "Cache-Control": "no-cache", "Vary": "Accept-Encoding",
+        }  # fmt: skip
+        if request.headers.get("If-None-Match") == self.etag:
+            return web.Response(status=304, headers=headers)
+        if "gzip" in request.headers.get("Accept-Encoding", ""):
+            return web.Response(body=self.compressed, headers=headers | {"Content-Encoding": "gzip"})
+        return web.Response(body=self.plain, headers=headers)
+
+
+def load_files() -> Mapping[str, StaticFile]:
+    """Return all files by their URL paths."""
+    found = {}
+    for path in FOLDER.rglob("*"):
+        if path.suffix in TYPES:
+            data = path.read_bytes()
+            etag = f'W/"{hashlib.sha256(data).hexdigest()[:16]}"'
+            name = path.relative_to(FOLDER).as_posix().removesuffix("index.html")
+            found[f"/{name}"] = StaticFile(TYPES[path.suffix], data, gzip.compress(data, 6), etag)
+    return found

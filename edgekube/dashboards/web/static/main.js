@@ -1,0 +1,94 @@
+// The frame around all pages, and the start.
+
+import { session, signIn } from "./api.js";
+import { Board } from "./board.js";
+import { Fleet, Place, Problem } from "./fleet.js";
+import { History } from "./history.js";
+import { Joining } from "./joining.js";
+import { Command, Component, Icon, Lamp, Picture, html } from "./parts.js";
+import { connect, onChange, set, sources, state } from "./state.js";
+import { LEVELS, worst } from "./tasks.js";
+import { hm, when } from "./words.js";
+import { Workload, WorkloadsPage } from "./workloads.js";
+
+const PAGES = new Map(Object.entries({ place: Place, problem: Problem, board: Board, workloads: WorkloadsPage, workload: Workload, history: History, joining: Joining }));
+const NAV = [["", "fleet", "Fleet"], ["workloads", "workloads", "Workloads"], ["history", "history", "History"], ["joining", "joining", "Joining"]];
+const IS_ON_LAPTOP = location.protocol === "http:";
+
+const SignIn = () => html`<main class="signin"><${Picture} board=${{ model: "", level: "well" }} /><h1 tabindex="-1">Sign in with a link.</h1>
+  <p>Type this where kubectl works, and open the link that it prints. Each link is good for one visit.</p><${Command} text=${IS_ON_LAPTOP ? "edgekube dashboard" : "edgekube dashboard --phone"} /></main>`;
+
+/* Nobody can say now whether all is right: that comes before anything else. */
+const Gone = ({ at }) => html`<section class="gone" role="alert"><h2>The server has not answered since ${when(at)}.</h2>
+  <p>The boards go on by themselves. Check ${IS_ON_LAPTOP && html`that <code>edgekube dashboard</code> still runs here, and `}power and network of ${new URL(session().server).hostname}. Then see there what is wrong:</p>
+  <${Command} text="sudo edgekube status" /><p class="muted">This page asks again every 10 seconds and shows what it last knew.</p></section>`;
+
+const Loading = () => state.isSlow && html`<section class="verdict"><${Lamp} level="gone" /><div><h1 tabindex="-1">Asking the server…</h1><p>This takes some seconds on a slow link.</p></div></section>`;
+
+/* Goes to what was picked from the list, or to the best match on Enter. */
+class Find extends Component {
+  typed = (event) => {
+    const { boards, workloads } = state.fleet, word = event.target.value.trim().toLowerCase();
+    const all = [...boards.map((b) => [b.name, `board/${b.name}`]), ...workloads.map((w) => [w.name, `workload/${w.id}`]), ...boards.map((b) => [b.place, `place/${b.place}`])];
+    const found = [...new Map(all.filter(([name]) => word && name.toLowerCase().includes(word)).reverse())].reverse().sort((a, b) => a[0].length - b[0].length).slice(0, 12);
+    const isPicked = event.key === "Enter" || [undefined, "insertReplacementText"].includes(event.inputType);
+    if (isPicked && found.length) { location.hash = `#/${found[0][1]}`; event.target.value = ""; }
+    this.setState({ found });
+  };
+  render(_, { found = [] }) {
+    return html`<label class="find"><${Icon} name="search" /><input id="find" type="search" list="things" autocomplete="off" aria-label="Find a board or workload" placeholder="Find a board"
+      onInput=${this.typed} onKeyDown=${(event) => event.key === "Enter" && this.typed(event)} /><kbd aria-hidden="true">/</kbd>
+      <datalist id="things">${found.map(([name, path]) => html`<option value=${name}>${path.split("/")[0]}</option>`)}</datalist></label>`;
+  }
+}
+
+function route() {
+  try { return location.hash.split("/").slice(1).map(decodeURIComponent); } catch { return []; }
+}
+
+const focusHeading = () => document.querySelector("h1")?.focus({ preventScroll: true });
+
+function Page({ level, title }) {
+  const { fleet, link, now, hasData } = state, [page = "", ...path] = route(), isOld = hasData && link !== "live";
+  if (link === "signedOut") return html`<${SignIn} />`;
+  const Content = hasData ? PAGES.get(page) || Fleet : Loading, here = { board: "", place: "", problem: "", workload: "workloads" }[page] ?? page;
+  return html`<div class=${fleet.isLarge ? "wide" : ""}><a class="skip" href="#page" onClick=${(e) => { e.preventDefault(); focusHeading(); }}>Skip to the content</a>
+    <header><a class="home" href="#/"><${Lamp} level=${level} />${title}</a>
+      <nav aria-label="Pages">${NAV.map(([target, icon, label]) => html`<a href="#/${target}" aria-current=${target === here ? "page" : null}><${Icon} name=${icon} />${label}
+        ${target === "joining" && fleet.waiting > 0 && html`<span class="badge">${fleet.waiting}<span class="hidden"> waiting</span></span>`}</a>`)}</nav>
+      <${Find} /><span class="live">${link === "live" ? `Live, ${hm(now)}` : hasData && "Not live"}</span></header>
+    ${link === "gone" && html`<${Gone} at=${now} />`}
+    <main class=${isOld ? "old" : ""}>${isOld && html`<p class="asof">As it was at ${when(now)}</p>`}<${Content} path=${path} key=${page + path.slice(0, 3)} /></main></div>`;
+}
+
+/* The tab tells the state too: a colour and a sign in its icon, and the heading as its title. */
+const TAB = { well: ["2c8461", "M10 17l4 4 8-9"], watch: ["a86200", "M16 10v7M16 21.5v.1"], down: ["c02a1c", "M12 12l8 8M20 12l-8 8"], gone: ["7f8c85", "M12 16h8"] };
+
+function draw() {
+  const { link, fleet, now } = state, { title = "edgekube" } = session(), level = link === "live" && !sources.boards.isDenied ? LEVELS[worst(fleet.tasks)] : "gone";
+  preact.render(html`<${Page} level=${level} title=${title} />`, document.getElementById("page"));
+  const heading = document.querySelector("h1")?.textContent.replace(/\.$/, ""), [colour, sign] = TAB[level], icon = document.querySelector("link[rel=icon]");
+  const tab = [{ gone: "No answer from the server", paused: `At ${hm(now)}: ${heading}` }[link] || heading, title].filter(Boolean).join(" | ");
+  const image = `data:image/svg+xml,${encodeURIComponent(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32"><rect y="5" width="32" height="22" rx="5" fill="#${colour}"/>
+    <path d="${sign}" fill="none" stroke="#fff" stroke-width="3.6" stroke-linecap="round" stroke-linejoin="round"/></svg>`)}`;
+  if (document.title !== tab) document.title = tab;
+  if (icon.href !== image) icon.href = image;
+}
+
+addEventListener("hashchange", () => {
+  if (location.hash.startsWith("#code=")) return signIn().then(connect);
+  draw();
+  scrollTo(0, 0);
+  if (document.activeElement.tagName !== "SELECT") focusHeading();
+});
+addEventListener("keydown", (event) => {
+  if (event.key === "/" && event.target.tagName !== "INPUT") { event.preventDefault(); document.getElementById("find")?.focus(); }
+});
+onChange(draw);
+draw();
+setTimeout(() => set({ isSlow: true }), 300);
+await signIn();
+addEventListener("online", connect);
+addEventListener("storage", ({ key }) => key === "session" && connect());
+document.addEventListener("visibilitychange", connect);
+connect();

@@ -1,0 +1,65 @@
+// From API objects to what the pages show.
+
+import { tasksOf, troubleOf } from "./tasks.js";
+
+const LEVEL_OF = { Critical: "down", Warning: "watch", Autonomous: "alone", Healthy: "well" };
+export const ORDER = new Intl.Collator("en", { numeric: true });
+export const idOf = ({ namespace, kind, name }) => `${namespace}/${kind.toLowerCase()}/${name}`;
+
+export const boardOf = ({ metadata, usage = {}, problems = [], workloads = [], ...rest }) => ({
+  place: "", model: "", ...rest, usage, name: metadata.name, level: LEVEL_OF[rest.health], since: new Date(rest.since),
+  isSilent: !["Ready", "NotReady"].includes(rest.status),
+  problems: problems.map((p) => ({ message: "", remedy: "", ...p, level: LEVEL_OF[p.severity], since: new Date(p.since) })),
+  workloads: workloads.map((w) => ({ restarts: 0, ...w, id: idOf(w) })),
+});
+
+export const interruptionOf = ({ board, place, type, summary, start, end }) => ({ board, place, type, summary, from: new Date(start), to: end && new Date(end) });
+
+export const workloadOf = (kind, { metadata: { name, namespace, uid, creationTimestamp }, spec, status = {} }) => ({
+  kind, name, namespace, uid, id: idOf({ kind, name, namespace }), created: new Date(creationTimestamp),
+  image: spec.template.spec.containers[0].image.split("@")[0].split("/").pop().replace(":", " "),
+  want: (kind === "DaemonSet" ? status.desiredNumberScheduled : spec.replicas) || 0, have: status.numberReady || status.readyReplicas || 0,
+  failure: status.conditions?.find((c) => c.type === "ReplicaFailure" && c.status === "True"),
+});
+
+/* A board's request to join. Only the server's own count: anybody else could forge the annotations. */
+export function applicationOf(request) {
+  const { metadata, spec, status } = request, note = (name) => metadata.annotations?.[`edgekube.io/${name}`] || "";
+  return spec.username === "system:edgekube-join" && note("join-reason") && {
+    request, uid: metadata.uid, name: note("join-name"), code: note("join-code"), serial: note("board-serial"), model: note("board-model"),
+    address: note("join-address"), reason: note("join-reason"), message: note("join-message"), needsPin: note("join-needs-pin") === "true",
+    asked: new Date(metadata.creationTimestamp), decision: status?.conditions?.at(-1),
+  };
+}
+
+/* The workload that people know a pod by, as the server names it in a Board. */
+export function ownerOf({ metadata: { name, namespace, labels = {}, ownerReferences = [] } }) {
+  const owner = ownerReferences.find((o) => o.controller && o.kind !== "Node" && /^\w{1,63} [a-z0-9][a-z0-9.-]{0,252}$/.test(`${o.kind} ${o.name}`));
+  const suffix = `-${labels["pod-template-hash"]}`;
+  if (owner?.kind === "ReplicaSet" && owner.name.endsWith(suffix)) return { namespace, kind: "Deployment", name: owner.name.slice(0, -suffix.length) };
+  return { namespace, kind: owner?.kind || "Pod", name: owner?.name || name };
+}
+
+/* Every workload with `runs` (where it is) and `pending` (pods without a board). Jobs and single pods are known by their pods alone. */
+function workloadsOf(sources, boards, now) {
+  const declared = [sources.deployments, sources.statefulSets, sources.daemonSets].flatMap((source) => source.all);
+  const found = new Map(declared.map((w) => [w.id, { ...w, runs: [], pending: [] }]));
+  const count = ({ namespace, kind, name, id = idOf({ namespace, kind, name }) }, isReady) => {
+    if (!found.has(id)) found.set(id, { namespace, kind, name, id, image: kind, want: 0, have: 0, runs: [], pending: [] });
+    const w = found.get(id);
+    if (!w.uid) { w.want++; w.have += isReady; }
+    return w;
+  };
+  for (const board of boards) for (const run of board.workloads) count(run, !run.reason && !board.isSilent).runs.push({ board, run });
+  for (const pod of sources.unscheduled.all) count(ownerOf(pod), false).pending.push(pod);
+  for (const w of found.values()) w.trouble = troubleOf(w, now);
+  return [...found.values()].sort((a, b) => !a.trouble - !b.trouble || (a.have >= a.want) - (b.have >= b.want) || ORDER.compare(a.name, b.name));
+}
+
+export function fleetOf(sources, now) {
+  const boards = sources.boards.all, workloads = workloadsOf(sources, boards, now), applications = sources.applications.all.filter(Boolean);
+  return {
+    boards, workloads, applications, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads),
+    waiting: applications.filter((a) => !a.decision).length, isLarge: boards.length > 24, board: (name) => boards.find((b) => b.name === name),
+  };
+}

@@ -1,0 +1,124 @@
+"""
+Links and sessions of the servers' page, as Secrets in kube-system: they outlive a restart, and deleting one ends it.
+
+A Secret holds only the hash of what the browser has, and is signed: who may write Secrets cannot become somebody else.
+"""
+
+import asyncio
+import base64
+import hashlib
+import hmac
+import secrets
+import time
+from contextlib import suppress
+
+import msgspec
+
+from edgekube.api.errors import Conflict, NotFound
+from edgekube.api.kinds.core_v1 import SECRETS
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.client.kubeconfig import ClientConfig
+from edgekube.client.typed import Client
+from edgekube.control.clock import Clock
+from edgekube.control.informer import Informer
+from edgekube.dashboards.web.gateway import SESSION_SECONDS
+
+TYPE, NAMESPACE = "edgekube.io/dashboard-session", "kube-system"
+LINK, SESSION = "dashboard-link-", "dashboard-session-"
+LINK_SECONDS, CLOCK_SLACK_SECONDS = 600, 300
+MAX_PER_USER = 10
+"""One more link ends the user's oldest link or session."""
+
+
+class _Grant(msgspec.Struct, frozen=True):
+    user: str
+    groups: tuple[str, ...]
+    begin: float
+    seconds: int
+
+
+class StoredSessions:
+    """The caller runs `informer`. `access` may impersonate; `key` is one that all servers have."""
+
+    def __init__(self, client: Client, access: ClientConfig, *, key: bytes, clock: Clock = time.time) -> None:
+        self._client, self._access, self._clock = client, access, clock
+        self._key = hmac.digest(key, TYPE.encode(), "sha256")
+        self._linking = asyncio.Lock()
+        self.informer = Informer(client, SECRETS, fields=f"metadata.namespace={NAMESPACE},type={TYPE}")
+
+    async def create_link(self, user: str, groups: tuple[str, ...]) -> str:
+        """Return a new code; raises StatusError."""
+        async with self._linking:
+            own = [
+                (grant.begin, each)
+                for each in self.informer
+                if (grant := self._read(each)) and grant.user == user
+            ]
+            for _, each in sorted(own, key=lambda pair: pair[0])[: 1 - MAX_PER_USER]:
+                await self._delete(each)
+            code = secrets.token_hex(16)
+            await self._create(_key_of(LINK, code), _Grant(user, groups, self._clock(), LINK_SECONDS))
+        return code
+
+    async def sign_in(self, code: str, secret: str) -> bool:
+        """Use up a link and begin a session; of two who try at once, the one that deletes it."""
+        link = self.informer.get(_key_of(LINK, code))
+        grant = self._read(link)
+        if link is None or grant is None or not await self._delete(link):
+            return False
+        await self._create(
+            _key_of(SESSION, secret), _Grant(grant.user, grant.groups, self._clock(), SESSION_SECONDS)
+        )
+        return True
+
+    def user_of(self, secret: str) -> ClientConfig | None:
+        """Return who made the link of a session."""
+        grant = self._read(self.informer.get(_key_of(SESSION, secret)))
+        return (
+            self._access._replace(impersonate=grant.user, impersonate_groups=grant.groups) if grant else None
+        )
+
+    async def prune(self) -> None:
+        """Delete what is not good any more; raises StatusError."""
+        for each in self.informer:
+            if self._read(each) is None:
+                await self._delete(each)
+
+    async def _create(self, key: Key, grant: _Grant) -> None:
+        text = base64.b64encode(msgspec.json.encode(grant)).decode()
+        meta = meta_v1.ObjectMeta(
+            namespace=key.namespace, name=key.name, annotations={"edgekube.io/user": grant.user}
+        )
+        secret = core_v1.Secret(
+            metadata=meta, type=TYPE, data={"grant": text, "signature": self._sign(key.name, text)}
+        )
+        self.informer.observe_write(await self._client.create(SECRETS, secret))
+
+    async def _delete(self, secret: core_v1.Secret) -> bool:
+        with suppress(NotFound, Conflict):
+            await self._client.delete(SECRETS, key_of(secret), uid=secret.metadata.uid)
+            self.informer.observe_delete(secret)
+            return True
+        return False
+
+    def _read(self, secret: core_v1.Secret | None) -> _Grant | None:
+        if secret is None or secret.metadata.deletion_timestamp:
+            return None
+        text = secret.data.get("grant", "")
+        if not hmac.compare_digest(secret.data.get("signature", ""), self._sign(secret.metadata.name, text)):
+            return None
+        grant = msgspec.json.decode(base64.b64decode(text), type=_Grant)
+        # Also a clock that was set back ends it. Without a name nobody would be impersonated.
+        return (
+            grant
+            if grant.user and -CLOCK_SLACK_SECONDS < self._clock() - grant.begin < grant.seconds
+            else None
+        )
+
+    def _sign(self, name: str, text: str) -> str:
+        return base64.b64encode(hmac.digest(self._key, f"{name} {text}".encode(), "sha256")).decode()
+
+
+def _key_of(prefix: str, secret: str) -> Key:
+    return Key(NAMESPACE, prefix + hashlib.sha256(secret.encode()).hexdigest()[:40])
