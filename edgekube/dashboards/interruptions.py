@@ -51,10 +51,24 @@ class InterruptionLog:
             if new is None:
                 for each in self._of_board.of(old.metadata.name):
                     self.interruptions.delete(key_of(each))
-        if new is None:
-            return
+            elif old.is_online and old.boot_id != new.boot_id:
+                self._correct_outcome(new.metadata.name)
+        if new is not None:
+            self._note_problems(old, new)
+
+    def _correct_outcome(self, name: str) -> None:
+        """A board counts as back once it is connected; that it has booted may be known a moment later."""
+        booted = {OUTCOMES[said, False][0]: OUTCOMES[said, True] for said in (False, True)}
+        silences = [
+            each for each in self._of_board.of(name) if (each.type, each.summary) in OUTCOMES.values()
+        ]
+        if silences and (outcome := booted.get(silences[-1].type)):
+            self.interruptions.set(replace(silences[-1], type=outcome[0], summary=outcome[1]))
+
+    def _note_problems(self, old: Board | None, new: Board) -> None:
+        before = _problems(old)
         name = new.metadata.name
-        for kind, problem in after.items():
+        for kind, problem in _problems(new).items():
             if kind == "NotReady" and old is not None and old.status != "Ready":
                 continue  # Every agent starts so.
             if kind not in before:

@@ -61,7 +61,7 @@ async def test_silence_is_a_fault_unless_it_is_expected_or_a_whole_place_shares_
 async def test_the_return_tells_what_an_interruption_was(fleet):
     await fleet.add("pi")
     lost, stopped = {"ready": "Unknown"}, {"ready": "False", "reason": "KubeletStopped"}
-    for state in (lost, {}, lost, {"boot": "2"}, {}, stopped, lost, {"boot": "3"}, {"Throttled": "hot"}):
+    for state in (lost, {}, lost, {}, {"boot": "2"}, stopped, lost, {"boot": "3"}, {"Throttled": "hot"}):
         await settled(fleet)
         await fleet.report("pi", **state)
     found = [(each.type, bool(each.end)) for each in await settled(fleet, INTERRUPTIONS)]

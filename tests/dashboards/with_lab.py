@@ -75,6 +75,7 @@ def mqtt(cluster):
 async def test_a_board_without_power_is_named_with_time_and_remedy(cluster, browser, mqtt):
     async with visit(browser, link(cluster)) as page:
         await expect(page.locator("h1")).to_have_text(RUNS)
+        cluster.lab.link("node2", "down")  # Else this machine's kernel would close the connection.
         cluster.lab.power("node2", "off")
         cut = time.monotonic()
         await expect(page.locator("h1")).to_have_text("node2 is down.")
@@ -83,6 +84,7 @@ async def test_a_board_without_power_is_named_with_time_and_remedy(cluster, brow
         await expect(page.locator(".task").first).to_contain_text(re.compile(r"since \d+:\d\d.*Check plug"))
         assert re.search(r"node2 +Offline .*Check plug", cluster.kubectl("get", "boards", "-o", "wide"))
         cluster.lab.power("node2", "on")
+        cluster.lab.link("node2", "up")
         await expect(page.locator("h1")).to_have_text(RUNS)
         mqtt("node/node2/availability", "online")
         await go(page, "/history", "interruption")
@@ -139,7 +141,7 @@ async def test_a_log_is_followed_over_a_cut_and_a_restart_and_stands_still_for_a
                     await page.keyboard.press("Tab")
             assert await page.locator(f"{target}:focus").count()
             await page.keyboard.press("Enter")
-        box, lines = page.locator(".lines"), page.locator(".lines span")
+        box, lines = page.locator(".lines"), page.locator(".lines time + span")
         await expect(lines.nth(40)).to_be_attached()
         await page.keyboard.press("Home")
         await expect(page.locator(".newest")).to_have_text(re.compile(r"1\d new lines"))

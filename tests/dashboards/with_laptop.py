@@ -102,7 +102,7 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
         for name, path, heading in (
             ("home", "/", "frigate keeps restarting, greenhouse is down."), ("board", "/board/attic", "attic"),
             ("silent", "/board/greenhouse", "greenhouse"), ("place", "/place/House", "House"),
-            ("workloads", "/workloads", "frigate does not run."), ("history", "/history", "4 interruptions"),
+            ("workloads", "/workloads", "frigate and irrigation do not run."), ("history", "/history", "4 interruptions"),
             ("not-found", "/board/cellar", "cellar is not here."),
         ):  # fmt: skip
             await go(page, path, heading)

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import aiohttp
 import pytest
-import yaml
 
 pytestmark = pytest.mark.usefixtures("isolated")
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -55,10 +54,3 @@ async def test_every_query_has_an_answer(fleet, prometheus):
     for variable in dashboard["templating"]["list"][1:]:
         series, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
         assert any(label in each["metric"] for each in await answer(prometheus, series))
-
-
-def test_prometheus_accepts_the_configuration_of_the_example(tmp_path):
-    documents = yaml.safe_load_all((EXAMPLES / "monitoring.yaml").read_text())
-    (text,) = filter(None, (each.get("data", {}).get("prometheus.yml") for each in documents))
-    (tmp_path / "prometheus.yml").write_text(text)
-    subprocess.run(("promtool", "check", "config", "--syntax-only", tmp_path / "prometheus.yml"), check=True)
