@@ -101,6 +101,27 @@ async def test_status_said_while_the_master_is_away_arrives_later_and_only_the_n
         assert world.kinds(TOPICS.from_node("n1")).count(MessageKind.POD_STATUS) <= 3
 
 
+async def test_a_status_that_the_server_lost_is_told_again_by_a_node_that_missed_its_start(world):
+    pod, key = await world.pod("a"), Key("default", "a")
+
+    async def is_running():
+        return (await world.get("a")).status.phase == "Running"
+
+    async with world.node_running() as link:
+        async with world.hub_running():
+            await until(link.cache.pods.synced.is_set)
+            link.pod_status(key, pod.metadata.uid, core_v1.PodStatus(phase="Running"))
+            await until(lambda: not link.unconfirmed)
+        world.broker.refused_clients.add("n1")
+        world.broker.disconnect("n1")
+        await world.client.patch(core.PODS, key, {"status": {"phase": "Pending"}}, subresource="status")
+        world.said.clear()
+        async with world.hub_running("hub-2"):
+            await until(lambda: MessageKind.HELLO in world.kinds(TOPICS.broadcast))
+            world.broker.refused_clients.clear()
+            await until(is_running)
+
+
 async def test_a_node_cannot_write_another_nodes_pod(world):
     pod = await world.pod("a", node="n2")
     async with world.hub_running(), world.node_running() as link:

@@ -21,19 +21,20 @@ DISK_PAUSE = 30.0
 
 class Inbound:
     """
-    The wish, kept up to date. `want(everything=…)` asks for a resync, `everything` of a new hub.
+    The wish, kept up to date. `want` asks for a resync; `hub_changed` is called when another hub than before speaks.
 
     `satisfied` is called when a resync came through; `acknowledge` when messages are on disk.
     """
 
     def __init__(
-        self, directory: Path, *, want: Callable[..., None], satisfied: Callable[[], None],
-        acknowledge: Callable[[Ack], None],
+        self, directory: Path, *, want: Callable[[], None], satisfied: Callable[[], None],
+        acknowledge: Callable[[Ack], None], hub_changed: Callable[[], None],
     ) -> None:  # fmt: skip
         self.wish = DesiredState()
         self.switch = MessageDispatcher()
         self._want, self._satisfied, self._acknowledge = want, satisfied, acknowledge
         self._own, self._broadcast = SequenceReceiver(), SequenceReceiver()
+        self._hub_changed, self._hub_epoch = hub_changed, ""
         self._disk = DesiredStateFile(directory)
         self._unsaved: list[Record] = []
         self._dirty = asyncio.Event()
@@ -85,9 +86,13 @@ class Inbound:
         # The first message of a connection is no surprise: the resync asked for at its start covers
         # what came before. Unless it is a hub that says hello: it may not have heard us ask.
         anew = verdict is ReceiveResult.NEW_EPOCH and (envelope.kind == MessageKind.HELLO or not first)
+        # Remembered across connections: a node that was away missed the new hub's hello.
+        if anew or self._hub_epoch not in {"", envelope.epoch}:
+            self._hub_changed()
+        self._hub_epoch = envelope.epoch
         if anew or verdict is ReceiveResult.GAP:
             log.info("requesting a resync: %s", verdict.value)
-            self._want(everything=anew)
+            self._want()
         if envelope.kind != MessageKind.HELLO:
             self.switch.dispatch(envelope)
         if receiver is self._own and envelope.kind in ACKNOWLEDGED:
@@ -103,7 +108,7 @@ class Inbound:
         if self.wish.missing(digest):
             self._store(Record(removed))
             log.info("requesting a resync: objects are missing")
-            self._want(everything=False)
+            self._want()
             return
         self._store(Record(removed, complete=True))
         self.wish.is_synced()

@@ -85,7 +85,11 @@ class NodeLink:
         self._asking = self._unasked = False
         self._acceptor: StreamServer | None = None
         self._inbound = Inbound(
-            directory, want=self._want, satisfied=self._satisfied, acknowledge=self._acknowledge
+            directory,
+            want=self._want,
+            satisfied=self._satisfied,
+            acknowledge=self._acknowledge,
+            hub_changed=self._report_again,
         )
         self._inbound.subscribe(transport, topics, node)
         self.switch.register(MessageKind.WRITTEN, Written, lambda _e, body: self._confirmed(body))
@@ -260,7 +264,7 @@ class NodeLink:
         self._up.set()
         self._outbox.again(everything=False)
         self._told.set()
-        self._want(everything=False)
+        self._want()
 
     def _duplicate_found(self, body: DuplicateAgent) -> None:
         if body.epoch == self._sender.epoch:
@@ -271,12 +275,15 @@ class NodeLink:
             NodeEvent("v1/nodes", Key("", self._node), self._node, "Warning", "DuplicateBoard", message)
         )
         # The other one has reported in our name.
-        self._want(everything=True)
+        self._report_again()
+        self._want()
 
-    def _want(self, *, everything: bool) -> None:
-        if everything:
-            self._outbox.again(everything=True)
-            self._told.set()
+    def _report_again(self) -> None:
+        """A new hub's store may lack what the old one confirmed: after a power cut, or a restore."""
+        self._outbox.again(everything=True)
+        self._told.set()
+
+    def _want(self) -> None:
         self._asking = self._unasked = True
         self._ask.set()
 
