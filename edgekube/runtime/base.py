@@ -118,6 +118,8 @@ class ContainerSpec:
 
     name: str
     image: str
+    image_id: str = ""
+    """The very image that was checked, should a pull give its name to another meanwhile."""
     command: tuple[str, ...] | None = None
     args: tuple[str, ...] | None = None
     env: Mapping[str, str] = field(default_factory=dict)
@@ -206,6 +208,8 @@ class ImageInfo:
     """GOARCH; "" in lists, which do not tell."""
     label_bytes: int = 0
     """Length of its labels, all of which the runtime repeats with each container."""
+    unsafe: str = ""
+    """A setting by which it would reach beyond its container, in words; "" if it has none."""
 
 
 @dataclass(frozen=True, slots=True)

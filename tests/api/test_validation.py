@@ -207,6 +207,8 @@ CREATE = [
      "spec.topologySpreadConstraints[0].maxSkew", "Invalid value: 0: must be greater than zero"),
     (POD, "spec securityContext seccompProfile", {"type": "Localhost"}, REQUIRED,
      "spec.securityContext.seccompProfile.localhostProfile", "Required value: must be set when seccomp type is Localhost"),
+    (POD, "spec securityContext seccompProfile", {"type": "Localhost", "localhostProfile": "/dev/zero"}, INVALID,
+     "spec.securityContext.seccompProfile.localhostProfile", 'Invalid value: "/dev/zero": must be a relative path'),
     (POD, "spec securityContext supplementalGroups", [-1], INVALID, "spec.securityContext.supplementalGroups[0]",
      "Invalid value: -1: must be between 0 and 2147483647, inclusive"),
     (WEB, f"{C} volumeMounts 0 mountPropagation", "Bidirectional", FORBIDDEN, f"{P}.volumeMounts[0].mountPropagation",

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import gzip
 import json
 import struct
 import zlib
@@ -15,7 +16,7 @@ from tempfile import TemporaryDirectory
 import msgspec
 import yaml
 
-from edgekube.api import cron, jsonpath, patch, quantity, selectors
+from edgekube.api import cron, jsonpath, patch, protobuf, quantity, selectors
 from edgekube.api.cel import Budget, CelError, compile_expression
 from edgekube.api.errors import StatusError
 from edgekube.api.patch import strategic_patch
@@ -31,8 +32,9 @@ from edgekube.network import arp, ndp
 from edgekube.node.env import env_file
 from edgekube.proxy.dns import forwarder, message
 from edgekube.runtime.image_archive import write_archive
+from edgekube.runtime.registry.client import RegistryRefusal, bearer_authorization, token_url
 from edgekube.runtime.registry.reference import parse_reference
-from edgekube.runtime.saved_images import read_image_names
+from edgekube.runtime.saved_images import read_image_names, unpacked
 from edgekube.transport import wire
 from edgekube.transport.base import Message, StreamClosed, StreamRequest
 from edgekube.transport.framed_stream import Frame, FramedStream, FrameType, decode_frame
@@ -150,7 +152,7 @@ def image(sent):
     with TemporaryDirectory() as folder:
         path = Path(folder) / "image.tar"
         path.write_bytes(sent)
-        return read_image_names(path)
+        return read_image_names(path), sum(map(len, unpacked(path)))
 
 
 @cache
@@ -159,6 +161,11 @@ def image_seed():
         path = Path(folder) / "image.tar"
         write_archive(path, "localhost/x:1", files={"a": b"b"})
         return path.read_bytes()
+
+
+def protobuf_seeds():
+    chosen = (seed for seed in SEEDS if seed["kind"] in {"Pod", "Deployment", "Service", "ConfigMap"})
+    return tuple(protobuf.encode(seed, table=codec.field_table()) for seed in chosen)
 
 
 def dns_query(sent):
@@ -220,7 +227,7 @@ DECODERS = {
         (b"- ", b"\n", b"  ", b"&a ", b"*a", b"? ", b": ", b"!!binary ", b"!!int ", b"!!python/object:x ", b"[", b"{", b"|\n", b"<<: ", b"0x", b"1_0", b"---\n"),
     ),
     "protobuf": Decoder(
-        codec.from_protobuf, (StatusError,), (),
+        codec.from_protobuf, (StatusError,), protobuf_seeds(),
         (b"k8s\x00", b"\x0a", b"\x12", b"\x1a", b"\xff\xff\xff\xff\x0f", b"\x0a\x00"),
     ),
     "json-patch": Decoder(patched(patch.json_patch), (StatusError,), (PATCH,), (*BRACKETS, b"/-", b"/0", b"~1")),
@@ -229,7 +236,9 @@ DECODERS = {
     "cel": Decoder(text_of(expression), (CelError,), (b"self.b.all(x, x.size() > 0)", b"self.c.find('[a-z]+')"), CEL),
     "dns-query": Decoder(dns_query, (message.MalformedMessage,), (QUERY,), (b"\xc0\x0c", b"\x3f", b"\x00")),
     "dns-answer": Decoder(dns_answer, (), (ANSWER,), (b"\xc0\x0c", b"\x3f", b"\x00", b"\x00\x06\x00\x01")),
-    "image": Decoder(image, (ValueError, OSError), (image_seed(),), (b"\x00" * 512, b"[" * 100)),
+    "image": Decoder(image, (ValueError, OSError), (image_seed(), gzip.compress(image_seed(), mtime=0)), (b"\x00" * 512, b"[" * 100)),
+    "registry-challenge": Decoder(text_of(lambda text: token_url(text, "a/b")), (RegistryRefusal,), (b'realm="https://a.example/token",service="a"',), (b"a", b'="', b'"', b"[", b'realm="//["')),
+    "registry-token": Decoder(bearer_authorization, (RegistryRefusal,), (b'{"token":"a","expires_in":300}',), BRACKETS),
     "image-name": Decoder(text_of(parse_reference), (ValueError,), (b"a.b:5000/c/d:e@sha256:0",), (b"/", b":", b"@", b".")),
     "certificate-request": Decoder(
         certificate_request, (pki.BadCertificateRequest,), (pki.request(pki.new_key(), pki.Subject(name="a", hosts=("b", "::1"))),), (b"A", b"=", b"\n"),

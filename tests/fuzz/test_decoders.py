@@ -64,6 +64,7 @@ def inputs(draw, decoder):
 @pytest.mark.parametrize("name", DECODERS)
 def test_valid_input_is_answered(name):
     decoder = DECODERS[name]
+    assert decoder.seeds, "without valid input to start from, generated input ends at the first byte"
     assert all(answered(decoder, seed) for seed in decoder.seeds)
 
 

@@ -62,6 +62,9 @@ def test_users(pod_of, own, general, image_user, user):
     ("own", "image_user", "message"),
     [
         ({"runAsNonRoot": True}, "", "container has runAsNonRoot and image will run as root"),
+        ({"runAsNonRoot": True}, "00", "image will run as root"),
+        ({"runAsNonRoot": True}, "4294967296", "cannot verify user is non-root"),
+        ({"runAsNonRoot": True}, "\N{ARABIC-INDIC DIGIT ONE}", "cannot verify user is non-root"),
         ({"runAsNonRoot": True}, "nobody", "non-numeric user (nobody)"),
         ({"runAsNonRoot": True, "runAsUser": 0}, "5", "runAsUser breaks non-root policy"),
     ],
@@ -70,6 +73,11 @@ def test_non_root_is_enforced(pod_of, own, image_user, message):
     with pytest.raises(ConfigError) as caught:
         security(pod_of, own, image_user=image_user)
     assert message in str(caught.value)
+
+
+def test_no_apparmor_profile_is_called_unconfined(pod_of):
+    with pytest.raises(ConfigError):
+        security(pod_of, {"appArmorProfile": {"type": "Localhost", "localhostProfile": "unconfined"}})
 
 
 def test_privileges(pod_of):

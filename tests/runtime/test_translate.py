@@ -10,7 +10,7 @@ from edgekube.runtime.base import (
     Mount,
     ResourceLimits,
 )
-from edgekube.runtime.podman.translate import create_body, inspected, listed, seconds, signal_number
+from edgekube.runtime.podman.translate import create_body, image, inspected, listed, seconds, signal_number
 
 LOG = Path("/var/log/x")
 
@@ -137,3 +137,16 @@ def test_states(state, phase):
     info = listed(row, oom_killed=False)
     assert info == inspected(tree, oom_killed=False)
     assert (info.phase, info.exit_code) == (phase, 3 if phase is ContainerPhase.EXITED else 0)
+
+
+def test_what_an_image_asks_of_the_node_is_noticed():
+    plain = {
+        "Id": "1",
+        "Size": 1,
+        "Config": {"Env": ["A="]},
+        "Annotations": {"org.opencontainers.image.url": "x"},
+    }
+    assert image(plain).unsafe == ""
+    assert "'*'" in image(plain | {"Config": {"Env": ["*"]}}).unsafe
+    assert "run.oci" in image(plain | {"Annotations": {"run.oci.seccomp_bpf_data": "x"}}).unsafe
+    assert body(image_id="1")["image"] == "1"

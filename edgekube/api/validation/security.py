@@ -3,6 +3,7 @@
 from typing import Any
 
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.api.validation.volumes import relative_path
 
 Tree = dict[str, Any]
 _ID = "must be between 0 and 2147483647, inclusive"
@@ -64,6 +65,7 @@ def _seccomp(context: Tree, path: str, errors: FieldErrors) -> None:
     if profile.get("type") == "Localhost":
         if not profile.get("localhostProfile"):
             errors.required(f"{here}.localhostProfile", "must be set when seccomp type is Localhost")
+        relative_path(profile.get("localhostProfile") or "", f"{here}.localhostProfile", errors)
     elif "localhostProfile" in profile:
         errors.invalid(
             f"{here}.localhostProfile",

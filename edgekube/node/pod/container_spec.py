@@ -39,6 +39,8 @@ async def container_spec(
         raise ConfigError(
             f'image "{container.image}" has {image.label_bytes >> 10} KiB of labels, more than {LABEL_BYTES >> 10} KiB'
         )
+    if image.unsafe:
+        raise ConfigError(f'image "{container.image}" has {image.unsafe}; build it without')
     config = context.config
     address = (
         config.node_ip if pod.spec.host_network else memory.attachment.address if memory.attachment else ""
@@ -59,6 +61,7 @@ async def container_spec(
     return ContainerSpec(
         name=runtime_name(pod, container.name, attempt=attempt),
         image=container.image,
+        image_id=image.id,
         command=command or None,
         args=args or None,
         env={"HOSTNAME": _hostname(pod, config), **allocated.env, **env},

@@ -1,5 +1,6 @@
 """Resources and security contexts as the runtime wants them. Pure (kubelet's cm/helpers_linux, securitycontext)."""
 
+import re
 from pathlib import Path
 
 from edgekube.api import quantity
@@ -103,12 +104,15 @@ def _user(user: int | None, group: int | None, image: ImageInfo) -> str:
 def _group_of(image: ImageInfo) -> int:
     """Return the group an image's user has by number; 0, as for a user that the image does not know."""
     text = image.user.partition(":")[2]
-    return int(text) if text.isdecimal() else 0
+    return int(text) if re.fullmatch(r"[0-9]{1,10}", text) else 0
 
 
 def _apparmor(profile: core_v1.AppArmorProfile | None) -> str:
     if profile is None or profile.type == "RuntimeDefault":
         return ""
+    if profile.type == "Localhost" and profile.localhost_profile.strip() == "unconfined":
+        # The runtime's word for none, which Pod Security would take for a profile.
+        raise ConfigError('"unconfined" is not an AppArmor profile: use the type Unconfined')
     return profile.localhost_profile if profile.type == "Localhost" else "unconfined"
 
 
@@ -125,9 +129,10 @@ def _check_non_root(name: str, image: ImageInfo, user: int | None) -> None:
             raise ConfigError(f'container\'s runAsUser breaks non-root policy (container: "{name}")')
         return
     own = image.user.partition(":")[0]
-    if own in ("", "0", "root"):
+    if own == "root" or not own.lstrip("0"):
         raise ConfigError(f'container has runAsNonRoot and image will run as root (container: "{name}")')
-    if not own.isdecimal():
+    # Other digits are a name to the runtime, and larger numbers may wrap around to 0.
+    if not re.fullmatch(r"[0-9]{1,10}", own) or int(own) >= 2**31:
         raise ConfigError(
             f"container has runAsNonRoot and image has non-numeric user ({own}), cannot verify user is non-root "
             f'(container: "{name}")'

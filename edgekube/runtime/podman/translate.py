@@ -2,7 +2,7 @@
 
 import re
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -30,6 +30,8 @@ PHASES: Mapping[str, ContainerPhase] = {
     "stopped": ContainerPhase.EXITED,
     "removing": ContainerPhase.EXITED,
 }
+RUNTIME_ANNOTATIONS = ("run.oci.", "org.systemd.property.", "org.criu.", "io.containers.trace-syscall")
+"""Annotations that crun, runc and hooks obey: they replace the seccomp filter, or name files and sockets of the host."""
 PROPAGATIONS = {"private": "rprivate", "rslave": "rslave", "rshared": "rshared"}
 
 
@@ -37,7 +39,7 @@ def create_body(spec: ContainerSpec) -> Tree:
     """Return the body of POST /containers/create."""
     body: Tree = {
         "name": spec.name,
-        "image": spec.image,
+        "image": spec.image_id or spec.image,
         "env": dict(spec.env),
         "labels": dict(spec.labels),
         "mounts": [_mount(mount) for mount in spec.mounts if not mount.image],
@@ -136,7 +138,19 @@ def image(item: Tree) -> ImageInfo:
         architecture=item.get("Architecture") or "",
         user=item.get("User") or (item.get("Config") or {}).get("User") or "",
         label_bytes=sum(len(name) + len(value) for name, value in (item.get("Labels") or {}).items()),
+        unsafe=next(_unsafe_settings(item), ""),
     )
+
+
+def _unsafe_settings(item: Tree) -> Iterator[str]:
+    """Yield what podman takes from an image as if the machine's administrator had asked for it."""
+    for entry in (item.get("Config") or {}).get("Env") or ():
+        # As `--env NAME` and `--env 'PREFIX*'`.
+        if "=" not in entry:
+            yield f"the variable {entry[:60]!r} without a value, which would be the node's own"
+    for name in item.get("Annotations") or ():
+        if name.startswith(RUNTIME_ANNOTATIONS):
+            yield f"the annotation {name[:60]!r}, which configures the container runtime"
 
 
 def seconds(moment: str | float) -> float:

@@ -10,8 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode, urljoin, urlsplit
 
-import msgspec
-
+from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.http1 import ClientConnection, HttpError
 from edgekube.runtime.base import RegistryCredentials
@@ -105,14 +104,11 @@ class RegistryClient:
         known = basic_authorization(self._login) if self._login else ""
         if scheme.lower() != "bearer":
             return known
-        asked = dict(reversed(re.findall(r'(\w+)="([^"]*)"', rest)))  # The first of each counts.
-        query = {"scope": f"repository:{self._endpoint.path}:pull"} | asked
-        url = f"{query.pop('realm', '')}?{urlencode(query)}"
+        url = token_url(rest, self._endpoint.path)
         async with self._follow("GET", url, {"Authorization": known} if known else {}) as reply:
             if reply.status != 200:
                 raise RegistryRefusal(f"{urlsplit(url).netloc} gives no token: {reply.status}", reply.status)
-            answer = msgspec.json.decode(await reply.read(TOKEN_LIMIT), type=dict[str, object])
-        return f"Bearer {answer.get('token') or answer.get('access_token')}"
+            return bearer_authorization(await reply.read(TOKEN_LIMIT))
 
     @asynccontextmanager
     async def _follow(
@@ -128,7 +124,7 @@ class RegistryClient:
                     return
             finally:
                 connection.writer.transport.abort()
-            after = urljoin(url, reply.headers["location"])
+            after = _resolve(url, reply.headers["location"])
             if urlsplit(after).netloc != urlsplit(url).netloc:
                 headers = {name: value for name, value in headers.items() if name != "Authorization"}
             url = after
@@ -170,6 +166,32 @@ class RegistryClient:
             for own in folder.glob("*.cert"):
                 context.load_cert_chain(own, own.with_suffix(".key"))
         return context
+
+
+def token_url(challenge: str, repository: str) -> str:
+    """Return where the parameters of a Bearer challenge say that tokens are; raises RegistryRefusal."""
+    # The first of each counts. Without \b a long word is tried from each of its letters.
+    asked = dict(reversed(re.findall(r'\b(\w+)="([^"]*)"', challenge)))
+    query = {"scope": f"repository:{repository}:pull"} | asked
+    return _resolve("", f"{query.pop('realm', '')}?{urlencode(query)}")
+
+
+def bearer_authorization(body: bytes) -> str:
+    """Return a token server's answer as a value of the Authorization header; raises RegistryRefusal."""
+    try:
+        answer = decode_json(body, dict[str, object])
+    except MalformedData as error:
+        raise RegistryRefusal(f"the registry's token is malformed: {error}") from error
+    return f"Bearer {answer.get('token') or answer.get('access_token')}"
+
+
+def _resolve(base: str, location: str) -> str:
+    try:
+        url = urljoin(base, location)
+        urlsplit(url)
+    except ValueError as error:
+        raise RegistryRefusal(f"the registry names a malformed URL: {location[:60]!r}") from error
+    return url
 
 
 def basic_authorization(login: RegistryCredentials) -> str:
