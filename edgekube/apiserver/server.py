@@ -320,7 +320,7 @@ class ApiServer:
                 *reviewed, meter=meter, authorization=authorization, renew=_renewal(codec),
             ),
             self._addresses,
-            NodeRestriction(self._storage),
+            NodeRestriction(self._storage, lambda: self._addresses.ranges.others("")),
             ValidatingAdmissionPolicies(self.scheme, self.caches, self._storage, authorization),
             ValidatingWebhooks(*reviewed, meter=meter, authorization=authorization),
             ServiceExternalIps(self.config.external_ips),

@@ -16,7 +16,9 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.app.broker import Broker
+from edgekube.app.deleted_nodes import DeletedNodes
 from edgekube.app.signing import USER_PREFIX
+from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.lib import pki
@@ -47,14 +49,15 @@ class BoardAccess:
         self._nodes = informers.of(core.NODES)
         self._admitted: Mapping[str, str] = {}
         """Nodes by the identities of boards, as mosquitto knows them."""
+        self._deleted = DeletedNodes(broker.options.directory / "deleted-nodes.json")
         self._changed = asyncio.Event()
         self.controller: Controller[str] = Controller("board-access", self)
         self.controller.watch(self._nodes, lambda _node: [""])
         self.controller.queue.add("")
 
-    def load(self, nodes: Iterable[core_v1.Node]) -> None:
+    async def load(self, client: Client) -> None:
         """Say who is let in before the broker starts."""
-        self._admitted = _boards(nodes)
+        self._admitted = _boards(await self._deleted.delete_restored(client))
         self._broker.set_boards(self._admitted, self._authority)
 
     async def reconcile(self, _key: str) -> float | None:
@@ -62,6 +65,7 @@ class BoardAccess:
         boards = _boards(self._nodes)
         if boards == self._admitted:
             return None
+        self._deleted.update(self._nodes)
         removed = self._broker.set_boards(boards, self._authority)
         for name in removed.values():
             self._end_connections(f"{USER_PREFIX}{name}")
@@ -115,5 +119,9 @@ class BoardAccess:
 
 def _boards(nodes: Iterable[core_v1.Node]) -> Mapping[str, str]:
     """Return the names of Nodes by the identities of their boards."""
-    found = {board_identity(node.metadata.annotations): node.metadata.name for node in nodes}
+    found = {
+        board_identity(node.metadata.annotations): node.metadata.name
+        for node in nodes
+        if not node.metadata.deletion_timestamp
+    }
     return {identity: name for identity, name in found.items() if identity}

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 from edgekube.api.boards import JOIN_USER
 from edgekube.api.errors import NotFound
-from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
+from edgekube.api.kinds.core_v1 import NAMESPACES, SECRETS
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.bootstrap import advertise, bootstrap
@@ -138,7 +138,7 @@ class ControlPlane:
     async def start(self, group: asyncio.TaskGroup) -> None:
         """Begin to answer, by tasks of `group`; the API must be ready."""
         options, context = self.options, tls_context(self.paths)
-        self.access.load((await self.manager.list(NODES)).items)
+        await self.access.load(self.manager)
         group.create_task(self.api.serve(listening_sockets(options), context), name="http")
         group.create_task(self.access.controller.run(), name="board-access")
         renewal = CertificateRenewal(options, self.paths, context, self.broker.reload)

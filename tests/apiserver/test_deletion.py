@@ -182,3 +182,9 @@ async def test_a_deletion_takes_nothing_but_its_options(api, config_map):
 async def test_nothing_is_made_or_swept_across_namespaces(api, config_map):
     await api.post("/api/v1/configmaps", config_map("a"), code=405)
     await api.delete("/api/v1/configmaps", code=405)
+
+
+async def test_a_grace_period_beyond_all_dates(api, account, pod):
+    pods = "/api/v1/namespaces/default/pods"
+    await api.post(pods, pod("slow", nodeName="one", terminationGracePeriodSeconds=2**62))
+    assert (await api.delete(f"{pods}/slow"))["metadata"]["deletionTimestamp"]

@@ -252,3 +252,20 @@ def test_all_the_places_a_pod_refers_from():
         ("secrets", "n", "debug"), ("secrets", "n", "csi"), ("configmaps", "n", "env"),
         ("persistentvolumeclaims", "n", "p-scratch"),
     }  # fmt: skip
+
+
+async def test_it_undoes_nothing_that_the_cluster_decides(api, placed, pod):
+    own, held = "/api/v1/nodes/one", {"finalizers": ["example.com/stay"]}
+    await api.patch(own, {"spec": {"unschedulable": True}})
+    for change in (
+        {"metadata": held},
+        {"spec": {"unschedulable": False}},
+        {"spec": {"podCIDRs": ["10.0.0.0/8"]}},
+    ):
+        await api.patch(own, change, code=403, user=ONE)
+    mirror = pod("m", nodeName="one")
+    mirror["metadata"] |= {"annotations": {"kubernetes.io/config.mirror": "x"}, **held}
+    await api.post(f"{CORE}/pods", mirror, code=403, user=ONE)
+    for address, code in (("10.43.0.1", 403), ("192.0.2.1", 200)):
+        status = {"status": {"addresses": [{"type": "InternalIP", "address": address}]}}
+        await api.patch(f"{own}/status", status, code=code, user=ONE)

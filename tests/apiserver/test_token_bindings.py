@@ -1,6 +1,7 @@
 """ServiceAccount tokens: what they are bound to, whom they are for, and how others verify them."""
 
 import base64
+from datetime import UTC, datetime, timedelta
 
 import msgspec
 import pytest
@@ -8,6 +9,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, utils
 
 from edgekube.apiserver.authn.authenticator import Credentials
+from edgekube.apiserver.authn.service_accounts import ServiceAccountTokens
 from edgekube.apiserver.authn.user import User, service_account
 
 ACCOUNT = "/api/v1/namespaces/default/serviceaccounts/default"
@@ -100,3 +102,16 @@ async def test_a_pods_token_names_itself_and_the_node(api, account, pod):
     }
     assert extra["credential-id"] == f"JTI={msgspec.json.decode(decoded(token.split('.')[1]))['jti']}"
     assert (extra["node-name"], extra["node-uid"]) == ("pi", node["metadata"]["uid"])
+
+
+async def test_a_finalizer_keeps_no_token_valid(api, account):
+    path, _ = BOUND["Secret"]
+    await api.post(path, {"metadata": {"name": "thing", "finalizers": ["example.com/stay"]}})
+    token = await request(api, boundObjectRef={"apiVersion": "v1", "kind": "Secret", "name": "thing"})
+    services = api.server.services
+    later = ServiceAccountTokens(
+        services.tokens.config, services.registry.storage, lambda: datetime.now(UTC) + timedelta(minutes=2)
+    )
+    assert await later.authenticate(Credentials(token=token))
+    await api.delete(f"{path}/thing")
+    assert not await later.authenticate(Credentials(token=token))

@@ -244,3 +244,8 @@ def test_labels_and_taints_of_machines():
     off = core_v1.Node(metadata=lost.metadata, spec=core_v1.NodeSpec(taints=(SHUT_DOWN,)), status=lost.status)
     assert taints_with_shutdown(off, InstanceMetadata(shut_down=True)) == (SHUT_DOWN,)
     assert taints_with_shutdown(off, InstanceMetadata()) == ()
+
+
+def test_what_is_no_machines_address_is_no_load_balancers():
+    for text in ("nonsense", "::", "127.0.0.1", "224.0.0.1", "fe80::1%x", "::ffff:10.96.0.1"):
+        assert target_nodes(service(), [node("liar", address=text)], ())[0].addresses == (), text

@@ -25,7 +25,9 @@ class BoardAuthenticator:
         if user is None or not (user.name.startswith(PREFIX) or NODES_GROUP in user.groups):
             return None
         node = await self._objects.find_shared(NODES, Key("", user.name.removeprefix(PREFIX)))
-        notes = node["metadata"].get("annotations") if node is not None else None
+        meta = node["metadata"] if node is not None else {}
+        # A finalizer keeps the object, not the board's rights.
+        notes = None if meta.get("deletionTimestamp") else meta.get("annotations")
         if not user.uid or user.uid != board_identity(notes or {}):
             raise Unauthorized("Unauthorized")
         return user

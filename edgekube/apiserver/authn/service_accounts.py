@@ -23,6 +23,8 @@ BOUND_OBJECTS: Mapping[str, AnyResource] = {"pod": PODS, "secret": SECRETS, "nod
 BOUND_IN_EXTRA = frozenset({"pod", "node"})
 """Bound objects that the user's extra names."""
 VERIFIED_LIMIT = 4096
+DELETION_LEEWAY = timedelta(seconds=60)
+"""How long after its deletionTimestamp an object that a finalizer keeps still has tokens, as in Kubernetes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,7 +127,10 @@ class ServiceAccountTokens:
 
     async def _lives(self, row: AnyResource, namespace: str, reference: Mapping[str, str]) -> bool:
         found = await self._objects.find(row, Key(namespace, reference["name"]))
-        return found is not None and found["metadata"]["uid"] == reference["uid"]
+        if found is None or found["metadata"]["uid"] != reference["uid"]:
+            return False
+        deleted = found["metadata"].get("deletionTimestamp")
+        return not deleted or self._now() - DELETION_LEEWAY < datetime.fromisoformat(deleted)
 
     def _claims(self, token: str) -> dict[str, Any] | None:
         digest = hashlib.sha256(token.encode()).digest()

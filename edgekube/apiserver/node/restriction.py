@@ -26,15 +26,17 @@ CLAIM_STATUS = frozenset({
 
 
 class NodeRestriction:
-    """Rejects nodes' writes to objects of others; other users pass."""
+    """Rejects nodes' writes to objects of others; other users pass. `service_cidrs` returns the present ones."""
 
     verbs = frozenset({"create", "update", "delete"})
     everywhere = True
 
-    def __init__(self, objects: ObjectReader) -> None:
-        self._objects = objects
+    def __init__(
+        self, objects: ObjectReader, service_cidrs: Callable[[], Iterable[IPv4Network | IPv6Network]]
+    ) -> None:
+        self._objects, self._service_cidrs = objects, service_cidrs
         self._checks: Mapping[str, Callable[[Attributes, str], None]] = {
-            "nodes": _node,
+            "nodes": self._node,
             "persistentvolumeclaims": _claim,
             "leases.coordination.k8s.io": _lease,
             "csinodes.storage.k8s.io": _named_alike,
@@ -49,6 +51,7 @@ class NodeRestriction:
             return
         if attributes.verb != "delete":
             check_report(attributes, node)
+            _finalizers(attributes, node)
         resource = attributes.target.row.group_resource
         if resource == "pods":
             await self._pod(attributes, node)
@@ -56,6 +59,15 @@ class NodeRestriction:
             await self._event(attributes, node)
         else:
             self._checks[resource](attributes, node)
+
+    def _node(self, attributes: Attributes, node: str) -> None:
+        """Nodes' addresses become those of load balancers: one of a Service would take its place on all nodes."""
+        _node(attributes, node)
+        for entry in (attributes.obj.get("status") or {}).get("addresses") or ():
+            if _is_in(self._service_cidrs(), address := entry.get("address", "")):
+                raise attributes.forbid(
+                    f'node "{node}" cannot have the address {address}, which is in a ServiceCIDR'
+                )
 
     async def _pod(self, attributes: Attributes, node: str) -> None:
         if attributes.verb == "create":
@@ -152,6 +164,16 @@ def _going(attributes: Attributes) -> bool:
     return bool(attributes.obj["metadata"].get("deletionTimestamp")) and not attributes.subresource
 
 
+def _finalizers(attributes: Attributes, node: str) -> None:
+    """By a finalizer a node would keep its Node, or a mirror pod and with it a namespace, from being deleted."""
+    if attributes.old is not None and _going(attributes):
+        return
+    if _part(attributes.obj, "metadata", "finalizers") != _part(
+        attributes.old or {}, "metadata", "finalizers"
+    ):
+        raise attributes.forbid(f'node "{node}" is not allowed to modify finalizers')
+
+
 def _pod_status(attributes: Attributes, node: str) -> None:
     if attributes.subresource not in {"status", "eviction"}:
         raise attributes.forbid(f'node "{node}" can only update pod status')
@@ -189,8 +211,11 @@ def _node(attributes: Attributes, node: str) -> None:
         return
     if _part(attributes.obj, "spec", "taints") != _part(old, "spec", "taints"):
         raise attributes.forbid(f'node "{node}" is not allowed to modify taints')
-    if _part(attributes.obj, "metadata", "ownerReferences") != _part(old, "metadata", "ownerReferences"):
-        raise attributes.forbid(f'node "{node}" is not allowed to modify ownerReferences')
+    for above, field in (("metadata", "ownerReferences"), ("spec", "podCIDR"), ("spec", "podCIDRs")):
+        if _part(attributes.obj, above, field) != _part(old, above, field):
+            raise attributes.forbid(f'node "{node}" is not allowed to modify {field}')
+    if _part(old, "spec", "unschedulable") and not _part(attributes.obj, "spec", "unschedulable"):
+        raise attributes.forbid(f'node "{node}" is not allowed to uncordon itself')
 
 
 def _part(obj: Tree, above: str, name: str) -> object:

@@ -18,6 +18,7 @@ READ core pods/attach,pods/exec,pods/portforward,pods/proxy,secrets,services/pro
 impersonate core serviceaccounts
 WRITE core pods,pods/attach,pods/exec,pods/portforward,pods/proxy
 WRITE core pods/ephemeralcontainers,pods/resize
+get core pods/ephemeralcontainers,pods/resize
 create core pods/eviction
 WRITE core configmaps,events,persistentvolumeclaims,replicationcontrollers,replicationcontrollers/scale,secrets,serviceaccounts,services,services/proxy
 create core serviceaccounts/token

@@ -20,6 +20,8 @@ ORPHAN = "orphan"
 FOREGROUND = "foregroundDeletion"
 POLICIES = ("Background", "Foreground", "Orphan")
 DEFAULT_GRACE = 30
+MAX_GRACE = 10 * 365 * 86400
+"""Seconds; longer periods are cut to it, since their end may be no date."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +74,7 @@ def options_from(tree: Mapping[str, Any], query: Mapping[str, str]) -> DeleteOpt
 
 def _seconds(grace: int) -> int:
     """Less than no time is one second: only 0 means at once."""
-    return grace if grace >= 0 else 1
+    return min(grace, MAX_GRACE) if grace >= 0 else 1
 
 
 def _invalid(reason: str, message: str) -> Invalid:

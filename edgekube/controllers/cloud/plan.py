@@ -56,12 +56,22 @@ def reserve_ports(
 
 def cloud_node(node: core_v1.Node) -> CloudNode:
     """Return a node as the provider gets it."""
-    known = [a for a in node.status.addresses if a.type in _ORDER]
+    known = [a for a in node.status.addresses if a.type in _ORDER and _is_machine_address(a.address)]
     addresses = sorted(known, key=lambda address: _ORDER[address.type])
     return CloudNode(
         name=node.metadata.name, addresses=tuple(dict.fromkeys(a.address for a in addresses)),
         provider_id=node.spec.provider_id, labels=node.metadata.labels,
     )  # fmt: skip
+
+
+def _is_machine_address(text: str) -> bool:
+    """Tell whether other machines could reach a node there: it may report any text."""
+    try:
+        address = ip_address(text)
+    except ValueError:
+        return False
+    special = address.is_unspecified or address.is_loopback or address.is_multicast or address.is_reserved
+    return not (special or "%" in text or getattr(address, "ipv4_mapped", None))
 
 
 def target_nodes(
