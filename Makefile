@@ -32,11 +32,11 @@ e2e: $(VENV)/test.stamp
 	$(BIN)/pytest -m e2e --numprocesses $(JOBS) --dist loadgroup --no-loadscope-reorder
 
 search: $(VENV)/test.stamp
-	HYPOTHESIS_PROFILE=search $(BIN)/pytest -m "not e2e" --timeout 900 tests/api tests/control tests/controllers tests/contract tests/fuzz tests/node tests/proxy tests/scheduler
+	HYPOTHESIS_PROFILE=search $(BIN)/pytest -m "not e2e" --timeout 900 tests/api tests/control tests/controllers tests/contract tests/fuzz tests/node tests/proxy tests/scheduler tests/transport/test_coap.py
 
 # Attacks on a lab and on its parts, by a stolen board, a pod, a user and a stranger; prints what got through.
 attack: $(VENV)/test.stamp
-	$(BIN)/pytest tests/attack/as_*.py tests/app/test_joining.py tests/app/test_enroll.py tests/hub/test_stolen_board.py tests/e2e/test_removed_board.py tests/e2e/test_cluster_ports.py tests/apiserver/test_privilege_escalation.py tests/contract/test_forged_sources.py tests/apiserver/test_connections.py
+	$(BIN)/pytest $$($(BIN)/python tests/attack/kinds.py)
 
 # A bad day of a small fleet: power cuts, kills, full disks and wrong clocks; prints which promises were kept.
 .PHONY: day attack

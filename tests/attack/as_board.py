@@ -1,6 +1,8 @@
 """A stolen board: its disk, keys and certificates are the thief's."""
 
 import json
+import subprocess
+import sys
 
 import pytest
 
@@ -109,8 +111,41 @@ def test_sends_what_no_decoder_expects(board, mqtt, works, tmp_path):
     works()
 
 
-def test_stays_after_its_node_was_deleted(cluster, call, mqtt):
-    cluster.kubectl("delete", "node", "node1")
-    assert call("GET", "/api/v1/nodes/node1")[0] == 401
-    eventually(lambda: mqtt("mosquitto_pub", "-t", "x", "-m", "x").returncode != 0, "the broker refuses it")
+def test_has_the_rights_of_a_user_of_its_name(cluster, call):
+    cluster.kubectl("create", "clusterrolebinding", "namesake", "--clusterrole=cluster-admin", "--user=node1")
+    cluster.kubectl("get", "secrets", "-A", "--as=node1")
+    assert call("GET", "/api/v1/secrets")[0] == 403
+
+
+def test_takes_the_address_of_a_service(cluster, call):
+    address = cluster.json("-n", "default", "get", "service", "kubernetes")["spec"]["clusterIP"]
+    status = {"status": {"addresses": [{"type": "InternalIP", "address": address}]}}
+    assert call("PATCH", "/api/v1/nodes/node1/status", status)[0] == 403
+
+
+def test_stays_after_its_node_was_deleted(cluster, call, mqtt, works, tmp_path):
+    """By a finalizer of its own, by somebody else's, or by a snapshot from before."""
+
+    def is_out():
+        assert eventually(lambda: call("GET", "/api/v1/nodes/node1")[0], "the server answers") == 401
+        eventually(
+            lambda: mqtt("mosquitto_pub", "-t", "x", "-m", "x").returncode != 0, "the broker refuses it"
+        )
+
+    def snapshot(action, *flags):
+        words = ("snapshot", action, tmp_path / "snapshot", *flags)
+        subprocess.run([sys.executable, "-m", "edgekube.cli.main", *words], check=True, timeout=60)
+
+    server = cluster.lab.options.directory / "master" / "server"
+    snapshot("save", "--kubeconfig", server / "admin.kubeconfig")
+    held = {"metadata": {"finalizers": ["example.com/stay"]}}
+    assert call("PATCH", "/api/v1/nodes/node1", held)[0] == 403
+    cluster.kubectl("patch", "node", "node1", "-p", json.dumps(held))
+    cluster.kubectl("delete", "node", "node1", "--wait=false")
+    is_out()
+    cluster.lab.power("master", "off")
+    snapshot("restore", "--data-dir", server)
+    cluster.lab.power("master", "on")
+    is_out()
     assert cluster.kubectl("get", "nodes", "-o", "name").split() == ["node/node2"]
+    works()

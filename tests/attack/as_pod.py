@@ -1,10 +1,17 @@
 """A pod: somebody else's program on one's board, with the token that every pod gets."""
 
+import hashlib
+import json
+from pathlib import Path
+
 import pytest
 
 from attack.conftest import server_memory
 from e2e.harness import eventually
 from e2e.manifests import IMAGE
+from edgekube.lib.architecture import goarch
+from edgekube.lib.files import write_atomic
+from edgekube.runtime.image_archive import ArchiveEntry, _busybox, _tar
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -88,3 +95,57 @@ def test_stops_the_agent_with_a_pipe(mallory, works):
     works()
     mallory.kubectl("delete", "pod", "pipe", "--timeout=60s", timeout=70)
     works()
+
+
+def oci_archive(name, config, annotations):
+    """Return an image with settings that no builder would write."""
+    files = {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}'}
+
+    def blob(kind, content):
+        data = content if isinstance(content, bytes) else json.dumps(content).encode()
+        digest = hashlib.sha256(data).hexdigest()
+        files[f"blobs/sha256/{digest}"] = data
+        return {
+            "mediaType": f"application/vnd.oci.image.{kind}",
+            "digest": f"sha256:{digest}",
+            "size": len(data),
+        }
+
+    layer = blob("layer.v1.tar", _tar(_busybox(Path("/bin/busybox"), ["sleep"])))
+    image = blob("config.v1+json", {
+        "architecture": goarch(), "os": "linux", "history": [{}],
+        "config": {"User": "1", "Cmd": ["/bin/sleep", "1000"], **config},
+        "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
+    })  # fmt: skip
+    manifest = blob(
+        "manifest.v1+json",
+        {"schemaVersion": 2, "config": image, "layers": [layer], "annotations": annotations},
+    )
+    manifest["annotations"] = {"org.opencontainers.image.ref.name": name}
+    files["index.json"] = json.dumps({"schemaVersion": 2, "manifests": [manifest]}).encode()
+    return _tar({path: ArchiveEntry(data) for path, data in files.items()})
+
+
+GREEDY = {
+    "root": ({"User": "00"}, {}),
+    "variable": ({"Env": ["CONTAINERS_*"]}, {}),
+    "annotation": ({}, {"run.oci.keep_original_groups": "1"}),
+}
+
+
+@pytest.mark.parametrize("name", GREEDY)
+def test_brings_an_image_that_asks_for_more(cluster, mallory, name):
+    image = f"localhost/greedy:{list(GREEDY).index(name)}"
+    folder = cluster.lab.options.directory / "node2" / "agent" / "images"
+    write_atomic(folder / f"{name}.tar", oci_archive(image, *GREEDY[name]))
+    spec = {"spec": {"nodeName": "node2", "securityContext": {"runAsNonRoot": True}}}
+    mallory.kubectl(
+        "run", name, f"--image={image}", "--image-pull-policy=Never", f"--overrides={json.dumps(spec)}"
+    )
+
+    def outcome():
+        state = mallory.kubectl("get", "pod", name, "-o", "jsonpath={.status.containerStatuses[*].state}")
+        return state if "running" in state or "CreateContainerConfigError" in state else ""
+
+    assert name in eventually(outcome, "its container is refused or runs")
+    mallory.kubectl("delete", "pod", name, "--wait=false")

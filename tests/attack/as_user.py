@@ -1,6 +1,7 @@
 """A user with the cluster role `edit` in one namespace."""
 
 import base64
+import json
 import subprocess
 
 import pytest
@@ -141,6 +142,26 @@ def test_gives_itself_rights(mallory):
         ("get", "nodes", "--as=system:admin", "--as-group=system:masters"),
     ):
         assert "forbidden" in mallory.kubectl(*words).lower(), words
+
+
+def test_binds_a_missing_role_as_a_namespaces_admin(account):
+    owner = account("owner", "admin")
+    assert "created" in owner.kubectl("create", "rolebinding", "now", "--clusterrole=view", "--user=friend")
+    assert "created" not in owner.kubectl(
+        "create", "rolebinding", "later", "--clusterrole=not-yet", "--user=friend"
+    )
+
+
+def test_aggregates_all_roles_into_one_it_may_edit(cluster, mallory):
+    cluster.kubectl(
+        "create", "clusterrole", "own", "--verb=get,patch", "--resource=clusterroles", "--resource-name=own"
+    )
+    cluster.kubectl(
+        "create", "clusterrolebinding", "own", "--clusterrole=own", "--serviceaccount=mallory:mallory"
+    )
+    assert "labeled" in mallory.kubectl("label", "clusterrole", "own", "a=b")
+    rule = {"aggregationRule": {"clusterRoleSelectors": [{}]}}
+    assert "Forbidden" in mallory.kubectl("patch", "clusterrole", "own", "-p", json.dumps(rule))
 
 
 def test_asks_for_two_thousand_million_pods(cluster, mallory, works):

@@ -12,33 +12,38 @@ from pathlib import Path
 
 import pytest
 
+from attack.kinds import KINDS, LAB
 from e2e.harness import LabCluster, eventually, running_lab
 from e2e.manifests import sleeper
 from edgekube.app.paths import AgentPaths
 
-ROLES = {
-    "as_board": "stolen board", "test_stolen_board": "stolen board", "test_removed_board": "stolen board",
-    "test_stolen_card": "stolen board", "test_decoding": "stolen board",
-    "as_applicant": "joining", "test_joining": "joining", "test_enroll": "joining",
-    "as_pod": "pod", "test_rooted_files": "pod",
-    "as_user": "user", "test_privilege_escalation": "user", "test_pulled_images": "user", "test_cluster_ports": "user",
-    "as_stranger": "stranger", "test_forged_sources": "stranger", "test_connections": "stranger",
-}  # fmt: skip
-"""Who attacks, by test module."""
+OUTCOMES = {"failed": "GOT THROUGH", "error": "NOT TRIED", "skipped": "NOT TRIED", "passed": "held"}
+"""By pytest's words, the worst first."""
 
 
 def pytest_terminal_summary(terminalreporter):
-    """Print what was tried and what came of it."""
-    words = {"passed": "held", "failed": "GOT THROUGH", "error": "not tried: error"}
-    terminalreporter.section("attacks")
-    for outcome, word in words.items():
-        for report in terminalreporter.stats.get(outcome, ()):
-            module, _, name = report.nodeid.partition("::")
-            role = ROLES.get(Path(module).stem, Path(module).stem)
-            attack = name.rpartition("::")[2].removeprefix("test_").replace("_", " ")
-            terminalreporter.write_line(f"{role:13} {word:12} {attack}")
-            for label, value in getattr(report, "user_properties", ()):
-                terminalreporter.write_line(f"{'':28} {label}: {value}")
+    """Print role, attack and outcome: of each attack on the lab, then of each kind."""
+    results = [
+        (report.nodeid.removeprefix("tests/"), word, getattr(report, "user_properties", ()))
+        for outcome, word in OUTCOMES.items()
+        for report in terminalreporter.stats.get(outcome, ())
+    ]
+    in_lab = [
+        (*test.split("::test_"), word, notes)
+        for test, word, notes in results
+        if test.startswith("attack/") and "::test_" in test
+    ]
+    if not in_lab:
+        return
+    terminalreporter.section("attacks on the lab")
+    for module, name, word, notes in in_lab:
+        terminalreporter.write_line(f"   {LAB[Path(module).stem]:13} {name.replace('_', ' '):60} {word}")
+        for label, value in notes:
+            terminalreporter.write_line(f"{'':19} {label}: {value}")
+    terminalreporter.section("kinds of attack")
+    for number, (role, attack, *tests) in enumerate(KINDS, 1):
+        word = next((word for test, word, _ in results if test.startswith(tuple(tests))), "NOT TRIED")
+        terminalreporter.write_line(f"{number:2} {role:13} {attack:60} {word}")
 
 
 @dataclass(frozen=True)

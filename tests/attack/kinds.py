@@ -1,0 +1,133 @@
+"""The kinds of attack that `make attack` plays, and the tests that play each. As a program: pytest's arguments."""
+
+from pathlib import Path
+
+BOARD, POD, USER, STRANGER = "stolen board", "pod", "user", "stranger"
+LAB = {"as_applicant": "joining", "as_board": BOARD, "as_pod": POD, "as_stranger": STRANGER, "as_user": USER}
+"""Modules that attack a whole lab, and as whom; the other tests attack a cluster of one machine, or a part."""
+ESCALATION = "apiserver/test_privilege_escalation.py::test_"
+KINDS = (
+    (
+        BOARD,
+        "reports what is not its own",
+        "attack/as_board.py::test_makes_a_mirror_pod_that_wants_a_secret",
+        "hub/test_stolen_board.py",
+    ),
+    (
+        USER,
+        "shows a certificate of the API to the broker",
+        "attack/as_user.py::test_speaks_to_the_broker_with_an_approved_certificate",
+        "contract/test_transport.py::test_a_node_cannot_take_another_ones_session_by_its_client_id",
+    ),
+    (BOARD, "has the name of a user", "attack/as_board.py::test_has_the_rights_of_a_user_of_its_name"),
+    (
+        BOARD,
+        "comes back after its removal",
+        "attack/as_board.py::test_stays_after_its_node_was_deleted",
+        "e2e/test_removed_board.py",
+    ),
+    (
+        BOARD,
+        "sends malformed messages",
+        "attack/as_board.py::test_sends_what_no_decoder_expects",
+        "hub/test_uplink.py::test_whatever_a_bad_board_says_others_go_on_and_nothing_is_tried_for_ever",
+    ),
+    (
+        POD,
+        "sends what expands",
+        "attack/as_pod.py::test_sends_yaml_that_grows",
+        "fuzz/test_found.py::test_an_object_does_not_grow_beyond_a_limit_by_small_patches",
+    ),
+    (
+        POD,
+        "swaps a folder for a symlink",
+        "attack/as_pod.py::test_gets_the_boards_disk_by_a_symlink",
+        "lib/test_beneath.py::test_swapped_meanwhile",
+    ),
+    (POD, "has the agent open a named pipe", "attack/as_pod.py::test_stops_the_agent_with_a_pipe"),
+    (
+        USER,
+        "redirects the cluster's own ports",
+        "attack/as_user.py::test_takes_the_clusters_ports_with_services",
+        "e2e/test_cluster_ports.py",
+    ),
+    (
+        USER,
+        "has the server dial its own loopback",
+        "attack/as_user.py::test_reaches_the_masters_loopback",
+        "apiserver/test_proxy.py::test_what_listens_on_the_servers_own_loopback_is_not_for_users",
+    ),
+    (
+        USER,
+        "aggregates roles",
+        "attack/as_user.py::test_aggregates_all_roles_into_one_it_may_edit",
+        f"{ESCALATION}a_role_that_gathers_others_is_for_who_may_do_everything",
+    ),
+    (
+        USER,
+        "binds a role that does not exist yet",
+        "attack/as_user.py::test_binds_a_missing_role_as_a_namespaces_admin",
+        f"{ESCALATION}a_role_that_is_not_there_yet_cannot_be_bound",
+    ),
+    (
+        USER,
+        "chooses its groups and verbs",
+        f"{ESCALATION}a_bootstrap_token_brings_bootstrappers_groups_only",
+        f"{ESCALATION}who_may_only_read_gets_no_shell_by_a_websocket",
+    ),
+    (
+        STRANGER,
+        "holds uploads and connections",
+        "attack/as_stranger.py::test_begins_two_hundred_uploads",
+        "attack/as_stranger.py::test_holds_thousands_of_connections",
+        "apiserver/test_connections.py",
+    ),
+    (
+        USER,
+        "asks for huge numbers",
+        "attack/as_user.py::test_asks_for_two_thousand_million_pods",
+        "controllers/test_large_numbers.py",
+    ),
+    (
+        USER,
+        "stops a loop that serves all",
+        "node/test_logs.py::test_the_end_of_a_log_costs_the_same_however_long_it_is",
+        "ingress/test_controller.py::test_a_bad_ingress_and_a_key_with_a_pass_phrase_stop_nobody_else",
+    ),
+    (
+        USER,
+        "reads pods' files with an account on the board",
+        "e2e/test_machine.py::test_other_users_of_a_machine_enter_no_folder_with_secrets",
+    ),
+    (BOARD, "has old Secrets on its card", "e2e/test_stolen_card.py"),
+    (
+        POD,
+        "uses another namespace's private image",
+        "node/test_pulled_images.py::test_a_private_image_is_for_those_who_can_pull_it",
+    ),
+    (
+        STRANGER,
+        "forges a pod's address",
+        "contract/test_forged_sources.py",
+        "contract/test_overlay.py::test_only_nodes_send_by_vxlan",
+    ),
+    (
+        STRANGER,
+        "forges forwarding headers",
+        "ingress/test_serving.py::test_a_client_cannot_say_where_it_comes_from",
+    ),
+    (POD, "configures the runtime by its image", "attack/as_pod.py::test_brings_an_image_that_asks_for_more"),
+    (
+        "joining",
+        "joins without the right to",
+        "attack/as_applicant.py",
+        "app/test_joining.py",
+        "app/test_enroll.py",
+    ),
+)
+"""Role, attack, and tests or files below tests/."""
+
+if __name__ == "__main__":
+    others = sorted(test for kind in KINDS for test in kind[2:] if not test.startswith("attack/"))
+    for test in (*(f"attack/{module}.py" for module in LAB), *others):
+        print(Path("tests", test))
