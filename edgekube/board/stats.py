@@ -1,36 +1,38 @@
-"""Resource statistics of a machine, from /proc and /sys."""
+"""Resource statistics of a machine, by psutil; what it lacks (inodes, the firmware) from /proc and /sys."""
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
+
 from edgekube.board.base import BoardStats
-from edgekube.board.facts import memory
 from edgekube.board.system_files import SystemFiles, read
 
 THROTTLED = "/sys/devices/platform/soc/soc:firmware/get_throttled"
 UNDERVOLTAGE_BIT = 0x1
 THROTTLED_BITS = 0xE
 """Bits of the Pi firmware's word: frequency capped, throttled, soft temperature limit, now."""
-BUSY_COLUMNS = (0, 1, 2, 5, 6, 7)
-"""Columns of /proc/stat's cpu line that are work: user, nice, system, irq, softirq, steal (proc(5))."""
 VIRTUAL_INTERFACES = ("lo", "veth", "vxlan", "tap", "ifb", "dummy", "docker", "podman", "cni")
 NS_PER_SECOND = 1_000_000_000
 
 
 def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | None = None) -> BoardStats:
     """Return the statistics; `disk` is a path on the file system to report, `images` one on theirs, `now` epoch seconds."""
-    total, free, available = memory(files, "MemTotal", "MemFree", "MemAvailable")
+    with _procfs(files):
+        memory, cpu_ns = psutil.virtual_memory(), _cpu_ns()
+        received, sent = _traffic(files)
     space = os.statvfs(disk)
     image_space = _other(images, disk)
-    received, sent = traffic(files)
     load = [float(word) for word in files.text("/proc/loadavg").split()[:3]] or [0.0, 0.0, 0.0]
     word = throttled_word(files)
     return BoardStats(
         time=now,
-        cpu_ns=cpu_ns(files),
-        memory_used=total - free,
-        memory_working_set=total - available,
-        memory_available=available,
+        cpu_ns=cpu_ns,
+        memory_used=memory.total - memory.free,
+        memory_working_set=memory.total - memory.available,
+        memory_available=memory.available,
         disk_capacity=space.f_blocks * space.f_frsize,
         disk_available=space.f_bavail * space.f_frsize,
         inodes=space.f_files,
@@ -72,20 +74,30 @@ def _number(files: SystemFiles, name: str) -> int:
     return int(text) if text.isdecimal() else 0
 
 
-def cpu_ns(files: SystemFiles) -> int:
+@contextmanager
+def _procfs(files: SystemFiles) -> Iterator[None]:
+    """Have psutil read this machine's /proc; on the running one, that changes nothing."""
+    before, psutil.PROCFS_PATH = psutil.PROCFS_PATH, str(files.path("/proc"))
+    try:
+        yield
+    finally:
+        psutil.PROCFS_PATH = before
+
+
+def _cpu_ns() -> int:
     """Return the time all CPUs worked since boot, in ns."""
-    columns = files.text("/proc/stat").partition("\n")[0].split()[1:]
-    ticks = sum(int(columns[index]) for index in BUSY_COLUMNS if index < len(columns))
-    return ticks * NS_PER_SECOND // os.sysconf("SC_CLK_TCK")
+    cpu = psutil.cpu_times()
+    return round((cpu.user + cpu.nice + cpu.system + cpu.irq + cpu.softirq + cpu.steal) * NS_PER_SECOND)
 
 
-def traffic(files: SystemFiles) -> tuple[int, int]:
+def _traffic(files: SystemFiles) -> tuple[int, int]:
     """Return bytes received and sent by the interfaces that lead out: those with hardware, else all not made up."""
-    lines = [line.partition(":") for line in files.text("/proc/net/dev").splitlines()[2:]]
-    counters = {name.strip(): values.split() for name, _, values in lines}
+    counters = psutil.net_io_counters(pernic=True, nowrap=False)
     real = [name for name in counters if files.exists(f"/sys/class/net/{name}/device")]
     chosen = real or [name for name in counters if not name.startswith(VIRTUAL_INTERFACES)]
-    return sum(int(counters[name][0]) for name in chosen), sum(int(counters[name][8]) for name in chosen)
+    return sum(counters[name].bytes_recv for name in chosen), sum(
+        counters[name].bytes_sent for name in chosen
+    )
 
 
 def temperature(files: SystemFiles) -> float | None:

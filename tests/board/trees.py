@@ -14,7 +14,8 @@ COMMON: Mapping[str, str] = {
     "etc/machine-id": "0123456789abcdef0123456789abcdef\n",
     "proc/sys/kernel/random/boot_id": "b1\n",
     "etc/os-release": 'NAME="Debian GNU/Linux"\nPRETTY_NAME="Debian GNU/Linux 12 (bookworm)"\n',
-    "proc/meminfo": "MemTotal:        3885312 kB\nMemFree:  885312 kB\nMemAvailable:    2885312 kB\n",
+    "proc/meminfo": "MemTotal:        3885312 kB\nMemFree:  885312 kB\nMemAvailable:    2885312 kB\n"
+    "Buffers: 1 kB\nCached: 1 kB\nActive: 1 kB\nInactive: 1 kB\nShmem: 1 kB\n",
     "proc/stat": "cpu  100 20 30 4000 50 6 7 8 9 0\ncpu0 1 2 3 4\n",
     "proc/loadavg": "0.50 0.40 0.30 1/100 4242\n",
     "proc/net/dev": (
