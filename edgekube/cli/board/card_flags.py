@@ -1,0 +1,140 @@
+"""The options of `edgekube board prepare` that describe a card's first boot. All are checked before a card is written."""
+
+import argparse
+import os
+import re
+import sys
+from pathlib import Path
+
+from edgekube.cli.parsing import UsageError, node_name
+from edgekube.provision import bundle
+from edgekube.provision.firmware.card import CardSettings
+from edgekube.provision.firmware.wifi import Wifi
+
+FLAGS = ("name", "role", "server", "token_file", "bundle", "arch", "ssh_key", "wifi", "wifi_country", "wifi_password_file")  # fmt: skip
+PUBLIC_KEY = re.compile(r"(ssh|ecdsa|sk)-\S+ AAAA[A-Za-z0-9+/=]+( .*)?")
+SERVER = re.compile(r"auto|https://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?/?")
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the options."""
+    group = parser.add_argument_group("first boot of a card")
+    group.add_argument(
+        "--name", nargs="+", type=_names, action="extend",
+        help="of the host and the node; several, or pi-{01..10}, for one card after the other",
+    )  # fmt: skip
+    group.add_argument("--role", choices=["agent", "server", "both"], help="what to install; default: agent")
+    group.add_argument("--server", metavar="URL", help="https://HOST:6443; default: an agent asks the LAN")
+    group.add_argument(
+        "--token-file",
+        type=Path,
+        metavar="FILE",
+        help="from edgekube token create; default: join by approval",
+    )
+    group.add_argument(
+        "--bundle", type=Path, metavar="DIR", help="from edgekube bundle; default: $EDGEKUBE_BUNDLE"
+    )
+    group.add_argument(
+        "--arch", choices=["arm64", "armhf", "amd64"], help="of the card's system; default: by its kernels"
+    )
+    group.add_argument(
+        "--ssh-key", action="append", metavar="FILE", help="a public key, or a file of them; may be repeated"
+    )
+    group.add_argument("--wifi", metavar="SSID", help="a WPA2 or open network to join")
+    group.add_argument("--wifi-country", metavar="CODE", help="where the board is, such as DE or US")
+    group.add_argument(
+        "--wifi-password-file", type=Path, metavar="FILE", help="default: ask; empty for an open network"
+    )
+
+
+def given(options: argparse.Namespace) -> list[str]:
+    """Return those of the options that are on the command line."""
+    return [f"--{name.replace('_', '-')}" for name in FLAGS if getattr(options, name) is not None]
+
+
+def names_of(options: argparse.Namespace) -> list[str]:
+    """Return a name for each card; raises UsageError."""
+    names = [name for each in options.name or () for name in each]
+    if len(set(names)) < len(names):
+        raise UsageError("--name: each board needs a name of its own")
+    return names
+
+
+def settings_of(options: argparse.Namespace) -> CardSettings:
+    """Return what all cards get; raises UsageError, ProvisionError, OSError."""
+    if options.server and not SERVER.fullmatch(options.server):
+        raise UsageError(f"--server {options.server}: write it as https://HOST:6443")
+    if re.match(r"https://(127\.|localhost\b|\[::1\])", options.server or ""):
+        raise UsageError(
+            f"--server {options.server}: on the board that is the board itself; name the server's address"
+        )
+    folder = options.bundle or os.environ.get("EDGEKUBE_BUNDLE")
+    if folder:
+        bundle.verify(Path(folder))
+    return CardSettings(
+        role=options.role or "agent",
+        server=options.server or "",
+        token=_token(options.token_file) if options.token_file else "",
+        ssh_keys=tuple(key for each in options.ssh_key or () for key in _public_keys(each)),
+        wifi=_wifi(options),
+        bundle=Path(folder) if folder else None,
+        architecture=options.arch or "",
+        features=options.features,
+        skip=options.skip,
+    )
+
+
+def _names(text: str) -> list[str]:
+    """Return the names of `pi-{01..10}`, for shells that do not expand it; an argument's type."""
+    match = re.fullmatch(r"(.*)\{(\d{1,4})\.\.(\d{1,4})\}(.*)", text)
+    if not match:
+        return [node_name(text or " ")]
+    prefix, first, last, suffix = match.groups()
+    if int(first) > int(last):
+        raise argparse.ArgumentTypeError(f"{text!r}: put the lower number first")
+    return [
+        node_name(f"{prefix}{number:0{len(first)}}{suffix}") for number in range(int(first), int(last) + 1)
+    ]
+
+
+def _read(file: Path) -> str:
+    """Return a file's text; `>` in Windows PowerShell writes UTF-16."""
+    content = file.read_bytes()
+    return content.decode("utf-16" if content.startswith(b"\xff\xfe") else "utf-8-sig")
+
+
+def _token(file: Path) -> str:
+    from edgekube.app.tokens import InvalidToken, JoinToken  # noqa: PLC0415 - loads the API's types
+
+    text = _read(file).strip()
+    try:
+        JoinToken.parse(text)
+    except InvalidToken as error:
+        raise UsageError(f"--token-file {file}: {error}") from error
+    return text
+
+
+def _public_keys(source: str) -> list[str]:
+    text = source if PUBLIC_KEY.fullmatch(source) else _read(Path(source).expanduser())
+    keys = [line for line in map(str.strip, text.splitlines()) if line and not line.startswith("#")]
+    if not keys or not all(map(PUBLIC_KEY.fullmatch, keys)):
+        raise UsageError(f"--ssh-key {source}: this is no public key; name the file that ends in .pub")
+    return keys
+
+
+def _wifi(options: argparse.Namespace) -> Wifi | None:
+    if options.wifi is None:
+        if options.wifi_country or options.wifi_password_file:
+            raise UsageError("--wifi-country and --wifi-password-file need --wifi SSID")
+        return None
+    if options.wifi_password_file:
+        password = _read(options.wifi_password_file).rstrip("\r\n")
+    elif sys.stdin.isatty():
+        import getpass  # noqa: PLC0415 - loads the terminal's modules
+
+        password = getpass.getpass(f"Password of {options.wifi}: ")
+    else:
+        raise UsageError(
+            "--wifi: there is no terminal to ask for the password; give --wifi-password-file FILE"
+        )
+    return Wifi.of(options.wifi, country=options.wifi_country or "", password=password)

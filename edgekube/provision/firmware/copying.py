@@ -1,0 +1,63 @@
+"""Large files onto a boot partition: a bundle, or a kernel with what belongs to it."""
+
+import filecmp
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from edgekube.lib.files import sync_folder
+from edgekube.provision.steps import Action, ProvisionError, Step
+
+MIB = 1 << 20
+CLUSTER_BYTES = 8192
+"""What a file may take on FAT beyond its size."""
+
+
+def files_below(folder: Path) -> dict[str, Path]:
+    """Return the files by their relative names, without the hidden ones that macOS adds."""
+    return {each.relative_to(folder).as_posix(): each for each in folder.rglob("[!.]*") if each.is_file()}
+
+
+def plan_folder(folder: Path, files: Mapping[str, Path | bytes]) -> list[Step]:
+    """Return the step after which `folder` holds just these files, synced; raises ProvisionError without room."""
+    if not files:
+        return [Action(f"remove {folder}", lambda: shutil.rmtree(folder))] if folder.exists() else []
+    present = files_below(folder)
+    if present.keys() == files.keys() and all(_is_same(present[name], files[name]) for name in files):
+        return []
+    size = sum(len(each) if isinstance(each, bytes) else each.stat().st_size for each in files.values())
+    needed = size + CLUSTER_BYTES * len(files) + MIB
+    free = shutil.disk_usage(next(each for each in folder.parents if each.exists())).free
+    free += sum(each.stat().st_size for each in present.values())
+    if needed > free:
+        raise ProvisionError(
+            f"{folder} needs {needed // MIB + 1} MiB, and the partition has {free // MIB} MiB free"
+        )
+    return [
+        Action(f"copy {len(files)} files ({size / MIB:.0f} MiB) to {folder}", lambda: _copy(folder, files))
+    ]
+
+
+def _is_same(file: Path, source: Path | bytes) -> bool:
+    filecmp.clear_cache()  # The next card has the same paths.
+    return (
+        file.read_bytes() == source if isinstance(source, bytes) else filecmp.cmp(file, source, shallow=False)
+    )
+
+
+def _copy(folder: Path, files: Mapping[str, Path | bytes]) -> None:
+    if folder.exists():
+        shutil.rmtree(folder)
+    for name, source in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        with (folder / name).open("wb") as target:
+            if isinstance(source, bytes):
+                target.write(source)
+            else:
+                with source.open("rb") as original:
+                    shutil.copyfileobj(original, target, MIB)
+            target.flush()
+            os.fsync(target.fileno())
+    for each in {folder.parent, folder, *((folder / name).parent for name in files)}:
+        sync_folder(each)

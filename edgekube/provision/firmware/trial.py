@@ -1,0 +1,193 @@
+"""
+A/B updates by the firmware's tryboot: a system is booted once from a slot, and becomes the default only if it is healthy.
+
+A slot is a folder of the boot partition, chosen by `os_prefix`. The firmware reads tryboot.txt instead of config.txt
+for one boot after `reboot "0 tryboot"`; any reset or power cut after that leads back to config.txt. A trial is pending
+as long as tryboot.txt exists. Source: Raspberry Pi documentation, "Fail-safe OS updates (tryboot)".
+"""
+
+import enum
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from edgekube.board.boot_folder import MODEL_FILTERS, config_lines, settings_of
+from edgekube.provision.firmware import boot_files, catalog
+from edgekube.provision.firmware.boot_files import plan_edit, text_of
+from edgekube.provision.firmware.copying import plan_folder
+from edgekube.provision.firmware.text import ENCODING, block_of, value_of, with_block, with_words
+from edgekube.provision.steps import FileChange, ProvisionError, Step, content_of, plan_file
+
+OWNER = "edgekube board try"
+SLOTS = ("slot-a", "slot-b")
+TRYBOOT = "tryboot.txt"
+PARAMETER = "edgekube.trial"
+OS_FILES = ("kernel*.img", "vmlinuz*", "initramfs*", "initrd*", "*.dtb", "overlays/*", "cmdline.txt")
+ATTEMPTS = 2
+"""From the old system a power cut looks like a kernel that does not boot: so there is a second attempt, and no third."""
+KERNEL_WATCHDOG_SECONDS = 180
+"""From the firmware until systemd feeds the watchdog."""
+
+
+class Trial(msgspec.Struct, frozen=True, kw_only=True):
+    """The last trial, in edgekube/trial.json on the boot partition."""
+
+    slot: Literal["slot-a", "slot-b"]
+    state: Literal["pending", "good", "bad"] = "pending"
+    attempts: int = 0
+    reason: str = ""
+    timeout_seconds: float = 600
+    settle_seconds: float = 30
+
+
+class Decision(enum.Enum):
+    """What a boot does about a pending trial."""
+
+    ATTEMPT = enum.auto()
+    CHECK_HEALTH = enum.auto()
+    COMMIT = enum.auto()
+    REJECT = enum.auto()
+
+
+def decide(trial: Trial, *, default_slot: str, cmdline: str) -> Decision:
+    """Return what to do, given the slot that config.txt names and the running kernel's command line."""
+    if default_slot == trial.slot:
+        return Decision.COMMIT  # A power cut came in the middle of it.
+    if trial.state != "pending":
+        return Decision.REJECT
+    if value_of(cmdline, PARAMETER) == trial.slot:
+        return Decision.CHECK_HEALTH
+    return Decision.ATTEMPT if trial.attempts < ATTEMPTS else Decision.REJECT
+
+
+def load(boot: Path) -> Trial | None:
+    """Return the last trial; None if there was none, or its file is damaged."""
+    try:
+        return msgspec.json.decode(content_of(_state_file(boot)) or b"", type=Trial)
+    except msgspec.DecodeError:
+        return None
+
+
+def is_pending(boot: Path) -> bool:
+    """Whether a trial of ours has not ended yet."""
+    return f"# BEGIN {OWNER}" in text_of(boot / TRYBOOT)
+
+
+def default_slot(boot: Path) -> str:
+    """Return the slot of ordinary boots; "" for the top of the partition."""
+    block = block_of(text_of(boot / "config.txt"), OWNER)
+    return next((slot for slot in SLOTS if f"os_prefix={slot}/" in block), "")
+
+
+def new_cmdline(boot: Path, source: Path) -> str:
+    """Return the command line of the system in `source`: its own, or else that of the default system."""
+    text = text_of(source / "cmdline.txt") or text_of(boot / default_slot(boot) / "cmdline.txt")
+    return with_words(text, boot_files.needed_words())
+
+
+def plan_stage(boot: Path, source: Path, *, trial: Trial, watchdog: bool) -> list[Step]:
+    """
+    Return the steps that fill the trial's slot from `source`, and from the default system with what that lacks.
+
+    `watchdog`: systemd feeds one, so the firmware may start it. Raises ProvisionError.
+    """
+    _check_layout(boot)
+    current, new = _os_files(boot, boot / default_slot(boot)), _os_files(boot, source)
+    if not new.keys() & current.keys():
+        names = ", ".join(sorted(name for name in current if ".dtb" not in name and "/" not in name))
+        raise ProvisionError(f"{source} has none of the files that this board boots from: {names}")
+    if source.resolve().is_relative_to((boot / trial.slot).resolve()):
+        raise ProvisionError(f"{source} is the slot that is to be written; copy it elsewhere first")
+    cmdline = new_cmdline(boot, source)
+    # Raspberry Pi OS stops the watchdog in its initramfs unless told otherwise.
+    words = (
+        f"{PARAMETER}={trial.slot}",
+        "systemd.wants=edgekube-trial-deadline.service",
+        "watchdog_disarm=0",
+    )
+    files: dict[str, Path | bytes] = {"overlays/README": b"", **current, **new}
+    files["cmdline.txt"] = cmdline.encode(ENCODING)
+    files["trial.txt"] = with_words(cmdline, words).encode(ENCODING)
+    lines = ["cmdline=trial.txt", "dtparam=watchdog=on"]
+    if watchdog:
+        lines.append(f"kernel_watchdog_timeout={KERNEL_WATCHDOG_SECONDS}")
+    tryboot = _with_slot(text_of(boot / "config.txt"), trial.slot, lines=lines)
+    return [
+        *plan_file(boot / TRYBOOT, None),
+        *plan_folder(boot / trial.slot, files),
+        *plan_state(boot, trial),
+        FileChange(boot / TRYBOOT, None, tryboot.encode(ENCODING)),
+    ]
+
+
+def plan_state(boot: Path, trial: Trial) -> list[Step]:
+    """Return the step that records a trial."""
+    return plan_file(_state_file(boot), msgspec.json.format(msgspec.json.encode(trial)) + b"\n")
+
+
+def plan_commit(boot: Path, trial: Trial) -> list[Step]:
+    """Return the steps that make the trial's slot the default; the first one decides."""
+    return [
+        *plan_edit(boot / "config.txt", lambda text: _with_slot(text, trial.slot)),
+        *plan_state(boot, msgspec.structs.replace(trial, state="good")),
+        *plan_file(boot / TRYBOOT, None),
+    ]
+
+
+def plan_reject(boot: Path, trial: Trial, *, reason: str) -> list[Step]:
+    """Return the steps after which the trial's system is not booted again."""
+    rejected = msgspec.structs.replace(trial, state="bad", reason=trial.reason or reason)
+    return [*plan_state(boot, rejected), *plan_file(boot / TRYBOOT, None)]
+
+
+def plan_undo(boot: Path) -> list[Step]:
+    """Return the steps after which the board boots from the top of the partition, and the slots are gone."""
+    steps = plan_file(boot / TRYBOOT, None) if is_pending(boot) else []
+    steps += plan_edit(boot / "config.txt", lambda text: with_block(text, OWNER, ()))
+    for slot in SLOTS:
+        if (boot / slot / "trial.txt").exists():
+            steps += plan_folder(boot / slot, {})
+    return steps + plan_file(_state_file(boot), None)
+
+
+def _check_layout(boot: Path) -> None:
+    others = with_block("\n".join(config_lines(boot)), OWNER, ()).split("\n")
+    refusals = {
+        "this system has A/B updates of its own (autoboot.txt or os_prefix=); use those, on Ubuntu piboot-try":
+            (boot / "autoboot.txt").exists() or any(line.startswith("os_prefix=") for line in others),
+        f"{boot / TRYBOOT} is another program's; remove it": (boot / TRYBOOT).exists() and not is_pending(boot),
+        "config.txt names a command line other than cmdline.txt, which a slot cannot have":
+            any(line.startswith("cmdline=") and line != "cmdline=cmdline.txt" for line in others),
+        "config.txt names a kernel or initramfs by an absolute path, which no slot replaces":
+            any(name.startswith("/") for name in _named_files(boot)),
+    }  # fmt: skip
+    for refusal, holds in refusals.items():
+        if holds:
+            raise ProvisionError(refusal)
+
+
+def _named_files(boot: Path) -> set[str]:
+    lines = list(config_lines(boot))
+    settings = [settings_of(lines, model.split()) for model in MODEL_FILTERS]
+    keys = ("kernel", "initramfs", "ramfsfile", "device_tree")
+    return {name for each in settings for key in keys for name in each.get(key, "").split(",") if name}
+
+
+def _os_files(boot: Path, folder: Path) -> dict[str, Path]:
+    """Return the files of `folder` that `os_prefix` applies to."""
+    found = {file for pattern in (*OS_FILES, *_named_files(boot)) for file in folder.glob(pattern)}
+    return {
+        each.relative_to(folder).as_posix(): each
+        for each in found
+        if each.is_file() and each.suffix != ".bak"
+    }
+
+
+def _with_slot(config: str, slot: str, *, lines: Sequence[str] = ()) -> str:
+    return with_block(config, OWNER, ["[all]", f"os_prefix={slot}/", *lines])
+
+
+def _state_file(boot: Path) -> Path:
+    return boot / catalog.OWN_FOLDER / "trial.json"

@@ -1,0 +1,135 @@
+#!/bin/sh
+# First boot of a card from `edgekube board prepare`, with the settings in first-boot.env beside it.
+#   first-boot.sh        (from cloud-init or systemd.run=) enables a service for the following
+#   first-boot.sh run    sets the board up; the service repeats it, also after a power cut, until it has succeeded once
+set -eu
+here=$(dirname "$(readlink -f "$0")")
+boot=$(dirname "$here")
+unit=edgekube-first-boot.service
+
+enable() {
+    cat > /etc/systemd/system/$unit <<UNIT
+[Unit]
+Description=Set up edgekube from the boot partition
+RequiresMountsFor=$boot
+ConditionPathExists=$here/first-boot.env
+After=cloud-config.service
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+ExecStart=/bin/sh $here/first-boot.sh run
+Restart=on-failure
+RestartSec=60
+UNIT
+    mkdir -p /etc/systemd/system/multi-user.target.wants
+    ln -sf ../$unit /etc/systemd/system/multi-user.target.wants/
+    if ! grep -q systemd.unit=kernel-command-line.target /proc/cmdline; then
+        systemctl start --no-block $unit
+        return
+    fi
+    # This boot ends with a reboot; the next one brings up the network.
+    set_name
+    [ ! -e "$here/wifi.nmconnection" ] || set_wifi
+    sync
+    for file in $CMDLINE_FILES; do
+        sed -i 's| systemd.run=[^ ]*/edgekube/first-boot.sh systemd.run_success_action=reboot systemd.unit=kernel-command-line.target||' "$boot/$file"
+    done
+    sync
+}
+
+set_name() {
+    [ -n "$NAME" ] || return 0
+    echo "$NAME" > /etc/hostname
+    hostname "$NAME"
+    sed -i -e "\$a 127.0.1.1 $NAME" -e '/^127\.0\.1\.1[[:space:]]/d' /etc/hosts
+}
+
+set_wifi() (
+    umask 077
+    if [ -d /etc/NetworkManager ]; then
+        mkdir -p /etc/NetworkManager/system-connections
+        cp "$here/wifi.nmconnection" /etc/NetworkManager/system-connections/edgekube.nmconnection
+        chmod 600 /etc/NetworkManager/system-connections/edgekube.nmconnection
+    else
+        mkdir -p /etc/wpa_supplicant /etc/network/interfaces.d
+        cp "$here/wpa_supplicant.conf" /etc/wpa_supplicant/edgekube.conf
+        printf 'allow-hotplug wlan0\niface wlan0 inet dhcp\n    wpa-conf /etc/wpa_supplicant/edgekube.conf\n' \
+            > /etc/network/interfaces.d/wlan0
+    fi
+)
+
+# Raspberry Pi OS keeps the radio off until it is told the country.
+unblock_wifi() {
+    ! command -v raspi-config > /dev/null || raspi-config nonint do_wifi_country "$WIFI_COUNTRY" || true
+    ! command -v nmcli > /dev/null || nmcli radio wifi on || true
+}
+
+# For the first user; for root where nobody has made one who can log in.
+add_ssh_keys() (
+    umask 077
+    account=$(getent passwd 1000 | grep 'sh$' || getent passwd 0)
+    user=${account%%:*} folder=$(echo "$account" | cut -d: -f6)/.ssh
+    mkdir -p "$folder"
+    printf '%s\n' "$SSH_KEYS" | while IFS= read -r key; do
+        grep -qsxF "$key" "$folder/authorized_keys" || printf '\n%s\n' "$key" >> "$folder/authorized_keys"
+    done
+    chown -h "$user:" "$folder" "$folder/authorized_keys"
+    systemctl --quiet enable --no-reload ssh.service && systemctl start --no-block ssh.service || true
+    echo "ssh keys are added for $user"
+)
+
+# A board without a battery starts at the date of its image.
+advance_clock() {
+    prepared=$(cat "$here/prepared-at" 2>/dev/null || echo 0)
+    [ "$(date +%s)" -ge "$prepared" ] || systemd-detect-virt --quiet --container || date --set "@$prepared"
+}
+
+install_edgekube() {
+    set -- "$ROLE" ${NAME:+--node-name "$NAME"} ${SERVER:+--server "$SERVER"}
+    [ ! -s "$here/token" ] || set -- "$@" --token-file "$here/token"
+    if [ -d "$here/bundle" ]; then
+        sh "$here/bundle/install.sh" "$@"
+    elif command -v edgekube > /dev/null; then
+        edgekube install "$@"
+    else
+        echo "edgekube is not installed, and the card has no bundle"
+        [ -z "$SERVER" ]  # With a server to join, wait for the package.
+        return
+    fi
+    edgekube board prepare ${SKIP:+--skip "$SKIP"}
+}
+
+# Every user of the board can read this partition: the secrets go.
+finish() {
+    sync
+    for file in token wifi.nmconnection wpa_supplicant.conf undo-first-boot.json; do
+        [ ! -e "$here/$file" ] || shred --iterations=1 --remove=unlink "$here/$file"
+    done
+    rm "$here/first-boot.env"
+    sync
+    rm -rf "$here/bundle" "$here/prepared-at" /etc/systemd/system/$unit /etc/systemd/system/*.wants/$unit
+    echo "done"
+}
+
+# For the journal, and for whoever puts the card back into a laptop. The same failure is not written again.
+keep_log() {
+    cat /run/edgekube-first-boot.log >&3
+    cmp -s /run/edgekube-first-boot.log "$boot/edgekube-first-boot.log" || cp /run/edgekube-first-boot.log "$boot"
+    sync
+}
+
+[ -e "$here/first-boot.env" ] || exit 0
+. "$here/first-boot.env"
+if [ "${1:-}" = run ]; then
+    exec 3>&1 > /run/edgekube-first-boot.log 2>&1
+    trap keep_log EXIT
+    advance_clock
+    set_name
+    [ -z "$WIFI_COUNTRY" ] || unblock_wifi
+    [ -z "$SSH_KEYS" ] || add_ssh_keys
+    install_edgekube
+    finish
+else
+    enable
+fi
