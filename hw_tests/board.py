@@ -1,0 +1,99 @@
+"""A board at the other end of ssh. It needs a shell and coreutils, and sudo without a password for some tests."""
+
+import contextlib
+import shlex
+import subprocess
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TypeVar
+
+import pytest
+
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+SSH = ("ssh", "-oBatchMode=yes", "-oCompression=no", "-oConnectTimeout=30", "-oServerAliveInterval=10")
+
+Answer = TypeVar("Answer")
+
+
+def eventually(check: Callable[[], Answer], what: str, *, seconds: float, pause: float = 0.5) -> Answer:
+    """Return the first true answer of `check`; fails naming `what` when there is none in time."""
+    deadline = time.monotonic() + seconds
+    while not (answer := check()):
+        if time.monotonic() > deadline:
+            pytest.fail(f"waited {seconds:.0f} s in vain until {what}")
+        time.sleep(pause)
+    return answer
+
+
+@dataclass(frozen=True)
+class Board:
+    """`destination` is ssh's: `pi@192.168.1.21`. `patience` is the seconds that anything may take."""
+
+    destination: str
+    ssh_options: tuple[str, ...]
+    patience: float
+
+    def command(self, script: str) -> list[str]:
+        line = f"env LC_ALL=C sh -ec {shlex.quote(script)}"
+        return [*SSH, *self.ssh_options, "--", self.destination, line]
+
+    def attempt(self, script: str, *, seconds: float = 0) -> "subprocess.CompletedProcess[str]":
+        """Run a script, which is meant to take `seconds`."""
+        return subprocess.run(
+            self.command(script),
+            input="",
+            capture_output=True,
+            errors="replace",
+            timeout=self.patience + seconds,
+            check=False,
+        )
+
+    def run(self, script: str, *, seconds: float = 0) -> str:
+        done = self.attempt(script, seconds=seconds)
+        if done.returncode:
+            pytest.fail(f"exit code {done.returncode}: {(done.stderr or done.stdout).strip()}\n{script}")
+        return done.stdout.strip("\0 \n")
+
+    def read(self, pattern: str) -> str:
+        """Return the text of the files that match, "" if there are none."""
+        return self.run(f"cat {pattern} 2>/dev/null || true")
+
+    def as_root(self, script: str) -> str:
+        """Return the script that runs `script` as root; skips the test if that is not allowed."""
+        if self._sudo is None:
+            pytest.skip("needs root, or sudo without a password")
+        return f"{self._sudo} sh -ec {shlex.quote(script)}"
+
+    @cached_property
+    def _sudo(self) -> str | None:
+        if self.run("id -u") == "0":
+            return ""
+        return None if self.attempt("sudo -n true").returncode else "sudo -n"
+
+    @property
+    def host(self) -> str:
+        return self.destination.rpartition("@")[2]
+
+    def disconnect(self) -> None:
+        """End the shared connection, which would wait long for a board that has gone."""
+        subprocess.run(
+            [*SSH, *self.ssh_options, "-O", "exit", self.destination], capture_output=True, check=False
+        )
+
+    def await_boot_after(self, boot_id: str) -> str:
+        """Return the next boot's id, once ssh answers in it."""
+
+        def other() -> str:
+            self.disconnect()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                return self.attempt(f"grep -v {boot_id} {BOOT_ID}").stdout.strip()
+            return ""
+
+        return eventually(other, "the board has booted again", seconds=self.patience, pause=2)
+
+    def clock_error(self) -> float:
+        """Return by how many seconds its clock is at least ahead of ours (negative: behind)."""
+        before, its, after = time.time(), float(self.run("date +%s.%N")), time.time()
+        return its - min(max(its, before), after)

@@ -1,0 +1,55 @@
+"""Pods on the board: how fast they start, and what they can reach."""
+
+import contextlib
+import http.client
+import time
+
+import pytest
+
+from .node import MEMORY_LIMIT, PORT
+
+pytestmark = pytest.mark.needs("pods")
+
+DEVICES = {
+    "GPIO": "/dev/gpiochip*",
+    "I2C": "/dev/i2c-*",
+    "Camera": "/dev/video[0-9]",
+    "GPU": "/dev/dri/renderD*",
+}
+
+
+def test_pod_start(pods, web, note):
+    """Pod start."""
+    note(f"{web:.1f} s from kubectl create to its first answer, with the image there")
+    assert pods.ask_web("limit") == str(MEMORY_LIMIT), "its memory limit does not hold"
+
+
+def test_pod_throughput(pods, web, note):
+    """Network throughput from a pod."""
+    with contextlib.closing(http.client.HTTPConnection(pods.address, PORT, timeout=60)) as connection:
+        connection.request("GET", "/zeros")
+        with connection.getresponse() as response:
+            assert response.status == 200
+            start, size = time.monotonic(), 0
+            while time.monotonic() - start < 3 and (piece := response.read(1 << 16)):
+                size += len(piece)
+    note(f"{size * 8e-6 / (time.monotonic() - start):.0f} Mbit/s")
+
+
+@pytest.mark.parametrize("kind", DEVICES)
+def test_device(board, pods, kind, note):
+    """{kind} in a pod.
+
+    The device is opened and closed: no pin is driven, and nothing is sent on a bus.
+    """
+    if board.attempt(f"ls {DEVICES[kind]}").returncode:
+        pytest.skip(f"the board has no {DEVICES[kind]}")
+    resource = f"edgekube.io/{kind.lower()}"
+    if pods.status()["allocatable"].get(resource, "0") != "0":
+        way, fields = f"as {resource}", {"resources": {"limits": {resource: "1"}}}
+    else:
+        way, fields = "privileged", {"securityContext": {"privileged": True}}
+    script = f"for each in {DEVICES[kind]}; do test -c $each && true <> $each && echo opened $each; done"
+    log = pods.run_pod(kind.lower(), script, **fields)
+    note(f"{way}: {log}")
+    assert "opened /dev/" in log, "the pod cannot open it"

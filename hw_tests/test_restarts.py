@@ -1,0 +1,103 @@
+"""The board goes down and must come back by itself: a power cut or a reboot, and a kernel that hangs."""
+
+import shlex
+import subprocess
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from .board import BOOT_ID, eventually
+
+# Long enough for a supply's capacitors to drain.
+OFF_SECONDS = 5
+
+
+@dataclass(frozen=True)
+class Restart:
+    """Seconds from `cause` until each sign of life, and the clock's error at the first login."""
+
+    cause: str
+    ssh: float
+    ready: float
+    answer: float
+    clock_error: float
+
+
+def expendable_boot(board):
+    """Return the boot id of a board whose kernel is neither this computer's nor a container's host's."""
+    boot_id, own = board.read(BOOT_ID), Path(BOOT_ID)
+    if (own.exists() and own.read_text().strip() == boot_id) or board.attempt(
+        "systemd-detect-virt -c"
+    ).stdout != "none\n":
+        pytest.skip("its kernel is not its own, or runs these tests")
+    return boot_id
+
+
+def take_down(board, options):
+    """Return what was done, at the moment from which the boot is timed."""
+    if not options.power_off:
+        board.attempt(board.as_root("systemctl reboot"))
+        return "the reboot command (no --power-off)"
+    off, on = (
+        each.replace("{host}", shlex.quote(board.host)) for each in (options.power_off, options.power_on)
+    )
+    try:
+        subprocess.run(off, shell=True, check=True)
+        time.sleep(OFF_SECONDS)
+    finally:
+        subprocess.run(on, shell=True, check=True)
+    return "power on"
+
+
+@pytest.fixture(scope="session")
+def restart(board, pods, web, options):
+    old = expendable_boot(board)
+    cause, start = take_down(board, options), time.monotonic()
+
+    def seconds_until(check, what):
+        eventually(check, what, seconds=options.patience, pause=1)
+        return time.monotonic() - start
+
+    with ThreadPoolExecutor() as threads:
+        answer = threads.submit(
+            seconds_until, lambda: pods.ask_web("boot") not in {"", old}, "the pod answers"
+        )
+        new = board.await_boot_after(old)
+        ssh, clock_error = time.monotonic() - start, board.clock_error()
+        ready = seconds_until(lambda: pods.is_ready(new), "the node is Ready")
+        return Restart(cause, ssh, ready, answer.result(), clock_error)
+
+
+@pytest.mark.needs("pods", "reboot")
+def test_comes_back(board, restart, note):
+    """From power to Ready and to a pod's first answer."""
+    note(
+        f"after {restart.cause}: ssh {restart.ssh:.0f} s, Ready {restart.ready:.0f} s, answer {restart.answer:.0f} s"
+    )
+    restarts = board.run("systemctl show --value -p NRestarts edgekube-agent")
+    assert restarts == "0", f"the agent was restarted {restarts} times"
+
+
+@pytest.mark.needs("pods", "reboot")
+def test_clock_after_boot(board, restart, note):
+    """Clock after a cold boot."""
+    note(f"{restart.clock_error:+.0f} s at the first login after {restart.cause}")
+    eventually(lambda: abs(board.clock_error()) < 60, "the clock is right", seconds=board.patience, pause=2)
+    note(f"then {board.clock_error():+.1f} s")
+
+
+@pytest.mark.needs("crash")
+def test_watchdog_resets(board, note):
+    """Watchdog resets a kernel that hangs."""
+    old = expendable_boot(board)
+    if board.read("/sys/class/watchdog/watchdog0/state") != "active":
+        pytest.skip("no watchdog is armed: the board would not come back")
+    # Without kernel.panic the kernel stays as it is, and only the watchdog can end that.
+    crash = "sleep 2; sync; echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger"
+    board.run(board.as_root(f"test -w /proc/sysrq-trigger; systemd-run --quiet sh -ec '{crash}'"))
+    start = time.monotonic()
+    board.await_boot_after(old)
+    note(f"ssh answers again after {time.monotonic() - start:.0f} s")

@@ -1,0 +1,80 @@
+"""The boot medium: what it is, how fast, and how fast it wears."""
+
+import re
+
+import pytest
+
+from .board import BOOT_ID
+
+SECTOR_BYTES = 512
+# A tenth of what the slowest speed class promises: below it a card is failing, or a fake.
+LEAST_MB_PER_SECOND = 0.2
+MOST_GB_A_DAY = 20
+SCRATCH = 'file=$(mktemp -p /var/tmp); exec 3<>"$file"; rm "$file"; file=/proc/$$/fd/3'
+
+
+@pytest.fixture(scope="session")
+def disk(board):
+    """The name of the whole device under the root file system."""
+    names = board.attempt('lsblk -snro KNAME "$(findmnt -nvo SOURCE /)"').stdout.split()
+    return names[-1] if names else pytest.skip("the root file system is on no block device")
+
+
+def timed(board, script):
+    """Return the bytes and the seconds that dd reports."""
+    size, seconds = re.search(r"(\d+) bytes.* copied, (\S+) s", board.run(f"exec 2>&1; {script}")).groups()
+    return int(size), float(seconds)
+
+
+def test_medium(board, disk, note):
+    """Boot medium."""
+    note(
+        board.run(
+            f"lsblk -dno NAME,TRAN,SIZE,MODEL /dev/{disk}; cd /sys/block/{disk}; cat device/name device/date 2>&- || true"
+        )
+    )
+    kind, used, flags = board.run("findmnt -no FSTYPE,USE%,OPTIONS /").split()
+    note(f"{kind}, {used} used")
+    assert "rw" in flags.split(","), "the root file system is read-only"
+
+
+def test_flash_writes(board, disk, options, note):
+    """Flash bytes a day."""
+    seconds, counter = options.sample_seconds, f"cat /sys/block/{disk}/stat"
+    first, last, uptime = board.run(
+        f"sync; {counter}; sleep {seconds}; sync; {counter}; cat /proc/uptime", seconds=seconds
+    ).splitlines()
+    before, after = (int(line.split()[6]) * SECTOR_BYTES for line in (first, last))
+    daily = (after - before) / seconds * 86400
+    note(f"{daily / 1e6:.0f} MB a day, from {after - before} bytes in {seconds} s")
+    note(f"{after / 1e6:.0f} MB in the {float(uptime.split()[0]) / 3600:.1f} h since the boot")
+    # A shorter sample may be one burst.
+    assert seconds < 60 or daily < MOST_GB_A_DAY * 1e9, "that wears out an SD card"
+
+
+def test_read_speed(board, disk, note):
+    """Read speed."""
+    size, seconds = timed(board, board.as_root(f"dd if=/dev/{disk} of=/dev/null bs=4M count=16 iflag=direct"))
+    note(f"{size / seconds / 1e6:.1f} MB/s")
+    assert size / seconds / 1e6 > LEAST_MB_PER_SECOND, "replace the card"
+
+
+@pytest.mark.needs("write")
+def test_write_speed(board, note):
+    """Write speed and sync time."""
+    size, seconds = timed(board, f"{SCRATCH}; dd if=/dev/zero of=$file bs=4M count=16 conv=fsync")
+    _, syncing = timed(board, f"{SCRATCH}; dd if=/dev/zero of=$file bs=4k count=100 oflag=dsync")
+    note(f"{size / seconds / 1e6:.1f} MB/s; {syncing * 10:.1f} ms a sync of 4 KiB (mean of 100)")
+    assert size / seconds / 1e6 > LEAST_MB_PER_SECOND and syncing < 100, "replace the card"
+
+
+@pytest.mark.needs("write", "load")
+def test_heavy_writes(board, note):
+    """Heavy writes do not trip the watchdog."""
+    if board.read("/sys/class/watchdog/watchdog0/state") != "active":
+        pytest.skip("no watchdog is armed")
+    boot_id, seconds = board.read(BOOT_ID), int(board.read("/sys/class/watchdog/watchdog0/timeout")) + 5
+    loop = "while dd if=/dev/zero of=$file bs=4M count=16 conv=fsync,notrunc status=none; do :; done"
+    done = board.attempt(f'{SCRATCH}; timeout {seconds} sh -c "{loop}"', seconds=seconds)
+    note(f"{seconds} s")
+    assert done.returncode == 124 and board.read(BOOT_ID) == boot_id, f"the writes ended early: {done.stderr}"
