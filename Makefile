@@ -48,7 +48,7 @@ day: $(VENV)/test.stamp
 .PHONY: fleet ansible-lint
 fleet: ansible-lint
 	tools/install-packages $(FLEET_PACKAGES)
-	$(SUDO) env PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no tests/fleet/on_ansible.py
+	$(SUDO) env PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no tests/fleet/on_ansible.py tests/fleet/on_card.py
 
 ansible-lint: export PATH := $(abspath $(BIN)):$(PATH)
 ansible-lint: export ANSIBLE_COLLECTIONS_PATH := $(abspath $(VENV))/collections
@@ -71,9 +71,19 @@ dashboards: $(VENV)/test.stamp
 	$(BIN)/pip install --quiet --editable '.[browser]'
 	$(BIN)/pytest --capture no tests/dashboards/with_*.py
 
+# An emulated arm64 board boots from a prepared card, joins, runs pods and is power-cut; prints the report of hw_tests/.
+.PHONY: boards boards-all
+boards: $(VENV)/test.stamp
+	tools/install-packages $(FLEET_PACKAGES) qemu-system-arm kmod mtools dosfstools
+	$(SUDO) env ALLOW=$(ALLOW) $(BIN)/pytest --exitfirst --verbose --capture=no tests/boards/on_board.py $(BOARD_TESTS)
+
+# Also load, a crashed kernel, and updates that fail.
+boards-all:
+	$(MAKE) boards ALLOW=all BOARD_TESTS=tests/boards/on_updates.py
+
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack fleet day homelab dashboards conformance bench
+	$(MAKE) --keep-going test search attack fleet day homelab dashboards boards-all conformance bench
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

@@ -4,11 +4,11 @@ import os
 import sys
 
 import pytest
-from fleet.images import run
-from fleet.machines import Lan
 
 from boards import emulator as emulation
 from boards.laptop import TOP, Laptop
+from fleet.images import run
+from fleet.machines import Lan
 from hw_tests.board import Board, eventually
 
 PATIENCE = 900

@@ -7,10 +7,9 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+from boards import cards, firmware, image
 from fleet.images import remove, run
 from fleet.machines import LAPTOP, NETWORK, Lan, ip, mac
-
-from boards import cards, firmware, image
 
 HOST = 30
 ADDRESS = f"{NETWORK}.{HOST}"

@@ -4,11 +4,10 @@ import lzma
 import shutil
 from pathlib import Path
 
-from fleet.images import Image, cached, remove, run
-from tools.deb.runtime import LIBRARIES
-
 from edgekube.app import demo
 from edgekube.runtime.image_archive import write_archive
+from fleet.images import Image, cached, remove, run
+from tools.deb.runtime import LIBRARIES
 
 PACKAGES = (
     *("base-files", "bash", "dash", "coreutils", "findutils", "grep", "sed", "mawk", "tar", "hostname", "libc-bin"),

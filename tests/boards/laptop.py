@@ -3,9 +3,8 @@
 import subprocess
 from pathlib import Path
 
-from fleet.machines import LAPTOP, Lan
-
 from e2e.harness import BIN, eventually
+from fleet.machines import LAPTOP, Lan
 
 TOP = Path(__file__).parents[2]
 
