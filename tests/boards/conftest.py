@@ -1,12 +1,12 @@
 """One emulated board for all tests here, from a prepared card to a Ready node."""
 
 import os
-import sys
 
 import pytest
 
 from boards import emulator as emulation
-from boards.laptop import TOP, Laptop
+from boards.laptop import Laptop
+from fleet.bundles import TOP, current_package
 from fleet.images import run
 from fleet.machines import Lan
 from hw_tests.board import Board, eventually
@@ -23,11 +23,10 @@ def laptop():
 @pytest.fixture(scope="session")
 def emulator(laptop):
     folder = laptop.lan.directory
-    run(sys.executable, "-m", "tools.deb", "--arch", "arm64", "--fast", "--output", folder, cwd=TOP)
     boot = emulation.flash(folder / "bootfs")
     laptop.prepare(boot, "pi-01")
     made = emulation.Emulator(laptop.lan)
-    with made.running(boot, next(folder.glob("*.deb"))):
+    with made.running(boot, current_package("arm64")):
         yield made
     (TOP / "build/boards").mkdir(parents=True, exist_ok=True)
     run("cp", *folder.glob("*.log"), TOP / "build/boards")

@@ -6,8 +6,6 @@ from pathlib import Path
 from e2e.harness import BIN, eventually
 from fleet.machines import LAPTOP, Lan
 
-TOP = Path(__file__).parents[2]
-
 
 class Laptop:
     def __init__(self, lan: Lan) -> None:

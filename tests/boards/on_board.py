@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from boards.laptop import TOP
 from edgekube.app import demo
+from fleet.bundles import TOP
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -36,7 +36,7 @@ def test_hardware_report(board, emulator, laptop):
         "patience": board.patience,
         "report": TOP / "build/boards/report.md",
     }
-    command = [sys.executable, "-m", "pytest", "hw_tests", "--disable-plugin-autoload"]
+    command = [sys.executable, "-m", "pytest", "hw_tests", "--verbose", "--disable-plugin-autoload"]
     words = [f"--{name}={value}" for name, value in options.items()]
     assert subprocess.call(laptop.lan.command([*command, *words]), cwd=TOP) == 0
     assert "| ok | after power on" in options["report"].read_text()

@@ -16,13 +16,17 @@ PACKAGED = ("edgekube", "firmware_config", "tools/deb", "pyproject.toml")
 RECIPE = ("tools/deb/files/control", "edgekube/provision/bundle.py", "edgekube/provision/install.sh")
 
 
-def current_package() -> Path:
-    """Return the package of the work tree."""
+def current_package(architecture: str = "") -> Path:
+    """Return the package of the work tree, by default for this machine."""
     names = run(
         "git", "ls-files", "--cached", "--others", "--exclude-standard", *PACKAGED, cwd=TOP
     ).splitlines()
     recipe = [(name, checksum(TOP / name)) for name in sorted(names) if (TOP / name).is_file()]
-    return _only(cached("current-package", recipe, lambda output: _build(TOP, output)))
+    return _only(
+        cached(
+            f"{architecture or 'current'}-package", recipe, lambda output: _build(TOP, output, architecture)
+        )
+    )
 
 
 def previous_package() -> Path:
@@ -77,8 +81,8 @@ def checksum(file: Path) -> str:
     return hashlib.sha256(file.read_bytes()).hexdigest()
 
 
-def _build(source: Path, output: Path) -> None:
-    architecture = run("dpkg", "--print-architecture").strip()
+def _build(source: Path, output: Path, architecture: str = "") -> None:
+    architecture = architecture or run("dpkg", "--print-architecture").strip()
     run(
         sys.executable,
         "-m",
