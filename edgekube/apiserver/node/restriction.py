@@ -207,8 +207,11 @@ def _node(attributes: Attributes, node: str) -> None:
     if notes.get(LINK_ANNOTATION) != noted.get(LINK_ANNOTATION):
         # It would hide that it is being carried away.
         raise attributes.forbid(f'node "{node}" is not allowed to modify the annotation {LINK_ANNOTATION}')
-    if old is None:
-        return
+    if old is not None:
+        _node_update(attributes, node, old=old)
+
+
+def _node_update(attributes: Attributes, node: str, *, old: Tree) -> None:
     if _part(attributes.obj, "spec", "taints") != _part(old, "spec", "taints"):
         raise attributes.forbid(f'node "{node}" is not allowed to modify taints')
     for above, field in (("metadata", "ownerReferences"), ("spec", "podCIDR"), ("spec", "podCIDRs")):
