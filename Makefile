@@ -1,7 +1,8 @@
 # edgekube: `make up` for a cluster on this machine, `make test` for the tests. Both install what they need.
 VENV    := .venv
 BIN     := $(VENV)/bin
-PYTHON  ?= $(shell command -v python3)
+# The system's own, which python3-venv brings: it is what boards run.
+PYTHON  ?= /usr/bin/python3
 SUDO    := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 # Tests mostly wait: two for each processor keep it busy.
 JOBS    ?= $(shell echo $$((2 * $$(nproc))))
@@ -24,6 +25,9 @@ down:
 
 # One test, without the others: .venv/bin/pytest tests/api/test_cron.py -k twice
 test: lint unit e2e
+
+# kubectl, helm and podman are started thousands of times, and spend half of each start collecting garbage.
+unit e2e: export GOGC := 1000
 
 unit: $(VENV)/test.stamp
 	$(BIN)/pytest -m "not e2e" --numprocesses $(JOBS) --dist worksteal
