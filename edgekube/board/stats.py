@@ -23,7 +23,7 @@ def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | Non
     with _procfs(files):
         memory, cpu_ns = psutil.virtual_memory(), _cpu_ns()
         received, sent = _traffic(files)
-    space = os.statvfs(disk)
+    space, usage = os.statvfs(disk), psutil.disk_usage(str(disk))
     image_space = _other(images, disk)
     load = [float(word) for word in files.text("/proc/loadavg").split()[:3]] or [0.0, 0.0, 0.0]
     word = throttled_word(files)
@@ -33,8 +33,8 @@ def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | Non
         memory_used=memory.total - memory.free,
         memory_working_set=memory.total - memory.available,
         memory_available=memory.available,
-        disk_capacity=space.f_blocks * space.f_frsize,
-        disk_available=space.f_bavail * space.f_frsize,
+        disk_capacity=usage.total,
+        disk_available=usage.free,
         inodes=space.f_files,
         inodes_free=space.f_ffree,
         image_disk_capacity=image_space.f_blocks * image_space.f_frsize if image_space else 0,
@@ -102,11 +102,17 @@ def _traffic(files: SystemFiles) -> tuple[int, int]:
 
 def temperature(files: SystemFiles) -> float | None:
     """Return the CPU's temperature in °C; None where nothing measures it."""
-    zones = files.glob("/sys/class/thermal/thermal_zone*")
-    zones.sort(key=lambda zone: "cpu" not in read(zone / "type") and "soc" not in read(zone / "type"))
-    sensors = [*(zone / "temp" for zone in zones), *files.glob("/sys/class/hwmon/hwmon*/temp1_input")]
-    readings = (read(file) for file in sensors)
-    return next((int(text) / 1000 for text in readings if text.lstrip("-").isdigit()), None)
+    # Boards name their CPU's zone: one file, where psutil would ask every sensor, those of sleeping disks too.
+    for zone in files.glob("/sys/class/thermal/thermal_zone*"):
+        if _is_cpu_sensor(read(zone / "type")) and (text := read(zone / "temp")).lstrip("-").isdigit():
+            return int(text) / 1000
+    # psutil knows no /sys but the running machine's.
+    chips = psutil.sensors_temperatures() if files.root == Path("/") else {}
+    return chips[max(chips, key=_is_cpu_sensor)][0].current if chips else None
+
+
+def _is_cpu_sensor(name: str) -> bool:
+    return any(word in name.lower() for word in ("cpu", "soc", "coretemp", "k10temp"))
 
 
 def throttled_word(files: SystemFiles) -> int:

@@ -3,6 +3,9 @@ import subprocess
 from pathlib import Path
 
 import psutil
+import subprocess
+import sys
+
 import pytest
 
 from board import trees
@@ -229,3 +232,15 @@ def test_this_machines_numbers_agree_with_an_independent_witness():
     busy = psutil.cpu_times()
     spent = busy.user + busy.nice + busy.system + busy.irq + busy.softirq + busy.steal
     assert 0 < usage.cpu_ns / 1e9 <= spent + 1
+
+
+@pytest.mark.root
+def test_the_temperature_of_a_pc_is_its_processors(tmp_path):
+    for number, (name, value) in enumerate({"nvme": 35000, "coretemp": 52500}.items()):
+        chip = tmp_path / "hwmon" / f"hwmon{number}"
+        chip.mkdir(parents=True)
+        (chip / "name").write_text(name)
+        (chip / "temp1_input").write_text(str(value))
+    code = "from edgekube.board.linux import LinuxBoard; print(LinuxBoard().stats().temperature)"
+    script = f"mount --bind {tmp_path} /sys/class && {sys.executable} -c '{code}'"
+    assert subprocess.check_output(["unshare", "--mount", "sh", "-c", script]) == b"52.5\n"

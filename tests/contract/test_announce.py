@@ -152,6 +152,16 @@ async def until(world, *names, seconds=20):
             await asyncio.sleep(0.05)
 
 
+async def throughout(world, *names, seconds):
+    """Ask again and again, for as long as a wrong owner would take to appear."""
+    loop = asyncio.get_running_loop()
+    end = loop.time() + seconds
+    while loop.time() < end:
+        assert set(await world.owners(world.address)) <= set(names)
+        await asyncio.sleep(0.05)
+    await until(world, *names)
+
+
 async def test_an_address_is_asked_for_first_and_then_answered(world):
     world.announcers["one"].set_addresses({world.address})
     assert await world.owners(world.address) == []
@@ -164,8 +174,7 @@ async def test_one_that_starts_gives_way_to_the_owner(world):
     world.announcers["one"].set_addresses({world.address})
     await until(world, "one")
     world.announcers["two"].set_addresses({world.address})
-    await asyncio.sleep(3)
-    assert await world.owners(world.address) == ["one"]
+    await throughout(world, "one", seconds=3)
 
 
 async def test_one_that_is_told_to_takes_over_at_once(world):
@@ -199,8 +208,7 @@ async def test_an_owner_that_was_cut_off_gives_way_when_it_is_back(world):
     await until(world, "two")
     world.plug("one", into=True)
     await until(world, "two")
-    await asyncio.sleep(1.5)
-    assert await world.owners(world.address) == ["two"]
+    await throughout(world, "two", seconds=1.5)
 
 
 @pytest.mark.parametrize("kind", REAL)
@@ -319,12 +327,12 @@ async def test_ipv6_is_listened_to_only_for_an_address_of_it():
         await asyncio.sleep(0)
         announcer.set_addresses(set())
         announcer.set_addresses({ADDRESS})
-        await asyncio.sleep(0.01)
-        assert four.owners(ADDRESS) == ["one"]
+        while four.owners(ADDRESS) != ["one"]:
+            await asyncio.sleep(0.001)
         assert six.owners(ADDRESS) == []
         announcer.set_addresses({ADDRESS, ADDRESS6})
-        await asyncio.sleep(0.01)
-        assert six.owners(ADDRESS6) == ["one"]
+        while six.owners(ADDRESS6) != ["one"]:
+            await asyncio.sleep(0.001)
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)

@@ -46,12 +46,15 @@ class Client410:
         self.api, self.random, self.patience = api, random.Random(seed), patience
         self.known, self.version, self.listed, self.log = {}, 0, 0, []
 
-    async def run(self):
+    async def run(self, resume=None):
+        """Follow for ever; after its first watch it stays away until the event `resume` is set."""
         while True:
             await self.list()
             while await self.watch():
                 # Leave and come back: a watch goes on where the last one ended.
                 await asyncio.sleep(self.random.choice((0, 0, self.patience)))
+                if resume is not None:
+                    await resume.wait()
 
     async def list(self):
         tree = msgspec.json.decode((await self.api.send("GET", MAPS)).body)
@@ -172,8 +175,10 @@ def stores(tmp_path):
 async def test_every_event_once_and_in_order(run, tmp_path, kind, window):
     api = await run(stores(tmp_path)[kind](), window=window)
     watchers = [Client410(api, seed, patience=0.02) for seed in range(10)]
-    tasks = [asyncio.create_task(watcher.run()) for watcher in watchers]
+    done = asyncio.Event()
+    tasks = [asyncio.create_task(each.run(done if each is watchers[0] else None)) for each in watchers]
     written = await asyncio.gather(*(write(api, seed, 60) for seed in range(5)))
+    done.set()
     tree = msgspec.json.decode((await api.send("GET", MAPS)).body)
     await settled(watchers, {item["metadata"]["name"]: item for item in tree["items"]})
     failed = [task.exception() for task in tasks if task.done()]

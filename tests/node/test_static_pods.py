@@ -122,7 +122,7 @@ def write(rig, name, text=POD):
 
 
 def uid_of(rig, name="web-pi"):
-    return next(p.metadata.uid for p in rig.kubelet._static if p.metadata.name == name)
+    return next((p.metadata.uid for p in rig.kubelet._static if p.metadata.name == name), "")
 
 
 async def runs(rig, count=1):

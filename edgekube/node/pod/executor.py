@@ -244,7 +244,8 @@ class PodExecutor:
                 container, logins_for(image, secrets), tell, before=before
             )
         except ImageUnavailable as error:
-            pulling = ("Failed", f'Failed to pull image "{image}": {error}')
+            hint = "; import it on the node: edgekube image import FILE" if image.startswith("localhost/") else ""
+            pulling = ("Failed", f'Failed to pull image "{image}": {error}{hint}')
             reason, text = {
                 "ErrImageNeverPull": ("ErrImageNeverPull", str(error)), "InvalidImageName": ("InspectFailed", str(error)),
             }.get(error.reason, pulling)  # fmt: skip

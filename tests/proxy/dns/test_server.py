@@ -1,6 +1,7 @@
 """The DNS server as its clients see it, by dnslib as an independent reader."""
 
 import asyncio
+from pathlib import Path
 import json
 import socket
 import struct
@@ -481,7 +482,8 @@ class TestRobustness:
 
     async def test_listens_before_its_address_is_there(self):
         task = asyncio.create_task(DnsServer(filled(), addresses=["192.0.2.53"], port=PORT).run())
-        await asyncio.sleep(0.02)
+        while not task.done() and f"350200C0:{PORT:04X}" not in Path("/proc/thread-self/net/tcp").read_text():
+            await asyncio.sleep(0.001)
         assert not task.done()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
