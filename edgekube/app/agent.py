@@ -115,10 +115,12 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     """Compose the agent and run it until `told` to end, or cancelled."""
     facts, name = member.facts, member.node_name
     transport = open_transport(_transport(options, facts, name, paths))
-    link = NodeLink(transport, facts.cluster, name, paths.wish)
+    link = NodeLink(transport, facts.cluster, name, paths.desired_state)
     brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, use=transport.set_brokers)
-    wish = _network(options, paths)
-    network = NodeNetwork(wish, facts, link.cache, name, node_ips=await current_node_ips(wish.node, facts))
+    network_options = _network(options, paths)
+    network = NodeNetwork(
+        network_options, facts, link.cache, name, node_ips=await current_node_ips(network_options.node, facts)
+    )
     policies = NetworkPolicyEnforcer(
         link.cache, NftablesPolicyRules(), network.open, node_name=name,
         cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),

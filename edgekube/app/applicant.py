@@ -82,7 +82,7 @@ class Applicant:
             write_atomic(paths.broker_authority, answer.broker_authority.encode(), mode=0o644)
         if self.key_file != paths.key:
             # The pods on a copied card are another board's, and must not start before the server is heard.
-            shutil.rmtree(paths.wish, ignore_errors=True)
+            shutil.rmtree(paths.desired_state, ignore_errors=True)
             write_atomic(paths.key, self.key)
             write_atomic(paths.key_serial, self.serial.encode())
             self.key_file.unlink()

@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 HUB = "hub"
 """Common name of the hub's certificate."""
 HUB_DOWN = "hub-down"
-"""That of its second connection, by which it tells nodes what it wishes."""
+"""That of its second connection, by which it sends nodes their desired state."""
 CONNECTIONS_PER_MACHINE = 1024
 """To the broker; boards behind one router count as one machine."""
 CALM = 30.0

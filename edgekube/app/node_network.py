@@ -47,9 +47,9 @@ class NodeNetwork:
     """The pod network, and the tasks that keep its routes and the node's address up to date."""
 
     def __init__(
-        self, wish: NetworkOptions, facts: ClusterFacts, cache: ClusterCache, name: str, *, node_ips: tuple[str, str]
+        self, preference: NetworkOptions, facts: ClusterFacts, cache: ClusterCache, name: str, *, node_ips: tuple[str, str]
     ) -> None:  # fmt: skip
-        self._wish = wish
+        self._preference = preference
         self._facts = facts
         self._cache = cache
         self._name = name
@@ -95,7 +95,7 @@ class NodeNetwork:
 
         async with LinuxHostAddresses() as host:
             await NodeAddressLoop(
-                host, self._wish.node, tell, known=self.node_ips, dual=self._facts.dual_stack, ipv6=self._facts.ipv6_first
+                host, self._preference.node, tell, known=self.node_ips, dual=self._facts.dual_stack, ipv6=self._facts.ipv6_first
             ).run()  # fmt: skip
 
     def rules_changed(self) -> None:
@@ -139,10 +139,10 @@ class NodeNetwork:
             service_cidr=self._facts.service_cidr,
             service_cidr6=self._facts.service_cidr6,
             addresses=(self._facts.cluster_dns,),
-            mode=RoutingMode(self._wish.mode or self._facts.network),
+            mode=RoutingMode(self._preference.mode or self._facts.network),
             ipv6_first=self._facts.ipv6_first,
         )
-        network = LinuxPodNetwork(addressing, self._wish.directory)
+        network = LinuxPodNetwork(addressing, self._preference.directory)
         await network.prepare()
         log.info("pods get addresses from %s", ",".join(filter(None, (cidr, cidr6))))
         return network
@@ -163,9 +163,9 @@ class NodeNetwork:
             await self._changed.wait()
 
 
-async def current_node_ips(wish: AddressPreference, facts: ClusterFacts) -> tuple[str, str]:
+async def current_node_ips(preference: AddressPreference, facts: ClusterFacts) -> tuple[str, str]:
     """Return the node's address, and that of the other IP family in dual-stack clusters."""
     async with LinuxHostAddresses() as host:
         found = await host.addresses()
-    address = choose_address(found, wish, ipv6=facts.ipv6_first)
+    address = choose_address(found, preference, ipv6=facts.ipv6_first)
     return address, choose_secondary_address(found, address) if facts.dual_stack else ""

@@ -158,9 +158,9 @@ class AgentPaths:
         return self.root / "clock"
 
     @property
-    def wish(self) -> Path:
+    def desired_state(self) -> Path:
         """Desired state, as the hub sent it."""
-        return self.root / "wish"
+        return self.root / "desired-state"
 
     @property
     def network(self) -> Path:

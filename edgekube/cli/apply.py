@@ -70,10 +70,10 @@ def last_applied(live: dict[str, Any]) -> dict[str, Any]:
     return tree if isinstance(tree, dict) else {}
 
 
-def three_way(last: Any, wish: Any, live: Any) -> dict[str, Any]:
-    """Return the merge patch (RFC 7386) that takes `live` to `wish` and drops what only `last` had."""
-    patch: dict[str, Any] = {name: None for name in last if name not in wish and name in live}
-    for name, value in wish.items():
+def three_way(last: Any, modified: Any, live: Any) -> dict[str, Any]:
+    """Return the merge patch (RFC 7386) that takes `live` to `modified` and drops what only `last` had."""
+    patch: dict[str, Any] = {name: None for name in last if name not in modified and name in live}
+    for name, value in modified.items():
         now = live.get(name)
         if isinstance(value, dict) and isinstance(now, dict):
             before = last.get(name)
@@ -84,13 +84,13 @@ def three_way(last: Any, wish: Any, live: Any) -> dict[str, Any]:
     return patch
 
 
-def covers(live: Any, wish: Any) -> bool:
-    """Tell whether `live` is `wish` plus what the server filled in (in lists: element by element)."""
-    if isinstance(wish, dict) and isinstance(live, dict):
-        return all(name in live and covers(live[name], value) for name, value in wish.items())
-    if isinstance(wish, list) and isinstance(live, list):
-        return len(wish) == len(live) and all(covers(a, b) for a, b in zip(live, wish, strict=True))
-    return bool(live == wish)
+def covers(live: Any, modified: Any) -> bool:
+    """Tell whether `live` is `modified` plus what the server filled in (in lists: element by element)."""
+    if isinstance(modified, dict) and isinstance(live, dict):
+        return all(name in live and covers(live[name], value) for name, value in modified.items())
+    if isinstance(modified, list) and isinstance(live, list):
+        return len(modified) == len(live) and all(covers(a, b) for a, b in zip(live, modified, strict=True))
+    return bool(live == modified)
 
 
 def manifests(names: Iterable[str], *, recursive: bool) -> Iterator[dict[str, Any]]:

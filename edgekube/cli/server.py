@@ -140,18 +140,18 @@ def options_of(options: argparse.Namespace) -> ServerOptions:
     values["advertise"] = options.advertise or own_address(ipv6=":" in options.cluster_cidr.partition(",")[0])
     values["settled"] = bool(options.advertise)
     values["tls_san"] = tuple(options.tls_san)
-    wish = ServerOptions(**values)
-    server_ha_flags.check(wish)
+    settings = ServerOptions(**values)
+    server_ha_flags.check(settings)
     try:
-        _ = wish.cluster_cidrs
+        _ = settings.cluster_cidrs
     except ValueError as error:
         raise UsageError(f"--cluster-cidr: {error}") from error
     try:
-        _ = wish.service_cidrs
+        _ = settings.service_cidrs
     except ValueError as error:
         raise UsageError(f"--service-cidr: {error}") from error
     try:
-        _ = wish.external_ip_cidrs
+        _ = settings.external_ip_cidrs
     except ValueError as error:
         raise UsageError(f"--external-ip-cidr: {error}") from error
-    return wish
+    return settings

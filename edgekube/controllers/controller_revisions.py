@@ -91,11 +91,11 @@ def plan_history(
 ) -> RevisionHistory:
     """Return the history with the current template as its newest revision, created or renumbered if necessary."""
     ordered = sorted(known, key=lambda r: (r.revision or 0, r.metadata.creation_timestamp, r.metadata.name))
-    wish = msgspec.json.decode(msgspec.json.encode(template_patch(owner.spec.template)))
+    desired = msgspec.json.decode(msgspec.json.encode(template_patch(owner.spec.template)))
     number = (ordered[-1].revision or 0) + 1 if ordered else 1
-    same = [revision for revision in ordered if revision.data == wish]
+    same = [revision for revision in ordered if revision.data == desired]
     if not same:
-        return RevisionHistory(_new(owner, wish, number, collisions), create=True, old=tuple(ordered))
+        return RevisionHistory(_new(owner, desired, number, collisions), create=True, old=tuple(ordered))
     found = same[-1]
     old = tuple(revision for revision in ordered if revision is not found)
     if found is ordered[-1]:

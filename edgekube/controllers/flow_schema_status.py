@@ -38,7 +38,7 @@ def _typed(row: AnyResource) -> Resource[FlowControlObject]:
 
 def conditions(schema: FlowControlObject, *, found: bool, now: str) -> Sequence[Tree] | None:
     """Return the new conditions; None if they are up to date."""
-    wished = {
+    desired = {
         "status": "False" if found else "True",
         "reason": "Found" if found else "NotFound",
         "message": f'This FlowSchema references the PriorityLevelConfiguration object named "{schema.level}" '
@@ -46,11 +46,11 @@ def conditions(schema: FlowControlObject, *, found: bool, now: str) -> Sequence[
     }
     held = schema.status.get("conditions") or []
     old: Tree = next((one for one in held if one["type"] == DANGLING), {})
-    if wished.items() <= old.items():
+    if desired.items() <= old.items():
         return None
-    since = old["lastTransitionTime"] if old.get("status") == wished["status"] else now
+    since = old["lastTransitionTime"] if old.get("status") == desired["status"] else now
     others = [one for one in held if one["type"] != DANGLING]
-    return [*others, {"type": DANGLING, "lastTransitionTime": since, **wished}]
+    return [*others, {"type": DANGLING, "lastTransitionTime": since, **desired}]
 
 
 class FlowSchemaStatusReconciler:
@@ -68,9 +68,9 @@ class FlowSchemaStatusReconciler:
         if schema is None or schema.metadata.deletion_timestamp:
             return None
         found = self.levels.get(Key("", schema.level)) is not None
-        wished = conditions(schema, found=found, now=format_time(self._clock()))
-        if wished is not None:
-            await self._writer.patch(key, {"status": {"conditions": wished}}, subresource="status")
+        desired = conditions(schema, found=found, now=format_time(self._clock()))
+        if desired is not None:
+            await self._writer.patch(key, {"status": {"conditions": desired}}, subresource="status")
         return None
 
     def schemas_of_level(self, level: FlowControlObject) -> list[Key]:

@@ -96,9 +96,9 @@ class NamespaceReconciler:
                 core.NAMESPACES, msgspec.structs.replace(found, spec=spec), subresource="finalize"
             )
             return None
-        wish = conditions(found.status.conditions, remaining, self._clock())
-        if wish != found.status.conditions:
-            status = msgspec.structs.replace(found.status, conditions=wish)
+        desired = conditions(found.status.conditions, remaining, self._clock())
+        if desired != found.status.conditions:
+            status = msgspec.structs.replace(found.status, conditions=desired)
             await self._writer.update(msgspec.structs.replace(found, status=status), subresource="status")
         return RETRY_SECONDS
 

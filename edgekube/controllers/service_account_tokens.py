@@ -63,11 +63,13 @@ class ServiceAccountTokenReconciler:
         self, secret: core_v1.Secret, account: core_v1.ServiceAccount
     ) -> object | None:
         """Return a patch with the missing data; None if the Secret is complete."""
-        wished = {"namespace": secret.metadata.namespace}
+        requested = {"namespace": secret.metadata.namespace}
         if self._root_ca:
-            wished["ca.crt"] = self._root_ca
+            requested["ca.crt"] = self._root_ca
         data = {
-            name: text for name, value in wished.items() if secret.data.get(name) != (text := _base64(value))
+            name: text
+            for name, value in requested.items()
+            if secret.data.get(name) != (text := _base64(value))
         }
         if not secret.data.get("token"):
             data["token"] = _base64(await self._token(secret, account))
@@ -81,12 +83,12 @@ class ServiceAccountTokenReconciler:
     async def _token(self, secret: core_v1.Secret, account: core_v1.ServiceAccount) -> str:
         meta = secret.metadata
         reference = {"kind": "Secret", "apiVersion": "v1", "name": meta.name, "uid": meta.uid}
-        wish = {
+        desired = {
             "apiVersion": "authentication.k8s.io/v1",
             "kind": "TokenRequest",
             "spec": {"expirationSeconds": LIFETIME_SECONDS, "boundObjectRef": reference},
         }
-        body = await self._client.post(core.SERVICE_ACCOUNTS, key_of(account), "token", wish)
+        body = await self._client.post(core.SERVICE_ACCOUNTS, key_of(account), "token", desired)
         return str(msgspec.json.decode(body)["status"]["token"])
 
     def secrets_of_account(self, account: core_v1.ServiceAccount) -> list[Key]:

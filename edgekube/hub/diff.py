@@ -20,11 +20,11 @@ class ObjectDiff:
     removed: tuple[ObjectRef, ...]
 
 
-def diff_versions(wish: Mapping[ObjectRef, str], known: Mapping[ObjectRef, str]) -> ObjectDiff:
+def diff_versions(desired: Mapping[ObjectRef, str], known: Mapping[ObjectRef, str]) -> ObjectDiff:
     """Compare versions by object."""
-    changed = [ref for ref, version in wish.items() if known.get(ref) != version]
+    changed = [ref for ref, version in desired.items() if known.get(ref) != version]
     changed.sort(key=lambda ref: (SEND_ORDER.get(ref.path, 5), ref))
-    return ObjectDiff(tuple(changed), tuple(ref for ref in known if ref not in wish))
+    return ObjectDiff(tuple(changed), tuple(ref for ref in known if ref not in desired))
 
 
 def split_messages(deltas: Iterable[ObjectDelta]) -> Iterator[tuple[ObjectDelta, ...]]:

@@ -118,13 +118,13 @@ class Downlink:
             # A board that no Node belongs to is told nothing of the cluster.
             await self._send_replies(node, session)
             return
-        wish = self._node_objects(node)
+        desired = self._node_objects(node)
         if session.resync_digest is not None:
             asked, session.resync_digest = session.resync_digest, None
-            session.known_versions, session.is_synced = wish, True
+            session.known_versions, session.is_synced = desired, True
             common = self._broadcast_objects()
             self._broadcast = common if self._broadcast is None else self._broadcast
-            everything = {**common, **wish}
+            everything = {**common, **desired}
             known = {parse_object_ref(key): version for key, version in asked.items() if key.count("/") >= 3}
             # What is surplus goes by not being on the final list.
             await self._send_diff(
@@ -134,8 +134,8 @@ class Downlink:
             await self._send_acknowledged(node, session, MessageKind.SNAPSHOT_END, digest)
         elif session.is_synced:
             # Known only once all of it went out: what did not is in the next difference again.
-            await self._send_diff(node, session, diff_versions(wish, session.known_versions), wish)
-            session.known_versions = wish
+            await self._send_diff(node, session, diff_versions(desired, session.known_versions), desired)
+            session.known_versions = desired
         await self._send_replies(node, session)
 
     async def _send_replies(self, node: str, session: NodeSession) -> None:
@@ -155,12 +155,12 @@ class Downlink:
         if told is None:
             self._broadcast = self._broadcast_objects()
             return
-        wish: dict[ObjectRef, str] = {}
+        desired: dict[ObjectRef, str] = {}
         for ref in touched:
-            self._add_version(wish, ref)
-        found = diff_versions(wish, {ref: told[ref] for ref in touched if ref in told})
+            self._add_version(desired, ref)
+        found = diff_versions(desired, {ref: told[ref] for ref in touched if ref in told})
         try:
-            for batch in split_messages(self._deltas(found, wish)):
+            for batch in split_messages(self._deltas(found, desired)):
                 await self._publish(
                     self._topics.broadcast,
                     self._sessions.broadcast_sender,
@@ -170,14 +170,14 @@ class Downlink:
         except Disconnected:
             self._changed |= touched
             raise
-        told.update(wish)
+        told.update(desired)
         for ref in found.removed:
             del told[ref]
 
     async def _send_diff(
-        self, node: str, session: NodeSession, found: ObjectDiff, wish: Mapping[ObjectRef, str]
+        self, node: str, session: NodeSession, found: ObjectDiff, desired: Mapping[ObjectRef, str]
     ) -> None:
-        for batch in split_messages(self._deltas(found, wish)):
+        for batch in split_messages(self._deltas(found, desired)):
             await self._send_acknowledged(node, session, MessageKind.OBJECTS, Objects(batch))
 
     async def _send_acknowledged(
@@ -192,35 +192,35 @@ class Downlink:
     ) -> None:
         await self._transport.publish(Message(topic, sender.encode(kind, body)))
 
-    def _deltas(self, found: ObjectDiff, wish: Mapping[ObjectRef, str]) -> Iterable[ObjectDelta]:
+    def _deltas(self, found: ObjectDiff, desired: Mapping[ObjectRef, str]) -> Iterable[ObjectDelta]:
         for ref in found.changed:
             obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
             if obj is not None:
-                yield object_delta(ref, wish[ref], obj)
+                yield object_delta(ref, desired[ref], obj)
         for ref in found.removed:
             yield ObjectDelta(ref.path, ref.namespace, ref.name, "", b"")
 
     def _node_objects(self, node: str) -> dict[ObjectRef, str]:
         """Return what a node should have of its own: its pods, and what they refer to."""
         pods = resource_path(core.PODS)
-        wish: dict[ObjectRef, str] = {}
+        desired: dict[ObjectRef, str] = {}
         held = self._pods_by_node.of(node)
-        wish |= self._policies.node_objects(node, held)
-        self._add_version(wish, DNS_CONFIG_MAP)
+        desired |= self._policies.node_objects(node, held)
+        self._add_version(desired, DNS_CONFIG_MAP)
         for pod in held:
             wanted = ObjectRef(pods, *key_of(pod))
             for ref in (*pod_references(pod), wanted):
                 obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
                 if obj is None:
                     continue
-                wish[ref] = self._versions.version(ref, obj)
+                desired[ref] = self._versions.version(ref, obj)
                 if ref.path == CLAIMS and obj.spec.volume_name:
                     for needed in self._behind_claim(node, obj):
-                        self._add_version(wish, needed)
+                        self._add_version(desired, needed)
         for volume in self._released_volumes.of("going"):
             if self._has_volume_data(node, volume):
-                self._add_version(wish, ObjectRef(VOLUMES, *key_of(volume)))
-        return wish
+                self._add_version(desired, ObjectRef(VOLUMES, *key_of(volume)))
+        return desired
 
     def _behind_claim(self, node: str, claim: core_v1.PersistentVolumeClaim) -> Iterable[ObjectRef]:
         """Yield a claim's volume and what it is mounted with; anybody may name another's volume in a claim."""
@@ -231,10 +231,10 @@ class Downlink:
             if volume.spec.csi is not None:
                 yield ObjectRef(ATTACHMENTS, "", attachment_name(volume.spec.csi, node))
 
-    def _add_version(self, wish: dict[ObjectRef, str], ref: ObjectRef) -> None:
+    def _add_version(self, desired: dict[ObjectRef, str], ref: ObjectRef) -> None:
         obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
         if obj is not None:
-            wish[ref] = self._versions.version(ref, obj)
+            desired[ref] = self._versions.version(ref, obj)
 
     def _has_volume_data(self, node: str, volume: core_v1.PersistentVolume) -> bool:
         """Tell whether a volume's data is on that node, whose turn it is to remove it."""
@@ -246,13 +246,13 @@ class Downlink:
         )
 
     def _broadcast_objects(self) -> dict[ObjectRef, str]:
-        wish = {}
+        desired = {}
         for resource in BROADCAST_RESOURCES:
             path = resource_path(resource)
             for obj in self._caches[path]:
                 ref = ObjectRef(path, *key_of(obj))
-                wish[ref] = self._versions.version(ref, obj)
-        return wish
+                desired[ref] = self._versions.version(ref, obj)
+        return desired
 
     def _subscribe(self) -> None:
         for path, copy in self._caches.items():

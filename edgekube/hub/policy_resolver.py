@@ -76,23 +76,23 @@ class NetworkPolicyResolver:
 
     def node_objects(self, node: str, pods: tuple[core_v1.Pod, ...]) -> dict[ObjectRef, str]:
         """Return what a node with these pods needs to enforce what is about them, and the versions."""
-        wish: dict[ObjectRef, str] = {}
+        desired: dict[ObjectRef, str] = {}
         wanted: set[str] = set()
         spaces = {pod.metadata.namespace for pod in pods}
         for namespace in spaces:
             for key, policy in self._policies_by_namespace.get(namespace, {}).items():
                 if self._selected_per_node[key][node]:
                     ref = ObjectRef(POLICIES, *key)
-                    wish[ref] = self._versions.version(ref, policy)
+                    desired[ref] = self._versions.version(ref, policy)
                     wanted |= self._queries_by_policy[key].keys()
         for namespace in spaces if wanted else ():
             space = self._namespaces.get(Key("", namespace))
             if space is not None:
                 ref = ObjectRef(NAMESPACES, "", namespace)
-                wish[ref] = self._versions.version(ref, space)
+                desired[ref] = self._versions.version(ref, space)
         for name in wanted:
-            wish |= self._slice_versions[name]
-        return wish
+            desired |= self._slice_versions[name]
+        return desired
 
     def nodes_using(self, piece: Any) -> set[str]:
         """Return the nodes that enforce a policy which asks what the slice answers."""

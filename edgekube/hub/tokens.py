@@ -18,17 +18,17 @@ class TokenHandler:
 
     async def handle(self, node: str, request: bytes) -> bytes:
         """Return the Token that a TokenRequest asks for; raises Forbidden."""
-        wish = decode_msgpack(request, TokenRequest)
+        asked = decode_msgpack(request, TokenRequest)
         body = authentication_v1.TokenRequest(
             spec=authentication_v1.TokenRequestSpec(
-                audiences=(wish.audience,) if wish.audience else (),
-                expiration_seconds=wish.expiration_seconds or None,
+                audiences=(asked.audience,) if asked.audience else (),
+                expiration_seconds=asked.expiration_seconds or None,
                 bound_object_ref=authentication_v1.BoundObjectReference(
-                    api_version="v1", kind="Pod", name=wish.pod, uid=wish.uid
+                    api_version="v1", kind="Pod", name=asked.pod, uid=asked.uid
                 ),
             )
         )
-        key = Key(wish.namespace, wish.name)
+        key = Key(asked.namespace, asked.name)
         raw = await self._clients(node).post(core.SERVICE_ACCOUNTS, key, "token", body)
         status = msgspec.json.decode(raw, type=authentication_v1.TokenRequest).status
         return msgspec.msgpack.encode(Token(status.token, status.expiration_timestamp))

@@ -194,14 +194,14 @@ class _Maker:
         if "*" in path or "(" in path:
             self._complain(ingress, "BadPath", f"path {path} is taken literally: patterns are not supported")
 
-    def _backend(self, ingress: networking_v1.Ingress, wish: networking_v1.IngressBackend) -> str:
+    def _backend(self, ingress: networking_v1.Ingress, desired: networking_v1.IngressBackend) -> str:
         """Return the name of a backend, made if need be; one that leads nowhere answers 503."""
-        if wish.service is None or wish.service.port is None:
+        if desired.service is None or desired.service.port is None:
             self._complain(ingress, "BadBackend", "resource backends are not supported")
             return "nowhere"
         if self._asked.closed:
             return "nowhere"
-        namespace, service, port = ingress.metadata.namespace, wish.service.name, wish.service.port
+        namespace, service, port = ingress.metadata.namespace, desired.service.name, desired.service.port
         name = f"{namespace}_{service}_{port.name or port.number}"
         if self._asked.backend != BackendSettings():
             name += f"_{ingress.metadata.name}"
@@ -212,7 +212,7 @@ class _Maker:
         self,
         ingress: networking_v1.Ingress,
         key: Key,
-        wish: networking_v1.ServiceBackendPort,
+        desired: networking_v1.ServiceBackendPort,
         *,
         backend: str,
     ) -> tuple[str, ...]:
@@ -221,13 +221,17 @@ class _Maker:
             self._complain(ingress, "BadBackend", f"Service {key} does not exist")
             return ()
         ports = [
-            p for p in service.spec.ports if (p.name == wish.name if wish.name else p.port == wish.number)
+            p
+            for p in service.spec.ports
+            if (p.name == desired.name if desired.name else p.port == desired.number)
         ]
         external = service.spec.external_name if service.spec.type == "ExternalName" else ""
-        if external and not ports and wish.number:
-            ports = [core_v1.ServicePort(port=wish.number)]
+        if external and not ports and desired.number:
+            ports = [core_v1.ServicePort(port=desired.number)]
         if not ports:
-            self._complain(ingress, "BadBackend", f"Service {key} has no port {wish.name or wish.number}")
+            self._complain(
+                ingress, "BadBackend", f"Service {key} has no port {desired.name or desired.number}"
+            )
             return ()
         self._settings[backend] = for_port(self._asked.backend, service, port=ports[0])
         if external:

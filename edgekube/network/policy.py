@@ -92,12 +92,12 @@ class DesiredPolicies:
 class PolicyRules(Protocol):
     """Packet rules that enforce NetworkPolicies. Each call is one atomic transaction; on NetworkError nothing changed."""
 
-    async def replace(self, wish: DesiredPolicies) -> None:
-        """Make `wish` all there is, whatever was there; live connections go on."""
+    async def replace(self, desired: DesiredPolicies) -> None:
+        """Make `desired` all there is, whatever was there; live connections go on."""
         ...
 
-    async def change(self, wish: DesiredPolicies) -> None:
-        """Go from what the last call made to `wish`; costs no more than the difference."""
+    async def change(self, desired: DesiredPolicies) -> None:
+        """Go from what the last call made to `desired`; costs no more than the difference."""
         ...
 
     async def intact(self) -> bool:

@@ -11,22 +11,22 @@ class MemoryPolicyRules:
     """Evaluates new connections between pods and other addresses than the node's own."""
 
     def __init__(self) -> None:
-        self.wish = DesiredPolicies()
+        self.desired = DesiredPolicies()
         self.transactions = 0
         """How many atomic steps were made."""
         self._intact = False
 
-    async def replace(self, wish: DesiredPolicies) -> None:
-        """Make `wish` all there is."""
-        self._check(wish)
-        self.wish, self._intact = wish, True
+    async def replace(self, desired: DesiredPolicies) -> None:
+        """Make `desired` all there is."""
+        self._check(desired)
+        self.desired, self._intact = desired, True
         self.transactions += 1
 
-    async def change(self, wish: DesiredPolicies) -> None:
-        """Go to `wish`."""
+    async def change(self, desired: DesiredPolicies) -> None:
+        """Go to `desired`."""
         if not self._intact:
             raise NetworkError("the rules are gone")
-        await self.replace(wish)
+        await self.replace(desired)
 
     async def intact(self) -> bool:
         """Tell whether nobody flushed."""
@@ -38,7 +38,7 @@ class MemoryPolicyRules:
 
     def flush(self) -> None:
         """Do as another program that flushes all rules."""
-        self.wish, self._intact = DesiredPolicies(), False
+        self.desired, self._intact = DesiredPolicies(), False
 
     def close(self) -> None:
         """Nothing to let go."""
@@ -51,17 +51,17 @@ class MemoryPolicyRules:
         return out and self._lets(IsolatedPod(Direction.INGRESS, target), source, target, transport, port)
 
     def _lets(self, pod: IsolatedPod, peer: str, target: str, transport: Transport | None, port: int) -> bool:
-        policies = self.wish.isolated.get(pod)
+        policies = self.desired.isolated.get(pod)
         if policies is None:
             return True
         return any(
             self._is_peer(grant, peer) and self._is_port(grant, target, transport, port)
             for policy in policies
-            for grant in self.wish.policies[policy]
+            for grant in self.desired.policies[policy]
         )
 
     def _is_peer(self, grant: AllowRule, peer: str) -> bool:
-        if grant.any_peer or any(peer in self.wish.addresses[name] for name in grant.peers):
+        if grant.any_peer or any(peer in self.desired.addresses[name] for name in grant.peers):
             return True
         return any(ip_address(peer) in ip_network(cidr) for cidr in grant.cidrs)
 
@@ -72,15 +72,17 @@ class MemoryPolicyRules:
             return False
         if any(ports.transport is transport and ports.first <= port <= ports.last for ports in grant.ports):
             return True
-        return any(PodPort(target, transport, port) in self.wish.port_sets[name] for name in grant.port_sets)
+        return any(
+            PodPort(target, transport, port) in self.desired.port_sets[name] for name in grant.port_sets
+        )
 
-    def _check(self, wish: DesiredPolicies) -> None:
+    def _check(self, desired: DesiredPolicies) -> None:
         """Raise what a kernel would: a name that leads nowhere."""
-        grants = [grant for policy in wish.policies.values() for grant in policy]
+        grants = [grant for policy in desired.policies.values() for grant in policy]
         named: list[tuple[Iterable[object], Iterable[object]]] = [
-            ((policy for policies in wish.isolated.values() for policy in policies), wish.policies),
-            ((name for grant in grants for name in grant.peers), wish.addresses),
-            ((name for grant in grants for name in grant.port_sets), wish.port_sets),
+            ((policy for policies in desired.isolated.values() for policy in policies), desired.policies),
+            ((name for grant in grants for name in grant.peers), desired.addresses),
+            ((name for grant in grants for name in grant.port_sets), desired.port_sets),
         ]
         for names, known in named:
             missing = set(names) - set(known)

@@ -33,7 +33,7 @@ class AddressPreference:
 
 
 def choose_address(
-    addresses: Sequence[NodeAddress], wish: AddressPreference, *, before: str = "", ipv6: bool = False
+    addresses: Sequence[NodeAddress], preference: AddressPreference, *, before: str = "", ipv6: bool = False
 ) -> str:
     """
     Return the node's address, IPv4 or `ipv6`; `before` is the current one.
@@ -41,11 +41,11 @@ def choose_address(
     The current one stays if it is as good as any other; else the default route's interface comes first, then
     other LANs.
     """
-    if wish.address:
-        return wish.address
+    if preference.address:
+        return preference.address
     ranked = sorted((item for item in addresses if (":" in item.address) == ipv6), key=_rank)
-    if wish.interface:
-        ranked = [item for item in ranked if item.interface == wish.interface]
+    if preference.interface:
+        ranked = [item for item in ranked if item.interface == preference.interface]
     if not ranked:
         return before or (NOWHERE6 if ipv6 else NOWHERE)
     best = [item.address for item in ranked if _rank(item) == _rank(ranked[0])]
@@ -76,16 +76,16 @@ class NodeAddressLoop:
     """
 
     def __init__(
-        self, surroundings: HostAddresses, wish: AddressPreference, tell: Callable[[str, str], None], *, known: tuple[str, str] = ("", ""),
+        self, surroundings: HostAddresses, preference: AddressPreference, tell: Callable[[str, str], None], *, known: tuple[str, str] = ("", ""),
         dual: bool = False, ipv6: bool = False,
     ) -> None:  # fmt: skip
-        self._surroundings, self._wish, self._tell = surroundings, wish, tell
+        self._surroundings, self._preference, self._tell = surroundings, preference, tell
         self._known, self._other = known
         self._dual, self._ipv6 = dual, ipv6
 
     async def run(self) -> None:
         """Follow changes until cancelled; returns at once if the user fixed the address and there is no other."""
-        while self._dual or not self._wish.address:
+        while self._dual or not self._preference.address:
             await self._look()
             try:
                 async with asyncio.timeout(_LOOK):
@@ -100,7 +100,7 @@ class NodeAddressLoop:
         except NetworkError as error:
             log.warning("this node's addresses: %s", error)
             return
-        found = choose_address(addresses, self._wish, before=self._known, ipv6=self._ipv6)
+        found = choose_address(addresses, self._preference, before=self._known, ipv6=self._ipv6)
         other = choose_secondary_address(addresses, found, before=self._other) if self._dual else ""
         if (found, other) == (self._known, self._other):
             return

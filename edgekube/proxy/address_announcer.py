@@ -39,11 +39,11 @@ class ServiceAddressAnnouncer:
     async def reconcile(self, key: str) -> None:
         """Update the announced addresses if they changed."""
         del key
-        wish = frozenset(
+        desired = frozenset(
             address
             for service in self._cache.services
             for address in announced_addresses(service, self._node_name)
         )
-        if wish != self._last:
-            self._announcer.set_addresses(wish)
-            self._last = wish
+        if desired != self._last:
+            self._announcer.set_addresses(desired)
+            self._last = desired

@@ -80,14 +80,14 @@ class NetworkPolicyEnforcer:
         async with self._writing:
             self._stale = False
             try:
-                wish = await self._wish()
+                desired = await self._desired_policies()
                 # Until this has ended well, nobody knows what is programmed.
                 programmed, self._programmed = self._programmed, None
                 if programmed is None:
-                    await self._rules.replace(wish)
-                elif programmed != wish:
-                    await self._change(wish)
-                self._programmed = wish
+                    await self._rules.replace(desired)
+                elif programmed != desired:
+                    await self._change(desired)
+                self._programmed = desired
             except BaseException:
                 self._stale = True
                 raise
@@ -111,14 +111,14 @@ class NetworkPolicyEnforcer:
             return _RETRY
         return self._check
 
-    async def _change(self, wish: DesiredPolicies) -> None:
+    async def _change(self, desired: DesiredPolicies) -> None:
         try:
-            await self._rules.change(wish)
+            await self._rules.change(desired)
         except NetworkError as error:
             log.warning("updating network policy rules failed, rebuilding them: %s", error)
-            await self._rules.replace(wish)
+            await self._rules.replace(desired)
 
-    async def _wish(self) -> DesiredPolicies:
+    async def _desired_policies(self) -> DesiredPolicies:
         cache = self._cache
         if not len(cache.policies):
             return DesiredPolicies()

@@ -212,15 +212,15 @@ class RuleChange:
         return bool(self.put or self.drop)
 
 
-def plan_change(programmed: Rules, wishes: DesiredRules, frontends: Iterable[Frontend]) -> RuleChange:
+def plan_change(programmed: Rules, requested: DesiredRules, frontends: Iterable[Frontend]) -> RuleChange:
     """Return the change that those frontends need."""
     put: dict[Frontend, ForwardingRule] = {}
     drop: list[Frontend] = []
     for frontend in frontends:
-        wish = wishes.get(frontend)
-        if wish is None:
+        desired = requested.get(frontend)
+        if desired is None:
             if frontend in programmed:
                 drop.append(frontend)
-        elif programmed.get(frontend) != wish:
-            put[frontend] = wish
+        elif programmed.get(frontend) != desired:
+            put[frontend] = desired
     return RuleChange(put, drop)

@@ -78,8 +78,8 @@ class ServiceProxy:
             lambda: cache.nodes.get(Key("", node_name)), ("IPv4", "IPv6") if has_ipv6() else ("IPv4",)
         )
         self.health = HealthCheckServer(self.own, own_port=health_port)
-        self._wishes = DesiredRules()
-        self._wishes.put(_DNS, plan_dns(self._here.own_addresses))
+        self._desired = DesiredRules()
+        self._desired.put(_DNS, plan_dns(self._here.own_addresses))
         self._programmed: dict[Frontend, ForwardingRule] | None = None
         """None: unknown, so everything must be written."""
         self._last = self._looked = float("-inf")
@@ -201,9 +201,9 @@ class ServiceProxy:
         if programmed is not None and await self._changed(programmed, frontends):
             self._programmed = programmed
         else:
-            wish = self._wishes.all()
-            await self._rules.replace(wish)
-            self._programmed = wish
+            desired = self._desired.all()
+            await self._rules.replace(desired)
+            self._programmed = desired
             self._looked = now
         if not self._dirty:
             self.own.written()
@@ -227,7 +227,7 @@ class ServiceProxy:
         rules = plan_service(service, slices, self._here) if service is not None else {}
         health = plan_health_check(service, slices, self._here.node_name) if service else None
         self.health.put(key, health)
-        return self._wishes.put(key, self._guard.admit(key, rules, service))
+        return self._desired.put(key, self._guard.admit(key, rules, service))
 
     async def _plan_pods(self) -> set[Frontend]:
         """Look at the pods with hostPorts, if something was heard of one."""
@@ -251,7 +251,7 @@ class ServiceProxy:
         frontends: set[Frontend] = set()
         for key in self._host_ports | wanted.keys():
             owner, rules = wanted.get(key, (None, {}))
-            frontends |= self._wishes.put(key, self._guard.admit(key, rules, owner))
+            frontends |= self._desired.put(key, self._guard.admit(key, rules, owner))
         self._host_ports = set(wanted)
         return frontends
 
@@ -259,7 +259,7 @@ class ServiceProxy:
         self, programmed: dict[Frontend, ForwardingRule], frontends: Iterable[Frontend]
     ) -> bool:
         """Bring `programmed` and the kernel up to date; False if the kernel holds something else than we think."""
-        change = plan_change(programmed, self._wishes, frontends)
+        change = plan_change(programmed, self._desired, frontends)
         if not change:
             return True
         try:

@@ -151,13 +151,13 @@ class Scheduler:
         """Write the PodScheduled condition and the nominated node to the pod's status."""
         status: dict[str, object] = {}
         known = next((c for c in pod.pod.status.conditions if c.type == "PodScheduled"), None)
-        wish = ("False", "Unschedulable", message)
-        if known is None or (known.status, known.reason, known.message) != wish:
+        desired = ("False", "Unschedulable", message)
+        if known is None or (known.status, known.reason, known.message) != desired:
             since = format_time(self._clock())
             if known is not None and known.status == "False":
                 since = known.last_transition_time
             told = {
-                "type": "PodScheduled", "status": "False", "reason": wish[1], "message": message,
+                "type": "PodScheduled", "status": "False", "reason": desired[1], "message": message,
                 "lastTransitionTime": since,
             }  # fmt: skip
             status["conditions"] = [told]

@@ -246,13 +246,17 @@ async def test_a_node_is_taken_over_only_by_approval_and_keeps_labels_and_taints
 
 async def test_a_copied_card_gets_neither_the_node_nor_its_pods(fleet):
     first, copy = await fleet.member("shed", "aa"), fleet.board("shed", "bb")
-    first.paths.wish.mkdir()
+    first.paths.desired_state.mkdir()
     shutil.copytree(first.paths.root, copy.paths.root)
     assert "moved or copied from the board shed" in (await copy.ask()).text
     assert copy.paths.key.read_bytes() == first.paths.key.read_bytes(), "it may still be put back"
     await fleet.type("board approve shed")
     assert await copy.ask() is None
-    assert (copy.node, copy.paths.wish.exists(), copy.applicant.is_member) == ("shed-bb", False, True)
+    assert (copy.node, copy.paths.desired_state.exists(), copy.applicant.is_member) == (
+        "shed-bb",
+        False,
+        True,
+    )
     assert len(set((await fleet.keys()).values())) == 2
     assert await first.ask() is None
 

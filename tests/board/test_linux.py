@@ -1,11 +1,9 @@
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import psutil
-import subprocess
-import sys
-
 import pytest
 
 from board import trees

@@ -73,7 +73,9 @@ async def test_an_answer_that_breaks_its_check_ends_no_other_probe():
     prober, heard = Prober(broken, clock=lambda: 0.0), []
     running = asyncio.ensure_future(prober.run())
     wish = ProbeSpec(probe=core_v1.Probe(period_seconds=5), target=None, since=0.0)
-    prober.wish("uid", {ProbeKey("c", ProbeKind.READINESS): wish}, lambda *verdict: heard.append(verdict[1]))
+    prober.set_probes(
+        "uid", {ProbeKey("c", ProbeKind.READINESS): wish}, lambda *verdict: heard.append(verdict[1])
+    )
     await asyncio.sleep(12)
     assert [(answer.success, answer.output) for answer in heard] == [(False, "what a container sends")] * 3
     assert not running.done()

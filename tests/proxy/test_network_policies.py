@@ -74,7 +74,7 @@ class TestNodePolicies:
             assert await network.list() == [made]
             await network.detach("default-web")
             await asyncio.sleep(1)
-            assert not rules.wish
+            assert not rules.desired
 
     async def test_follows_changes_and_gathers_them(self):
         cache, rules = synced(), MemoryPolicyRules()

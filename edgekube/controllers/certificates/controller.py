@@ -65,14 +65,14 @@ class CertificateSigningRequestReconciler:
         attributes = authorization.ResourceAttributes(
             group=GROUP, resource="certificatesigningrequests", verb="create", subresource=right
         )
-        wish = authorization.SubjectAccessReviewSpec(
+        desired = authorization.SubjectAccessReviewSpec(
             user=spec.username,
             uid=spec.uid,
             groups=spec.groups,
             extra=spec.extra,
             resource_attributes=attributes,
         )
-        review = await self._client.create(REVIEWS, authorization.SubjectAccessReview(spec=wish))
+        review = await self._client.create(REVIEWS, authorization.SubjectAccessReview(spec=desired))
         return bool(review.status and review.status.allowed)
 
     async def _sign_request(self, request: Request) -> None:

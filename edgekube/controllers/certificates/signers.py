@@ -155,11 +155,11 @@ def request_state(status: CertificateSigningRequestStatus) -> str:
 
 def lifetime_seconds(request: CertificateSigningRequest) -> float:
     """Return the lifetime of the certificate."""
-    wished = request.spec.expiration_seconds
+    desired = request.spec.expiration_seconds
     return (
         MAX_LIFETIME_SECONDS
-        if wished is None
-        else min(max(float(wished), MIN_LIFETIME_SECONDS), MAX_LIFETIME_SECONDS)
+        if desired is None
+        else min(max(float(desired), MIN_LIFETIME_SECONDS), MAX_LIFETIME_SECONDS)
     )
 
 

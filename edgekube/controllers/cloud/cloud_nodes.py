@@ -21,8 +21,8 @@ SYNC_PERIOD_SECONDS = 60.0
 
 def labels_to_update(node: core_v1.Node, instance: InstanceMetadata) -> dict[str, str]:
     """Return the labels that differ from the instance's metadata; unknown metadata change nothing."""
-    wish = {label: getattr(instance, name) for name, label in LABELS.items() if getattr(instance, name)}
-    return {label: value for label, value in wish.items() if node.metadata.labels.get(label) != value}
+    desired = {label: getattr(instance, name) for name, label in LABELS.items() if getattr(instance, name)}
+    return {label: value for label, value in desired.items() if node.metadata.labels.get(label) != value}
 
 
 def taints_with_shutdown(node: core_v1.Node, instance: InstanceMetadata) -> tuple[core_v1.Taint, ...]:
@@ -65,9 +65,9 @@ class CloudNodeReconciler:
             return SYNC_PERIOD_SECONDS
         if labels := labels_to_update(node, instance):
             node = await self._writer.patch(key, metadata_patch(node.metadata.uid, labels=labels))
-        wish = taints_with_shutdown(node, instance)
-        if wish != node.spec.taints:
-            tree = [{"key": taint.key, "effect": taint.effect, "value": taint.value} for taint in wish]
+        desired = taints_with_shutdown(node, instance)
+        if desired != node.spec.taints:
+            tree = [{"key": taint.key, "effect": taint.effect, "value": taint.value} for taint in desired]
             meta = metadata_patch(node.metadata.uid, resourceVersion=node.metadata.resource_version)
             await self._writer.patch(key, {**meta, "spec": {"taints": tree or None}})
         return SYNC_PERIOD_SECONDS

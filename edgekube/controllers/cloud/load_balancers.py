@@ -76,8 +76,8 @@ class LoadBalancerReconciler:
         nodes = target_nodes(service, self.nodes, self._slices_of.of(key))
         nodes = reserve_ports(nodes, servers, self._server_ports)
         try:
-            wish = replace(load_balancer_of(service), machine_ips=machines)
-            assigned = await self._balancers.ensure(wish, nodes)
+            desired = replace(load_balancer_of(service), machine_ips=machines)
+            assigned = await self._balancers.ensure(desired, nodes)
         except CloudError as error:
             self._events.warning(
                 service,
@@ -114,12 +114,12 @@ class LoadBalancerReconciler:
         if meta.annotations.get(ANNOUNCER, "") != speaker:
             patch = metadata_patch(meta.uid, annotations={ANNOUNCER: speaker or None})
             service = await self._writer.patch(key_of(service), patch)
-        wish = load_balancer_status(assigned.addresses)
-        if (service.status.load_balancer or core_v1.LoadBalancerStatus()) != wish:
-            tree = [{"ip": item.ip, "ipMode": item.ip_mode} for item in wish.ingress]
+        desired = load_balancer_status(assigned.addresses)
+        if (service.status.load_balancer or core_v1.LoadBalancerStatus()) != desired:
+            tree = [{"ip": item.ip, "ipMode": item.ip_mode} for item in desired.ingress]
             patch = {**metadata_patch(meta.uid), "status": {"loadBalancer": {"ingress": tree or None}}}
             await self._writer.patch(key_of(service), patch, subresource="status")
-            if wish.ingress:
+            if desired.ingress:
                 self._events.normal(service, "EnsuredLoadBalancer", "Ensured load balancer")
         return speaker
 

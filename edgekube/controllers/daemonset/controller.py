@@ -143,9 +143,9 @@ class DaemonSetReconciler:
         if await self._pod_writer.delete(pod):
             self._events.normal(owner, "SuccessfulDelete", f"Deleted pod: {pod.metadata.name}")
 
-    async def _write(self, owner: apps_v1.DaemonSet, wish: apps_v1.DaemonSetStatus) -> None:
-        if wish != owner.status:
-            await self._writer.update(msgspec.structs.replace(owner, status=wish), subresource="status")
+    async def _write(self, owner: apps_v1.DaemonSet, desired: apps_v1.DaemonSetStatus) -> None:
+        if desired != owner.status:
+            await self._writer.update(msgspec.structs.replace(owner, status=desired), subresource="status")
 
 
 def build(context: ControllerContext) -> Controller[Key]:

@@ -155,8 +155,8 @@ def _max_surge(facts: ObservedDaemonSet, nodes: int) -> int:
 
 
 def _max_unavailable(facts: ObservedDaemonSet, nodes: int) -> int:
-    wish = _rolling(facts).max_unavailable
-    return scaled(1 if wish is None else wish, nodes, round_up=True)
+    desired = _rolling(facts).max_unavailable
+    return scaled(1 if desired is None else desired, nodes, round_up=True)
 
 
 def _rolling(facts: ObservedDaemonSet) -> apps_v1.RollingUpdateDaemonSet:

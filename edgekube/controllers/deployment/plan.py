@@ -64,23 +64,23 @@ def plan(
     updates = tuple((rs, drafts[rs.metadata.name]) for rs in sets if drafts[rs.metadata.name] != rs)
     planned = [*drafts.values(), *([created] if created else [])]
     _update_progressing(deployment, new, created, conditions)
-    wish = _status(
+    desired = _status(
         deployment,
         drafts[new.metadata.name] if new else created,
         planned,
         conditions,
         rolling=not resizing,
     )
-    done = paused or (not resizing and not updates and status.is_complete(deployment, wish))
+    done = paused or (not resizing and not updates and status.is_complete(deployment, desired))
     left = status.seconds_left(deployment, conditions)
     return Plan(
         create=created,
         updates=updates,
         delete=_replica_sets_to_delete(deployment, olds) if done else (),
         revision=str(number) if new or created else "",
-        status=wish,
+        status=desired,
         requeue_after=None
-        if left is None or paused or status.is_complete(deployment, wish)
+        if left is None or paused or status.is_complete(deployment, desired)
         else max(left, 0) + 1,
     )
 

@@ -40,8 +40,8 @@ def status_replicas(rs: apps_v1.ReplicaSet) -> int:
     return rs.status.replicas if rs.status else 0
 
 
-def _or_quarter(wish: int | str | None) -> int | str:
-    return "25%" if wish is None else wish
+def _or_quarter(desired: int | str | None) -> int | str:
+    return "25%" if desired is None else desired
 
 
 def _fenceposts(deployment: apps_v1.Deployment) -> tuple[int, int]:

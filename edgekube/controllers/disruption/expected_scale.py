@@ -76,8 +76,8 @@ class ScaleFinder:
             if reference.controller and reference.kind == "Deployment":
                 deployment = self.deployments.get(Key(namespace, reference.name))
                 if deployment is not None and deployment.metadata.uid == reference.uid:
-                    wish = deployment.spec.replicas
-                    return reference.uid, 1 if wish is None else wish
+                    desired = deployment.spec.replicas
+                    return reference.uid, 1 if desired is None else desired
         return meta.uid, 1 if replicas is None else replicas
 
     async def _by_subresource(self, pod: core_v1.Pod, reference: meta_v1.OwnerReference) -> int:

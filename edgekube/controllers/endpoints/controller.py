@@ -97,16 +97,16 @@ class EndpointSliceReconciler:
         for piece in decided.delete:
             await self._slice_writer.delete(piece)
 
-    async def _mirror(self, wish: core_v1.Endpoints) -> None:
-        existing = self.endpoints.get(key_of(wish))
+    async def _mirror(self, desired: core_v1.Endpoints) -> None:
+        existing = self.endpoints.get(key_of(desired))
         if existing is None:
             try:
-                await self._endpoints_writer.create(wish)
+                await self._endpoints_writer.create(desired)
             except AlreadyExists:
-                await self._endpoints_writer.get_live(key_of(wish))
-        elif existing != wish:
+                await self._endpoints_writer.get_live(key_of(desired))
+        elif existing != desired:
             await self._endpoints_writer.update(
-                msgspec.structs.replace(existing, metadata=wish.metadata, subsets=wish.subsets)
+                msgspec.structs.replace(existing, metadata=desired.metadata, subsets=desired.subsets)
             )
 
     async def _forget(self, key: Key) -> None:

@@ -236,13 +236,13 @@ def _status(
 
 def _suspended_condition(job: batch_v1.Job, now: float) -> tuple[batch_v1.JobCondition, ...]:
     """Return the conditions with Suspended updated."""
-    conditions, wished = job.status.conditions, bool(job.spec.suspend)
+    conditions, desired = job.status.conditions, bool(job.spec.suspend)
     old = next((c for c in conditions if c.type == "Suspended"), None)
-    if (old is not None and old.status == "True") == wished:
+    if (old is not None and old.status == "True") == desired:
         return conditions
-    words = ("JobSuspended", "Job suspended") if wished else ("JobResumed", "Job resumed")
+    words = ("JobSuspended", "Job suspended") if desired else ("JobResumed", "Job resumed")
     new = batch_v1.JobCondition(
-        type="Suspended", status=str(wished), reason=words[0], message=words[1],
+        type="Suspended", status=str(desired), reason=words[0], message=words[1],
         last_probe_time=format_time(now), last_transition_time=format_time(now),
     )  # fmt: skip
     return (*(c for c in conditions if c is not old), new)

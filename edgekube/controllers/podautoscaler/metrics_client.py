@@ -60,15 +60,15 @@ class ScaleTarget:
             any(c.type == "Ready" and c.status == "True" for c in pod.status.conditions) for pod in self.pods
         )
 
-    def target(self, wish: v2.MetricTarget, *, resource: str = "", container: str = "") -> MetricTarget:
+    def target(self, desired: v2.MetricTarget, *, resource: str = "", container: str = "") -> MetricTarget:
         """Return the target value of a per-pod metric."""
         rules = scaling_rules(self.owner.spec.behavior)
         up, down = (
             float(quantity.parse(r.tolerance)) if r.tolerance else TOLERANCE for r in (rules.up, rules.down)
         )
-        average = quantity.milli(wish.average_value) if wish.average_value else None
+        average = quantity.milli(desired.average_value) if desired.average_value else None
         return MetricTarget(
-            utilization=None if average is not None else wish.average_utilization, average=average,
+            utilization=None if average is not None else desired.average_utilization, average=average,
             resource=resource, container=container, up=up, down=down,
         )  # fmt: skip
 
@@ -157,7 +157,7 @@ class MetricsClient:
         return MetricResult(replicas, name, v2.MetricStatus(type=metric.type, external=status))
 
     async def _usage(
-        self, subject: ScaleTarget, resource: str, container: str, wish: v2.MetricTarget
+        self, subject: ScaleTarget, resource: str, container: str, desired: v2.MetricTarget
     ) -> ReplicaProposal:
         listing = await self._client.list(POD_METRICS, namespace=subject.namespace)
         names = {pod.metadata.name for pod in subject.pods}
@@ -166,7 +166,7 @@ class MetricsClient:
             for item in listing.items
             if item["metadata"]["name"] in names
         }
-        target = subject.target(wish, resource=resource, container=container)
+        target = subject.target(desired, resource=resource, container=container)
         try:
             return calculate_replicas(subject.pods, samples, target, current=subject.current, now=subject.now)
         except MetricUnavailable as error:
@@ -216,11 +216,11 @@ def _labels(selector: meta_v1.LabelSelector | None) -> dict[str, str]:
 
 
 def _whole(
-    items: Sequence[Mapping[str, Any]], wish: v2.MetricTarget, subject: ScaleTarget
+    items: Sequence[Mapping[str, Any]], desired: v2.MetricTarget, subject: ScaleTarget
 ) -> tuple[int, v2.MetricValueStatus]:
     """Calculate replicas for a metric that belongs to no single pod, from its value or average per pod."""
     used = sum(quantity.milli(item["value"]) for item in items)
-    target = subject.target(wish)
+    target = subject.target(desired)
     if target.average is not None:
         ratio = used / max(1, target.average * subject.status_replicas)
         replicas = (
@@ -229,8 +229,8 @@ def _whole(
             else round_up(used / max(1, target.average))
         )
         return replicas, v2.MetricValueStatus(average_value=_text(used // max(1, subject.status_replicas)))
-    wished = quantity.milli(wish.value)
-    ratio = used / max(1, wished)
+    requested = quantity.milli(desired.value)
+    ratio = used / max(1, requested)
     replicas = subject.current if target.is_within_tolerance(ratio) else round_up(ratio * subject.ready)
     return replicas, v2.MetricValueStatus(value=_text(used))
 

@@ -188,10 +188,10 @@ def _targets_by_pod(pods: Sequence[core_v1.Pod], target: MetricTarget) -> dict[s
 
 
 def _usage_ratio(used: Mapping[str, int], targets: Mapping[str, int]) -> float:
-    wished = sum(targets[name] for name in used)
-    if not wished:
+    desired = sum(targets[name] for name in used)
+    if not desired:
         raise MetricUnavailable("no metrics returned matched known pods")
-    return sum(used.values()) / wished
+    return sum(used.values()) / desired
 
 
 def round_up(number: float) -> int:

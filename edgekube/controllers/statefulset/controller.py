@@ -190,9 +190,9 @@ class StatefulSetReconciler:
             name = f"Pod {pod.metadata.name} in StatefulSet {owner.metadata.name}"
             self._events.normal(owner, "SuccessfulDelete", f"delete {name} successful")
 
-    async def _write(self, owner: apps_v1.StatefulSet, wish: apps_v1.StatefulSetStatus) -> None:
-        if wish != owner.status:
-            await self._writer.update(msgspec.structs.replace(owner, status=wish), subresource="status")
+    async def _write(self, owner: apps_v1.StatefulSet, desired: apps_v1.StatefulSetStatus) -> None:
+        if desired != owner.status:
+            await self._writer.update(msgspec.structs.replace(owner, status=desired), subresource="status")
 
 
 def _check_staying(claim: core_v1.PersistentVolumeClaim) -> None:

@@ -169,8 +169,8 @@ def _rolling_update(facts: ObservedStatefulSet, decided: Plan, pods: Sequence[co
     if strategy is not None and strategy.type == ON_DELETE:
         return
     rolling = strategy.rolling_update if strategy else None
-    wish = rolling.max_unavailable if rolling else None
-    allowed = max(1, scaled(1 if wish is None else wish, desired_replicas(facts.owner), round_up=True))
+    desired = rolling.max_unavailable if rolling else None
+    allowed = max(1, scaled(1 if desired is None else desired, desired_replicas(facts.owner), round_up=True))
     targets = list(reversed(pods[partition(facts.owner) :]))
     unavailable = sum(not is_healthy(facts, pod) for pod in pods) + desired_replicas(facts.owner) - len(pods)
     # An unhealthy pod of an old revision is replaced without adding to `unavailable`: waiting for it could block

@@ -61,9 +61,9 @@ class ClaimBinder:
 
     async def _bind(self, claim: Claim, volume: Volume) -> None:
         """Bind volume and claim; the volume first, so that no claim names a volume that belongs to another."""
-        wish = with_claim_ref(volume, claim)
-        if wish != volume:
-            volume = await self._volume_writer.update(wish)
+        desired = with_claim_ref(volume, claim)
+        if desired != volume:
+            volume = await self._volume_writer.update(desired)
         if volume.status is None or volume.status.phase != "Bound":
             status = core_v1.PersistentVolumeStatus(phase="Bound")
             done = msgspec.structs.replace(volume, status=status)

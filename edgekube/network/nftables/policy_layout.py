@@ -47,24 +47,24 @@ _PRIORITIES = {Direction.EGRESS: -1, Direction.INGRESS: 0}
 Keys = frozenset[bytes]
 
 
-def policies_of_family(wish: DesiredPolicies, family: AddressFamily) -> DesiredPolicies:
-    """Return what of a wish is about addresses of a family; nothing if no pod with one is isolated."""
+def policies_of_family(desired: DesiredPolicies, family: AddressFamily) -> DesiredPolicies:
+    """Return what of the policies is about addresses of a family; nothing if no pod with one is isolated."""
     ours = family.__contains__
-    isolated = {pod: names for pod, names in wish.isolated.items() if ours(pod.address)}
+    isolated = {pod: names for pod, names in desired.isolated.items() if ours(pod.address)}
     if not isolated:
         return DesiredPolicies()
     return DesiredPolicies(
         isolated=isolated,
         policies={
             policy: tuple(replace(grant, cidrs=tuple(filter(ours, grant.cidrs))) for grant in grants)
-            for policy, grants in wish.policies.items()
+            for policy, grants in desired.policies.items()
         },
-        addresses={name: frozenset(filter(ours, held)) for name, held in wish.addresses.items()},
+        addresses={name: frozenset(filter(ours, held)) for name, held in desired.addresses.items()},
         port_sets={
             name: frozenset(place for place in held if ours(place.address))
-            for name, held in wish.port_sets.items()
+            for name, held in desired.port_sets.items()
         },
-        descriptions=wish.descriptions,
+        descriptions=desired.descriptions,
     )
 
 
@@ -102,18 +102,20 @@ def _digest(text: str) -> str:
 class PolicyTable:
     """Contents of the table of one family for the desired policies."""
 
-    wish: DesiredPolicies = field(default_factory=DesiredPolicies)
+    desired: DesiredPolicies = field(default_factory=DesiredPolicies)
     family: AddressFamily = FAMILIES[0]
 
     @cached_property
     def groups(self) -> dict[str, tuple[Policy, ...]]:
         """Chains of pods, and the policies' chains they visit."""
-        return {pods_chain_of(pod.direction, names): names for pod, names in self.wish.isolated.items()}
+        return {pods_chain_of(pod.direction, names): names for pod, names in self.desired.isolated.items()}
 
     @cached_property
     def chains(self) -> dict[str, tuple[Direction, tuple[AllowRule, ...]]]:
         """Chains of policies."""
-        return {chain_of(policy): (policy.direction, grants) for policy, grants in self.wish.policies.items()}
+        return {
+            chain_of(policy): (policy.direction, grants) for policy, grants in self.desired.policies.items()
+        }
 
     @cached_property
     def pods(self) -> dict[tuple[str, bytes], str]:
@@ -122,7 +124,7 @@ class PolicyTable:
             (isolated_pods_map(pod.direction), nft.address_key(pod.address)): pods_chain_of(
                 pod.direction, names
             )
-            for pod, names in self.wish.isolated.items()
+            for pod, names in self.desired.isolated.items()
         }
 
     @cached_property
@@ -133,8 +135,8 @@ class PolicyTable:
     @cached_property
     def sets(self) -> dict[str, frozenset[str] | frozenset[PodPort]]:
         """Sets by name."""
-        peers = {peers_set_of(name): held for name, held in self.wish.addresses.items()}
-        return {**peers, **{ports_set_of(name): held for name, held in self.wish.port_sets.items()}}
+        peers = {peers_set_of(name): held for name, held in self.desired.addresses.items()}
+        return {**peers, **{ports_set_of(name): held for name, held in self.desired.port_sets.items()}}
 
     def count(self) -> tuple[int, Mapping[str, int]]:
         """Return the number of rules, and of elements by set."""
@@ -231,7 +233,7 @@ def _write_group(change: Transaction, chain: str, policies: tuple[Policy, ...]) 
 
 def _write_policy(change: Transaction, chain: str, layout: PolicyTable) -> None:
     direction, grants = layout.chains[chain]
-    family, titles = layout.family, layout.wish.descriptions
+    family, titles = layout.family, layout.desired.descriptions
     peer = (family.source if direction is Direction.INGRESS else family.destination)(nft.FIRST)
     for grant in grants:
         for who, where in _conditions(grant):

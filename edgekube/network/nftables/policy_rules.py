@@ -28,13 +28,13 @@ class NftablesPolicyRules:
         self._layouts: dict[int, PolicyTable] = {}
         """By family, of those that have a table."""
 
-    async def replace(self, wish: DesiredPolicies) -> None:
+    async def replace(self, desired: DesiredPolicies) -> None:
         """Build the tables anew."""
-        await self.kernel.do(lambda: self._program(wish, afresh=True))
+        await self.kernel.do(lambda: self._program(desired, afresh=True))
 
-    async def change(self, wish: DesiredPolicies) -> None:
+    async def change(self, desired: DesiredPolicies) -> None:
         """Write the difference."""
-        await self.kernel.do(lambda: self._program(wish, afresh=False))
+        await self.kernel.do(lambda: self._program(desired, afresh=False))
 
     async def intact(self) -> bool:
         """Compare the kernel's ruleset generation with the last one seen; if it moved, count our rules."""
@@ -51,26 +51,26 @@ class NftablesPolicyRules:
     def _count(self) -> dict[int, TableSize]:
         return {number: layout.count() for number, layout in self._layouts.items()}
 
-    def _program(self, wish: DesiredPolicies, *, afresh: bool) -> None:
-        layouts = {family: PolicyTable(policies_of_family(wish, family), family) for family in FAMILIES}
+    def _program(self, desired: DesiredPolicies, *, afresh: bool) -> None:
+        layouts = {family: PolicyTable(policies_of_family(desired, family), family) for family in FAMILIES}
         changes = {
             family: self._change(family, layout, afresh=afresh)
             for family, layout in layouts.items()
-            if afresh or layout.wish or family.number in self._layouts
+            if afresh or layout.desired or family.number in self._layouts
         }
         try:
             self.kernel.commit(*changes.values())
         except NetlinkError as error:
             # A kernel without IPv6 has nothing to remove.
-            if layouts[IPV6_FAMILY].wish or error.number not in {errno.EAFNOSUPPORT, errno.EOPNOTSUPP}:
+            if layouts[IPV6_FAMILY].desired or error.number not in {errno.EAFNOSUPPORT, errno.EOPNOTSUPP}:
                 raise
             self.kernel.commit(*(change for family, change in changes.items() if family is IPV4_FAMILY))
-        self._layouts = {family.number: layout for family, layout in layouts.items() if layout.wish}
+        self._layouts = {family.number: layout for family, layout in layouts.items() if layout.desired}
 
     def _change(self, family: AddressFamily, layout: PolicyTable, *, afresh: bool) -> Transaction:
         change = Transaction(self.kernel.table, family=family.number)
         old = self._layouts.get(family.number)
-        if not layout.wish:
+        if not layout.desired:
             change.add_table()
             change.delete_table()
         elif afresh or old is None:

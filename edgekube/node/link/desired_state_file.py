@@ -26,7 +26,7 @@ from edgekube.transport.wire import ObjectDelta
 
 log = logging.getLogger(__name__)
 
-HEADER = b"edgekube wish 1\n"
+HEADER = b"edgekube desired 1\n"
 FRAME = struct.Struct(">II")
 SLACK = 256 << 10
 """Bytes of outdated records tolerated beyond the size of the live ones."""

@@ -21,7 +21,7 @@ DISK_PAUSE = 30.0
 
 class Inbound:
     """
-    The wish, kept up to date. `want` asks for a resync; `hub_changed` is called when another hub than before speaks.
+    The desired state, kept up to date. `want` asks for a resync; `hub_changed` is called when another hub than before speaks.
 
     `satisfied` is called when a resync came through; `acknowledge` when messages are on disk.
     """
@@ -30,7 +30,7 @@ class Inbound:
         self, directory: Path, *, want: Callable[[], None], satisfied: Callable[[], None],
         acknowledge: Callable[[Ack], None], hub_changed: Callable[[], None],
     ) -> None:  # fmt: skip
-        self.wish = DesiredState()
+        self.desired = DesiredState()
         self.switch = MessageDispatcher()
         self._want, self._satisfied, self._acknowledge = want, satisfied, acknowledge
         self._own, self._broadcast = SequenceReceiver(), SequenceReceiver()
@@ -44,10 +44,10 @@ class Inbound:
             MessageKind.SNAPSHOT_END, SnapshotEnd, lambda _e, body: self._compare(body.digest)
         )
         stored = self._disk.load()
-        self.wish.apply(stored.deltas)
+        self.desired.apply(stored.deltas)
         self._complete = stored.complete
         if stored.complete:
-            self.wish.is_synced()
+            self.desired.is_synced()
 
     def subscribe(self, transport: Transport, topics: Topics, node: str) -> None:
         """Listen."""
@@ -100,18 +100,18 @@ class Inbound:
         self._dirty.set()
 
     def _take(self, deltas: tuple[ObjectDelta, ...]) -> None:
-        self._store(Record(self.wish.apply(deltas)))
+        self._store(Record(self.desired.apply(deltas)))
 
     def _compare(self, digest: dict[str, str]) -> None:
         """Take the hub's list of everything: drop what is not on it, ask again for what is missing here."""
-        removed = self.wish.apply(self.wish.surplus(digest))
-        if self.wish.missing(digest):
+        removed = self.desired.apply(self.desired.surplus(digest))
+        if self.desired.missing(digest):
             self._store(Record(removed))
             log.info("requesting a resync: objects are missing")
             self._want()
             return
         self._store(Record(removed, complete=True))
-        self.wish.is_synced()
+        self.desired.is_synced()
         self._satisfied()
 
     def _store(self, record: Record) -> None:

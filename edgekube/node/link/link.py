@@ -105,7 +105,7 @@ class NodeLink:
     @property
     def cache(self) -> ClusterCache:
         """What this node may know."""
-        return self._inbound.wish.cache
+        return self._inbound.desired.cache
 
     @property
     def switch(self) -> MessageDispatcher:
@@ -303,7 +303,7 @@ class NodeLink:
                 await self._ask.wait()
                 continue
             self._unasked = False
-            payload = self._sender.encode(MessageKind.RESYNC, Resync(dict(self._inbound.wish.digest)))
+            payload = self._sender.encode(MessageKind.RESYNC, Resync(dict(self._inbound.desired.digest)))
             try:
                 await self._transport.publish(Message(self._topics.from_node(self._node), payload))
             except Disconnected as error:

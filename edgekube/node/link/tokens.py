@@ -34,25 +34,25 @@ class Tokens:
     async def get(self, key: Key, audience: str, seconds: int, pod: core_v1.Pod) -> tuple[str, str]:
         """Return token and expiry; raises Disconnected."""
         meta = pod.metadata
-        wish = TokenRequest(key.namespace, key.name, audience, seconds, meta.name, meta.uid)
+        request = TokenRequest(key.namespace, key.name, audience, seconds, meta.name, meta.uid)
         now = asyncio.get_running_loop().time()
-        held = self._held.get(wish)
+        held = self._held.get(request)
         if held is None or held.until <= now:
-            token = await self._ask(wish)
+            token = await self._ask(request)
             left = parse_time(token.expiration_timestamp) - self._clock()
             # A board without a clock of its own may think the token is long over.
             held = _Held(token, now + LIFE * (left if 0 < left <= 2 * seconds else seconds))
-            self._held = {w: h for w, h in self._held.items() if h.until > now} | {wish: held}
+            self._held = {w: h for w, h in self._held.items() if h.until > now} | {request: held}
         return held.token.token, held.token.expiration_timestamp
 
     def forget(self, uid: str) -> None:
         """Drop the tokens of a pod that is gone."""
-        self._held = {wish: held for wish, held in self._held.items() if wish.uid != uid}
+        self._held = {request: held for request, held in self._held.items() if request.uid != uid}
 
-    async def _ask(self, wish: TokenRequest) -> Token:
+    async def _ask(self, request: TokenRequest) -> Token:
         try:
-            return decode_msgpack(await self._asking(TOKEN_REQUEST, msgspec.msgpack.encode(wish)), Token)
+            return decode_msgpack(await self._asking(TOKEN_REQUEST, msgspec.msgpack.encode(request)), Token)
         except Disconnected as error:
-            raise Disconnected(f"no token for {wish.namespace}/{wish.name}: {error}") from error
+            raise Disconnected(f"no token for {request.namespace}/{request.name}: {error}") from error
         except MalformedData as error:
             raise Disconnected(f"the hub's answer makes no sense: {error}") from error

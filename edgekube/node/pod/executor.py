@@ -105,8 +105,8 @@ class PodExecutor:
         if network is None:
             return False
         security = pod.spec.security_context
-        wished = {s.name.replace("/", "."): s.value for s in security.sysctls} if security else {}
-        sysctls = {key: value for key, value in wished.items() if key.startswith("net.")}
+        desired = {s.name.replace("/", "."): s.value for s in security.sysctls} if security else {}
+        sysctls = {key: value for key, value in desired.items() if key.startswith("net.")}
         name = pod_hostname(pod, self._context.config.node_name)
         try:
             self._memory.attachment, _ = await asyncio.gather(
@@ -244,7 +244,11 @@ class PodExecutor:
                 container, logins_for(image, secrets), tell, before=before
             )
         except ImageUnavailable as error:
-            hint = "; import it on the node: edgekube image import FILE" if image.startswith("localhost/") else ""
+            hint = (
+                "; import it on the node: edgekube image import FILE"
+                if image.startswith("localhost/")
+                else ""
+            )
             pulling = ("Failed", f'Failed to pull image "{image}": {error}{hint}')
             reason, text = {
                 "ErrImageNeverPull": ("ErrImageNeverPull", str(error)), "InvalidImageName": ("InspectFailed", str(error)),

@@ -35,22 +35,20 @@ def is_resize_requested(seen: PodSnapshot) -> bool:
 
 
 def pending_resize(seen: PodSnapshot) -> PendingResize | None:
-    """Return why a wished resize is not granted; None when it may be (or none is wished)."""
+    """Return why a requested resize is not granted; None when it may be (or none is requested)."""
     room = seen.observed.room
     if not is_resize_requested(seen) or room is None:
         return None
     if "kubernetes.io/config.mirror" in seen.pod.metadata.annotations:
         return PendingResize("Infeasible", "In-place resize of static-pods is not supported")
-    wish, had = requests_of(seen.pod), requests_of(with_granted_resources(seen.pod, seen.memory.granted))
+    desired, had = requests_of(seen.pod), requests_of(with_granted_resources(seen.pod, seen.memory.granted))
     for name in reversed(RESIZABLE):
-        if wish[name] > room.capacity[name]:
-            text = f"{name}, requested: {wish[name]}, capacity: {room.capacity[name]}"
+        if desired[name] > room.capacity[name]:
+            text = f"{name}, requested: {desired[name]}, capacity: {room.capacity[name]}"
             return PendingResize("Infeasible", f"Node didn't have enough capacity: {text}")
     for name in RESIZABLE:
-        if wish[name] > had[name] and wish[name] + room.used[name] > room.capacity[name]:
-            text = (
-                f"{name}, requested: {wish[name]}, used: {room.used[name]}, capacity: {room.capacity[name]}"
-            )
+        if desired[name] > had[name] and desired[name] + room.used[name] > room.capacity[name]:
+            text = f"{name}, requested: {desired[name]}, used: {room.used[name]}, capacity: {room.capacity[name]}"
             return PendingResize("Deferred", f"Node didn't have enough resource: {text}")
     return None
 
@@ -73,11 +71,12 @@ def containers_to_resize(seen: PodSnapshot) -> list[ContainerView]:
 
 def needs_restart(row: ContainerView, seen: PodSnapshot) -> bool:
     """Tell whether one of the resources that change says RestartContainer."""
-    now, wish = actual_resources(row, seen), seen.memory.granted[row.name]
+    now, desired = actual_resources(row, seen), seen.memory.granted[row.name]
     changed = {
         name
         for name in RESIZABLE
-        if now.limits.get(name) != wish.limits.get(name) or now.requests.get(name) != wish.requests.get(name)
+        if now.limits.get(name) != desired.limits.get(name)
+        or now.requests.get(name) != desired.requests.get(name)
     }
     return any(
         policy.resource_name in changed and policy.restart_policy == "RestartContainer"

@@ -53,7 +53,7 @@ class ObservedPod:
     begun_at: float | None = None
     """When the pod began (status.startTime), as the clock is set now; None: it has not."""
     room: FreeResources | None = None
-    """What the node has, when a resize is wished."""
+    """What the node has, when a resize is desired."""
 
 
 @dataclass(slots=True)

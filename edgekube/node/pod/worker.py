@@ -175,7 +175,7 @@ class PodWorker:
             await self._wake.wait()
             self._wake.clear()
             self._sleep(await self._guarded())
-        self._context.prober.wish(self.pod.metadata.uid, {}, self._verdict)
+        self._context.prober.set_probes(self.pod.metadata.uid, {}, self._verdict)
         self._context.status_checkpoint.forget(self.pod.metadata.uid)
         self._context.allocations.forget(self.pod.metadata.uid)
         self._sleep(None)
@@ -283,16 +283,16 @@ class PodWorker:
     # --- probes ---
 
     def _probe(self, observed: ObservedPod) -> None:
-        wishes: dict[ProbeKey, ProbeSpec] = {}
+        specs: dict[ProbeKey, ProbeSpec] = {}
         if not self.memory.final:
             for row in container_views(self.pod, observed, self.memory):
-                wishes |= self._wishes(row)
+                specs |= self._probe_specs(row)
         if self._ending.is_set():
             # Who still serves while the pod ends is asked on; nobody is started anew.
-            wishes = {key: wish for key, wish in wishes.items() if key.kind is ProbeKind.READINESS}
-        self._context.prober.wish(self.pod.metadata.uid, wishes, self._verdict)
+            specs = {key: spec for key, spec in specs.items() if key.kind is ProbeKind.READINESS}
+        self._context.prober.set_probes(self.pod.metadata.uid, specs, self._verdict)
 
-    def _wishes(self, row: ContainerView) -> dict[ProbeKey, ProbeSpec]:
+    def _probe_specs(self, row: ContainerView) -> dict[ProbeKey, ProbeSpec]:
         info, container = row.current, row.container
         if info is None or not row.running:
             return {}

@@ -36,7 +36,7 @@ VerdictHandler = Callable[[ProbeKey, ProbeResult, bool | None], None]
 
 @dataclass(slots=True)
 class _Watch:
-    wish: ProbeSpec
+    spec: ProbeSpec
     verdict: VerdictHandler
     history: ProbeHistory = ProbeHistory()  # noqa: RUF009 - frozen
     timer: asyncio.TimerHandle | None = None
@@ -63,19 +63,19 @@ class Prober:
                     self._group = None
         finally:
             for uid in tuple(self._watches):
-                self.wish(uid, {}, _ignore)
+                self.set_probes(uid, {}, _ignore)
 
-    def wish(self, uid: str, wishes: Mapping[ProbeKey, ProbeSpec], verdict: VerdictHandler) -> None:
-        """Make `wishes` the probes of pod `uid`; those that go on keep their count."""
+    def set_probes(self, uid: str, specs: Mapping[ProbeKey, ProbeSpec], verdict: VerdictHandler) -> None:
+        """Make `specs` the probes of pod `uid`; those that go on keep their count."""
         watches = self._watches.setdefault(uid, {})
-        for key in watches.keys() - wishes.keys():
+        for key in watches.keys() - specs.keys():
             _stop(watches.pop(key))
-        for key, wish in wishes.items():
+        for key, spec in specs.items():
             if key in watches:
-                watches[key].wish = wish
+                watches[key].spec = spec
                 continue
-            watch = watches[key] = _Watch(wish, verdict)
-            first = wish.since + float(wish.probe.initial_delay_seconds or 0) - self._clock()
+            watch = watches[key] = _Watch(spec, verdict)
+            first = spec.since + float(spec.probe.initial_delay_seconds or 0) - self._clock()
             self._arm(key, watch, max(first, 0.0))
         if not watches:
             del self._watches[uid]
@@ -90,16 +90,16 @@ class Prober:
     async def _ask(self, key: ProbeKey, watch: _Watch) -> None:
         begun = asyncio.get_running_loop().time()
         try:
-            answer = await self._checker(watch.wish.probe, watch.wish.target)
+            answer = await self._checker(watch.spec.probe, watch.spec.target)
         except Exception as error:
             # What a container answers must not end the probes of others.
             log.exception("%s probe", key.kind.value)
             answer = ProbeResult(success=False, output=str(error))
         before = watch.history.verdict
         if not answer.unknown:
-            watch.history = advance(watch.history, watch.wish.probe, success=answer.success)
+            watch.history = advance(watch.history, watch.spec.probe, success=answer.success)
         changed = watch.history.verdict if watch.history.verdict is not before else None
-        period = float(watch.wish.probe.period_seconds or 10)
+        period = float(watch.spec.probe.period_seconds or 10)
         spent = asyncio.get_running_loop().time() - begun
         # A container that is to be restarted need not be asked while it ends.
         if watch.history.verdict is not False or key.kind is ProbeKind.READINESS:

@@ -113,7 +113,7 @@ def parse(text: str) -> ResolverConfig:
     return found
 
 
-def _merge(resolver: ResolverConfig, wish: core_v1.PodDNSConfig) -> None:
-    resolver.nameservers = list(dict.fromkeys((*resolver.nameservers, *wish.nameservers)))
-    resolver.searches = list(dict.fromkeys((*resolver.searches, *wish.searches)))
-    resolver.options |= {option.name: option.value for option in wish.options}
+def _merge(resolver: ResolverConfig, desired: core_v1.PodDNSConfig) -> None:
+    resolver.nameservers = list(dict.fromkeys((*resolver.nameservers, *desired.nameservers)))
+    resolver.searches = list(dict.fromkeys((*resolver.searches, *desired.searches)))
+    resolver.options |= {option.name: option.value for option in desired.options}

@@ -189,11 +189,11 @@ class VolumeManager:
         """Replace parts of volumes by mounts of what is there now."""
         kinds = {volume.name: kind_of(volume) for volume in pod.spec.volumes}
         wanted = {}
-        for wish in container.volume_mounts:
-            mount = found[wish.mount_path]
+        for requested in container.volume_mounts:
+            mount = found[requested.mount_path]
             if mount.sub_path and not mount.image:
                 wanted[mount.target] = SubPath(
-                    volume=Path(mount.source), path=mount.sub_path, make=kinds[wish.name] not in READ_ONLY,
+                    volume=Path(mount.source), path=mount.sub_path, make=kinds[requested.name] not in READ_ONLY,
                     propagation=mount.propagation,
                 )  # fmt: skip
         if wanted:
@@ -207,11 +207,11 @@ class VolumeManager:
         """Return the block devices of a container's claims; raises VolumeError."""
         volumes = {volume.name: volume for volume in pod.spec.volumes}
         found = []
-        for wish in container.volume_devices:
-            path = self._source(pod, volumes[wish.name]).resolve()
+        for requested in container.volume_devices:
+            path = self._source(pod, volumes[requested.name]).resolve()
             if not path.is_block_device():
-                raise VolumeError(f'volume "{wish.name}": {path} is not a block device')
-            found.append(Device(source=str(path), target=wish.device_path))
+                raise VolumeError(f'volume "{requested.name}": {path} is not a block device')
+            found.append(Device(source=str(path), target=requested.device_path))
         return tuple(found)
 
     async def env_files(

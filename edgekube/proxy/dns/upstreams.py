@@ -97,7 +97,7 @@ class Upstreams:
     def __init__(self, servers: Sequence[ServerAddress], own: Collection[ServerAddress]) -> None:
         self._defaults = tuple(servers)
         self._own = frozenset(own)
-        self._wish = UpstreamConfig()
+        self._desired = UpstreamConfig()
         self._stubs: dict[Name, Forwarder] = {}
         self._others = self._forwarder(self._defaults)
 
@@ -113,7 +113,7 @@ class Upstreams:
     def set_defaults(self, servers: Sequence[ServerAddress]) -> None:
         """Have others for the names that nobody else is named for."""
         self._defaults = tuple(servers)
-        if not self._wish.servers:
+        if not self._desired.servers:
             self._others = self._forwarder(self._defaults)
 
     def config_changed(self, old: core_v1.ConfigMap | None, new: core_v1.ConfigMap | None) -> bool:
@@ -122,18 +122,18 @@ class Upstreams:
         if Key(meta.namespace, meta.name) != DNS_CONFIG:
             return False
         try:
-            wish = parse_config(new.data) if new is not None else UpstreamConfig()
+            desired = parse_config(new.data) if new is not None else UpstreamConfig()
         except InvalidUpstreamConfig as error:
             log.warning(
                 "ConfigMap %s is invalid, keeping the previous upstream servers: %s", DNS_CONFIG, error
             )
             return False
-        if wish == self._wish:
+        if desired == self._desired:
             return False
-        self._wish = wish
+        self._desired = desired
         # What was remembered may be another server's word.
-        self._stubs = {name: self._forwarder(servers) for name, servers in wish.stubs.items()}
-        self._others = self._forwarder(wish.servers or self._defaults)
+        self._stubs = {name: self._forwarder(servers) for name, servers in desired.stubs.items()}
+        self._others = self._forwarder(desired.servers or self._defaults)
         return True
 
     def _forwarder(self, servers: Sequence[ServerAddress]) -> Forwarder:

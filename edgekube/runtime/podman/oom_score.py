@@ -10,8 +10,8 @@ CAP_SYS_RESOURCE = 24
 
 def clamp_oom_score(spec: ContainerSpec, floor: int) -> ContainerSpec:
     """Raise an OOM score that is below what we may set."""
-    wish = spec.limits.oom_score_adj
-    if wish is None or wish >= floor:
+    desired = spec.limits.oom_score_adj
+    if desired is None or desired >= floor:
         return spec
     return replace(spec, limits=replace(spec.limits, oom_score_adj=floor))
 

@@ -170,7 +170,7 @@ def _process(spec: ContainerSpec) -> Tree:
 
 
 def _security(security: ContainerSecurityContext) -> Tree:
-    wishes: Tree = {
+    desired: Tree = {
         "user": security.user,
         "groups": [str(group) for group in security.groups],
         "privileged": security.privileged,
@@ -183,7 +183,7 @@ def _security(security: ContainerSecurityContext) -> Tree:
         "sysctl": dict(security.sysctls),
         "unmask": [] if security.mask_proc else ["ALL"],
     }
-    return {key: value for key, value in wishes.items() if value}
+    return {key: value for key, value in desired.items() if value}
 
 
 def _limits(limits: ResourceLimits) -> Tree:

@@ -1,11 +1,11 @@
 """The DNS server as its clients see it, by dnslib as an independent reader."""
 
 import asyncio
-from pathlib import Path
 import json
 import socket
 import struct
 from contextlib import asynccontextmanager
+from pathlib import Path
 from random import randint
 
 import dnslib
