@@ -85,9 +85,17 @@ boards: $(VENV)/test.stamp
 boards-all:
 	$(MAKE) boards ALLOW=all BOARD_TESTS=tests/boards/on_updates.py
 
+# Three servers: the store on three etcd members, a cluster's life, ROUNDS faults (20 s each) with a checked history, figures.
+ROUNDS ?= 50
+.PHONY: masters
+masters: $(VENV)/test.stamp
+	ETCD_MEMBERS=3 $(BIN)/pytest tests/contract/test_store.py -k etcd
+	ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/masters/on_*.py tests/masters/through_life.py tests/masters/under_faults.py
+	PYTHONPATH=tests $(BIN)/python -m masters.figures
+
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack fleet day homelab dashboards boards-all conformance bench
+	$(MAKE) --keep-going test search attack masters fleet day homelab dashboards boards-all conformance bench
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

@@ -25,7 +25,7 @@ def run(options: argparse.Namespace) -> int:
         return 0
     flags = migration.to_sqlite(paths)
     print(
-        f"the state is in {paths.store}; start the server without --cluster-init, --server, --store and --virtual-ip"
+        f"the state is in {paths.store}; start the server without --cluster-init, --server and --virtual-ip"
     )
     if flags:
         print(f"it needs the flags that it had from its cluster: {' '.join(flags)}")

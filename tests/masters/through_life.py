@@ -113,7 +113,7 @@ def test_who_may_not_join(masters):
     token = succeeds(masters.edgekube("master2", "token", "create", "--role", "server")).strip()
     request = {"name": "new", "address": "10.50.0.77", "settings": {}, "isExternal": False, "token": token}
     for change, words in (
-        ({"token": masters.tools.paths.node_token.read_text()}, "a node's"),
+        ({"token": masters.tools.paths.node_token.read_text()}, "--role server"),
         ({"name": "master3"}, "is running"),
         ({"settings": {"service_cidr": "10.1.0.0/16"}}, "--service-cidr"),
     ):

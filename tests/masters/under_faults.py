@@ -1,7 +1,7 @@
 """
 Three masters fail in turn while clients work: ROUNDS faults, at instants drawn from SEED; FAULTS=a,b chooses kinds.
 
-The first pass through the kinds hits the leader, the next a follower, and so on.
+The first pass through the kinds hits the leader, the next a follower, and so on. FAULT_SECONDS makes each last longer.
 """
 
 import contextlib
@@ -32,6 +32,13 @@ def masters(tmp_path):
         yield made
 
 
+def ready_conditions(masters):
+    conditions = [
+        each for node in masters.call("", "/api/v1/nodes")["items"] for each in node["status"]["conditions"]
+    ]
+    return [(each["status"], each["lastTransitionTime"]) for each in conditions if each["type"] == "Ready"]
+
+
 def one_round(workload, kind, victim, seconds):
     """Return the seconds until another master had the virtual IP (None: it stayed), and how often the log broke."""
     masters, began = workload.masters, time.monotonic()
@@ -57,7 +64,7 @@ def test_every_promise_is_kept(masters):
     seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
     chance, kinds = random.Random(seed), (os.environ.get("FAULTS") or ",".join(FAULTS)).split(",")
     print(f"\nSEED={seed}")
-    rounds = []
+    rounds, ready = [], ready_conditions(masters)
     with Workload(masters).running() as workload:
         for number in range(int(os.environ.get("ROUNDS", "50"))):
             time.sleep(chance.uniform(1, 3))
@@ -65,7 +72,15 @@ def test_every_promise_is_kept(masters):
             victim = chance.choice([name for name in masters.names if name != leader]) if turn % 2 else leader
             # Longer than clients may wait: none of them is saved by the fault's end.
             rounds.append(
-                (kind, *one_round(workload, kind, victim, LONGEST_SILENCE + chance.uniform(0.5, 3)))
+                (
+                    kind,
+                    *one_round(
+                        workload,
+                        kind,
+                        victim,
+                        float(os.environ.get("FAULT_SECONDS", LONGEST_SILENCE)) + chance.uniform(0.5, 3),
+                    ),
+                )
             )
     history = workload.history
     if takeovers := [seconds for kind, seconds, _ in rounds if seconds and kind != "stopped"]:
@@ -80,6 +95,7 @@ def test_every_promise_is_kept(masters):
         print(f"longest silence, {client}: {silence(times)[0]:.1f} s")
     assert history.increments and all(history.reigns.values()) and len(history.reigns) == 2
     assert not violations(history), "\n".join(violations(history))
+    assert ready_conditions(masters) == ready
     assert masters.containers() == masters.first_containers
     assert [each for each in rounds if each[2] > 1] == []
     assert [name for name in masters.names if "Traceback" in masters.log(name)] == []

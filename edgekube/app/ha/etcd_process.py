@@ -14,13 +14,14 @@ from typing import NoReturn
 from edgekube.app.child_process import die_with_parent, end_process
 from edgekube.app.options import in_url
 from edgekube.lib.architecture import goarch
-from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.store.etcd.client import EtcdClient, TlsFiles
 
 log = logging.getLogger(__name__)
 
-KEPT_LINES = 5
+KEPT_LINES = 3
+CALM_SECONDS, RESTART_SECONDS = 30.0, 5.0
+"""A member that soon exits again, as on a full disk, stays away for longer than a lease: its server must not lead."""
 REMOVED = (b"permanently removed from the cluster", b"data-dir used by this member must be removed")
 
 
@@ -105,7 +106,9 @@ async def run_once(options: EtcdOptions) -> NoReturn:
                 raise MemberRemoved(options.name)
             # Many a second while another member is away: too much for a card.
             log.debug("%s", text := line[:500].decode(errors="replace").rstrip())
-            if not last or text.startswith(("{", "panic")):
+            if (not last or text.startswith(("{", "panic"))) and (
+                '"level":"warn"' not in text or "etcdmain/" in text
+            ):
                 last.append(text)
         raise EtcdFailed("\n".join([f"etcd exited with code {await process.wait()}:", *last]))
     finally:
@@ -113,11 +116,13 @@ async def run_once(options: EtcdOptions) -> NoReturn:
 
 
 async def supervise(options: EtcdOptions) -> None:
-    """Run etcd, again with back-off when it exits, until cancelled; raises MemberRemoved."""
-    backoff = Backoff[str](first=0.2, limit=MAX_RESTART_SECONDS)
+    """Run etcd, again when it exits, until cancelled; raises MemberRemoved."""
+    now = asyncio.get_running_loop().time
     while True:
+        started = now()
         try:
             await run_once(options)
         except EtcdFailed as error:
             log.error("%s", error)  # noqa: TRY400 - no fault of this program
-        await asyncio.sleep(backoff.next("start"))
+        if now() - started < CALM_SECONDS:
+            await asyncio.sleep(RESTART_SECONDS)

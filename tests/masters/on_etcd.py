@@ -1,0 +1,92 @@
+"""The store on three members of etcd that fail."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from edgekube.store.base import Compacted, StoreUnavailable
+from edgekube.store.etcd import EtcdStore, members
+from edgekube.store.etcd.maintenance import COMPACTION_SECONDS, Maintenance
+from edgekube.store.open import open_store
+from etcd_cluster import running_etcd
+
+
+@pytest.fixture
+async def etcd(tmp_path):
+    with running_etcd(tmp_path, 3, f"--quota-backend-bytes={8 << 20}") as cluster:
+        await cluster.ready()
+        yield cluster
+
+
+@pytest.fixture
+async def store(etcd):
+    store = open_store(etcd.url)
+    yield store
+    await store.close()
+
+
+async def answered(call):
+    while True:
+        with contextlib.suppress(StoreUnavailable):
+            return await call()
+        await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze"])
+async def test_the_member_in_use_is_lost(etcd, store, fault):
+    start = await store.revision()
+    written = [await store.put("/a/1", b"", expected=0)]
+    getattr(etcd, fault)(store.client._turn)
+    await answered(store.revision)
+    written.append(await store.put("/a/2", b"", expected=0))
+    async with contextlib.aclosing(store.watch("/a/", after=start)) as events:
+        assert [event.record for event in await anext(events)] == written
+
+
+async def test_without_a_quorum_calls_are_refused_and_none_hangs(etcd, store):
+    record = await store.put("/a/1", b"", expected=0)
+    etcd.kill(1)
+    etcd.freeze(2)
+    errors = await asyncio.gather(
+        store.put("/a/2", b"", expected=0), store.get("/a/1"), store.list("/a/"), return_exceptions=True
+    )
+    assert [type(error) for error in errors] == [StoreUnavailable] * 3
+    etcd.start(1)
+    assert await answered(lambda: store.get("/a/1")) == record
+
+
+async def test_a_watch_that_missed_a_compaction_is_told_so(etcd, store):
+    away, maintenance = EtcdStore(etcd.client(2)), Maintenance(store.client)
+    record = await store.put("/a/1", b"", expected=0)
+    start = await away.revision()
+    away.client.endpoints, reachable = (("127.0.0.1", 1),), away.client.endpoints
+    away.client.close()
+    await store.delete("/a/1", expected=record.revision)
+    for now in (0, COMPACTION_SECONDS):
+        await maintenance.reconcile(now)
+    with pytest.raises(Compacted):
+        await store.list("/a/", revision=start)
+    away.client.endpoints = reachable
+    with pytest.raises(Compacted):
+        await anext(away.watch("/a/", after=start))
+    assert not (await away.list("/a/")).records
+    await away.close()
+
+
+async def test_the_space_alarm_is_cleared(store):
+    async def fill():
+        record = await store.put("/a/big", b"", expected=0)
+        for _ in range(200):
+            record = await store.put("/a/big", bytes(500_000), expected=record.revision)
+
+    async def maintain_and_write():
+        await maintenance.reconcile(0)
+        await store.put("/a/small", b"", expected=0)
+
+    with pytest.raises(StoreUnavailable, match="database space exceeded"):
+        await fill()
+    assert await store.get("/a/big")
+    maintenance = Maintenance(store.client)
+    await answered(maintain_and_write)
+    assert (await members.status(store.client)).size_bytes < 4 << 20
