@@ -5,11 +5,12 @@ import contextlib
 import logging
 import os
 import signal
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from edgekube.app import nameservers, nodecertificate, open_files, single_heap
-from edgekube.app.broker_list import BrokerList
+from edgekube.app.broker_list import KEEP_ALIVE_SECONDS, BrokerList
 from edgekube.app.child_process import keep_module_running
 from edgekube.app.joining import ServerSearch, ensure_member, leave_if_copied, stop_when_refused
 from edgekube.app.membership import ClusterFacts, Membership
@@ -116,7 +117,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     facts, name = member.facts, member.node_name
     transport = open_transport(_transport(options, facts, name, paths))
     link = NodeLink(transport, facts.cluster, name, paths.desired_state)
-    brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, use=transport.set_brokers)
+    brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
     network_options = _network(options, paths)
     network = NodeNetwork(
         network_options, facts, link.cache, name, node_ips=await current_node_ips(network_options.node, facts)
@@ -228,11 +229,12 @@ def _servers(options: AgentOptions, facts: ClusterFacts) -> set[tuple[str, int]]
 
 
 def _transport(options: AgentOptions, facts: ClusterFacts, name: str, paths: AgentPaths) -> TransportOptions:
-    return TransportOptions(
+    chosen = TransportOptions(
         brokers=_brokers(options, facts), client_id=f"{facts.cluster}-{name}", ca_certificate=paths.broker_authority,
         certificate=paths.broker_certificate, key=paths.key, will=Message(Topics(facts.cluster).node_will(name), b""),
         check_dates=False,
     )  # fmt: skip
+    return replace(chosen, keep_alive_seconds=KEEP_ALIVE_SECONDS) if len(facts.brokers) > 1 else chosen
 
 
 def _network(options: AgentOptions, paths: AgentPaths) -> NetworkOptions:

@@ -63,6 +63,8 @@ class MqttTransport:
 
     def __init__(self, options: TransportOptions, *, jitter: Callable[[], float] = random.random) -> None:
         self._options = options
+        self.keep_alive_seconds = options.keep_alive_seconds
+        """Of the next connection."""
         self._addresses = [_parse_broker_url(url) for url in options.brokers]
         self._filters: dict[str, list[Handler]] = {}
         self._state_handlers: list[Callable[[ConnectionState], None]] = []
@@ -198,7 +200,7 @@ class MqttTransport:
         will = self._options.will
         client = MqttClient(
             host, port, identifier=self._options.client_id, protocol=aiomqtt.ProtocolVersion(MQTTv5),
-            clean_start=MQTT_CLEAN_START_FIRST_ONLY, properties=properties, keepalive=self._options.keep_alive_seconds,
+            clean_start=MQTT_CLEAN_START_FIRST_ONLY, properties=properties, keepalive=self.keep_alive_seconds,
             username=self._options.username or None, password=self._options.password or None,
             will=aiomqtt.Will(will.topic, will.payload, 1, will.retain) if will else None,
             tls_context=self._tls() if scheme == "mqtts" else None, timeout=TIMEOUT_SECONDS, queue_type=Inbox,

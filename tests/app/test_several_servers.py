@@ -16,7 +16,10 @@ from edgekube.app.options import ServerOptions
 from edgekube.app.scheduled_snapshots import ScheduledSnapshots
 from edgekube.app.tokens import JoinToken, secret_of
 from edgekube.control.object_cache import ObjectCache
+from edgekube.controllers.context import ControllerOptions
 from edgekube.lib import pki
+from edgekube.transport.mqtt import open_transport
+from edgekube.transport.options import TransportOptions
 
 
 async def test_who_reads_and_writes_secrets_gets_no_server_token(api_client):
@@ -47,13 +50,14 @@ def test_a_member_has_its_clusters_settings_and_keeps_its_address():
 
 
 def test_an_agent_learns_the_brokers_of_later_servers():
-    slices, used = ObjectCache(), []
-    BrokerList(["mqtts://10.0.0.2:8883"], slices, use=used.append)
+    slices, transport = ObjectCache(), open_transport(TransportOptions(brokers=(), client_id="n"))
+    BrokerList(["mqtts://10.0.0.2:8883"], slices, transport=transport)
     slices.set(endpoint_slice("of-a-user", ["10.6.6.6"], ports={"mqtts": 8883}))
     slices.set(
         endpoint_slice(SERVERS_SLICE.name, ["10.0.0.3", "10.0.0.2"], ports={"mqtts": 8883, "etcd": 2379})
     )
-    assert used == [("mqtts://10.0.0.2:8883", "mqtts://10.0.0.3:8883")]
+    assert transport._addresses == [("mqtts", "10.0.0.2", 8883), ("mqtts", "10.0.0.3", 8883)]
+    assert 2 * transport.keep_alive_seconds < ControllerOptions().node_monitor_grace_seconds
 
 
 async def test_the_newest_snapshots_stay_whatever_the_clock_said(tmp_path):

@@ -3,14 +3,14 @@
 from datetime import UTC, datetime
 
 import pytest
-from masters.cluster import Masters
-from masters.workload import MAPS, revision_of
 
 from e2e.harness import BIN, LabCluster, eventually
 from edgekube.app.ha.etcd_process import EtcdOptions, command
 from edgekube.app.lab import Lab, LabOptions
 from edgekube.lib import pki
 from edgekube.store.etcd.client import TlsFiles
+from masters.cluster import Masters
+from masters.workload import MAPS, revision_of
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 

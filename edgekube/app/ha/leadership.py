@@ -17,6 +17,7 @@ from edgekube.app.options import ServerOptions
 from edgekube.control.informer import Informers
 from edgekube.lib.aio import keep_running
 from edgekube.network import virtual_ip
+from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd.election import Election, ServerIdentity, Term
 from edgekube.store.replicated import ReplicatedStore
 
@@ -46,7 +47,8 @@ class Leadership:
         try:
             # Before anybody finds a leader here and sends Services.
             await plane.api.load_service_addresses()
-            async with self._store.leading(term), asyncio.TaskGroup() as group:
+            # In this order: the server follows the next leader while its own parts are still ending.
+            async with asyncio.TaskGroup() as group, self._store.leading(term):
                 log.info("leading the cluster, term %d", term.token.revision)
                 if address := plane.options.virtual_ip:
                     group.create_task(
@@ -63,6 +65,10 @@ class Leadership:
                 group.create_task(self._brokers.run(upward), name="transport")
                 group.create_task(self._brokers.run(downward), name="transport-down")
                 group.create_task(leader.run(), name="lead")
+                await asyncio.Event().wait()
+        except* StatusError as errors:
+            # An API without its store ends the term, not the server.
+            raise StoreUnavailable(str(errors.exceptions[0])) from errors
         finally:
             plane.leader = None
             log.info("no longer leading, term %d", term.token.revision)

@@ -25,7 +25,16 @@ FIXED_SETTINGS = (
     "cluster_domain",
 )
 """Options that are the same on all servers."""
-SETTINGS = (*FIXED_SETTINGS, "virtual_ip", "tls_san", "external_ip_cidr", "network", "cloud")
+SETTINGS = (
+    *FIXED_SETTINGS,
+    "virtual_ip",
+    "tls_san",
+    "external_ip_cidr",
+    "network",
+    "cloud",
+    "discovery",
+    "anonymous_auth",
+)
 """Options that a joining server takes over, unless it has a flag for them."""
 
 
@@ -90,6 +99,8 @@ def settings_of(options: ServerOptions) -> dict[str, Any]:
 
 def flag_of(name: str, value: Any) -> str:
     """Return a setting as it is written on the command line."""
+    if value is False:
+        return f"--no-{name.replace('_', '-')}"
     return " ".join(
         f"--{name.replace('_', '-')}={each}"
         for each in (value if isinstance(value, list | tuple) else [value])
