@@ -82,6 +82,29 @@ def test_services_made_through_all_servers_at_once_share_nothing(masters):
         masters.call("master2", f"{CORE}/services", "POST", {"metadata": {"name": "twice"}, "spec": specs[0]})
 
 
+def test_a_definition_established_on_one_server_is_served_by_the_others(masters):
+    path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+    version = {
+        "name": "v1",
+        "served": True,
+        "storage": True,
+        "schema": {"openAPIV3Schema": {"type": "object"}},
+    }
+    spec = {
+        "group": "example.com",
+        "scope": "Cluster",
+        "names": {"plural": "lamps", "kind": "Lamp"},
+        "versions": [version],
+    }
+    for _ in range(5):
+        masters.call("master", path, "POST", {"metadata": {"name": "lamps.example.com"}, "spec": spec})
+        for name in reversed(masters.names):
+            lamp = {"apiVersion": "example.com/v1", "kind": "Lamp", "metadata": {"name": name}}
+            masters.call(name, "/apis/example.com/v1/lamps", "POST", lamp)
+        masters.call("master2", f"{path}/lamps.example.com", "DELETE")
+        eventually(lambda: not masters.call("master3", path)["items"], "it is gone")
+
+
 def test_every_server_answers_for_nodes(masters):
     for name in masters.names:
         assert succeeds(masters.edgekube(name, "exec", "node1", "--", "hostname")) == "node1\n"

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from edgekube.api.errors import Expired, NotFound, StatusError
+from edgekube.api.errors import Expired, NotFound, StatusError, Timeout
 from edgekube.api.kinds.apiregistration_v1 import API_SERVICES
 from edgekube.apiserver.aggregation.availability import LOCAL, Availability, AvailabilityProber
 from edgekube.apiserver.aggregation.extension_server import ExtensionServer, extension_server_of
@@ -104,7 +104,7 @@ class ApiServiceController:
         """Follow the APIServices until cancelled."""
         async with asyncio.TaskGroup() as group:
             while True:
-                with suppress(Expired):
+                with suppress(Expired, Timeout):
                     await self._follow(group)
 
     async def _follow(self, group: asyncio.TaskGroup) -> None:

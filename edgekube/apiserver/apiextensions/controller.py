@@ -10,7 +10,7 @@ import msgspec
 
 from edgekube.api.cel import compiled_rules
 from edgekube.api.custom_resources import ANY_OBJECT, Rules
-from edgekube.api.errors import Expired, NotFound, StatusError
+from edgekube.api.errors import Expired, NotFound, StatusError, Timeout
 from edgekube.api.kinds.apiextensions_v1 import CUSTOM_RESOURCE_DEFINITIONS as DEFINITIONS
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.scheme import Scheme
@@ -37,6 +37,7 @@ from edgekube.store.base import StoreUnavailable
 log = logging.getLogger(__name__)
 
 SERVER_USER = User("system:apiserver", ("system:masters",))
+RETRY_SECONDS = 1.0
 CLEANUP_SECONDS = 1.0
 """Until a definition that still has objects is looked at again."""
 
@@ -102,10 +103,16 @@ class CrdController:
                     await self._follow(group)
                 except Expired:
                     continue
+                except (StoreUnavailable, Timeout) as error:
+                    log.warning("CustomResourceDefinitions: %s; retrying in %g s", error, RETRY_SECONDS)
+                    await asyncio.sleep(RETRY_SECONDS)
 
     async def _follow(self, group: asyncio.TaskGroup) -> None:
         cache = await self._caches.fresh(DEFINITIONS)
         with cache.watch(None) as watcher:
+            for name in [name for name in self._served if cache.get("", name) is None]:
+                # It went while nobody watched.
+                self._drop(name)
             async for event in watcher:
                 name = event.entry.name
                 if event.type.value == "DELETED":
@@ -113,8 +120,10 @@ class CrdController:
                     continue
                 try:
                     await self._changed(msgspec.json.decode(event.entry.raw), group)
-                except (StatusError, StoreUnavailable) as error:
-                    # Somebody was faster, or the store is away: the next change or start sees to it.
+                except StoreUnavailable:
+                    raise
+                except StatusError as error:
+                    # Somebody was faster: the next change or start sees to it.
                     log.warning("CustomResourceDefinition %s: %s", name, error)
                 except Exception:
                     # One definition that breaks us must not stop the others.
@@ -134,7 +143,8 @@ class CrdController:
             # Served before anybody is told so.
             await self._serve(definition)
         if definition["status"] != status:
-            await self._write_status(meta["name"], definition["status"])
+            # A server that is behind must not write over a newer status; its event follows.
+            await self._write_status(meta["name"], definition["status"], version=meta["resourceVersion"])
 
     def _others(self, name: str) -> Sequence[AnyResource]:
         own = {id(row) for row in (self._served[name].rows if name in self._served else ())}
@@ -222,7 +232,7 @@ class CrdController:
     async def _delete_objects(self, definition: Tree) -> int:
         """Return how many are left, those with finalizers."""
         name = definition["metadata"]["name"]
-        if name not in self._served:
+        if name not in self._served and not crd_status.is_established(definition):
             return 0
         await self._serve(definition)
         row = self._storage_row(definition, {})
@@ -243,8 +253,10 @@ class CrdController:
             WriteRequest(target=RequestTarget(DEFINITIONS, "", name), user=SERVER_USER), released
         )
 
-    async def _write_status(self, name: str, status: Tree) -> None:
+    async def _write_status(self, name: str, status: Tree, *, version: str = "") -> None:
         def update(tree: Tree) -> Tree:
+            if version not in {"", tree["metadata"]["resourceVersion"]}:
+                return tree
             return {**tree, "status": {**(tree.get("status") or {}), **status}}
 
         target = RequestTarget(DEFINITIONS, "", name, "status")
