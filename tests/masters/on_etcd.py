@@ -5,10 +5,14 @@ import contextlib
 
 import pytest
 
+from edgekube.app.ha import migration
+from edgekube.app.ha.state import MemberState, Phase, save_state
+from edgekube.app.paths import ServerPaths
 from edgekube.store.base import Compacted, StoreUnavailable
 from edgekube.store.etcd import EtcdStore, members
 from edgekube.store.etcd.maintenance import COMPACTION_SECONDS, Maintenance
 from edgekube.store.open import open_store
+from edgekube.store.sqlite import backup
 from etcd_cluster import running_etcd
 
 
@@ -90,3 +94,18 @@ async def test_the_space_alarm_is_cleared(store):
     maintenance = Maintenance(store.client)
     await answered(maintain_and_write)
     assert (await members.status(store.client)).size_bytes < 4 << 20
+
+
+async def test_the_state_of_one_member_is_read_without_the_others(etcd, store, tmp_path):
+    record = await store.put("/a/1", b"kept", expected=0)
+    # Only what a member knows to be committed: the next write tells its disk.
+    await store.put("/a/2", b"", expected=0)
+    survivor = etcd.members[store.client._turn]
+    for number in range(3):
+        etcd.kill(number)
+    paths = ServerPaths(tmp_path / "server")
+    save_state(paths, MemberState(phase=Phase.MEMBER, name=survivor.name))
+    survivor.directory.rename(paths.etcd)
+    await asyncio.to_thread(migration.to_sqlite, paths)
+    page = backup.read_all(paths.store)
+    assert page.records[0] == record and page.revision > backup.REVISION_BUMP

@@ -49,7 +49,7 @@ def test_two_servers_share_it(lab, tmp_path):
         authority=tmp_path / "ca.crt", certificate=tmp_path / "etcd.crt", key=tmp_path / "etcd.key"
     )
     address, now = lab.address("master3"), datetime.now(UTC)
-    authority = pki.new_authority("etcd", now)
+    authority = pki.new_authority("etcd-ca", now)
     tls.authority.write_bytes(authority.certificate)
     pki.issue(authority, pki.Subject(name="etcd", hosts=(address,), is_peer=True), now).save(
         tls.certificate, tls.key

@@ -169,7 +169,7 @@ def _private_member(name: str, folder: Path) -> EtcdOptions:
     """Return a member on the loopback with a CA of its own, so that no other server can hear it."""
     address, now = f"127.{'.'.join(str(1 + secrets.randbelow(254)) for _ in range(3))}", datetime.now(UTC)
     tls = TlsFiles(authority=folder / "ca.crt", certificate=folder / "peer.crt", key=folder / "peer.key")
-    authority = pki.new_authority("export", now)
+    authority = pki.new_authority("export-ca", now)
     tls.authority.write_bytes(authority.certificate)
     pki.issue(authority, pki.Subject(name="export", hosts=(address,), is_peer=True), now).save(
         tls.certificate, tls.key
