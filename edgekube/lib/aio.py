@@ -94,7 +94,11 @@ async def race(*works: Coroutine[Any, Any, T]) -> T:
     tasks = [asyncio.create_task(work) for work in works]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return next(task for task in tasks if task.done()).result()
+        first = next(task for task in tasks if task.done())
+        if first.cancelled():
+            # Passed on, it would end the caller without a word.
+            raise RuntimeError(f"{first.get_coro()} was cancelled from within")
+        return first.result()
     finally:
         await drop(*tasks)
 

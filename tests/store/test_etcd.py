@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import signal
 import socket
 
 import pytest
@@ -150,3 +151,19 @@ async def test_volatile_keys_are_shared_without_etcd_and_outlive_the_leader(stor
             await anext(second.watch("/leases/", after=event.revision))
         await second.delete("/leases/x", expected=lease.revision)
         assert await stores[0].get("/leases/x") is None
+
+
+async def test_a_connection_that_breaks_under_a_call_does_not_cancel_the_caller(etcd, stores):
+    """Else the caller's next time-out ends its task without a word."""
+    store = stores[0]
+    await store.revision()
+    etcd.freeze(0)
+    try:
+        call = asyncio.create_task(store.get("/a"))
+        for _ in range(20):
+            await asyncio.sleep(0)
+        store.client.close()
+    finally:
+        etcd.processes[0].send_signal(signal.SIGCONT)
+    assert await call is None
+    assert not call.cancelling()

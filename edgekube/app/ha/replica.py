@@ -159,9 +159,13 @@ class Replica:
                     await self._store.follow(await self._peers.connect(leader), self.state.name)
                 await asyncio.sleep(RETRY_SECONDS)
 
+        def current() -> ServerIdentity | None:
+            # Without its etcd a server counts as isolated, also if it reaches the leader.
+            return election.leader if election.has_lease else None
+
         while True:
-            leader = election.leader
-            changed = election.changed.until_changed(lambda: election.leader, leader)
+            leader = current()
+            changed = election.changed.until_changed(current, leader)
             await (
                 changed if leader is None or leader == election.identity else race(changed, follow(leader))
             )

@@ -13,6 +13,7 @@ from grpclib.encoding.base import CodecBase
 from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
 from h2.exceptions import H2Error
 
+from edgekube.lib.aio import race
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd.messages import Fields
 
@@ -87,7 +88,7 @@ class EtcdClient:
         return await self._call(method, request, is_idempotent=False)
 
     async def stream(self, method: str, request: bytes) -> AsyncGenerator[Fields]:
-        """Yield the responses to one request until the stream breaks."""
+        """Yield the responses to one request until the stream breaks, which cancels the task: use one of its own."""
         channel = self._open()
         try:
             async with asyncio.timeout(self.timeout):
@@ -116,7 +117,8 @@ class EtcdClient:
                     if not is_idempotent:
                         limit.reschedule(deadline)
                     is_sent = True
-                    return await _exchange(channel, method, request)
+                    # In a task of its own: grpclib ends a broken call by cancelling its task, and never takes that back.
+                    return await race(_exchange(channel, method, request))
             except _FAILURES as error:
                 is_dropped = _reason(error) in NOT_PROPOSED
                 if isinstance(error, GRPCError) and error.status not in _TRANSIENT and not is_dropped:

@@ -56,13 +56,15 @@ Lead = Callable[[Term], Coroutine[Any, Any, None]]
 
 
 class Election:
-    """One server's candidacy and view; `changed` tells when `known`, `alive` or `leader` may be others."""
+    """One server's candidacy and view; `changed` tells when `known`, `alive`, `leader` or `has_lease` may be others."""
 
     def __init__(
         self, store: EtcdStore, identity: ServerIdentity, *, lease_seconds: int = LEASE_SECONDS
     ) -> None:
         self.identity = identity
         self.changed = Signal()
+        self.has_lease = False
+        """Whether this server is in touch with etcd; else its view may be old."""
         self._store, self._seconds = store, lease_seconds
         self._value = msgspec.json.encode(identity)
         self._records: dict[str, Record] = {}
@@ -123,10 +125,13 @@ class Election:
         asked = time.monotonic()
         granted = await self._store.client.call("Lease/LeaseGrant", write_number(1, self._seconds))
         lease = _Lease(granted.number(2), asked + self._seconds)
+        self.has_lease = True
+        self.changed.notify()
         try:
             await race(self._renew(lease), self._stand(lease, lead))
         finally:
-            lease.valid_until = 0
+            lease.valid_until, self.has_lease = 0, False
+            self.changed.notify()
             # So that the next leader need not wait.
             with suppress(StoreUnavailable, TimeoutError):
                 async with asyncio.timeout(REVOKE_SECONDS):

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from pathlib import Path
 
 from edgekube.api.resource import Durability
-from edgekube.lib.aio import SharedCall, Signal, drop
+from edgekube.lib.aio import SharedCall, Signal, drop, race
 from edgekube.store.base import (
     Compacted,
     KeyExists,
@@ -240,7 +240,7 @@ class EtcdStore:
     async def _keep_watching(self) -> None:
         while True:
             try:
-                await self._follow()
+                await race(self._follow())
             except StoreUnavailable as error:
                 log.debug("watch: %s", error)
             await asyncio.sleep(RETRY_SECONDS)
