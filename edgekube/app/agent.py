@@ -19,6 +19,7 @@ from edgekube.app.options import AgentOptions, in_url
 from edgekube.app.paths import AgentPaths, close_to_others
 from edgekube.app.removal import RemovalNotice
 from edgekube.app.service_notify import ServiceNotifier
+from edgekube.board.checks.system import SERVER_TIME_MARKER
 from edgekube.board.clock import LinuxClock
 from edgekube.board.linux import LinuxBoard
 from edgekube.lib.errors import EdgekubeError
@@ -166,7 +167,9 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
 
     async with RulesetMonitor(rules_changed), asyncio.TaskGroup() as group:
         group.create_task(_farewell(options, told, kubelet, link, itself), name="farewell")
-        group.create_task(TimeSync(LinuxClock(), link, file=paths.clock).run(), name="time")
+        group.create_task(
+            TimeSync(LinuxClock(), link, file=paths.clock, marker=Path(SERVER_TIME_MARKER)).run(), name="time"
+        )
         if not options.runtime:
             group.create_task(service.run(), name="podman")
             await service.ready()

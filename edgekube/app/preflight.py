@@ -10,15 +10,12 @@ from edgekube.app import installation
 from edgekube.app.options import API_PORT, BROKER_PORT
 from edgekube.board.base import PreflightFailure
 from edgekube.board.checks.cgroups import NOT_APPLIED, REBOOT_PENDING
-from edgekube.board.checks.inputs import CheckInputs
+from edgekube.board.checks.inputs import BOOT_ID, REBOOT_NOTE, CheckInputs
 from edgekube.board.linux import LinuxBoard
 from edgekube.board.preflight import Depth, preflight_failures
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_atomic
-from edgekube.provision.settings import AGENT, DATA_DIR, SANDBOX, SERVER, Settings
-
-REBOOT_NOTE = DATA_DIR / "reboot-advised"
-"""The id of the boot during which a reboot was advised."""
+from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 
 
 class PreflightError(EdgekubeError):
@@ -42,9 +39,9 @@ def refuse(failures: Sequence[PreflightFailure]) -> None:
 
 def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> Sequence[PreflightFailure]:
     """Run the checks; `remember` an advised reboot, so that the next boot can tell that it did not help."""
-    files, note = inputs.files, inputs.files.path(str(REBOOT_NOTE))
-    boot, advised = files.text("/proc/sys/kernel/random/boot_id"), files.text(str(REBOOT_NOTE))
-    failures = preflight_failures(replace(inputs, was_rebooted=advised not in {"", boot}), depth)
+    files, note = inputs.files, inputs.files.path(REBOOT_NOTE)
+    boot, advised = files.text(BOOT_ID), files.text(REBOOT_NOTE)
+    failures = preflight_failures(inputs, depth)
     waits = any(failure.reason in {REBOOT_PENDING, NOT_APPLIED} for failure in failures)
     with contextlib.suppress(OSError):
         if remember and waits and not advised:

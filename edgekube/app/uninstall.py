@@ -9,7 +9,7 @@ from pathlib import Path
 from edgekube.app import installation, join_status, sandbox, saved_options
 from edgekube.app.options import AgentOptions
 from edgekube.app.paths import NODE_RUN, RUN, AgentPaths
-from edgekube.app.preflight import REBOOT_NOTE
+from edgekube.board.checks.inputs import REBOOT_NOTE
 from edgekube.lib.mounts import unmount, unmount_below
 from edgekube.node.shutdown import MARKER
 from edgekube.provision import systemd, units
@@ -17,7 +17,7 @@ from edgekube.provision.install import plan_removal
 from edgekube.provision.settings import AGENT, FOLDER, SERVER, Settings
 from edgekube.provision.steps import Action, Step
 
-DATA = (SERVER, AGENT, "logs", saved_options.FILE, REBOOT_NOTE.name)
+DATA = (SERVER, AGENT, "logs", saved_options.FILE, Path(REBOOT_NOTE).name)
 """What is ours in the data directory: it may be a disk with other things on it."""
 NAMESPACES, PODMAN = Path("/run/netns"), Path("/var/lib/containers")
 SHARED_FOLDERS = (
@@ -27,6 +27,14 @@ SHARED_FOLDERS = (
     "/run/runc",
     "/var/lib/cni/networks",
     "/var/lib/cni",
+)
+KUBELET_FOLDERS = ("/var/log/pods", "/var/log/containers", "/var/lib/kubelet")
+OTHER_KUBELETS = (
+    "/var/lib/rancher",
+    "/var/lib/k0s",
+    "/etc/kubernetes/kubelet.conf",
+    "/var/lib/kubelet/config.yaml",
+    "/snap/microk8s",
 )
 LAST_GRACE_SECONDS = 10.0
 
@@ -75,6 +83,10 @@ def _clear_node(settings: Settings) -> None:
     """Remove what a node has outside its own folders; what other programs use as well, only if it is empty."""
     stop_pods(settings)
     join_status.clear(AgentPaths(settings.data_dir / AGENT))
+    # These have the kubelet's names, and may be another cluster's.
+    if not any(Path(file).exists() for file in OTHER_KUBELETS):
+        for name in KUBELET_FOLDERS:
+            _remove(Path(name))
     if NAMESPACES.is_dir() and not any(NAMESPACES.iterdir()):
         unmount(NAMESPACES)
     if not (PODMAN / "storage").exists():

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from edgekube.board.base import PreflightFailure
-from edgekube.cli import changes
+from edgekube.cli import changes, doctor_fleet
 from edgekube.cli.parsing import UsageError
 from edgekube.provision.steps import Step
 
@@ -21,11 +21,17 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--fix", action="store_true", help="change the lines that the checks name; never reboots"
     )
     mode.add_argument("--undo", action="store_true", help="take back what --fix changed")
+    mode.add_argument(
+        "--fleet", action="store_true", help="check all nodes of the cluster, from any computer"
+    )
+    parser.add_argument("-l", "--selector", default="", help="with --fleet: only nodes with these labels")
     changes.add(parser)
 
 
 def run(options: argparse.Namespace) -> int:
     """Fix or undo if told to, then check."""
+    if options.fleet:
+        return doctor_fleet.run(options)
     if not sys.platform.startswith("linux"):
         raise UsageError("run it on the board, or check all boards from here: edgekube doctor --fleet")
     from edgekube.provision import fixes  # noqa: PLC0415 - not on laptops

@@ -58,13 +58,17 @@ class RestClient:
         return json.loads(self.request(method, path, query, body=data, content_type=content_type) or b"null")
 
     def request(
-        self, method: str, path: str, query: Query = (), *, body: bytes = b"", accept: str = JSON, content_type: str = JSON
+        self, method: str, path: str, query: Query = (), *, body: bytes = b"", accept: str = JSON, content_type: str = JSON,
+        limit: int | None = None,
     ) -> bytes:  # fmt: skip
-        """Return the body of the successful answer."""
+        """Return the body of the successful answer, cut off after `limit` bytes."""
         headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
         answer = self._answer(method, path, query, body=body, headers=headers)
         try:
-            data = answer.read()
+            data = answer.read(limit)
+            if limit is not None:
+                answer.close()
+                self.close()
         except (OSError, HTTPException) as error:
             self.close()
             raise self.unreachable(error) from error

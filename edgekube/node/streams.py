@@ -25,6 +25,7 @@ from edgekube.node.static_pod_manifest import is_mirror
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ContainerRuntimeError, ProcessSession
 from edgekube.transport.base import (
     ERROR,
+    NODE_CHECKS,
     NODE_LOGS,
     RESIZE,
     STDERR,
@@ -71,6 +72,7 @@ class StreamServer:
     def __init__(self, context: KubeletContext) -> None:
         self._context = context
         self._log_readers = asyncio.Semaphore(LOG_READERS)
+        self._checking = asyncio.Lock()
         self._kinds: dict[str, Callable[[StreamRequest, Stream, core_v1.Pod], Awaitable[None]]] = {
             "exec": self._exec,
             "attach": self._attach,
@@ -85,6 +87,10 @@ class StreamServer:
             kind = self._kinds.get(request.kind)
             if request.kind == NODE_LOGS:
                 await _while_open(stream, _node_logs(stream, request.url))
+            elif request.kind == NODE_CHECKS:
+                from edgekube.node.doctor import send_checks  # noqa: PLC0415 - seldom asked for
+
+                await _while_open(stream, send_checks(stream, self._checking))
             elif kind is None:
                 raise BadRequest(f"unknown stream {request.kind}")
             else:

@@ -6,6 +6,7 @@ left or set behind it.
 """
 
 import asyncio
+import contextlib
 import logging
 from pathlib import Path
 
@@ -36,9 +37,14 @@ def plan(now: float, server: ServerTime, *, round_trip: float, known: float) -> 
 
 
 class TimeSync:
-    """Keeps a board's clock right; `file` holds the last time known to be true (Unix seconds)."""
+    """
+    Keeps a board's clock right; `file` holds the last time known to be true (Unix seconds).
 
-    def __init__(self, clock: SystemClock, link: NodeLink, *, file: Path) -> None:
+    `marker` exists while the clock agrees with a synchronized server, as systemd-timesyncd's does.
+    """
+
+    def __init__(self, clock: SystemClock, link: NodeLink, *, file: Path, marker: Path | None = None) -> None:
+        self._marker = marker
         self._clock, self._link, self._file = clock, link, file
         try:
             self._known = int(file.read_text())
@@ -70,9 +76,16 @@ class TimeSync:
         step = plan(self._clock.now(), server, round_trip=loop.time() - asked, known=self._known)
         if step and not self._clock.is_synchronized():
             self._step(step, "the server's time")
+        agrees = abs(self._clock.now() - server.seconds) <= 2 * (TOLERANCE_SECONDS + loop.time() - asked)
+        self._mark(synchronized=server.is_synchronized and agrees)
         if server.is_synchronized:
             await self._save(server.seconds)
         return CHECK_SECONDS
+
+    def _mark(self, *, synchronized: bool) -> None:
+        if self._marker is not None:
+            with contextlib.suppress(OSError):
+                (self._marker.touch if synchronized else self._marker.unlink)()
 
     def _step(self, seconds: float, source: str) -> None:
         now = self._clock.now()

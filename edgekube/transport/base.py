@@ -89,6 +89,7 @@ STDIN, STDOUT, STDERR, ERROR, RESIZE = range(5)
 
 
 NODE_LOGS = "nodelogs"
+NODE_CHECKS = "nodechecks"
 
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

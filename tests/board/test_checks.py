@@ -9,10 +9,12 @@ import pytest
 from board import trees
 from board.test_linux import NOW, board
 from edgekube.app.preflight import run_checks
+from edgekube.board.base import PreflightFailure
 from edgekube.board.checks import network
 from edgekube.board.checks.cgroups import with_memory
 from edgekube.board.linux import LinuxBoard
 from edgekube.board.preflight import Depth
+from edgekube.cli.doctor_fleet import summary
 from edgekube.provision import fixes
 from edgekube.provision.steps import ProvisionError
 
@@ -129,3 +131,10 @@ def test_ports_and_brokers_of_this_machine():
         listener.listen()
         [taken] = (*network.ports(inputs), *network.broker(inputs))
         assert f"(pid {os.getpid()})" in taken.problem
+
+
+def test_a_fleets_problem_is_printed_once_and_cannot_steer_the_terminal():
+    failure = PreflightFailure("bad\x1b[2J\nother:", "mend", reason="Bad")
+    assert list(summary({"a": [failure], "b": [failure], "c": []})) == [
+        "a, b:", "  WARN Bad: bad[2J", "  other:", "       fix:  mend", "1 of 3 nodes have no problems.",
+    ]  # fmt: skip

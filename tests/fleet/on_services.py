@@ -12,6 +12,7 @@ import pytest
 from edgekube.app import demo
 from edgekube.provision.apt import AptDownloader, debian_sources
 from edgekube.provision.bundle import write_index
+from fleet import cgroups
 from fleet.images import RUNTIME, Image, cached, run
 from fleet.machines import Lan
 
@@ -115,6 +116,7 @@ class TestInstalled:
             )
         )
         assert json.loads(machine.run("edgekube status -o json"))["healthy"]
+        assert "m11:\n  WARN NoNameServer" in machine.run("edgekube doctor --fleet")
         assert "not permitted" not in machine.journal("edgekube-server")
         assert machine.run("systemd-analyze verify /etc/systemd/system/edgekube* 2>&1") == ""
 
@@ -262,3 +264,33 @@ def test_a_node_survives_the_upgrade_from_debian_12_to_13(lan, bundle):
     assert machine.run("python3 -V").startswith("Python 3.13")
     machine.wait_until(answers)
     print(machine.wait_until("edgekube get nodes -o wide | grep ' Ready .*trixie'"))
+
+
+def test_a_pi_without_memory_cgroup_says_so_and_is_not_told_to_reboot_twice(lan, bundle, tmp_path):
+    if cgroups.is_unified():
+        pytest.skip("a machine lacks the controllers only where the host keeps them in cgroup v1")
+    for name, text in {"config.txt": "", "start4.elf": "", "cmdline.txt": "rootwait  quiet\n"}.items():
+        (tmp_path / name).write_text(text)
+    machine = boot(
+        lan,
+        Image("bookworm", RUNTIME),
+        unified=True,
+        cmdline="cgroup_disable=memory",
+        binds={"/boot/firmware": tmp_path},
+        read_only={"/mnt": bundle},
+    )
+    # The package alone: an agent that waits for a server is started, and no failure.
+    machine.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+    assert show(machine, "agent", "StatusText") == "waiting to join a cluster"
+    assert "FAIL NotJoined" in machine.attempt("edgekube status").stdout
+    assert "line: rootwait quiet cgroup_enable=memory" in machine.run("edgekube install both --wait 120s")
+    apply(machine, demo.deployment())
+    machine.wait_until("edgekube describe pods | grep 'had no memory cgroup'")
+    print(machine.wait_until("edgekube get events -A | grep 'Warning.*MemoryCgroupMissing.*cmdline.txt'"))
+    assert "FAIL MemoryCgroupDisabled" in machine.attempt("edgekube doctor --fleet").stdout
+    assert "RebootPending" in machine.run("edgekube doctor --fix")
+    machine.reboot()
+    assert "FAIL BootFileNotRead" in machine.attempt("edgekube board check").stdout
+    machine.wait_until("edgekube describe node | grep BootFileNotRead")
+    machine.run("edgekube doctor --undo")
+    assert (tmp_path / "cmdline.txt").read_text() == "rootwait  quiet\n"

@@ -1,4 +1,4 @@
-"""The kubelet's `/logs/` endpoint, read from the node by a stream."""
+"""The kubelet's `/logs/` endpoint and the board's `/checks`, read from the node by a stream."""
 
 import msgspec
 from aiohttp import web
@@ -8,9 +8,11 @@ from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.request_filters import InFlightRequest
 from edgekube.apiserver.streams.node_data import status_error
 from edgekube.lib.decoding import MalformedData, decode_json
-from edgekube.transport.base import ERROR, NODE_LOGS, STDOUT, Stream, StreamClosed, StreamRequest
+from edgekube.transport.base import ERROR, NODE_CHECKS, NODE_LOGS, STDOUT, Stream, StreamClosed, StreamRequest
 
 LOGS_PATH = "logs"
+STREAMS = {LOGS_PATH: NODE_LOGS, "checks": NODE_CHECKS}
+"""The first part of a path → the stream that answers it."""
 
 
 class _Head(msgspec.Struct, frozen=True):
@@ -18,9 +20,9 @@ class _Head(msgspec.Struct, frozen=True):
     headers: dict[str, str]
 
 
-def stream_request(raw: web.BaseRequest) -> StreamRequest:
+def stream_request(raw: web.BaseRequest, page: str) -> StreamRequest:
     """Return what to ask the node."""
-    return StreamRequest(kind=NODE_LOGS, url=raw.raw_path.partition(f"/proxy/{LOGS_PATH}")[2])
+    return StreamRequest(kind=STREAMS[page], url=raw.raw_path.partition(f"/proxy/{page}")[2])
 
 
 async def relay(raw: web.BaseRequest, stream: Stream, in_flight: InFlightRequest) -> web.StreamResponse:

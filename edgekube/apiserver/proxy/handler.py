@@ -149,9 +149,9 @@ class ProxyHandler:
     ) -> web.StreamResponse:
         if target.port not in KUBELET_PORTS:
             raise ServiceUnavailable(f"node {target.name} answers at the kubelet's port only: it dials out")
-        if address.rest.split("/")[0] == logs.LOGS_PATH:
+        if (page := address.rest.split("/")[0]) in logs.STREAMS:
             await self._kubelet.known(target.name)
-            stream = await self._dialer.stream(target.name, logs.stream_request(raw))
+            stream = await self._dialer.stream(target.name, logs.stream_request(raw, page))
             return await logs.relay(raw, stream, in_flight)
         answer = await self._kubelet.answer(target.name, address.rest)
         headers = CIMultiDict(

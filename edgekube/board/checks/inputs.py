@@ -5,6 +5,10 @@ from dataclasses import dataclass, field
 
 from edgekube.board.system_files import SystemFiles
 
+REBOOT_NOTE = "/var/lib/edgekube/reboot-advised"
+"""Holds the id of the boot during which a reboot was advised."""
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckInputs:
@@ -21,11 +25,14 @@ class CheckInputs:
     """Clock, swap and watchdog are then the host's business."""
     server: bool = True
     agent: bool = True
-    was_rebooted: bool = False
-    """Whether the machine has booted since a check advised a reboot."""
     data_dir: str = "/"
     ports: Mapping[str, int] = field(default_factory=dict)
     """Setting → TCP port that a service is to listen on."""
     brokers: Sequence[tuple[str, int]] = ()
     certificates: Mapping[str, tuple[float, float]] = field(default_factory=dict)
     """File → begin and end of its validity."""
+
+    @property
+    def was_rebooted(self) -> bool:
+        """Whether the machine has booted since a check advised a reboot."""
+        return self.files.text(REBOOT_NOTE) not in {"", self.files.text(BOOT_ID)}
