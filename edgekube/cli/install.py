@@ -92,12 +92,13 @@ def _wanted(options: argparse.Namespace, root: Path) -> Settings:
         raise UsageError("nothing is installed yet; name a role: server, agent or both")
     given, flags = service_flags.given(options), service_flags.flag_table()
     settings.check_keys(Settings(role, dict.fromkeys(set(options.unset) - set(base.values), "/unset")), flags)
+    # An agent's server is not one for a new server to join, unless that is said again.
+    promoted = options.config is None and base.role == AGENT and role != AGENT
+    dropped = {*options.unset, *(["server"] if promoted else [])}
     for key in given:
         if not any(key in flags[service] for service in settings.ROLES[role]):
             raise UsageError(f"--{key} is no setting of the role {role}")
-    return Settings(
-        role, {key: value for key, value in base.values.items() if key not in options.unset} | given
-    )
+    return Settings(role, {key: value for key, value in base.values.items() if key not in dropped} | given)
 
 
 def _take_token(wanted: Settings) -> tuple[Settings, bytes | None]:

@@ -1,6 +1,7 @@
 """`edgekube service`: what the systemd units run."""
 
 import argparse
+import contextlib
 import os
 import sys
 
@@ -21,12 +22,16 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Become the service, with the flags of the settings file."""
     need_root("service")
-    current, flags = settings.load(), service_flags.flag_table()
     if options.name == "stop-pods":
         from edgekube.app.uninstall import stop_pods  # noqa: PLC0415 - each service loads its own
 
+        current = settings.Settings()
+        # A shutdown cannot wait for somebody to mend the file.
+        with contextlib.suppress(ProvisionError):
+            current = settings.load()
         stop_pods(current)
         return 0
+    current, flags = settings.load(), service_flags.flag_table()
     if options.name not in current.services:
         raise UsageError(
             f"the role in {settings.CONFIG_FILE} has no {options.name}; run: sudo edgekube install"

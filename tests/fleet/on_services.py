@@ -120,6 +120,22 @@ class TestInstalled:
         assert "not permitted" not in machine.journal("edgekube-server")
         assert machine.run("systemd-analyze verify /etc/systemd/system/edgekube* 2>&1") == ""
 
+    def test_the_confined_server_serves_status_and_ingresses(self, machine):
+        spec = {"defaultBackend": {"service": {"name": "demo", "port": {"number": 80}}}}
+        apply(
+            machine,
+            {
+                "apiVersion": "networking.k8s.io/v1",
+                "kind": "Ingress",
+                "metadata": {"name": "demo"},
+                "spec": spec,
+            },
+        )
+        machine.wait_until(
+            f"python3 -c 'import urllib.request as u; u.urlopen(\"http://{machine.address}\")'", seconds=60
+        )
+        machine.run("edgekube snapshot save /tmp/snapshot")
+
     def test_restarts_keep_pods_and_only_what_changed_restarts(self, machine, life):
         pods = machine.run(HTTPD)
         assert not install(machine)["changed"]

@@ -100,3 +100,9 @@ def test_a_bundle_knows_what_is_missing_and_replaces_no_other_folder(tmp_path):
     (tmp_path / "b").write_text("c")
     with pytest.raises(EdgekubeError, match="a is missing; b is damaged"):
         bundle.verify(tmp_path)
+
+
+def test_an_agent_that_becomes_a_server_does_not_join_its_old_one(install, root):
+    install("agent", "--server=https://pi1:6443", "--max-pods=9")
+    install("both")
+    assert settings.load(root) == Settings("both", {"max-pods": 9})
