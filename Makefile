@@ -95,7 +95,7 @@ masters: $(VENV)/test.stamp
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters fleet day homelab dashboards boards-all conformance bench
+	$(MAKE) --keep-going test search attack masters fleet day homelab dashboards boards-all services conformance bench SKIP=none
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .
@@ -118,12 +118,20 @@ dist: $(VENV)/test.stamp
 	$(BIN)/python -m build --outdir dist .
 
 # Debian packages in dist/, with a Python of their own. A module that has no wheel for armhf is cross-compiled.
+ARMHF_PACKAGES := gcc-arm-linux-gnueabihf libc6-dev-armhf-cross patchelf
 ARCHS ?= arm64 amd64 armhf
 .PHONY: deb
 deb: $(VENV)/test.stamp
-	tools/install-packages debian-archive-keyring $(if $(filter armhf,$(ARCHS)),gcc-arm-linux-gnueabihf libc6-dev-armhf-cross patchelf)
+	tools/install-packages debian-archive-keyring $(if $(filter armhf,$(ARCHS)),$(ARMHF_PACKAGES))
 	rm -f $(ARCHS:%=dist/edgekube_*_%.deb)
 	$(BIN)/python -m tools.deb $(ARCHS:%=--arch %)
+
+# Packages, units and `make up` on booted machines; the ARM packages under qemu-user. SKIP=none adds an upgrade of Debian.
+SKIP ?= debian_12_to_13
+.PHONY: services
+services: $(VENV)/test.stamp
+	tools/install-packages $(FLEET_PACKAGES) $(ARMHF_PACKAGES) qemu-user-static
+	$(SUDO) $(BIN)/pytest --capture=no -k "not $(SKIP)" tests/fleet/on_services.py tests/fleet/on_arm_packages.py
 
 # The server as a container image; BASE=… takes another Debian.
 image: dist
