@@ -375,20 +375,7 @@ class ApiServer:
             "authorization_attempts_total", "counter", "Authorized requests by result.", ("result",),
             [Sample((result,), number) for result, number in attempts.items()],
         )  # fmt: skip
-        yield MetricFamily(
-            "apiserver_storage_objects", "gauge", "Stored objects by resource.", ("resource",),
-            [Sample((name,), len(cache)) for name, cache in self.caches],
-        )  # fmt: skip
-        versions = {(row.group, row.plural): row.version for row in self.scheme}
-        yield MetricFamily(
-            "apiserver_watch_events_total", "counter", "Events sent to watches.", ("group", "version", "resource"),
-            [
-                Sample((group, versions.get((group, plural), ""), plural), cache.told)
-                for name, cache in self.caches
-                for plural, _, group in (name.partition("."),)
-                if cache.told
-            ],
-        )  # fmt: skip
+        yield from self.caches.collect_metrics(self.scheme)
 
     def _collect_metrics(self) -> Iterable[MetricFamily]:
         return (family for collect in self.collectors for family in collect())

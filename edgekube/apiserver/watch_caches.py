@@ -12,6 +12,7 @@ from edgekube.api.resource import AnyResource
 from edgekube.apiserver import field_selectors
 from edgekube.apiserver.cache import CacheEntry, Decode, SelectableField, WatchCache, entry_decoder
 from edgekube.apiserver.registry.store_keys import prefix_of
+from edgekube.lib.metrics import MetricFamily, Sample
 from edgekube.store.base import Record, Store
 
 Path = tuple[str, str]
@@ -170,6 +171,23 @@ class WatchCaches:
     def ready(self) -> bool:
         """Whether every cache has its first list."""
         return all(cache.ready.is_set() for cache in self._caches.values())
+
+    def collect_metrics(self, rows: Iterable[AnyResource]) -> Iterable[MetricFamily]:
+        """Yield the numbers of objects and of watch events; `rows` name the versions."""
+        yield MetricFamily(
+            "apiserver_storage_objects", "gauge", "Stored objects by resource.", ("resource",),
+            [Sample((name,), len(cache)) for name, cache in self],
+        )  # fmt: skip
+        versions = {(row.group, row.plural): row.version for row in rows}
+        yield MetricFamily(
+            "apiserver_watch_events_total", "counter", "Events sent to watches.", ("group", "version", "resource"),
+            [
+                Sample((group, versions.get((group, plural), ""), plural), cache.told)
+                for name, cache in self
+                for plural, _, group in (name.partition("."),)
+                if cache.told
+            ],
+        )  # fmt: skip
 
     async def filled(self) -> None:
         """Wait until every cache has its first list."""
