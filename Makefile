@@ -49,10 +49,12 @@ day: $(VENV)/test.stamp
 	PYTHONPATH=tests unshare --mount $(BIN)/python -m day $(DAY)
 
 # The Ansible collection on three booted machines, from bare to bare. PREVIOUS=REV: the commit to upgrade from.
-.PHONY: fleet ansible-lint
-fleet: ansible-lint
-	tools/install-packages $(FLEET_PACKAGES)
-	$(SUDO) env PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no tests/fleet/on_ansible.py tests/fleet/on_card.py
+.PHONY: fleet fleet-servers ansible-lint
+fleet: tests/fleet/on_ansible.py tests/fleet/on_card.py
+fleet-servers: tests/fleet/on_ansible_servers.py
+fleet fleet-servers: ansible-lint
+	tools/install-packages $(FLEET_PACKAGES) debian-archive-keyring
+	$(SUDO) env PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no $(filter %.py,$^)
 
 ansible-lint: export PATH := $(abspath $(BIN)):$(PATH)
 ansible-lint: export ANSIBLE_COLLECTIONS_PATH := $(abspath $(VENV))/collections
@@ -95,7 +97,7 @@ masters: $(VENV)/test.stamp
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters fleet day homelab dashboards boards-all services conformance bench SKIP=none
+	$(MAKE) --keep-going test search attack masters fleet fleet-servers day homelab dashboards boards-all services conformance bench SKIP=none
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

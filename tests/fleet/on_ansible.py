@@ -67,7 +67,7 @@ class History:
             host = 10 + MACHINES.index(machine)
             LAN.create(machine.name, IMAGES[machine], host=host, gateway=False, repository=False).power_on()
         for machine in machines:
-            machine.wait_until("systemctl is-system-running --wait")
+            machine.wait_until("systemctl is-system-running --wait | grep -E 'running|degraded'")
             self.bare[machine] = machine.state()
 
     def differences(self, machine):

@@ -19,7 +19,8 @@
         edgekube_member_names: "{{ edgekube_members | map(attribute='name') | list }}"
       vars:
         edgekube_members: "{{ (edgekube_boards.stdout | from_json).members }}"
-        edgekube_at_address: "{{ edgekube_members | selectattr('address', '==', ansible_host) | map(attribute='name') | list }}"
+        edgekube_address: "{{ hostvars[inventory_hostname].ansible_host | default(inventory_hostname) }}"
+        edgekube_at_address: "{{ edgekube_members | selectattr('address', '==', edgekube_address) | map(attribute='name') | list }}"
         edgekube_by_address: "{{ edgekube_at_address | length == 1 and inventory_hostname not in edgekube_members | map(attribute='name') }}"
 
     - name: Check that a dead host was found

@@ -57,9 +57,8 @@
         {{ 'It is a server, but not in the group "server"; move it there, or run edgekube.fleet.remove_node.'
            if ansible_facts.edgekube.server_of and not edgekube_is_server else '' }}
       - >-
-        {{ 'Several servers need etcd; make the bundle with --include etcd-server, or install that package.'
-           if edgekube_is_server and edgekube_servers | length > 1
-           and not ansible_facts.edgekube.has_etcd and 'etcd-server' not in edgekube_files.included else '' }}
+        {{ 'Several servers, and apiserver_endpoint, need etcd; make the bundle with --include etcd-server, or install that package.'
+           if edgekube_needs_etcd and not ansible_facts.edgekube.has_etcd and 'etcd-server' not in edgekube_files.included else '' }}
       - >-
         {{ extra_manifests | default([]) | reject('file') | map('regex_replace', '^', 'extra_manifests: no file ') | join(' ') }}
 

@@ -2,7 +2,7 @@
 - name: Wait until the host is healthy
   edgekube.fleet.wait:
     node: "{{ omit if edgekube_given.settings.role | default('') == 'server' else edgekube_node_name }}"
-    etcd: "{{ edgekube_is_server and edgekube_servers | length > 1 }}"
+    etcd: "{{ edgekube_needs_etcd }}"
     timeout: "{{ edgekube_timeout }}"
   environment: "{{ edgekube_own_environment if edgekube_is_server else edgekube_primary_environment }}"
   delegate_to: "{{ inventory_hostname if edgekube_is_server else edgekube_primary }}"

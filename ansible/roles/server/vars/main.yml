@@ -8,7 +8,7 @@ server_settings:
   tls-san: ["{{ edgekube_endpoint }}", "{{ ansible_host | default(inventory_hostname) }}"]
 server_optional_settings:
   server: "{{ server_joined_by }}"
-  cluster-init: "{{ not server_joined_by and (edgekube_servers | length > 1 or 'cluster-init' in edgekube_present_settings) }}"
+  cluster-init: "{{ not server_joined_by and (edgekube_needs_etcd or 'cluster-init' in edgekube_present_settings) }}"
   port: "{{ api_port | default('') }}"
   virtual-ip: "{{ apiserver_endpoint | default('') }}"
 server_address_pool:
