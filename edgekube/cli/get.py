@@ -5,6 +5,7 @@ import json
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
+from urllib.parse import parse_qsl, unquote
 
 from edgekube.cli import output
 from edgekube.cli.parsing import NotSupported, UsageError
@@ -25,7 +26,7 @@ class Format(NamedTuple):
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     parser.add_argument(
-        "what", nargs="+", metavar="TYPE [NAME ...] | TYPE/NAME", help="e.g. pods, deploy web, node/pi4, all"
+        "what", nargs="*", metavar="TYPE [NAME ...] | TYPE/NAME", help="e.g. pods, deploy web, node/pi4, all"
     )
     parser.add_argument("-A", "--all-namespaces", action="store_true", help="in every namespace")
     parser.add_argument("-l", "--selector", default="", help="a label selector, e.g. app=web,tier!=db")
@@ -40,12 +41,20 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--sort-by", default="", metavar="PATH", help="e.g. .metadata.creationTimestamp")
     parser.add_argument("--show-managed-fields", action="store_true", help="for json and yaml: who set what")
     parser.add_argument("--ignore-not-found", action="store_true", help="succeed where the object is missing")
+    parser.add_argument(
+        "--raw", default="", metavar="URI", help="print the answer to this path, e.g. /readyz"
+    )
 
 
 def run(options: argparse.Namespace) -> int:
     """Print what the server has."""
     shape = format_of(options.output)
+    if bool(options.raw) == bool(options.what):
+        raise UsageError("name either a resource, e.g. `pods` or `deployment/web`, or a path by --raw")
     with open_session(options) as session:
+        if options.raw:
+            _print_raw(session, options.raw)
+            return 0
         refs = session.refs(options.what)
         if options.watch and len(refs) > 1:
             raise UsageError("--watch follows one resource type, or one object")
@@ -58,6 +67,13 @@ def run(options: argparse.Namespace) -> int:
         if options.watch:
             _watch(session, refs[0], options, shape, (since, widths))
     return 0
+
+
+def _print_raw(session: Session, uri: str) -> None:
+    path, _, query = uri.partition("?")
+    for piece in session.client.stream(unquote(path), parse_qsl(query, keep_blank_values=True)):
+        sys.stdout.buffer.write(piece)
+        sys.stdout.buffer.flush()
 
 
 def format_of(text: str) -> Format:

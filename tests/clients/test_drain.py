@@ -1,4 +1,4 @@
-"""`edgekube drain` against a served API with its controllers."""
+"""`edgekube drain` and `get --raw`, which playbooks call on boards, against a served API."""
 
 import pytest
 
@@ -41,3 +41,9 @@ async def test_a_drain_keeps_to_disruption_budgets(world, in_thread, capsys):
     await edgekube("uncordon", "pi-1")
     await edgekube("rollout", "status", "deployment/web")
     assert " evicted\nnode/pi-1 drained\nnode/pi-1 uncordoned\n" in capsys.readouterr().out
+
+
+async def test_health_is_asked_for_without_kubectl(cluster, in_thread, capsys, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    await in_thread(run, ["get", "--raw", "/livez?verbose", "--kubeconfig", str(cluster.config)])
+    assert "[+]" in capsys.readouterr().out
