@@ -63,7 +63,7 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
     paths = [installation.FINGERPRINTS]
     # Without settings, what is in the data directory is not of an installation, and may be in use.
     if not keep_data and (settings.role or steps):
-        if AGENT in settings.services:
+        if settings.role != SERVER:
             steps.append(
                 Action("remove the node's mounts, links and packet rules", partial(_clear_node, settings))
             )
@@ -81,7 +81,8 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
 
 def _clear_node(settings: Settings) -> None:
     """Remove what a node has outside its own folders; what other programs use as well, only if it is empty."""
-    stop_pods(settings)
+    if AGENT in settings.services:
+        stop_pods(settings)
     join_status.clear(AgentPaths(settings.data_dir / AGENT))
     # These have the kubelet's names, and may be another cluster's.
     if not any(Path(file).exists() for file in OTHER_KUBELETS):

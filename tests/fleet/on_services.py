@@ -250,6 +250,7 @@ def test_make_up_survives_a_reboot_and_a_power_cut(lan):
         print(machine.wait_until(f"{edgekube} status"))
         machine.run(f"{make} down && ! {HTTPD} && ! ls /etc/systemd/system/edgekube*")
         assert machine.attempt(f"{edgekube} status").returncode == 3
+        machine.run(f"{edgekube} uninstall --yes && ! ls -d /var/lib/edgekube && ! ls -d /var/lib/kubelet")
 
 
 def test_a_node_survives_the_upgrade_from_debian_12_to_13(lan, bundle):
