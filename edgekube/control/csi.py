@@ -21,6 +21,19 @@ class RegisteredDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     socket: str = ""
 
 
+def attachable(spec: core_v1.PersistentVolumeSpec) -> core_v1.CSIPersistentVolumeSource | None:
+    """
+    Return as what a volume gets VolumeAttachments; None if it needs none.
+
+    Nobody attaches an iSCSI disk: there the object is a node's permission to mount it. Two at once would destroy it.
+    """
+    if (disk := spec.iscsi) is None:
+        return spec.csi
+    return core_v1.CSIPersistentVolumeSource(
+        driver="iscsi.edgekube.io", volume_handle=f"{disk.target_portal}:{disk.iqn}:{disk.lun}"
+    )
+
+
 def attachment_name(source: core_v1.CSIPersistentVolumeSource, node: str) -> str:
     """Return the name of a volume's VolumeAttachment to a node."""
     return "csi-" + sha256(f"{source.volume_handle}{source.driver}{node}".encode()).hexdigest()

@@ -12,7 +12,7 @@ from edgekube.api.kinds import node_v1 as node_kinds
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import AnyResource, Key, Object, key_of
 from edgekube.api.types import core_v1
-from edgekube.control.csi import attachment_name
+from edgekube.control.csi import attachable, attachment_name
 from edgekube.control.dns import DNS_CONFIG
 from edgekube.control.index import Index, node_of
 from edgekube.control.informer import Informer, Informers
@@ -228,8 +228,8 @@ class Downlink:
         volume = self._caches[VOLUMES].get(Key("", claim.spec.volume_name))
         if volume is not None and is_bound_to_claim(volume, claim):
             yield from volume_secrets(volume)
-            if volume.spec.csi is not None:
-                yield ObjectRef(ATTACHMENTS, "", attachment_name(volume.spec.csi, node))
+            if source := attachable(volume.spec):
+                yield ObjectRef(ATTACHMENTS, "", attachment_name(source, node))
 
     def _add_version(self, desired: dict[ObjectRef, str], ref: ObjectRef) -> None:
         obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 HERE = Path(__file__).parent
 APPS = sorted(path.stem for path in HERE.glob("apps/*.yaml"))
 BROWSER = """
-import aiohttp, asyncio
+import aiohttp, asyncio, os
 async def main():
     async with aiohttp.ClientSession(headers={"Host": "home-assistant.home.arpa"}) as session:
         async with session.ws_connect("http://10.50.0.2/api/websocket") as socket:
@@ -30,7 +30,8 @@ async def main():
             told = asyncio.ensure_future(asyncio.to_thread(input))
             while not told.done():
                 await socket.receive_str()
-            print(await socket.receive_str())
+            print(await socket.receive_str(), flush=True)
+            os._exit(0)  # The stand-in knows no closing handshake.
 asyncio.run(main())
 """
 
@@ -101,6 +102,19 @@ def test_an_image_for_another_processor_is_named_as_that(home):
     eventually(
         lambda: "is built for s390x" in home.kubectl("events", "--for=pod/mainframe"), "an event says it"
     )
+
+
+@pytest.mark.parametrize("websockets", ["true", "false"])
+def test_exec_in_a_stopped_container_says_so(home, monkeypatch, websockets):
+    monkeypatch.setenv("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets)
+    home.kubectl("apply", "-f", "-", stdin=sleeper("crash", command="exit 1"))
+    home.kubectl("wait", "--for=jsonpath={..waiting.reason}=CrashLoopBackOff", "pod/crash", "--timeout=55s")
+    words = ("exec", "-i", "crash", "--", "cat")
+    eventually(
+        lambda: "not running" in home.kubectl(*words, stdin="x" * 300_000, check=False), "kubectl says it"
+    )
+    eventually(lambda: "not running" in home.edgekube(*words).stderr, "edgekube says it")
+    assert not any("Traceback" in file.read_text() for file in home.log_files)
 
 
 def test_all_keep_their_data_devices_and_volumes_over_a_power_cut(home):

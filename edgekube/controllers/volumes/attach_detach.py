@@ -1,5 +1,5 @@
 """
-Attach/detach controller: a VolumeAttachment for each node whose pods use a CSI volume (pkg/controller/volume/attachdetach).
+Attach/detach controller: a VolumeAttachment for each node whose pods use a CSI or iSCSI volume (pkg/controller/volume/attachdetach).
 
 The driver's external-attacher does the work. A node that is away may still write to its volumes, as boards go on
 without their server: they are taken from it only by the taint node.kubernetes.io/out-of-service, or with its Node.
@@ -12,7 +12,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, storage_v1
-from edgekube.control.csi import attachment_name, unique_volume_name
+from edgekube.control.csi import attachable, attachment_name, unique_volume_name
 from edgekube.control.index import Index, node_of
 from edgekube.control.persistent_volumes import is_bound_to_claim, pod_claims
 from edgekube.control.reconcile import Controller
@@ -68,7 +68,7 @@ class AttachDetach:
     async def reconcile(self, name: str) -> None:
         """Make and delete the attachments of one volume."""
         volume = self._volumes.get(Key("", name))
-        if volume is None or (source := volume.spec.csi) is None:
+        if volume is None or (source := attachable(volume.spec)) is None:
             return
         pods = self._users(volume, source.driver)
         attached = {each.spec.node_name: each for each in self._by_volume.of(name)}

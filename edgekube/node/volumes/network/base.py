@@ -32,6 +32,8 @@ class MountRecord(msgspec.Struct, frozen=True, kw_only=True):
     handle: str = ""
     """What pods of this node may share there: CSI volume id, or iSCSI target."""
     staging: str = ""
+    in_use: str = ""
+    """Its name in the Node's status.volumesInUse."""
     boot_id: str = ""
     """The boot in which the mount was completed."""
 

@@ -6,7 +6,9 @@ import re
 import shutil
 from pathlib import Path
 
+from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.control.csi import attachable, attachment_name
 from edgekube.lib.mounts import is_mounted
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
@@ -27,7 +29,10 @@ class IscsiPlugin:
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
         """Return what will be mounted."""
-        del context
+        if not volume.inline and (disk := attachable(volume.spec)):
+            name = attachment_name(disk, context.pod.spec.node_name)
+            if context.cache.attachments.get(Key("", name)) is None:
+                raise VolumeError(f"waiting until no other node has the disk (VolumeAttachment {name})")
         source = volume.spec.iscsi
         assert source is not None
         if shutil.which("iscsiadm") is None:

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from edgekube.control.csi import RegisteredDriver, unique_volume_name
+from edgekube.control.csi import RegisteredDriver, attachable, unique_volume_name
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_changed
 from edgekube.lib.mounts import is_mounted
@@ -62,10 +62,8 @@ class NetworkMounts:
         self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     def in_use(self) -> tuple[str, ...]:
-        """Return the CSI volumes that must not be detached from this node."""
-        return tuple(
-            sorted({unique_volume_name(r.server, r.handle) for r in self._records.values() if r.staging})
-        )
+        """Return the volumes that must not be detached from this node."""
+        return tuple(sorted({record.in_use for record in self._records.values() if record.in_use}))
 
     async def set_up(self, context: VolumeContext, volume: NetworkVolume) -> MountedVolume:
         """Mount a volume for a pod, unless that is done; raises VolumeError."""
@@ -75,6 +73,10 @@ class NetworkMounts:
         plugin = self._plugins[volume.kind]
         try:
             record = plugin.record(context, volume)
+            if not volume.inline and (source := attachable(volume.spec)):
+                record = msgspec.structs.replace(
+                    record, in_use=unique_volume_name(source.driver, source.volume_handle)
+                )
             async with self._lock(record):
                 await self._keep(file, record)
                 volume.path.parent.mkdir(parents=True, exist_ok=True)
