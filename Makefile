@@ -68,7 +68,7 @@ ansible-lint: $(VENV)/test.stamp
 homelab: $(VENV)/test.stamp
 	tools/install-packages curl openssl
 	$(BIN)/pytest tests/homelab/applications.py
-	VM_MEMORY=2048 VM_PACKAGES="nfs-kernel-server ksmbd-tools open-iscsi tgt" tools/vm '$(BIN)/pytest tests/homelab/nas.py'
+	VM_MEMORY=2048 VM_PACKAGES="nfs-kernel-server samba open-iscsi tgt" tools/vm '$(BIN)/pytest tests/homelab/nas.py'
 
 # The web page in Chromium, Grafana's queries in Prometheus; leaves pictures in build/screens.
 .PHONY: dashboards

@@ -16,14 +16,15 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1500)]
 NAS, IQN = "192.168.7.1", "iqn.2000-01.com.example:disk"
 SERVERS = f"""
 ip link add lan type dummy; ip address add {NAS}/24 dev lan; ip link set lan up; ip route add default dev lan
-mkdir -p -m 777 /tmp/nfs /tmp/smb /var/lib/nfs/sm /var/lib/nfs/sm.bak /var/lib/nfs/v4recovery /run/rpcbind /run/lock /etc/ksmbd
-for module in nfsd iscsi_tcp sd_mod ksmbd; do modprobe $module; done
+mkdir -p -m 777 /tmp/nfs /tmp/smb /var/lib/nfs/sm /var/lib/nfs/sm.bak /var/lib/nfs/v4recovery /run/rpcbind /run/lock
+for module in nfsd iscsi_tcp sd_mod; do modprobe $module; done
 
 useradd -r _rpc || true; rpcbind; touch /var/lib/nfs/etab /var/lib/nfs/rmtab; mount -t nfsd nfsd /proc/fs/nfsd
 exportfs -i -o rw,fsid=1,no_subtree_check '*:/tmp/nfs'; rpc.mountd; rpc.nfsd --grace-time 10
 
-printf '[global]\\n[media]\\npath = /tmp/smb\\nread only = no\\n' > /etc/ksmbd/ksmbd.conf
-ksmbd.adduser --password=sesame -a root; ksmbd.mountd
+mkdir -p /etc/samba /run/samba /var/lib/samba/private /var/cache/samba /var/log/samba
+printf '[global]\\nload printers = no\\n[media]\\npath = /tmp/smb\\nread only = no\\n' > /etc/samba/smb.conf
+printf 'sesame\\nsesame\\n' | smbpasswd -s -a root; smbd -D
 
 echo InitiatorName=iqn.2000-01.com.example:pi > /etc/iscsi/initiatorname.iscsi; iscsid
 truncate -s 32M /tmp/disk; tgtd
