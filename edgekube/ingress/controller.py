@@ -6,7 +6,7 @@ What is wrong with one Ingress or its Secret is told by an event of it, and the 
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
@@ -24,6 +24,7 @@ from edgekube.control.informer import Informer, Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.ingress.certificates import CertificateProblem, check_certificate
+from edgekube.ingress.external_names import ExternalNames, Resolve
 from edgekube.ingress.plan import (
     CONTROLLER,
     DEFAULT_CLASS,
@@ -44,13 +45,11 @@ GATHER = 0.5
 """Seconds between two configurations: a reload costs the proxy a process."""
 CERTIFICATE_CHECK_SECONDS = 12 * 3600.0
 """How often certificates are looked at again that did not change: they end."""
-RESOLVE_SECONDS, RESOLVE_PATIENCE, RETRY_SECONDS = 30.0, 3.0, 10.0
-"""Between two lookups of externalNames; for all of them; until a proxy that failed is tried again."""
+RESOLVE_SECONDS, RETRY_SECONDS = 30.0, 10.0
+"""Between two lookups of externalNames; until a proxy that failed is tried again."""
 _KEY = "everything"
 
 Addresses = Callable[[], Sequence[str]]
-Resolve = Callable[[str, int], Awaitable[str]]
-"""Returns an address of a host, for a port, that users may send requests to; raises EdgekubeError."""
 
 
 class IngressFailed(EdgekubeError):
@@ -90,8 +89,8 @@ class IngressController:
         self, client: Client, informers: Informers, proxy: Proxy, *, addresses: Addresses, clock: Clock,
         resolve: Resolve | None = None, default_certificate: bytes = b"",
     ) -> None:  # fmt: skip
-        self._resolve, self._default_certificate = resolve, default_certificate
-        self._external_names: dict[str, str] = {}
+        self._default_certificate = default_certificate
+        self._external_names = ExternalNames(client, resolve)
         self.ingresses = informers.of(networking.INGRESSES)
         self.classes = informers.of(networking.INGRESS_CLASSES)
         self.services = informers.of(core.SERVICES)
@@ -132,10 +131,8 @@ class IngressController:
         world = self._world()
         world = replace(world, certificate_problems=await self._certificates.problems(world))
         names = _external_names(world)
-        await self._look_up(names)
-        world = replace(
-            world, external_names=self._external_names, default_certificate=self._default_certificate
-        )
+        addresses = await self._external_names.look_up(names, world.services.values())
+        world = replace(world, external_names=addresses, default_certificate=self._default_certificate)
         try:
             table = await self._refusals.table(world)
             if table != self._table:
@@ -152,19 +149,6 @@ class IngressController:
         for each in world.ingresses:
             self._status.queue.add(key_of(each))
         return RESOLVE_SECONDS if names else CERTIFICATE_CHECK_SECONDS
-
-    async def _look_up(self, names: set[str]) -> None:
-        """Resolve externalNames, new ones first; one without an answer keeps the address it had."""
-        known = self._external_names = {
-            name: at for name, at in self._external_names.items() if name in names
-        }
-        if self._resolve is None:
-            return
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RESOLVE_PATIENCE):
-                for name in sorted(names, key=lambda name: name in known):
-                    with contextlib.suppress(EdgekubeError):
-                        known[name] = await self._resolve(name, 80)
 
     def _world(self) -> IngressInputs:
         services = {key_of(item): item for item in self.services}

@@ -17,6 +17,9 @@ CLIENT_ADDRESS_HEADERS = (
     "X-Envoy-External-Address", "Proxy",
 )  # fmt: skip
 """Headers besides X-Forwarded-* by which proxies tell who asks, for what (RFC 7239; httpoxy for the last)."""
+_FORGED_HEADERS = "|".join(("X-Forwarded-.*", *CLIENT_ADDRESS_HEADERS)).lower().replace("-", "[^a-z0-9]")
+"""CGI, PHP and WSGI do not tell X_Real_IP from X-Real-IP."""
+MAX_HOPS = 5
 
 
 _TLS = " ssl verify none sni var(txn.host)"
@@ -145,8 +148,10 @@ def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
         yield f"  bind {_place(options.https, options)} ssl crt-list {options.directory / 'certificates.list'} alpn h2,http/1.1"
     yield from (
         # Apps believe these headers, so none of a client's own gets through.
-        "  http-request del-header X-Forwarded- -m beg",
-        *(f"  http-request del-header {name}" for name in CLIENT_ADDRESS_HEADERS),
+        f"  http-request del-header '^({_FORGED_HEADERS})$' -m reg",
+        # An ExternalName may lead back here: one request would take all connections (RFC 8586).
+        f"  http-request return status 508 if {{ req.hdr_cnt(CDN-Loop) ge {MAX_HOPS} }}",
+        "  http-request add-header CDN-Loop edgekube",
         "  http-request set-header X-Forwarded-For %[src]",
         "  http-request set-header X-Real-IP %[src]",
         "  http-request set-header X-Forwarded-Port %[dst_port]",
@@ -158,6 +163,7 @@ def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
     for number, site in enumerate(table.virtual_hosts):
         yield f"  http-request set-var(txn.site) int({number}){_when(site)}"
     for number, site in enumerate(table.virtual_hosts):
+        yield from _guards(table, site, number=number)
         if site.redirect:
             yield f"  http-request redirect scheme https code 308 if !{{ ssl_fc }} {{ var(txn.site) -m int {number} }}"
     for number, site in enumerate(table.virtual_hosts):
@@ -190,9 +196,31 @@ def _when(site: VirtualHost) -> str:
     return f"{free} {{ var(txn.host) -m str {site.host.lower()} }}"
 
 
-def _path(route: Route) -> str:
+def _guards(table: RoutingTable, site: VirtualHost, *, number: int) -> Iterator[str]:
+    """
+    Yield the rules that refuse other spellings of a site's restricted paths.
+
+    Apps take //admin, /%61dmin and /x/../admin for /admin, to which a route for / would lead everybody.
+    """
+    restricted = [route for route in site.routes if _path(route) and _is_restricted(table, route.backend)]
+    deny = f"  http-request deny deny_status 400 if {{ var(txn.site) -m int {number} }}"
+    if restricted:
+        yield f"{deny} !{{ path,url_dec -m found }}"
+        yield f"{deny} {{ path -m sub %00 }}"
+        yield f"{deny} {{ path,url_dec,concat(/) -m sub /./ /../ }}"
+    for route in restricted:
+        yield f"{deny} !{_path(route)} {_path(route, 'path,url_dec,regsub(/+,/,g)')}"
+
+
+def _is_restricted(table: RoutingTable, backend: str) -> bool:
+    settings = table.settings.get(backend)
+    # Without settings it leads nowhere, which is a way to close a path, too.
+    return settings is None or bool(settings.allowed or settings.denied)
+
+
+def _path(route: Route, sample: str = "path") -> str:
     if route.exact:
-        return f"{{ path -m str '{route.path}' }}"
+        return f"{{ {sample} -m str '{route.path}' }}"
     if route.path == "/":
         return ""
-    return f"{{ path,concat(/) -m beg '{route.path}/' }}"
+    return f"{{ {sample},concat(/) -m beg '{route.path}/' }}"

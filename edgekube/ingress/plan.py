@@ -238,7 +238,7 @@ class _Maker:
             address, target = self._world.external_names.get(external), ports[0].target_port
             if address is None:
                 self._complain(
-                    ingress, "BadBackend", f"Service {key}: {external} has no address, or a local one"
+                    ingress, "BadBackend", f"Service {key}: {external} has no address outside the cluster"
                 )
                 return ()
             number = target if isinstance(target, int) and target else ports[0].port

@@ -6,8 +6,9 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from edgekube.api.errors import BadRequest
+from edgekube.api.errors import BadRequest, ServiceUnavailable
 from edgekube.api.resource import Key
+from edgekube.apiserver.proxy.allowed_address import resolve_allowed
 from edgekube.apiserver.proxy.handler import parse_proxy_target
 from edgekube.apiserver.proxy.service_dialer import Endpoint, ServiceDialer
 from edgekube.transport.base import StreamClosed
@@ -148,7 +149,9 @@ async def test_what_listens_on_the_servers_own_loopback_is_not_for_users(served,
     if made.code == 201:
         async with served.get(f"{BASE}/services/ext:{port}/proxy/") as answer:
             assert answer.status == 503
-            assert "address not allowed" in await answer.text() or "no address" in await answer.text()
+            assert "no endpoints" in await answer.text(), "nor is any other ExternalName followed"
+    with pytest.raises(ServiceUnavailable):
+        await resolve_allowed(service["externalName"], port)
     assert not reached
     inner.close()
 

@@ -10,9 +10,11 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.apiserver.proxy.allowed_address import resolve_allowed
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.ingress.controller import IngressController
+from edgekube.ingress.external_names import ExternalNames
 from edgekube.ingress.refusals import RefusedIngresses
 from ingress.test_certificates import GOOD, with_pass_phrase
 from ingress.test_plan import encoded, ingress, rule, to, world
@@ -130,3 +132,12 @@ async def test_an_ingress_that_is_refused_again_and_again_costs_others_little():
 
 async def _is(value, wanted):
     return value() == wanted
+
+
+async def test_an_external_name_leads_to_no_pod_and_no_service(api_client):
+    spec = core_v1.NodeSpec(pod_cidrs=("10.244.1.0/24",))
+    await api_client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name="one"), spec=spec))
+    service = core_v1.Service(spec=core_v1.ServiceSpec(cluster_ips=("10.96.0.7",)))
+    names = ("10.244.1.5", "::ffff:10.244.1.5", "10.96.0.7", "192.0.2.9")
+    found = await ExternalNames(api_client, resolve_allowed).look_up(names, [service])
+    assert found == {"192.0.2.9": "192.0.2.9"}

@@ -11,6 +11,7 @@ import pytest
 
 from edgekube.api.types import core_v1
 from edgekube.app.haproxy_process import HaProxy
+from edgekube.ingress.annotations import BackendSettings
 from edgekube.ingress.controller import IngressFailed
 from edgekube.ingress.haproxy import ProxyOptions
 from edgekube.ingress.plan import Route, RoutingTable, VirtualHost, plan
@@ -125,7 +126,7 @@ async def test_hosts_paths_and_what_nobody_serves(proxy):
 async def test_a_client_cannot_say_where_it_comes_from(proxy):
     headers = (
         "X-Forwarded-For", "X-Real-IP", "Forwarded", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Forwarded-Prefix",
-        "x-forwarded-for", "True-Client-IP", "CF-Connecting-IP", "X-Original-URL",
+        "x-forwarded-for", "True-Client-IP", "CF-Connecting-IP", "X-Original-URL", "X_Forwarded_For", "X-Real_IP",
     )  # fmt: skip
     async with server("one") as one:
         await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), "", {"one": (one,)}))
@@ -246,3 +247,18 @@ async def test_a_port_that_is_taken_is_named(proxy):
     async with await asyncio.start_server(print, "127.0.0.1", proxy.ports[0]):
         with pytest.raises(IngressFailed, match=f"may listen on 127.0.0.1:{proxy.ports[0]}"):
             await proxy.serve(RoutingTable())
+
+
+async def test_a_restricted_path_has_no_other_spelling_and_a_loop_ends(proxy):
+    async with server("one") as one:
+        sites = (site("a", (1, "/", "all"), (1, "/admin", "few")), site("loop", (1, "/", "loop")))
+        backends = {"all": (one,), "few": (one,), "loop": (f"127.0.0.1:{proxy.ports[0]}",)}
+        settings = {"few": BackendSettings(allowed=("192.0.2.0/24",))}
+        await proxy.serve(RoutingTable(sites, "", backends, settings=settings))
+        for status, paths in {
+            "403": ("/admin", "/admin//x"),
+            "400": ("//admin", "/%61dmin", "/x/../admin", "/%2e/admin", "/admin%2Fx", "/%61dmin/%zz", "/admin%00"),
+            "200": ("/", "/a%2Fb//c%20d", "/.well-known/x?to=/../admin", "/administrator"),
+        }.items():  # fmt: skip
+            assert [(await get(proxy, "a", path))[0] for path in paths] == [status] * len(paths)
+        assert (await get(proxy, "loop"))[0] == "508"

@@ -121,7 +121,11 @@ class ProxyHandler:
                 raise ServiceUnavailable(f"error trying to reach service: {error}") from error
 
     async def _service(self, address: RequestInfo, target: ProxyTarget) -> Endpoint:
-        return await self._dialer.find(address.namespace, target.name, target.port)
+        found = await self._dialer.find(address.namespace, target.name, target.port)
+        # As in Kubernetes: the name may be any pod's, or any machine's that only the server reaches.
+        if found.is_external_name:
+            raise ServiceUnavailable(f'no endpoints available for service "{target.name}"')
+        return found
 
     async def _pod(self, address: RequestInfo, target: ProxyTarget) -> Endpoint:
         stored = await self._handler.services.registry.storage.find(PODS, Key(address.namespace, target.name))

@@ -40,6 +40,7 @@ class Endpoint:
     node: str = ""
     pod: Key | None = None
     uid: str = ""
+    is_external_name: bool = False
 
 
 class ServiceDialer:
@@ -92,7 +93,7 @@ class ServiceDialer:
         if wanted is None:
             raise ServiceUnavailable(f'service "{name}" has no port {port}')
         if service["spec"].get("type") == "ExternalName":
-            return Endpoint(service["spec"]["externalName"], wanted["port"])
+            return Endpoint(service["spec"]["externalName"], wanted["port"], is_external_name=True)
         found = [
             endpoint
             for piece in await self._storage.list(ENDPOINT_SLICES, namespace)
