@@ -201,7 +201,12 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path) -> None:
         context = await _tls(Client(api), member.node_name, folder=summary.parent)
         handler = KubeletApi(api, member.node_name, summary=summary)
         http = web.Server(
-            handler.serve, access_log=None, handler_cancellation=True, keepalive_timeout=90, max_headers=64
+            handler.serve,
+            access_log=None,
+            handler_cancellation=True,
+            keepalive_timeout=90,
+            max_headers=64,
+            auto_decompress=False,
         )
         with contextlib.closing(
             await asyncio.get_running_loop().create_server(

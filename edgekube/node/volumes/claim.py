@@ -20,6 +20,12 @@ OPEN = 0o777
 
 
 NETWORK_KINDS = ("nfs", "iscsi", "csi")
+INLINE_FILE_SYSTEMS = {"ext4": ("errors=remount-ro",), "ext3": ("errors=remount-ro",), "xfs": ()}
+"""
+Types and mount options of a disk that a pod's author names, and may have written.
+
+`proc` or `devtmpfs` would be the node's own, `fuse.sh` would run the disk, and a superblock may say errors=panic.
+"""
 
 
 class NetworkVolume(NamedTuple):
@@ -48,6 +54,10 @@ def network_volume(
         handle = "csi-" + sha256(f"{pod.metadata.uid}{volume.name}".encode()).hexdigest()
         source = msgspec.to_builtins(getattr(volume, kind)) | {"volumeHandle": handle}
         name, spec = volume.name, msgspec.convert({kind: source}, core_v1.PersistentVolumeSpec)
+        if volume.iscsi is not None:
+            spec = msgspec.structs.replace(
+                spec, mount_options=_inline_options(volume.iscsi.fs_type or "ext4")
+            )
     path = root / "pods" / pod.metadata.uid / "volumes" / f"kubernetes.io~{kind}" / name
     # Several volumes of a pod may name one claim, and have one mount.
     claims = [each.persistent_volume_claim for each in pod.spec.volumes if each.persistent_volume_claim]
@@ -57,6 +67,14 @@ def network_volume(
     return NetworkVolume(
         kind, name, spec, path / "mount" if kind == "csi" else path, found is None, bool(read_only)
     )
+
+
+def _inline_options(fs_type: str) -> tuple[str, ...]:
+    if fs_type not in INLINE_FILE_SYSTEMS:
+        raise VolumeError(
+            f"iscsi.fsType {fs_type!r} needs a PersistentVolume; in a pod it is one of {', '.join(INLINE_FILE_SYSTEMS)}"
+        )
+    return INLINE_FILE_SYSTEMS[fs_type]
 
 
 def key_of_claim(pod: core_v1.Pod, volume: core_v1.Volume) -> Key:
