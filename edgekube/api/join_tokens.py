@@ -40,6 +40,11 @@ class TokenTerms:
         return int(text[:9]) if text.isdecimal() else 0
 
     @property
+    def is_used_up(self) -> bool:
+        """Whether as many boards have joined with it as may."""
+        return self.uses is not None and len(self.listed(USED_BY)) >= self.uses
+
+    @property
     def end(self) -> float | None:
         """When it expires, Unix seconds; None for never, 0 if the time is invalid."""
         text = self.fields.get("expiration", "")
@@ -63,7 +68,7 @@ class TokenTerms:
         if self.end is not None and self.end <= now:
             when = datetime.fromtimestamp(self.end, UTC)
             return "TokenExpired", f"join token {self.id} expired on {when:%Y-%m-%d %H:%M} UTC"
-        if self.uses is not None and len(self.listed(USED_BY)) >= self.uses:
+        if self.is_used_up:
             return "TokenUsedUp", f"join token {self.id} is used up ({self.uses} of {self.uses} uses)"
         return None
 

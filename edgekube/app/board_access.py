@@ -16,7 +16,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.app.broker import Broker
-from edgekube.app.deleted_nodes import DeletedNodes
+from edgekube.app.revocations import TOKEN_FIELDS, removed_boards, spent_tokens
 from edgekube.app.signing import USER_PREFIX
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 
 RELOAD_SECONDS = 0.2
 """Seconds after which mosquitto has certainly read its files again: it looks ten times a second."""
+TOKENS = "tokens"
+"""The key that has spent join tokens noted."""
 ADMISSION_SECONDS = 10.0
 END_SECONDS = 10.0
 """Seconds it may take to end a session."""
@@ -49,19 +51,26 @@ class BoardAccess:
         self._nodes = informers.of(core.NODES)
         self._admitted: Mapping[str, str] = {}
         """Nodes by the identities of boards, as mosquitto knows them."""
-        self._deleted = DeletedNodes(broker.options.directory / "deleted-nodes.json")
+        self._deleted = removed_boards(broker.options.directory)
+        self._tokens = informers.of(core.SECRETS, fields=TOKEN_FIELDS)
+        self._spent = spent_tokens(broker.options.directory)
         self._changed = asyncio.Event()
         self.controller: Controller[str] = Controller("board-access", self)
         self.controller.watch(self._nodes, lambda _node: [""])
+        self.controller.watch(self._tokens, lambda _secret: [TOKENS])
         self.controller.queue.add("")
 
     async def load(self, client: Client) -> None:
         """Say who is let in before the broker starts."""
+        await self._spent.delete_restored(client)
         self._admitted = _boards(await self._deleted.delete_restored(client))
         self._broker.set_boards(self._admitted, self._authority)
 
-    async def reconcile(self, _key: str) -> float | None:
+    async def reconcile(self, key: str) -> float | None:
         """Let the boards of today's Nodes in, and nobody else."""
+        if key == TOKENS:
+            self._spent.update(self._tokens)
+            return None
         boards = _boards(self._nodes)
         if boards == self._admitted:
             return None

@@ -166,6 +166,9 @@ class Enrollment:
                 lines.append(f"{url}: {reply.problem}")
             if answer is None:
                 continue
+            if isinstance(answer, JoinAnswer) and not pin:
+                lines.append(f"{url}: approved; making sure that no other cluster answers on this LAN")
+                continue
             code = short_code(pki.key_fingerprint(board.key), answer.nonce, authority=reply.server.authority)
             if code not in codes:
                 codes.append(code)

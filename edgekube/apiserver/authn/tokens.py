@@ -1,19 +1,18 @@
 """Opaque bearer tokens: static ones from the configuration, and bootstrap tokens."""
 
-import base64
 import hashlib
 import hmac
 import re
 from collections.abc import Callable, Mapping
 from datetime import datetime
 
+from edgekube.api.join_tokens import TokenTerms
 from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.api.resource import Key
 from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.user import User, with_authenticated_group
 from edgekube.apiserver.registry.metadata import parse
-from edgekube.apiserver.request import Tree
 
 BOOTSTRAP_TOKEN = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
 BOOTSTRAP_TYPE = "bootstrap.kubernetes.io/token"
@@ -45,7 +44,7 @@ class BootstrapTokenAuthenticator:
         self._now = now
 
     async def authenticate(self, credentials: Credentials) -> User | None:
-        """Return `system:bootstrap:<id>` for a token that is enabled and not expired."""
+        """Return `system:bootstrap:<id>` for a token that is enabled, not expired and not used up."""
         match = BOOTSTRAP_TOKEN.fullmatch(credentials.token)
         if match is None:
             return None
@@ -53,13 +52,14 @@ class BootstrapTokenAuthenticator:
         found = await self._objects.find(SECRETS, Key("kube-system", f"bootstrap-token-{name}"))
         if found is None or found.get("type") != BOOTSTRAP_TYPE or "deletionTimestamp" in found["metadata"]:
             return None
-        data = _decoded(found)
+        terms = TokenTerms.parse(found.get("data") or {})
+        data = terms.fields
         if not hmac.compare_digest(data.get("token-secret", "").encode(), secret.encode()):
             return None
         if data.get("usage-bootstrap-authentication") != "true" or self._expired(data.get("expiration", "")):
             return None
         extra = tuple(group for group in data.get("auth-extra-groups", "").split(",") if group)
-        if data.get("token-id") != name or not all(map(EXTRA_GROUP.fullmatch, extra)):
+        if terms.id != name or terms.is_used_up or not all(map(EXTRA_GROUP.fullmatch, extra)):
             return None
         return User(f"system:bootstrap:{name}", (BOOTSTRAPPERS_GROUP, *extra))
 
@@ -70,10 +70,3 @@ class BootstrapTokenAuthenticator:
             return parse(expiration) <= self._now()
         except (ValueError, TypeError):
             return True
-
-
-def _decoded(secret: Tree) -> dict[str, str]:
-    return {
-        name: base64.b64decode(value).decode(errors="replace")
-        for name, value in (secret.get("data") or {}).items()
-    }
