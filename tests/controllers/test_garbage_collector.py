@@ -110,3 +110,11 @@ def test_only_blocking_dependents_hold_up():
     graph.set(item("x", "a"))
     graph.set(item("y", "a", block=False))
     assert [i.uid for i in graph.blocking("a")] == ["x"]
+
+
+def test_nobody_holds_up_a_deletion_from_another_namespace():
+    graph, own = OwnershipGraph(), item("own", "owner")
+    foreign = ObjectNode(core.CONFIG_MAPS, Key("other", "foreign"), item("foreign", "owner").meta)
+    for each in (item("owner"), own, foreign):
+        graph.set(each)
+    assert graph.blocking("owner") == [own]

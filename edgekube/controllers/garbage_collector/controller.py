@@ -124,7 +124,7 @@ class GarbageCollector:
 
     async def _owner(self, item: ObjectNode, reference: meta_v1.OwnerReference) -> OwnerState:
         known = self.graph.get(reference.uid)
-        if known is not None:
+        if known is not None and known.may_own(item):
             return OwnerState.DELETING_DEPENDENTS if known.foreground else OwnerState.EXISTS
         row = self._scheme.by_kind(reference.api_version, reference.kind)
         if row is None:

@@ -52,6 +52,10 @@ class ObjectNode:
         """Tell whether its dependents are to be orphaned."""
         return self.deleting and ORPHAN in self.meta.finalizers
 
+    def may_own(self, other: "ObjectNode") -> bool:
+        """Tell whether a reference of `other` to it counts: none does from outside its namespace."""
+        return self.key.namespace in {"", other.key.namespace}
+
     def blocks(self, owner: str) -> bool:
         """Tell whether it blocks the foreground deletion of `owner`."""
         return any(r.uid == owner and r.block_owner_deletion for r in self.meta.owner_references)
@@ -92,8 +96,9 @@ class OwnershipGraph:
         return self._items.get(uid)
 
     def dependents(self, uid: str) -> Iterable[ObjectNode]:
-        """Return the objects with an owner reference to `uid`."""
-        return [self._items[found] for found in self._dependents.get(uid, ())]
+        """Return the objects with a valid owner reference to `uid`."""
+        owner, items = self._items.get(uid), (self._items[found] for found in self._dependents.get(uid, ()))
+        return [item for item in items if owner is None or owner.may_own(item)]
 
     def blocking(self, uid: str) -> Iterable[ObjectNode]:
         """Return the dependents that block the foreground deletion of `uid`."""
