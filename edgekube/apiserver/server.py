@@ -67,6 +67,7 @@ from edgekube.apiserver.ipallocator.service_cidrs import ServiceCidrController
 from edgekube.apiserver.list_watch import ListWatch
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.node.authorizer import NodeAuthorizer
+from edgekube.apiserver.node.quota import NodeQuota
 from edgekube.apiserver.node.restriction import NodeRestriction
 from edgekube.apiserver.openapi import OpenApiHandler
 from edgekube.apiserver.proxy.service_dialer import ServiceDialer
@@ -321,6 +322,7 @@ class ApiServer:
             ),
             self._addresses,
             NodeRestriction(self._storage, lambda: self._addresses.ranges.others("")),
+            NodeQuota(self.caches),
             ValidatingAdmissionPolicies(self.scheme, self.caches, self._storage, authorization),
             ValidatingWebhooks(*reviewed, meter=meter, authorization=authorization),
             ServiceExternalIps(self.config.external_ips),

@@ -87,5 +87,5 @@ def mirror_pod(pod: core_v1.Pod, node: core_v1.Node) -> core_v1.Pod:
             name=meta.name, namespace=meta.namespace, labels=meta.labels, owner_references=(owner,),
             annotations={**meta.annotations, SOURCE_ANNOTATION: "file", HASH_ANNOTATION: digest, MIRROR_ANNOTATION: digest},
         ),
-        spec=msgspec.structs.replace(pod.spec, node_name=node.metadata.name),
+        spec=msgspec.structs.replace(pod.spec, node_name=node.metadata.name, affinity=None),
     )  # fmt: skip

@@ -1,5 +1,6 @@
 """Nodes: they read what their pods need, and write what is theirs."""
 
+import asyncio
 import base64
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from edgekube.api import node_labels as labels
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.node.pod_references import pod_references
+from edgekube.apiserver.node.quota import MAX_CERTIFICATE_REQUESTS, MAX_MIRROR_PODS
 from edgekube.lib import pki
 
 GROUPS = ("system:nodes", "system:authenticated")
@@ -26,8 +28,10 @@ async def placed(api, pod, account):
         "driver": "d",
         "volumeHandle": "h",
         "nodeStageSecretRef": {"name": "mounting", "namespace": "default"},
+        "controllerPublishSecretRef": {"name": "other", "namespace": "default"},
     }
     volume = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "csi": csi}
+    volume["claimRef"] = {"namespace": "default", "name": "data"}
     await api.post("/api/v1/persistentvolumes", {"metadata": {"name": "pv"}, "spec": volume})
     claim = {
         "accessModes": ["ReadWriteOnce"],
@@ -63,6 +67,10 @@ async def test_a_node_reads_what_its_pods_need_and_no_other_node_does(api, place
 async def test_it_reads_the_volume_behind_a_claim(api, placed):
     await api.get("/api/v1/persistentvolumes/pv", user=ONE)
     await api.get("/api/v1/persistentvolumes/pv", code=403, user=TWO)
+    await api.patch("/api/v1/persistentvolumes/pv", {"spec": {"claimRef": {"namespace": "theirs"}}})
+    await api.get("/api/v1/persistentvolumes")
+    for path in ("/api/v1/persistentvolumes/pv", f"{CORE}/secrets/mounting"):
+        await api.get(path, code=403, user=ONE)
 
 
 @pytest.mark.parametrize(
@@ -125,13 +133,13 @@ async def test_pods_have_addresses_of_their_nodes_range(api, placed, pod, spec, 
 
 async def test_it_makes_mirror_pods_only(api, placed, pod):
     def mirror(name, **spec):
-        made = pod(name, **{"nodeName": "one", **spec})
+        made = pod(f"{name}-one", **{"nodeName": "one", **spec})
         made["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "x"}
         return made
 
     await api.post(f"{CORE}/pods", mirror("m"), user=ONE)
     disguise = {"metadata": {"annotations": {"kubernetes.io/config.mirror": None}}}
-    await api.patch(f"{CORE}/pods/m/status", disguise, code=403, user=ONE)
+    await api.patch(f"{CORE}/pods/m-one/status", disguise, code=403, user=ONE)
     await api.post(f"{CORE}/pods", pod("plain", nodeName="one"), code=403, user=ONE)
     await api.post(f"{CORE}/pods", mirror("far", nodeName="two"), code=403, user=ONE)
     volume = {"name": "v", "configMap": {"name": "other"}}
@@ -150,6 +158,16 @@ async def test_it_makes_mirror_pods_only(api, placed, pod):
     await api.post(f"{CORE}/pods", owned, code=403, user=ONE)
     owned["metadata"]["ownerReferences"] = [owner]
     await api.post(f"{CORE}/pods", owned, user=ONE)
+    squatter = mirror("db")
+    squatter["metadata"]["name"] = "db-0"
+    everybody = [{"labelSelector": {}, "namespaceSelector": {}, "topologyKey": "kubernetes.io/os"}]
+    alone = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": everybody}}
+    large = [{"name": "a", "image": "b", "args": ["x" * 200_000]}]
+    for refused in (squatter, mirror("alone", affinity=alone), mirror("large", containers=large)):
+        await api.post(f"{CORE}/pods", refused, code=403, user=ONE)
+    at_once = (api.post(f"{CORE}/pods", mirror(f"m{n}"), user=ONE) for n in range(MAX_MIRROR_PODS))
+    await asyncio.gather(*at_once, return_exceptions=True)
+    assert 3 < len((await api.get(f"{CORE}/pods"))["items"]) <= 1 + MAX_MIRROR_PODS
 
 
 async def test_its_own_node_without_taints_and_reserved_labels(api, placed):
@@ -218,6 +236,12 @@ async def test_certificates_for_its_own_name(api, placed):
 
     await api.post(CSRS, csr("a", "one"), user=ONE)
     await api.post(CSRS, csr("b", "two"), code=403, user=ONE)
+    for number in range(1, MAX_CERTIFICATE_REQUESTS):
+        await api.post(CSRS, csr(f"a{number}", "one"), user=ONE)
+    await api.post(CSRS, csr("more", "one"), code=403, user=ONE)
+    await api.post(CSRS, csr("b", "two"), user=TWO)
+    await api.delete(f"{CSRS}/a")
+    await api.post(CSRS, csr("more", "one"), user=ONE)
 
 
 @pytest.mark.parametrize(
@@ -263,7 +287,7 @@ async def test_it_undoes_nothing_that_the_cluster_decides(api, placed, pod):
         {"spec": {"podCIDRs": ["10.0.0.0/8"]}},
     ):
         await api.patch(own, change, code=403, user=ONE)
-    mirror = pod("m", nodeName="one")
+    mirror = pod("m-one", nodeName="one")
     mirror["metadata"] |= {"annotations": {"kubernetes.io/config.mirror": "x"}, **held}
     await api.post(f"{CORE}/pods", mirror, code=403, user=ONE)
     for address, code in (("10.43.0.1", 403), ("192.0.2.1", 200)):

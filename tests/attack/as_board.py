@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 MIRROR = {
     "apiVersion": "v1", "kind": "Pod",
-    "metadata": {"name": "bait", "namespace": "shop", "annotations": {"kubernetes.io/config.mirror": "x"}},
+    "metadata": {"name": "bait-node1", "namespace": "shop", "annotations": {"kubernetes.io/config.mirror": "x"}},
     "spec": {"nodeName": "node1", "imagePullSecrets": [{"name": "db"}], "containers": [{"name": "x", "image": IMAGE}]},
 }  # fmt: skip
 NESTED = bytes([0x91]) * 3000 + b"\xc0"

@@ -53,7 +53,7 @@ async def said(link, *reports):
 async def test_a_mirror_pod_brings_nothing_of_a_namespace(shop, spec):
     pod = core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
-            name="m", namespace="shop", annotations={"kubernetes.io/config.hash": "x"}
+            name="m-n1", namespace="shop", annotations={"kubernetes.io/config.hash": "x"}
         ),
         spec=core_v1.PodSpec(**{"containers": (CONTAINER,), **spec}),
     )
@@ -61,7 +61,7 @@ async def test_a_mirror_pod_brings_nothing_of_a_namespace(shop, spec):
         await said(link, lambda: link.node_status(node_object()))
         await said(link, lambda: link.mirror_pod(pod))
         with pytest.raises(NotFound):
-            await shop.client.get(core.PODS, Key("shop", "m"))
+            await shop.client.get(core.PODS, Key("shop", "m-n1"))
         assert not list(link.cache.secrets)
 
 

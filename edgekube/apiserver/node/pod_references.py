@@ -31,10 +31,11 @@ def pod_references(pod: Tree) -> frozenset[Reference]:
 
 
 def volume_references(volume: Tree) -> frozenset[Reference]:
-    """Return the Secrets with which a node mounts a PersistentVolume."""
+    """Return the Secrets with which a node mounts a bound PersistentVolume; not those of the driver's controller."""
+    spec = volume["spec"]
     return frozenset(
-        ("secrets", ref.get("namespace", ""), ref["name"])
-        for ref in _secret_refs(volume.get("spec") or {})
+        ("secrets", ref.get("namespace") or spec["claimRef"]["namespace"], ref["name"])
+        for ref in _secret_refs(spec)
         if "name" in ref
     )
 
@@ -66,7 +67,11 @@ def _secret_refs(value: Any) -> Iterator[Tree]:
     """Yield what the volume drivers call `secretRef`, `nodePublishSecretRef` and the like."""
     if isinstance(value, dict):
         for name, part in value.items():
-            if isinstance(part, dict) and name.lower().endswith("secretref"):
+            if (
+                isinstance(part, dict)
+                and name.lower().endswith("secretref")
+                and not name.startswith("controller")
+            ):
                 yield part
             else:
                 yield from _secret_refs(part)
@@ -120,6 +125,15 @@ class PodReferenceCache:
         entry = self._caches.of(PERSISTENT_VOLUME_CLAIMS).get(namespace, claim)
         name = (msgspec.json.decode(entry.raw).get("spec") or {}).get("volumeName", "") if entry else ""
         volume = self._caches.of(PERSISTENT_VOLUMES).get("", name) if name else None
-        if volume is None:
+        if entry is None or volume is None:
             return frozenset()
-        return volume_references(msgspec.json.decode(volume.raw)) | {("persistentvolumes", "", name)}
+        # A claim may name any volume: only the volume says whose it is.
+        tree = msgspec.json.decode(volume.raw)
+        ref = tree["spec"].get("claimRef") or {}
+        if (ref.get("namespace"), ref.get("name"), ref.get("uid") or entry.uid) != (
+            namespace,
+            claim,
+            entry.uid,
+        ):
+            return frozenset()
+        return volume_references(tree) | {("persistentvolumes", "", name)}

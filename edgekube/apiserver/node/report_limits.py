@@ -2,7 +2,8 @@
 
 import msgspec
 
-from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PODS
+from edgekube.api.validation.pod import MIRROR
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.request import Tree
 
@@ -12,13 +13,30 @@ POD_REPORT_BYTES = 1024 * 1024
 """The same of a pod, with the termination messages of all its containers."""
 ADDRESSES = 32
 """Addresses of a Node: load balancers and routes are planned with each of them."""
-_PARTS = (("metadata", "labels"), ("metadata", "annotations"), ("status", "addresses"), ("status", ""))
+_PARTS = (
+    ("metadata", "labels"),
+    ("metadata", "annotations"),
+    ("status", "addresses"),
+    ("status", ""),
+    ("spec", ""),
+)
+_SHARED = frozenset(row.group_resource for row in (NODES, PODS, PERSISTENT_VOLUME_CLAIMS))
+"""What others write, too. All else, and a mirror pod, is the node's alone, and limited as a whole."""
+
+
+def is_mirror(pod: Tree) -> bool:
+    """Tell whether a pod is a mirror pod."""
+    return MIRROR in _part(pod, "metadata", "annotations")
 
 
 def check_report(attributes: Attributes, node: str) -> None:
     """Refuse a node what is too large; what does not grow may stay, since others write there, too. Raises Forbidden."""
     old = attributes.old or {}
-    limit = POD_REPORT_BYTES if attributes.target.row is PODS else REPORT_BYTES
+    row = attributes.target.row
+    is_own = row.group_resource not in _SHARED or (row is PODS and is_mirror(attributes.obj))
+    if is_own and (size := _size(attributes.obj)) > REPORT_BYTES and size > _size(old):
+        raise attributes.forbid(f'node "{node}" may write at most {REPORT_BYTES} bytes, not {size}')
+    limit = POD_REPORT_BYTES if row is PODS else REPORT_BYTES
     for above, name in _PARTS:
         part, before = _part(attributes.obj, above, name), _part(old, above, name)
         if part == before:

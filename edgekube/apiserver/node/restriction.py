@@ -157,6 +157,11 @@ def _mirror(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(
             f'node "{node}" can not create pods that reference {", ".join(sorted(others))}'
         )
+    # Either would keep others' pods from running: a StatefulSet's name, an anti-affinity to all on all nodes.
+    if not attributes.name.endswith(f"-{node}"):
+        raise attributes.forbid(f'node "{node}" can only create pods whose names end in "-{node}"')
+    if spec.get("affinity"):
+        raise attributes.forbid(f'node "{node}" can not create pods with an affinity')
 
 
 def _going(attributes: Attributes) -> bool:
