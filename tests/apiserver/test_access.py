@@ -71,6 +71,7 @@ def bootstrap_secret(**data):
         ("abcdef.0123456789abcdef", {"expiration": "2026-01-01T00:00:01Z"}, True),
         ("abcdef.0123456789abcdef", {"expiration": "2026-01-01T00:00:00Z"}, False),
         ("abcdef.0123456789abcdef", {"expiration": "soon"}, False),
+        ("abcdef.0123456789abcdef", {"uses": "1", "used-by": "a"}, False),
         ("abcdef.0123456789abcdef", {"usage-bootstrap-authentication": "false"}, False),
     ],
 )
