@@ -9,6 +9,7 @@ from typing import Any
 from edgekube.cli.output import plain_table
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import ResourceRef, Session, open_session
+from edgekube.cli.terminal import escape_controls
 
 HIDDEN = frozenset({
     "managedFields", "resourceVersion", "uid", "generation", "selfLink", "creationTimestamp", "observedGeneration",
@@ -42,10 +43,10 @@ def run(options: argparse.Namespace) -> int:
         found = 0
         for ref in session.refs(options.what):
             for tree in _trees(session, ref, options.selector):
-                print("\n\n" * bool(found) + render(tree, ref.resource.kind), end="")
+                print("\n\n" * bool(found) + escape_controls(render(tree, ref.resource.kind)), end="")
                 if ref.resource.api_version == "v1":
                     for line in describe_related.lines_of(session, ref.resource.kind, tree):
-                        print(line)
+                        print(escape_controls(line))
                 print(_events(session, tree), end="")
                 found += 1
         if not found:

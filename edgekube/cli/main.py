@@ -14,6 +14,7 @@ from edgekube.cli.parsing import (
     add_kubeconfig_options,
     split_verb,
 )
+from edgekube.cli.terminal import escape_controls
 from edgekube.lib.errors import EdgekubeError
 
 MACHINE, OBJECTS, PODS, FLEET, OTHER = "Machines", "Objects", "Pods", "Cluster", "Other"
@@ -185,7 +186,7 @@ def main() -> None:
         for each in leaves(error):
             if not isinstance(each, EdgekubeError | OSError | UnicodeError):
                 raise
-            print(_with_hints(message_of(each)), file=sys.stderr)
+            print(escape_controls(_with_hints(message_of(each))), file=sys.stderr)
         code = 1
     sys.exit(code)
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any
 
+from edgekube.cli.terminal import escape_controls
 from edgekube.lib import yaml
 
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
@@ -61,7 +62,7 @@ def widths_of(lines: Sequence[Sequence[str]]) -> list[int]:
 
 def coloured_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Return `plain_table` with a bold header and coloured states."""
-    lines = [list(header), *map(list, rows)]
+    lines = _escaped((header, *rows))
     widths = widths_of(lines)
     codes = [[BOLD] * len(header), *([COLOURS.get(cell, "") for cell in row] for row in rows)]
     return "".join(
@@ -76,7 +77,7 @@ def coloured_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Return columns aligned by spaces as kubectl prints them."""
-    lines = [list(header), *map(list, rows)]
+    lines = _escaped((header, *rows))
     widths = widths_of(lines)
     return "".join(
         "".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() + "\n"
@@ -86,6 +87,11 @@ def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 def continued_table(lines: Sequence[Sequence[str]], widths: Sequence[int]) -> tuple[str, Sequence[int]]:
     """Return more lines below a table with columns of `widths`, and the widths from here on: columns only grow."""
+    lines = _escaped(lines)
     widths = [max(pair) for pair in zip_longest(widths, widths_of(lines), fillvalue=0)]
     padded = ("".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)) for line in lines)
     return "".join(line.rstrip() + "\n" for line in padded), widths
+
+
+def _escaped(lines: Sequence[Sequence[str]]) -> list[list[str]]:
+    return [list(map(escape_controls, line)) for line in lines]
