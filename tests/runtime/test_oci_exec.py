@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from edgekube.runtime.base import ContainerSecurityContext, ContainerSpec, ResourceLimits
+from edgekube.runtime.base import EXEC_OUTPUT_BYTES, ContainerSecurityContext, ContainerSpec, ResourceLimits
 from edgekube.runtime.podman import open_runtime
 from runtime.machine import IMAGE, make_image
 
@@ -44,6 +44,7 @@ async def test_a_probe_has_what_its_container_has_and_no_more(shell):
 
     assert await traits("self") == await traits(1)
     assert await shell("echo $WORD $PWD >/dev/stdout; ls /proc/$$/fd; true") == b"secret /bin\n0\n1\n2\n"
+    assert await shell("dd if=/dev/zero bs=65536 count=16") == bytes(EXEC_OUTPUT_BYTES)
 
 
 async def test_a_probe_that_is_given_up_leaves_no_process(shell):

@@ -13,7 +13,7 @@ import signal
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -22,6 +22,8 @@ from edgekube.runtime.base import EXEC_OUTPUT_BYTES, ContainerNotFound, ExecResu
 DRAIN_SECONDS = 0.1
 """How long output is waited for after the command's end: a child of it may keep the pipe open."""
 MAX_KILLED = 256
+DISCARD_SECONDS = 0.01
+"""Between two reads of output beyond the limit: a probe that prints without end must not keep the agent busy."""
 WITH_OOM_SCORE = ("/bin/sh", "-c", 'echo "$0" 2>/dev/null >/proc/self/oom_score_adj; exec "$@"')
 """Else the command would inherit the agent's protection from the out-of-memory killer."""
 
@@ -35,14 +37,26 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         self.output = bytearray()
         self.exited, self.closed = asyncio.Event(), asyncio.Event()
 
-    def pipe_data_received(self, _fd: int, data: bytes) -> None:
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.SubprocessTransport", transport)
+
+    def pipe_data_received(self, fd: int, data: bytes) -> None:
         self.output += data[: EXEC_OUTPUT_BYTES - len(self.output)]
+        pipe = cast("asyncio.ReadTransport", self._transport.get_pipe_transport(fd))
+        if len(self.output) >= EXEC_OUTPUT_BYTES and not pipe.is_closing():
+            pipe.pause_reading()
+            asyncio.get_running_loop().call_later(DISCARD_SECONDS, _resume, pipe)
 
     def process_exited(self) -> None:
         self.exited.set()
 
     def connection_lost(self, _error: Exception | None) -> None:
         self.closed.set()
+
+
+def _resume(pipe: asyncio.ReadTransport) -> None:
+    if not pipe.is_closing():
+        pipe.resume_reading()
 
 
 class OciExecutor:
