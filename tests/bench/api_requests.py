@@ -1,6 +1,6 @@
 """CPU time of API requests over HTTP, all in this process: creates, GETs and LISTs of pods, and a scrape of /metrics.
 
-python tests/bench/requests.py [pods]
+python tests/bench/api_requests.py [pods]
 """
 
 import asyncio
