@@ -36,7 +36,7 @@ e2e: $(VENV)/test.stamp
 	$(BIN)/pytest -m e2e --numprocesses $(JOBS) --dist loadgroup --no-loadscope-reorder
 
 search: $(VENV)/test.stamp
-	HYPOTHESIS_PROFILE=search $(BIN)/pytest -m "not e2e" --timeout 900 tests/api tests/control tests/controllers tests/contract tests/fuzz tests/node tests/proxy tests/scheduler tests/transport/test_coap.py
+	HYPOTHESIS_PROFILE=search $(BIN)/pytest -m "not e2e" -k "hypothesis or fuzz" --timeout 900 --numprocesses auto --dist worksteal
 
 # Attacks on a lab and on its parts, by a stolen board, a pod, a user and a stranger; prints what got through.
 attack: $(VENV)/test.stamp
