@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import signal
@@ -80,6 +81,9 @@ def run(options: AgentOptions) -> int:
     _protect(options.node.oom_score_adj)
     open_files.raise_limit()
     single_heap.share_between_threads()
+    # Modules stay: walking them would hold up the loop at every full collection, which netlink messages cause.
+    gc.collect()
+    gc.freeze()
     asyncio.run(_until_signalled(options, paths, member, notifier))
     leave_if_copied(options, paths)
     return 0
