@@ -63,6 +63,11 @@ ansible-lint: $(VENV)/test.stamp
 	$(BIN)/ansible-galaxy collection install --offline --force ./ansible
 	cd ansible && ansible-lint
 
+# Health and devices of boards as a real kernel shows them, in a virtual machine with a failing drive.
+.PHONY: hardware
+hardware: $(VENV)/test.stamp
+	VM_MEMORY=1024 $(BIN)/python tests/board/on_kernel.py
+
 # Ten applications as they are written for k3s; then a NAS (NFS, SMB, iSCSI) in a virtual machine.
 .PHONY: homelab
 homelab: $(VENV)/test.stamp
@@ -97,7 +102,7 @@ masters: $(VENV)/test.stamp
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters fleet fleet-servers day homelab dashboards boards-all services conformance bench SKIP=none
+	$(MAKE) --keep-going test search attack masters fleet fleet-servers day homelab dashboards boards-all services hardware conformance bench SKIP=none
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

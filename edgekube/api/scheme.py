@@ -22,6 +22,7 @@ from edgekube.api.kinds import (
     node_v1,
     policy_v1,
     rbac_v1,
+    resource_v1,
     scheduling_v1,
     storage_v1,
 )
@@ -43,6 +44,7 @@ BUILT_IN: tuple[AnyResource, ...] = (
     *storage_v1.RESOURCES,
     *scheduling_v1.RESOURCES,
     *node_v1.RESOURCES,
+    *resource_v1.RESOURCES,
     *admissionregistration_v1.RESOURCES,
     *apiextensions_v1.RESOURCES,
     *apiregistration_v1.RESOURCES,

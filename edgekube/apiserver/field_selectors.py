@@ -37,6 +37,7 @@ FIELDS: Mapping[str, Paths] = {
     "replicasets.apps": _paths("status.replicas"),
     "replicationcontrollers": _paths("status.replicas"),
     "jobs.batch": {"status.successful": ("status", "succeeded")},
+    "resourceslices.resource.k8s.io": _paths("spec.nodeName", "spec.driver", "spec.pool.name"),
     "certificatesigningrequests.certificates.k8s.io": _paths("spec.signerName"),
 }  # fmt: skip
 FALLBACK_FIELDS: Mapping[tuple[str, str], str] = {("events", "source"): "reportingComponent"}

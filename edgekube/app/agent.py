@@ -23,6 +23,8 @@ from edgekube.app.service_notify import ServiceNotifier
 from edgekube.board.checks.system import SERVER_TIME_MARKER
 from edgekube.board.clock import LinuxClock
 from edgekube.board.linux import LinuxBoard
+from edgekube.board.system_files import SystemFiles
+from edgekube.lib.aio import keep_running
 from edgekube.lib.errors import EdgekubeError
 from edgekube.network.announce import AddressAnnouncer
 from edgekube.network.neighbour_socket import dual_stack_socket
@@ -32,6 +34,7 @@ from edgekube.network.nftables.ruleset_events import RulesetMonitor
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
 from edgekube.node.config import KubeletConfig
+from edgekube.node.hardware import HardwareMonitor
 from edgekube.node.kubelet import Kubelet
 from edgekube.node.link.link import NodeLink
 from edgekube.node.node_address import AddressPreference
@@ -50,7 +53,7 @@ from edgekube.proxy.services import ServiceProxy
 from edgekube.runtime.podman.runtime import open_runtime
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.transport.base import Message
-from edgekube.transport.mqtt import open_transport
+from edgekube.transport.mqtt import MqttTransport, open_transport
 from edgekube.transport.options import TransportOptions
 from edgekube.transport.topics import Topics
 
@@ -177,14 +180,12 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         if not options.runtime:
             group.create_task(service.run(), name="podman")
             await service.ready()
-        search = ServerSearch(
-            options, transport, found=lambda now: brokers.set_joined(_brokers(options, now))
-        )
-        group.create_task(search.run(), name="server-search")
+        group.create_task(_server_search(options, transport, brokers).run(), name="server-search")
         group.create_task(stop_when_refused(link.refused, paths, agent=itself), name="duplicate")
         group.create_task(link.run(), name="link")
         group.create_task(nodecertificate.keep(link, paths), name="certificate")
         group.create_task(kubelet.run(), name="kubelet")
+        group.create_task(_watch_hardware(options, kubelet), name="hardware")
         group.create_task(network.follow_address(kubelet, transport), name="address")
         await network.open()
         group.create_task(network.follow_nodes(kubelet), name="routes")
@@ -201,6 +202,21 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         )
         group.create_task(announcer.run(), name="announcer")
         group.create_task(ServiceAddressAnnouncer(link.cache, announcer, name).run(), name="announced")
+
+
+def _server_search(options: AgentOptions, transport: MqttTransport, brokers: BrokerList) -> ServerSearch:
+    return ServerSearch(options, transport, found=lambda now: brokers.set_joined(_brokers(options, now)))
+
+
+async def _watch_hardware(options: AgentOptions, kubelet: Kubelet) -> None:
+    """Run the monitor; its first look comes before the kubelet's loops begin."""
+    monitor = HardwareMonitor(
+        SystemFiles(Path("/")),
+        options.data_dir.resolve(),
+        devices=kubelet.devices,
+        report=kubelet.set_hardware,
+    )
+    await keep_running(monitor.run, "hardware")
 
 
 async def _farewell(

@@ -25,7 +25,6 @@ GPUS: Mapping[str, str] = {
     "amdgpu": "amd",
 }
 """Kernel driver (its first word) to label value, the preferred one first: a Pi has both v3d and vc4."""
-CAMERAS = re.compile(r"unicam|rp1-cfe|camera|webcam|csi", re.IGNORECASE)
 LABEL_VALUE_LENGTH = 63
 
 
@@ -91,7 +90,6 @@ def labels(files: SystemFiles, model: str) -> Mapping[str, str]:
         BOARD_MODEL: label_value(model),
         "edgekube.io/storage": storage(files),
         "edgekube.io/gpu": gpu(files),
-        "edgekube.io/camera": "true" if has_camera(files) else "",
         "edgekube.io/rtc": "true" if files.glob("/sys/class/rtc/rtc*") else "false",
     }
     return {key: value for key, value in found.items() if value}
@@ -105,8 +103,11 @@ def label_value(text: str) -> str:
 def storage(files: SystemFiles) -> str:
     """Return sd, emmc, nvme, ssd or hdd for the disk "/" is on; "" if it cannot be told."""
     disk = root_disk(files)
-    if disk is None:
-        return ""
+    return disk_kind(disk) if disk else ""
+
+
+def disk_kind(disk: Path) -> str:
+    """Return sd, emmc, nvme, ssd or hdd for a disk's /sys folder; "" if it cannot be told."""
     if disk.name.startswith("nvme"):
         return "nvme"
     if disk.name.startswith("mmcblk"):
@@ -143,12 +144,3 @@ def gpu(files: SystemFiles) -> str:
     if files.exists("/dev/mali0"):
         drivers.add("mali")
     return next((label for driver, label in GPUS.items() if driver in drivers), "")
-
-
-def has_camera(files: SystemFiles) -> bool:
-    """Tell whether a video device is a camera (a Pi's codecs and ISP are video devices, too)."""
-    folders = files.glob("/sys/class/video4linux/video*")
-    return any(
-        CAMERAS.search(read(folder / "name")) or "DRIVER=uvcvideo" in read(folder / "device" / "uevent")
-        for folder in folders
-    )

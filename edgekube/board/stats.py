@@ -10,7 +10,11 @@ import psutil
 from edgekube.board.base import BoardStats
 from edgekube.board.system_files import SystemFiles, read
 
-THROTTLED = "/sys/devices/platform/soc/soc:firmware/get_throttled"
+THROTTLED = (
+    "/sys/devices/platform/soc/soc:firmware/get_throttled",
+    "/sys/devices/platform/soc@107c000000/soc@107c000000:firmware/get_throttled",
+    "/sys/devices/platform/firmware/get_throttled",
+)
 UNDERVOLTAGE_BIT = 0x1
 THROTTLED_BITS = 0xE
 """Bits of the Pi firmware's word: frequency capped, throttled, soft temperature limit, now."""
@@ -117,7 +121,7 @@ def _is_cpu_sensor(name: str) -> bool:
 
 def throttled_word(files: SystemFiles) -> int:
     """Return the Pi firmware's word, 0 elsewhere."""
-    text = files.text(THROTTLED)
+    text = files.first(*THROTTLED)
     try:
         return int(text, 16) if text else 0
     except ValueError:

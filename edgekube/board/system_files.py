@@ -29,6 +29,13 @@ class SystemFiles:
         """Tell whether the file exists."""
         return self.path(name).exists()
 
+    def modified_ns(self, name: str) -> int:
+        """Return when a file was last changed, Unix nanoseconds; 0 if there is none."""
+        try:
+            return self.path(name).stat().st_mtime_ns
+        except OSError:
+            return 0
+
     def glob(self, pattern: str) -> list[Path]:
         """Return the paths that match, sorted."""
         return sorted(self.root.glob(pattern.lstrip("/")))
@@ -45,3 +52,11 @@ def read(path: Path) -> str:
         return path.read_text(errors="replace").strip("\0 \t\r\n")
     except OSError:
         return ""
+
+
+def read_number(path: Path) -> int:
+    """Return a file's decimal or 0x… number, 0 if it has none."""
+    try:
+        return int(read(path), 0)
+    except ValueError:
+        return 0

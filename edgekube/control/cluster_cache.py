@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1, storage_v1
 from edgekube.control.network_policy import PeerSlice
 from edgekube.control.object_cache import ObjectCache
+from edgekube.control.resource_claims import ClaimedDevices
 
 
 @dataclass(slots=True)
@@ -26,6 +27,7 @@ class ClusterCache:
     attachments: ObjectCache[storage_v1.VolumeAttachment] = field(default_factory=ObjectCache)
     """Those of this node's pods' CSI volumes."""
     csi_drivers: ObjectCache[storage_v1.CSIDriver] = field(default_factory=ObjectCache)
+    resource_claims: ObjectCache[ClaimedDevices] = field(default_factory=ObjectCache)
     nodes: ObjectCache[core_v1.Node] = field(default_factory=ObjectCache)
     runtime_classes: ObjectCache[node_v1.RuntimeClass] = field(default_factory=ObjectCache)
     services: ObjectCache[core_v1.Service] = field(default_factory=ObjectCache)

@@ -10,6 +10,7 @@ from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.kinds import node_v1 as node_kinds
 from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
 from edgekube.api.resource import AnyResource, Key, Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.csi import attachable, attachment_name
@@ -54,7 +55,7 @@ RESEND_SECONDS, MAX_RESEND_SECONDS = 1.0, 60.0
 """Seconds until something is sent again that the broker did not acknowledge: the first time, and at most."""
 PER_NODE_RESOURCES: tuple[AnyResource, ...] = (
     core.PODS, core.CONFIG_MAPS, core.SECRETS, core.PERSISTENT_VOLUME_CLAIMS, core.PERSISTENT_VOLUMES,
-    networking.NETWORK_POLICIES, core.NAMESPACES, storage.VOLUME_ATTACHMENTS,
+    networking.NETWORK_POLICIES, core.NAMESPACES, RESOURCE_CLAIMS, storage.VOLUME_ATTACHMENTS,
 )  # fmt: skip
 BROADCAST_RESOURCES: tuple[AnyResource, ...] = (
     core.SERVICES, discovery.ENDPOINT_SLICES, core.NODES, node_kinds.RUNTIME_CLASSES, storage.CSI_DRIVERS,

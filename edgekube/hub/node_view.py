@@ -12,8 +12,10 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.devices import INVENTORY_ANNOTATION
 from edgekube.api.resource import Object
-from edgekube.api.types import core_v1, meta_v1, networking_v1
+from edgekube.api.types import core_v1, meta_v1, networking_v1, resource_v1
+from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
 from edgekube.control.taints import TO_BE_DELETED
 from edgekube.hub.object_refs import CLAIMS, NAMESPACES, PODS, POLICIES, VOLUMES, ObjectRef
 from edgekube.transport.wire import ObjectDelta
@@ -48,7 +50,9 @@ def _node(node: core_v1.Node) -> core_v1.Node:
             name=meta.name,
             uid=meta.uid,
             labels=meta.labels,
-            annotations=meta.annotations,
+            annotations={
+                name: text for name, text in meta.annotations.items() if name != INVENTORY_ANNOTATION
+            },
             creation_timestamp=meta.creation_timestamp,
             deletion_timestamp=meta.deletion_timestamp,
             resource_version=meta.resource_version,
@@ -81,7 +85,26 @@ def _namespace(space: core_v1.Namespace) -> core_v1.Namespace:
     return core_v1.Namespace(metadata=kept)
 
 
-SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {NODES: _node, POLICIES: _policy, NAMESPACES: _namespace}
+def _resource_claim(claim: resource_v1.ResourceClaim) -> ClaimedDevices:
+    """Return which devices of which node are whose."""
+    meta, allocation = claim.metadata, claim.status.allocation
+    results = allocation.devices.results if allocation and allocation.devices else ()
+    return ClaimedDevices(
+        metadata=meta_v1.ObjectMeta(
+            name=meta.name, namespace=meta.namespace, uid=meta.uid, resource_version=meta.resource_version
+        ),
+        devices=tuple((each.request, each.device) for each in results),
+        node=results[0].pool if results else "",
+        reserved_for=tuple(each.uid for each in claim.status.reserved_for),
+    )
+
+
+SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
+    NODES: _node,
+    POLICIES: _policy,
+    NAMESPACES: _namespace,
+    RESOURCE_CLAIMS_PATH: _resource_claim,
+}
 """Path → what is sent instead of the object."""
 VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     PODS: _pod, CLAIMS: lambda claim: replace(claim, status=None), VOLUMES: lambda volume: replace(volume, status=None),

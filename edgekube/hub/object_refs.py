@@ -7,14 +7,15 @@ from edgekube.api.resource import AnyResource
 from edgekube.api.types import core_v1
 from edgekube.control.network_policy import PEER_SLICES_PATH
 from edgekube.control.persistent_volumes import pod_claims
+from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, pod_resource_claims
 
 CONFIG_MAPS, SECRETS, PODS = "v1/configmaps", "v1/secrets", "v1/pods"
 CLAIMS, VOLUMES = "v1/persistentvolumeclaims", "v1/persistentvolumes"
 POLICIES, NAMESPACES = "networking.k8s.io/v1/networkpolicies", "v1/namespaces"
 ATTACHMENTS = "storage.k8s.io/v1/volumeattachments"
 PER_NODE = frozenset(
-    {ATTACHMENTS, CONFIG_MAPS, SECRETS, PODS, CLAIMS, VOLUMES, POLICIES, NAMESPACES, PEER_SLICES_PATH}
-)
+    {ATTACHMENTS, CONFIG_MAPS, SECRETS, PODS, CLAIMS, VOLUMES, POLICIES, NAMESPACES, PEER_SLICES_PATH, RESOURCE_CLAIMS_PATH}
+)  # fmt: skip
 """Paths that go to single nodes; the others are for all."""
 
 
@@ -38,8 +39,13 @@ def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
     """Return the ConfigMaps and Secrets a pod names anywhere, and its claims."""
     namespace = pod.metadata.namespace
     claims = (ObjectRef(CLAIMS, *key) for key, _ in pod_claims(pod))
+    devices = (ObjectRef(RESOURCE_CLAIMS_PATH, *key) for key in pod_resource_claims(pod).values())
     return frozenset(
-        (*(ObjectRef(path, namespace, name) for path, name in _spec_references(pod.spec) if name), *claims)
+        (
+            *(ObjectRef(path, namespace, name) for path, name in _spec_references(pod.spec) if name),
+            *claims,
+            *devices,
+        )
     )
 
 

@@ -14,8 +14,10 @@ import msgspec
 
 from edgekube.api import quantity
 from edgekube.api.types import core_v1
+from edgekube.control.resource_claims import KIND_OF_RESOURCE
 from edgekube.lib.files import write_changed
 from edgekube.node.config import KubeletConfig
+from edgekube.node.container_claims import NO_CLAIMS, ContainerClaims
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.pod.spec import is_sidecar
 from edgekube.node.pod_folder import PodFolder
@@ -39,6 +41,8 @@ class DeviceAllocation:
     devices: tuple[Device, ...] = ()
     mounts: tuple[Mount, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
+    groups: tuple[int, ...] = ()
+    """Supplementary groups, which may open the devices."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +74,8 @@ class DeviceManager:
             set(self._file.read_text(errors="replace").split()) if self._file.exists() else set()
         )
         self._lock = asyncio.Lock()
+        self.prepare_claimed: Callable[[Mapping[str, str]], DeviceAllocation] | None = None
+        """Returns what a container gets for `ContainerClaims.claimed`; raises DeviceError."""
 
     def offer(self, resource: str, offer: DeviceOffer) -> None:
         """Replace the devices of an extended resource."""
@@ -95,24 +101,44 @@ class DeviceManager:
         offered = {name: quantity.canonical(str(count(offer))) for name, offer in self._offers.items()}
         return dict.fromkeys(self._resources, "0") | offered
 
-    async def allocate(self, pod: core_v1.Pod, container: core_v1.Container) -> DeviceAllocation:
-        """Return the devices that a container's limits ask for, if possible those it had. Raises DeviceError, OSError."""
+    async def allocate(
+        self, pod: core_v1.Pod, container: core_v1.Container, *, claims: ContainerClaims = NO_CLAIMS
+    ) -> DeviceAllocation:
+        """Return the devices that a container's claims and limits ask for, if possible those it had. Raises DeviceError, OSError."""
         limits = container.resources.limits if container.resources else {}
-        parts = []
-        for resource in sorted(self._resources.intersection(limits)):
+        parts = [await self._claimed(claims.claimed)] if claims.claimed else []
+        for resource in sorted(self._resources.union(KIND_OF_RESOURCE).intersection(limits)):
             if count := quantity.value(limits[resource]):
                 async with self._lock:
                     ids = await asyncio.to_thread(
-                        self._assign, pod, container.name, resource=resource, count=count
+                        self._assign, pod, container.name, resource=resource, count=count, claims=claims
                     )
                 parts.append(await self._offers[resource].allocate(ids))
         return DeviceAllocation(
             devices=tuple(device for part in parts for device in part.devices),
             mounts=tuple(mount for part in parts for mount in part.mounts),
             env={name: value for part in parts for name, value in part.env.items()},
+            groups=tuple(group for part in parts for group in part.groups),
         )
 
-    def _assign(self, pod: core_v1.Pod, container: str, *, resource: str, count: int) -> tuple[str, ...]:
+    async def _claimed(self, names: Mapping[str, str]) -> DeviceAllocation:
+        if self.prepare_claimed is None:
+            raise DeviceError("this node has no devices for resource claims")
+        async with self._lock:
+            # A pod that came past the scheduler may have taken one by its limits.
+            taken = await asyncio.to_thread(self._all_assigned)
+        if used := taken.intersection(names.values()):
+            raise DeviceError(f"device {min(used)} is in use by another container; waiting for it")
+        return self.prepare_claimed(names)
+
+    def _all_assigned(self) -> set[str]:
+        found = (_read(PodFolder(folder).volume(ASSIGNED)) for folder in self._pods.iterdir())
+        own = (pod.get(resource, {}) for pod in found for resource in KIND_OF_RESOURCE)
+        return {each for containers in own for ids in containers.values() for each in ids}
+
+    def _assign(
+        self, pod: core_v1.Pod, container: str, *, resource: str, count: int, claims: ContainerClaims
+    ) -> tuple[str, ...]:
         file = PodFolder.of(self._pods, pod).volume(ASSIGNED)
         others = {PodFolder(folder).volume(ASSIGNED) for folder in self._pods.iterdir()} - {file}
         taken = {each for other in others for ids in _read(other).get(resource, {}).values() for each in ids}
@@ -126,7 +152,10 @@ class DeviceManager:
             (preferred.extend if name in passing | mains else taken.update)(ids)
         offer = self._offers.get(resource)
         own[container] = choose_devices(
-            offer.healthy if offer else (), count, taken=taken, preferred=preferred
+            offer.healthy if offer else (),
+            count,
+            taken=taken | claims.reserved,
+            preferred=(*claims.preferred, *preferred),
         )
         if len(own[container]) < count:
             raise DeviceError(

@@ -29,7 +29,7 @@ from edgekube.node.container_gc import ContainerGc
 from edgekube.node.devices import DeviceManager
 from edgekube.node.eviction.manager import EvictionManager
 from edgekube.node.image_gc import ImageGc
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.kubelet_context import HardwareStatus, KubeletContext
 from edgekube.node.log.files import Rotation
 from edgekube.node.node_images import NodeImages
 from edgekube.node.orphans import OrphanCleaner
@@ -127,6 +127,16 @@ class Kubelet:
         for worker in self._workers.values():
             worker.wake()
 
+    def set_hardware(self, status: HardwareStatus) -> None:
+        """Report the board's health and devices; new figures alone wait for the next stats summary."""
+        before, self._context.hardware = self._context.hardware, status
+        if before._replace(figures=status.figures) == status:
+            return
+        self._node_status.look()
+        for kind, (is_true, reason, message) in status.conditions.items():
+            if is_true != before.conditions.get(kind, (False,))[0]:
+                self._context.tell(reason, message if is_true else f"{kind} has ended", warning=is_true)
+
     def set_network_problem(self, problem: str) -> None:
         """Say in the node's conditions and in an event why others do not reach its pods; "": they do."""
         self._context.network_problem = problem
@@ -148,6 +158,7 @@ class Kubelet:
             group.create_task(self._static.run(), name="static-pods")
             self._cache.pods.subscribe(self._bound_changed)
             self._cache.config_maps.subscribe(self._config_map_changed)
+            self._cache.resource_claims.subscribe(lambda _old, _new: self._plugins_changed())
             self._cache.secrets.subscribe(self._secret_changed)
             for storage in (self._cache.csi_drivers, self._cache.attachments):
                 storage.subscribe(lambda _old, _new: self._plugins_changed())

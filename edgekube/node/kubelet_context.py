@@ -1,8 +1,9 @@
 """Dependencies that all parts of the kubelet share."""
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
@@ -32,6 +33,16 @@ def _none(_key: object) -> None:
     return None
 
 
+class HardwareStatus(NamedTuple):
+    """What the Node and its stats summary say of the board's health and devices."""
+
+    conditions: Mapping[str, tuple[bool, str, str]] = {}
+    """Status, reason and message by type."""
+    figures: Mapping[str, float] = {}
+    labels: Mapping[str, str] = {}
+    annotations: Mapping[str, str] = {}
+
+
 @dataclass(slots=True)
 class KubeletContext:
     """Configuration, caches, runtime and managers of this node."""
@@ -57,6 +68,7 @@ class KubeletContext:
     """None until the node's pod CIDR is known."""
     memory_cgroup_problem: str = ""
     """Why memory limits cannot be set until the next boot; "": they can."""
+    hardware: HardwareStatus = field(default_factory=HardwareStatus)
     network_problem: str = ""
     """Why other nodes do not reach this node's pods; "": they do."""
     allocatable: Callable[[], dict[str, str]] = dict

@@ -91,7 +91,7 @@ class StatsLoop:
                 "usageBytes": usage.memory_used,
                 "workingSetBytes": usage.memory_working_set,
             },
-            "board": {"temperatureCelsius": usage.temperature},
+            "board": {"temperatureCelsius": usage.temperature, **self._context.hardware.figures},
             "network": {"time": time, "rxBytes": usage.received_bytes, "txBytes": usage.sent_bytes},
             "fs": {
                 "time": time,

@@ -177,6 +177,7 @@ class NodeStatusLoop:
         known = self._known()
         return {
             **(known.metadata.labels if known else {}),
+            **self._context.hardware.labels,
             **node_labels(self._context.facts, self._context.config),
         }
 
@@ -262,6 +263,7 @@ class NodeStatusLoop:
         self._allocatable = self._of(capacity)
         verdicts = pressures(self._true()) | {
             **check_verdicts(self._board.condition_failures()),
+            **host.hardware.conditions,
             "Ready": readiness(self._runtime, network=host.network is not None, trouble=self.trouble),
             "NetworkUnavailable": connectivity(host.network_problem),
         }
@@ -286,8 +288,8 @@ class NodeStatusLoop:
             volumes_in_use=host.volumes.in_use(),
         )
         meta = meta_v1.ObjectMeta(
-            name=config.node_name, labels=host.plugins.labels() | node_labels(host.facts, config),
-            annotations={STORAGE_PATH: str(config.data_dir / "storage"), **host.plugins.annotations()},
+            name=config.node_name, labels={**host.plugins.labels(), **host.hardware.labels} | node_labels(host.facts, config),
+            annotations={STORAGE_PATH: str(config.data_dir / "storage"), **host.plugins.annotations(), **host.hardware.annotations},
         )  # fmt: skip
         taints = tuple(
             core_v1.Taint(key=key, value=value, effect=effect) for key, value, effect in config.taints

@@ -7,6 +7,7 @@ import msgspec
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, storage_v1
+from edgekube.scheduler.devices.state import DeviceState
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot, Storage, pod_info, updated_pod_info
 
 TERMINATED_PHASES = ("Succeeded", "Failed")
@@ -27,6 +28,7 @@ class SchedulerCache:
         self.claims: dict[Key, core_v1.PersistentVolumeClaim] = {}
         self.volumes: dict[str, core_v1.PersistentVolume] = {}
         self.classes: dict[str, storage_v1.StorageClass] = {}
+        self.devices = DeviceState()
         self.storage = Storage(self.claims, self.volumes, self.classes)
 
     def __len__(self) -> int:
@@ -35,7 +37,7 @@ class SchedulerCache:
     def snapshot(self) -> Snapshot:
         """Return the current state; valid until the next update."""
         nominated = {name: tuple(pods.values()) for name, pods in self._nominated.items()}
-        return Snapshot(self._order, self.namespaces, self.storage, nominated, self._images)
+        return Snapshot(self._order, self.namespaces, self.storage, nominated, self._images, self.devices)
 
     def node(self, name: str) -> NodeInfo | None:
         """Return one node."""

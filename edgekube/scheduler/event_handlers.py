@@ -2,8 +2,11 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
+from typing import Any
 
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds import resource_v1 as resource
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.node_conditions import lacks_memory_cgroup
 from edgekube.api.resource import key_of
@@ -35,6 +38,9 @@ class EventHandlers:
             (informers.of(core.PERSISTENT_VOLUME_CLAIMS), self._claim),
             (informers.of(core.PERSISTENT_VOLUMES), self._volume),
             (informers.of(storage.STORAGE_CLASSES), self._class),
+            (informers.of(resource.DEVICE_CLASSES), partial(self._devices, cache.devices.class_changed)),
+            (informers.of(resource.RESOURCE_SLICES), partial(self._devices, cache.devices.slice_changed)),
+            (informers.of(resource.RESOURCE_CLAIMS), partial(self._devices, cache.devices.claim_changed)),
             (informers.of(core.PODS), self._pod),
         )
 
@@ -90,6 +96,10 @@ class EventHandlers:
         elif old is not None:
             self._cache.classes.pop(old.metadata.name, None)
         self._storage()
+
+    def _devices(self, follow: Callable[[Any, Any], None], old: object, new: object) -> None:
+        follow(old, new)
+        self._queue.on_cluster_event(ClusterEvent.DEVICES)
 
     def _storage(self) -> None:
         self.storage_changed.set()

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from edgekube.api.quantity import milli, value
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, storage_v1
+from edgekube.scheduler.devices.state import DeviceState
 from edgekube.scheduler.pod_resize import effective_spec
 
 Resources = Mapping[str, int]
@@ -246,6 +247,7 @@ class Snapshot:
     """Pods nominated to a node, by node name."""
     images: Mapping[str, int] = field(default_factory=dict)
     """Number of nodes that have an image, by image name."""
+    devices: DeviceState = field(default_factory=DeviceState)
 
     def pods_with_anti_affinity(self) -> Iterable[tuple[NodeInfo, PodInfo]]:
         """Yield pods with required anti-affinity, with their nodes."""

@@ -11,6 +11,7 @@ from enum import Enum
 from importlib.metadata import entry_points
 
 from edgekube.scheduler import filters, inter_pod_affinity, pod_topology_spread, scores, volume_filters
+from edgekube.scheduler.devices.claim_filter import dynamic_resources
 from edgekube.scheduler.filters import PreFilter
 from edgekube.scheduler.scores import PreScore
 
@@ -28,6 +29,7 @@ class ClusterEvent(Enum):
     NODE_LABELS = "node labels changed"
     NODE_TAINTS = "node taints changed"
     STORAGE = "a claim, volume or storage class changed"
+    DEVICES = "a resource claim, resource slice or device class changed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +97,7 @@ FILTERS: tuple[FilterPlugin, ...] = (
     FilterPlugin("VolumeZone", volume_filters.volume_zone, _ADDED | {ClusterEvent.NODE_LABELS, ClusterEvent.STORAGE}),
     FilterPlugin("PodTopologySpread", pod_topology_spread.topology_spread, _PODS | {ClusterEvent.NODE_TAINTS}, unresolvable=False, cluster_wide=True),
     FilterPlugin("InterPodAffinity", inter_pod_affinity.inter_pod_affinity, _PODS, unresolvable=False, cluster_wide=True),
+    FilterPlugin("DynamicResources", dynamic_resources, _ADDED | {ClusterEvent.DEVICES}, unresolvable=False),
 )  # fmt: skip
 
 SCORES: tuple[ScorePlugin, ...] = (

@@ -13,7 +13,10 @@ from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
 from edgekube.control.clock import Clock, format_time
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
+from edgekube.control.resource_claims import are_claims_generated, pod_resource_claims
 from edgekube.scheduler.cache import SchedulerCache
+from edgekube.scheduler.devices.allocator import AllocationError
+from edgekube.scheduler.devices.binder import ClaimBinder
 from edgekube.scheduler.equivalence_cache import EquivalenceCache
 from edgekube.scheduler.event_handlers import EventHandlers
 from edgekube.scheduler.node_info import PodInfo
@@ -55,6 +58,7 @@ class Scheduler:
         self._memory = EquivalenceCache()
         self._follower = EventHandlers(informers, self.cache, self.queue, self._ours)
         self._binder = VolumeBinder(client, self.cache, self.queue, self._follower.storage_changed)
+        self._claims = ClaimBinder(client, informers, state=self.cache.devices, queue=self.queue)
         self._preemptors = {
             name: Preemptor(client, informers, self.cache, clock=clock, events=events)
             for name, events in self._events.items()
@@ -92,6 +96,8 @@ class Scheduler:
                 else VolumeBindings()
             )
             self.cache.assume(pod, found.node)
+            if pod_resource_claims(pod.pod) and not await self._reserve_claims(pod, found):
+                return
             if wanted:
                 # Making a volume may take minutes, which must not hold up the others.
                 group.create_task(self._bind_volumes(pod, found, wanted), name=f"volumes-{pod.key}")
@@ -105,6 +111,15 @@ class Scheduler:
             self._failed(pod)
         finally:
             self._slots.release()
+
+    async def _reserve_claims(self, pod: PodInfo, found: ScheduleResult) -> bool:
+        try:
+            await self._claims.reserve(pod, found.node)
+        except (AllocationError, StatusError, Unreachable) as error:
+            self._failed(pod)
+            self._events[_profile(pod)].warning(pod.pod, "FailedScheduling", f"allocating devices: {error}")
+            return False
+        return True
 
     async def _bind_volumes(self, pod: PodInfo, found: ScheduleResult, wanted: VolumeBindings) -> None:
         try:
@@ -142,6 +157,7 @@ class Scheduler:
         message, preemption = preemptor.find_preemption(pod, why, self._profiles[name])
         # First asleep, then the victims go: their going must wake it.
         self.queue.mark_unschedulable(pod.uid, why.plugins)
+        await self._claims.release(pod)
         if preemption is not None:
             await preemptor.preempt(pod, preemption)
         self._events[name].warning(pod.pod, "FailedScheduling", message)
@@ -170,11 +186,12 @@ class Scheduler:
             )
 
     def _ours(self, pod: core_v1.Pod) -> bool:
-        """Tell whether to schedule this pod: our schedulerName, no scheduling gates, not terminating."""
+        """Tell whether to schedule this pod: our schedulerName, no scheduling gates, its claims made, not terminating."""
         return (
             (pod.spec.scheduler_name or DEFAULT_SCHEDULER) in self._profiles
             and not pod.spec.scheduling_gates
             and not pod.metadata.deletion_timestamp
+            and are_claims_generated(pod)
         )
 
 

@@ -21,7 +21,7 @@ _SMALL, _LARGE = 23 * _MIB, 1000 * _MIB
 
 CONDITION_PENALTIES: Mapping[str, float] = MappingProxyType({
     "UnderVoltage": 60.0, "Throttled": 40.0, "HighTemperature": 30.0, "MemoryPressure": 60.0, "DiskPressure": 60.0,
-    "PIDPressure": 60.0, "FlashWorn": 50.0,
+    "PIDPressure": 60.0, "FlashWorn": 50.0, "DiskErrors": 80.0, "SlowDisk": 20.0, "WeakWifi": 20.0,
 })  # fmt: skip
 """Points that a true node condition takes off the score."""
 

@@ -53,7 +53,7 @@ class Site(LabCluster):
         self.lab._machines.start(machine, tuple(programs.items()) or IDLE)
         self.lab.plug(machine)
 
-    def boot_agent(self, machine, *flags, serial="0"):
+    def boot_agent(self, machine, *flags, serial="0", prelude=WITH_SERIAL):
         self.lab._place_images(self.card(machine).root / "images")
         own = (
             "--data-dir",
@@ -62,7 +62,7 @@ class Site(LabCluster):
             self.lab._machines.cgroup(machine),
         )
         self.boot(
-            machine, agent=("sh", "-ec", WITH_SERIAL, serial, *PROGRAM, "agent", *own, *SHARED_DISK, *flags)
+            machine, agent=("sh", "-ec", prelude, serial, *PROGRAM, "agent", *own, *SHARED_DISK, *flags)
         )
         return self.card(machine)
 

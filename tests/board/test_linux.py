@@ -35,7 +35,6 @@ def test_a_pi_4(tmp_path):
         "edgekube.io/model": "raspberry-pi-4-model-b-rev-1.5",
         "edgekube.io/storage": "sd",
         "edgekube.io/gpu": "v3d",
-        "edgekube.io/camera": "true",
         "edgekube.io/rtc": "false",
     }
     usage = board(tmp_path).stats()

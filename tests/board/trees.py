@@ -109,3 +109,23 @@ def pi_without_memory(root: Path) -> Path:
     pi4(root)
     write(root, {"sys/fs/cgroup/cgroup.controllers": "cpuset cpu io pids\n"})
     return root
+
+
+def plug(
+    root: Path, port: str, node: str, *, ids: str = "046d:0825", serial: str = "", index: int = 0
+) -> None:
+    """Plug a USB camera (`node` is videoN) or serial adapter (ttyUSBN) into a port such as 1-1.2."""
+    usb, kind = f"sys/devices/usb1/{port}", "video4linux" if node.startswith("video") else "tty"
+    folder = f"{usb}/{port}:1.0/{kind}/{node}"
+    said = {"idVendor": ids[:4], "idProduct": ids[5:], "serial": serial, "product": "Gadget"}
+    write(root, {f"{usb}/{name}": text for name, text in said.items()})
+    write(root, {f"{folder}/index": str(index), f"{folder}/device/uevent": ""})
+    (root / "sys/class" / kind).mkdir(parents=True, exist_ok=True)
+    (root / "sys/class" / kind / node).symlink_to(root / folder)
+    write(root, {f"dev/{node}": "", "sys/kernel/uevent_seqnum": f"add {port} {node}"})
+
+
+def unplug(root: Path, node: str) -> None:
+    for file in (root / "dev" / node, *root.glob(f"sys/class/*/{node}")):
+        file.unlink()
+    write(root, {"sys/kernel/uevent_seqnum": f"remove {node}"})

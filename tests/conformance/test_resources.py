@@ -24,6 +24,7 @@ CONDITION = {
     "lastTransitionTime": "2026-01-01T00:00:00Z",
 }  # fmt: skip
 CONDITIONS = {"conditions": [CONDITION]}
+DEVICES = {"devices": {"requests": [{"name": "a", "exactly": {"deviceClassName": "x.io"}}]}}
 ROLE = [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]
 CLAIM = {
     "accessModes": ["ReadWriteOnce"],
@@ -91,6 +92,8 @@ NAMESPACED = {
     ("rbac.authorization.k8s.io/v1", "rolebindings"): (
         {"roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "none"},
          "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "nobody"}]}, None),
+    ("resource.k8s.io/v1", "resourceclaims"): ({"spec": DEVICES}, None),
+    ("resource.k8s.io/v1", "resourceclaimtemplates"): ({"spec": {"spec": DEVICES}}, None),
     ("storage.k8s.io/v1", "csistoragecapacities"): ({"storageClassName": "none", "capacity": "1Gi"}, None),
 }  # fmt: skip
 CLUSTER = {
@@ -98,6 +101,9 @@ CLUSTER = {
     ("v1", "nodes"): ({"spec": {"unschedulable": True}}, None),
     ("networking.k8s.io/v1", "ingressclasses"): ({"spec": {"controller": "x.io/y"}}, None),
     ("node.k8s.io/v1", "runtimeclasses"): ({"handler": "crun"}, None),
+    ("resource.k8s.io/v1", "deviceclasses"): ({"spec": {}}, None),
+    ("resource.k8s.io/v1", "resourceslices"): (
+        {"spec": {"driver": "x.io", "allNodes": True, "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}}, None),
     ("scheduling.k8s.io/v1", "priorityclasses"): ({"value": 7}, None),
     ("storage.k8s.io/v1", "storageclasses"): ({"provisioner": "x.io/y"}, None),
     ("storage.k8s.io/v1", "volumeattributesclasses"): ({"driverName": "x.io", "parameters": {"a": "b"}}, None),

@@ -32,6 +32,7 @@ GROUPS = {
     "io.k8s.api.storage.v1": "storage_v1",
     "io.k8s.api.scheduling.v1": "scheduling_v1",
     "io.k8s.api.node.v1": "node_v1",
+    "io.k8s.api.resource.v1": "resource_v1",
 }
 SKIP_LISTS = re.compile(r"List$")
 # Optional strings in which "" and absent mean different things.
@@ -65,7 +66,8 @@ def snake(name: str) -> str:
     name = name.lstrip("$")
     name = re.sub(r"([a-z0-9])([A-Z])", r"\1_\2", name)
     name = re.sub(r"([A-Z]+)([A-Z][a-z]{2,})", r"\1_\2", name).lower()
-    return name + "_" if keyword.iskeyword(name) else name
+    # A field named like a type would hide it from the annotations of its class.
+    return name + "_" if keyword.iskeyword(name) or name in {"bool", "int"} else name
 
 
 class Writer:

@@ -7,6 +7,7 @@ import msgspec
 from edgekube.api.errors import Cause
 from edgekube.api.validation import container_extras, metadata, names, placement, pod_extras, security
 from edgekube.api.validation.container import container, ephemeral_container, init_container
+from edgekube.api.validation.devices import pod_claims
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.resources import requirements
 from edgekube.api.validation.volumes import volumes
@@ -41,6 +42,7 @@ def _check(spec: Tree, path: str, errors: FieldErrors) -> None:
     _containers(spec, path, errors, known=known)
     errors.one_of(spec, "restartPolicy", path, supported=_RESTART_POLICIES)
     _dns(spec, path, errors)
+    pod_claims(spec, path, errors)
     deadline = spec.get("activeDeadlineSeconds")
     if deadline is not None and not 1 <= deadline < 2**31:
         errors.invalid(

@@ -49,6 +49,7 @@ PRIORITIES: Mapping[str, Priority] = {
     "v1.scheduling.k8s.io": (16600, 15),
     "v1.coordination.k8s.io": (16500, 15),
     "v1.node.k8s.io": (16300, 15),
+    "v1.resource.k8s.io": (16200, 21),
     "v1.discovery.k8s.io": (16200, 15),
     "v1.flowcontrol.apiserver.k8s.io": (16100, 21),
     "v1beta1.metrics.k8s.io": (100, 100),

@@ -9,6 +9,7 @@ from edgekube.apiserver.printers import (
     cluster,
     config,
     custom,
+    devices,
     events,
     limits,
     networking,
@@ -30,6 +31,7 @@ DEFAULT = Printer(
 PRINTERS: Mapping[str, Printer] = {
     **boards.PRINTERS,
     **config.PRINTERS,
+    **devices.PRINTERS,
     **events.PRINTERS,
     **nodes.PRINTERS,
     **pods.PRINTERS,

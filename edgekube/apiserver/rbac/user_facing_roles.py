@@ -10,6 +10,7 @@ READ autoscaling horizontalpodautoscalers,horizontalpodautoscalers/status
 READ batch cronjobs,cronjobs/status,jobs,jobs/status
 READ policy poddisruptionbudgets,poddisruptionbudgets/status
 READ networking.k8s.io ingresses,ingresses/status,networkpolicies
+READ resource.k8s.io resourceclaims,resourceclaims/status,resourceclaimtemplates
 READ metrics.k8s.io pods,nodes
 READ edgekube.io boards,boards/history,interruptions
 """
@@ -27,6 +28,7 @@ WRITE autoscaling horizontalpodautoscalers
 WRITE batch cronjobs,jobs
 WRITE policy poddisruptionbudgets
 WRITE networking.k8s.io ingresses,networkpolicies
+WRITE resource.k8s.io resourceclaims,resourceclaimtemplates
 ALL coordination.k8s.io leases
 """
 ADMIN = """

@@ -179,6 +179,16 @@ CONFIGURATION: Mapping[str, Strategy] = {
         generation_of=("value", "globalDefault", "description", "preemptionPolicy"),
         protected=frozenset({"system-node-critical", "system-cluster-critical"}),
     ),
+    "deviceclasses.resource.k8s.io": Strategy(returns_deleted=True),
+    # Durable: after a power cut a device must not be given out a second time.
+    "resourceclaims.resource.k8s.io": Strategy(
+        on_create=(set_empty_status,),
+        generation_of=(),
+        returns_deleted=True,
+        status_durability=Durability.DURABLE,
+    ),
+    "resourceclaimtemplates.resource.k8s.io": Strategy(generation_of=(), returns_deleted=True),
+    "resourceslices.resource.k8s.io": Strategy(returns_deleted=True),
     "runtimeclasses.node.k8s.io": PLAIN,
     "validatingwebhookconfigurations.admissionregistration.k8s.io": Strategy(generation_of=("webhooks",)),
     "mutatingwebhookconfigurations.admissionregistration.k8s.io": Strategy(generation_of=("webhooks",)),

@@ -87,6 +87,7 @@ CONDITION_TAINTS: Mapping[str, str] = {
     "DiskPressure": "node.kubernetes.io/disk-pressure",
     "PIDPressure": "node.kubernetes.io/pid-pressure",
     "NetworkUnavailable": "node.kubernetes.io/network-unavailable",
+    "ReadonlyFilesystem": "edgekube.io/readonly-filesystem",
 }
 """Taint of a node while a condition is true."""
 

@@ -10,6 +10,7 @@ from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1, st
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.network_policy import PEER_SLICES_PATH, PeerSlice
 from edgekube.control.object_cache import ObjectCache
+from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
 from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.transport.wire import ObjectDelta
 
@@ -22,6 +23,7 @@ KINDS: dict[str, tuple[str, type[Any]]] = {
     "v1/persistentvolumes": ("volumes", core_v1.PersistentVolume),
     "storage.k8s.io/v1/csidrivers": ("csi_drivers", storage_v1.CSIDriver),
     "storage.k8s.io/v1/volumeattachments": ("attachments", storage_v1.VolumeAttachment),
+    RESOURCE_CLAIMS_PATH: ("resource_claims", ClaimedDevices),
     "v1/nodes": ("nodes", core_v1.Node),
     "node.k8s.io/v1/runtimeclasses": ("runtime_classes", node_v1.RuntimeClass),
     "v1/services": ("services", core_v1.Service),

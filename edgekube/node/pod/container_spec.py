@@ -1,11 +1,13 @@
 """Builds the runtime's specification of a container."""
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from edgekube.api.node_conditions import has_memory_limit
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.node.config import KubeletConfig
+from edgekube.node.container_claims import container_claims
 from edgekube.node.container_labels import IMAGE_ID, container_labels, runtime_name
 from edgekube.node.env.downward import UnknownField
 from edgekube.node.env.environment import ConfigError, Sources, environment
@@ -53,7 +55,9 @@ async def container_spec(
         devices = context.volumes.devices(pod, container)
     except (UnknownField, VolumeError, TooLong) as error:
         raise ConfigError(str(error)) from error
-    allocated = await context.devices.allocate(pod, container)
+    claims = container_claims(pod, container, claims=context.cache.resource_claims)
+    allocated = await context.devices.allocate(pod, container, claims=claims)
+    security = security_of(pod, container, image, profiles=config.seccomp_dir)
     folder = PodFolder.of(config.pods_dir, pod)
     log_path = folder.log(container.name, attempt)
     make_log_folder(config.pod_logs_dir, folder, container.name)
@@ -74,7 +78,7 @@ async def container_spec(
         mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
         devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),
         limits=limits_of(pod, container, node_memory=context.facts.memory),
-        security=security_of(pod, container, image, profiles=config.seccomp_dir),
+        security=replace(security, groups=tuple(dict.fromkeys((*security.groups, *allocated.groups)))),
         stdin=bool(container.stdin),
         stdin_once=bool(container.stdin_once),
         tty=bool(container.tty),

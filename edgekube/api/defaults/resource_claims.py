@@ -1,0 +1,17 @@
+"""Defaults of ResourceClaims and their templates (pkg/apis/resource/v1/defaults.go)."""
+
+from edgekube.api.defaults.fill import Tree, fill_empty, items, present
+
+
+def claim(tree: Tree) -> None:
+    """Set the defaults of a ResourceClaim."""
+    for request in items(tree.setdefault("spec", {}).setdefault("devices", {}), "requests"):
+        for each in (*present(request, ["exactly"]), *items(request, "firstAvailable")):
+            fill_empty(each, {"allocationMode": "ExactCount"})
+            if each["allocationMode"] == "ExactCount":
+                fill_empty(each, {"count": 1})
+
+
+def template(tree: Tree) -> None:
+    """Set the defaults of a ResourceClaimTemplate."""
+    claim(tree.setdefault("spec", {}))

@@ -1,0 +1,39 @@
+"""Printers of resource.k8s.io."""
+
+from datetime import datetime
+from typing import Any
+
+from edgekube.apiserver.printers.base import AGE, Printer, age, columns, name
+from edgekube.apiserver.request import Tree
+
+
+def claim_cells(claim: Tree, now: datetime) -> list[Any]:
+    """Return a ResourceClaim's cells."""
+    status = claim.get("status") or {}
+    states = {
+        "deleted": claim["metadata"].get("deletionTimestamp"),
+        "allocated": "allocation" in status,
+        "reserved": status.get("reservedFor"),
+    }
+    return [name(claim), ",".join(filter(states.get, states)) or "pending", age(claim, now)]
+
+
+def slice_cells(found: Tree, now: datetime) -> list[Any]:
+    """Return a ResourceSlice's cells."""
+    spec = found.get("spec") or {}
+    return [
+        name(found),
+        spec.get("nodeName", ""),
+        spec.get("driver", ""),
+        spec.get("pool", {}).get("name", ""),
+        age(found, now),
+    ]
+
+
+_NAME_AND_AGE = Printer(columns(AGE), lambda obj, now: [name(obj), age(obj, now)])
+PRINTERS = {
+    "deviceclasses.resource.k8s.io": _NAME_AND_AGE,
+    "resourceclaims.resource.k8s.io": Printer(columns("State", AGE), claim_cells),
+    "resourceclaimtemplates.resource.k8s.io": _NAME_AND_AGE,
+    "resourceslices.resource.k8s.io": Printer(columns("Node", "Driver", "Pool", AGE), slice_cells),
+}

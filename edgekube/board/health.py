@@ -1,0 +1,143 @@
+"""A board's health as its kernel and firmware tell it: supply voltage, heat, disks, Wi-Fi, clock. Blocking."""
+
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+from edgekube.board.disk_health import (
+    SLOW_SYNC_SECONDS,
+    DiskWear,
+    filesystem_of,
+    measure_sync,
+    read_wear,
+    refuses_writes,
+)
+from edgekube.board.kernel_log import UNDERVOLTAGE, KernelLog, Occurrences
+from edgekube.board.stats import (
+    THROTTLED_BITS,
+    UNDERVOLTAGE_BIT,
+    temperature,
+    throttled_word,
+    undervoltage_alarm,
+)
+from edgekube.board.system_files import SystemFiles, read, read_number
+
+SINCE_BOOT_SHIFT = 16
+"""The Pi firmware's word repeats its bits there, for "has occurred"."""
+WEAR_SECONDS = 3600.0
+FIRST_SYNC_SECONDS, SYNC_SECONDS, SLOW_SYNC_AGAIN_SECONDS = 300.0, 3600.0, 600.0
+"""When the disk's sync time is measured: each time is a write, and after a start the disk is busy."""
+WIRELESS = re.compile(r"^ *\S+: +\w+ +\d+\.? +(-\d\d)\b", re.MULTILINE)
+"""The signal level in /proc/net/wireless; an interface without a network has -256 or 0."""
+
+
+class HealthSample(NamedTuple):
+    """One reading; None: the board cannot tell. `uptime` is seconds since boot."""
+
+    uptime: float = 0.0
+    temperature: float | None = None
+    under_voltage: Occurrences | None = None
+    is_throttled: bool = False
+    was_throttled: bool = False
+    """Since boot."""
+    wear: DiskWear = DiskWear()
+    """Of the more worn one, if system and data are on two disks."""
+    readonly_mount: str = ""
+    """Mount point of the agent's data, if that cannot be written."""
+    io_errors: Occurrences = Occurrences()
+    filesystem_errors: int = 0
+    """That ext4 has recorded since its last fsck."""
+    sync_seconds: float | None = None
+    wifi_dbm: int | None = None
+    clock_synced_at: int | None = None
+    """Unix seconds of systemd-timesyncd's last success."""
+
+
+class HealthSensors:
+    """Reads the machine below `files`; `data_dir` is the agent's, as that machine names it."""
+
+    def __init__(self, files: SystemFiles, data_dir: Path) -> None:
+        self._files, self._data_dir = files, data_dir
+        self._log = KernelLog(files.path("/dev/kmsg"))
+        self._last = HealthSample()
+        self._wear_due = 0.0
+        self._sync_due: float | None = None
+
+    def read(self) -> HealthSample:
+        """Return the readings; those that cost the disk something are renewed rarely."""
+        files, logged = self._files, self._log.read()
+        uptime, word = float(files.text("/proc/uptime").partition(" ")[0] or 0), throttled_word(files)
+        data = filesystem_of(files, self._data_dir)
+        both = {each.partition: each for each in (filesystem_of(files, Path("/")), data)}
+        wear = self._last.wear
+        if uptime >= self._wear_due:
+            self._wear_due = uptime + WEAR_SECONDS
+            wear = max((read_wear(files, each) for each in both.values()), key=_severity)
+        errors = [
+            logged.get(disk.name, Occurrences()) for disk in {each.disk for each in both.values()} if disk
+        ]
+        is_throttled = bool(word & THROTTLED_BITS) or _is_cooled_by_slowing(files)
+        wifi = WIRELESS.search(files.text("/proc/net/wireless"))
+        sample = HealthSample(
+            uptime=uptime,
+            temperature=temperature(files),
+            under_voltage=self._under_voltage(logged.get(UNDERVOLTAGE, Occurrences()), word, uptime),
+            is_throttled=is_throttled,
+            was_throttled=is_throttled
+            or self._last.was_throttled
+            or bool(word >> SINCE_BOOT_SHIFT & THROTTLED_BITS),
+            wear=wear,
+            readonly_mount=data.mount_point if data.is_readonly else "",
+            io_errors=Occurrences(
+                sum(each.total for each in errors), max(each.last for each in (*errors, Occurrences()))
+            ),
+            filesystem_errors=sum(
+                read_number(files.path(f"/sys/fs/ext4/{each.name}/errors_count")) for each in both if each
+            ),
+            sync_seconds=self._sync_seconds(uptime),
+            wifi_dbm=int(wifi[1]) if wifi else None,
+            clock_synced_at=files.modified_ns("/run/systemd/timesync/synchronized") // 10**9 or None,
+        )
+        self._last = (
+            sample._replace(readonly_mount=data.mount_point) if self._has_stopped_writing(sample) else sample
+        )
+        return self._last
+
+    def _has_stopped_writing(self, sample: HealthSample) -> bool:
+        last = self._last
+        has_new_errors = (sample.io_errors, sample.filesystem_errors) != (
+            last.io_errors,
+            last.filesystem_errors,
+        )
+        return (has_new_errors or bool(last.readonly_mount)) and refuses_writes(
+            self._files.path(str(self._data_dir))
+        )
+
+    def _under_voltage(self, logged: Occurrences, word: int, uptime: float) -> Occurrences | None:
+        is_low = bool(word & UNDERVOLTAGE_BIT) or undervoltage_alarm(self._files)
+        before = self._last.under_voltage or Occurrences()
+        total = max(logged.total, before.total, int(is_low), word >> SINCE_BOOT_SHIFT & UNDERVOLTAGE_BIT)
+        if not total and not self._files.text("/proc/device-tree/model").startswith("Raspberry Pi"):
+            return None
+        return Occurrences(total, uptime if is_low else max(logged.last, before.last))
+
+    def _sync_seconds(self, uptime: float) -> float | None:
+        if self._sync_due is None:
+            self._sync_due = uptime + FIRST_SYNC_SECONDS
+        if uptime < self._sync_due:
+            return self._last.sync_seconds
+        seconds = measure_sync(self._files.path(str(self._data_dir / "sync-probe")))
+        self._sync_due = uptime + (
+            SLOW_SYNC_AGAIN_SECONDS if (seconds or 0) >= SLOW_SYNC_SECONDS else SYNC_SECONDS
+        )
+        return seconds
+
+
+def _severity(wear: DiskWear) -> tuple[bool, int, int]:
+    return wear.is_failing, -1 if wear.percent is None else wear.percent, wear.written_bytes or 0
+
+
+def _is_cooled_by_slowing(files: SystemFiles) -> bool:
+    """Tell whether the kernel's thermal framework limits the CPU's frequency, as on boards that are no Pi."""
+    devices = files.glob("/sys/class/thermal/cooling_device*")
+    return any("cpufreq" in read(each / "type") and read_number(each / "cur_state") for each in devices)

@@ -1,0 +1,48 @@
+"""ResourceClaims of pods: their names, and what a node is told of one. Pure."""
+
+import msgspec
+
+from edgekube.api.devices import KINDS, resource_name
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, meta_v1
+
+RESOURCE_CLAIMS_PATH = "resource.k8s.io/v1/resourceclaims"
+FINALIZER = "resource.kubernetes.io/delete-protection"
+EXTENDED = "extended.resources"
+"""Stands among a pod's claims for the one made of its limits (`edgekube.io/camera: 1`); no entry can have this name."""
+KIND_OF_RESOURCE = {resource_name(kind): kind for kind in KINDS}
+
+
+class ClaimedDevices(msgspec.Struct, frozen=True, kw_only=True):
+    """A ResourceClaim as a node gets it, which thus does without that group's types."""
+
+    metadata: meta_v1.ObjectMeta
+    devices: tuple[tuple[str, str], ...] = ()
+    """Names of request and device."""
+    node: str = ""
+    reserved_for: tuple[str, ...] = ()
+    """UIDs of pods."""
+
+
+def pod_resource_claims(pod: core_v1.Pod) -> dict[str, Key]:
+    """Return a pod's claims by its own names for them; the names of generated ones follow from the pod's."""
+    names = {entry.name: entry.resource_claim_name for entry in pod.spec.resource_claims}
+    for container in (*pod.spec.init_containers, *pod.spec.containers):
+        if container.resources and not KIND_OF_RESOURCE.keys().isdisjoint(container.resources.limits):
+            names[EXTENDED] = ""
+    meta = pod.metadata
+    return {
+        entry: Key(meta.namespace, name or f"{meta.name[:128].rstrip('.')}-{entry}-{meta.uid[-8:]}")
+        for entry, name in names.items()
+    }
+
+
+def are_claims_generated(pod: core_v1.Pod) -> bool:
+    """Tell whether the pod's status names every claim that has to be made for it."""
+    claims = pod_resource_claims(pod)
+    if not claims:
+        return True
+    made = {each.name for each in pod.status.resource_claim_statuses}
+    return (EXTENDED not in claims or pod.status.extended_resource_claim_status is not None) and all(
+        entry.resource_claim_name or entry.name in made for entry in pod.spec.resource_claims
+    )

@@ -1,0 +1,1 @@
+"""Dynamic resource allocation: ResourceSlices of boards, and the life of ResourceClaims."""

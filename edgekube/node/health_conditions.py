@@ -1,0 +1,151 @@
+"""Node conditions and figures from readings of a board's health. Pure."""
+
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+from edgekube.board.disk_health import SLOW_SYNC_SECONDS
+from edgekube.board.health import HealthSample
+
+HOT_CELSIUS, WORN_PERCENT, WEAK_DBM = 80, 80, -78
+RECENT_DIP_SECONDS, RECENT_ERROR_SECONDS = 600.0, 86400.0
+
+Finding = tuple[str, str] | None
+"""Reason and message of a condition that is true. No message has a value that changes often: each change is a write."""
+
+
+class HealthCheck(NamedTuple):
+    """A condition: its test, its reason when false, and the seconds that a finding must last, or be gone, to count."""
+
+    find: Callable[[HealthSample], Finding]
+    healthy_reason: str
+    onset_seconds: float = 0.0
+    recovery_seconds: float = 0.0
+
+
+class ConditionState(NamedTuple):
+    """What is reported, and since when (uptime) readings have said otherwise."""
+
+    finding: Finding = None
+    differs_since: float | None = None
+
+
+def _voltage(sample: HealthSample) -> Finding:
+    if sample.under_voltage and sample.uptime - sample.under_voltage.last < RECENT_DIP_SECONDS:
+        return (
+            "SupplyVoltageLow",
+            "the supply voltage was too low within the last 10 minutes, which can corrupt the card",
+        )
+    return None
+
+
+def _throttling(sample: HealthSample) -> Finding:
+    if not sample.is_throttled:
+        return None
+    if _voltage(sample):
+        return "ThrottledByVoltage", "the CPU is slowed down because the supply voltage is too low"
+    return "ThrottledByHeat", "the CPU is slowed down because it is too hot"
+
+
+def _heat(sample: HealthSample) -> Finding:
+    is_hot = (sample.temperature or 0) >= HOT_CELSIUS
+    return ("TemperatureHigh", f"the CPU has reached {HOT_CELSIUS} °C") if is_hot else None
+
+
+def _wear(sample: HealthSample) -> Finding:
+    percent = sample.wear.percent or 0
+    if percent < WORN_PERCENT:
+        return None
+    if sample.wear.is_estimate:
+        return (
+            "WearEstimated",
+            f"the SD card has used about {percent} % of its life, estimated from the bytes written to it",
+        )
+    return "WearReported", f"the disk reports {percent} % of its life as used"
+
+
+def _readonly(sample: HealthSample) -> Finding:
+    message = f"{sample.readonly_mount} is read-only, as after a disk error; see journalctl -k"
+    return ("FilesystemIsReadOnly", message) if sample.readonly_mount else None
+
+
+def _errors(sample: HealthSample) -> Finding:
+    if sample.wear.is_failing:
+        return "SmartWarning", "the NVMe drive reports that it is no longer reliable"
+    if sample.uptime - sample.io_errors.last < RECENT_ERROR_SECONDS:
+        return "IOErrors", "the disk failed to read or write within the last day; see journalctl -k"
+    if sample.filesystem_errors:
+        return "FilesystemErrors", "the file system is damaged; boot once with fsck.mode=force"
+    return None
+
+
+def _speed(sample: HealthSample) -> Finding:
+    is_slow = (sample.sync_seconds or 0) >= SLOW_SYNC_SECONDS
+    return (
+        ("SyncSlow", f"a write takes more than {SLOW_SYNC_SECONDS} s to reach the disk") if is_slow else None
+    )
+
+
+def _wifi(sample: HealthSample) -> Finding:
+    return (
+        ("SignalWeak", f"the Wi-Fi signal is below {WEAK_DBM} dBm")
+        if (sample.wifi_dbm or 0) < WEAK_DBM
+        else None
+    )
+
+
+CHECKS: Mapping[str, HealthCheck] = {
+    "UnderVoltage": HealthCheck(_voltage, "NoUnderVoltage"),
+    "Throttled": HealthCheck(_throttling, "NotThrottled", recovery_seconds=300),
+    "HighTemperature": HealthCheck(_heat, "NoHighTemperature", onset_seconds=30, recovery_seconds=300),
+    "FlashWorn": HealthCheck(_wear, "NoWearKnown"),
+    "ReadonlyFilesystem": HealthCheck(_readonly, "FilesystemIsNotReadOnly"),
+    "DiskErrors": HealthCheck(_errors, "NoDiskErrors"),
+    # Longer than until the next measurement: one during an image pull proves nothing.
+    "SlowDisk": HealthCheck(_speed, "NoSlowDisk", onset_seconds=900),
+    "WeakWifi": HealthCheck(_wifi, "NoWeakWifi", onset_seconds=120, recovery_seconds=300),
+}
+
+
+def advance(check: HealthCheck, state: ConditionState, *, sample: HealthSample) -> ConditionState:
+    """Return a condition's state after one more reading."""
+    finding = check.find(sample)
+    if bool(finding) == bool(state.finding):
+        return ConditionState(finding)
+    since = sample.uptime if state.differs_since is None else state.differs_since
+    if sample.uptime - since >= (check.onset_seconds if finding else check.recovery_seconds):
+        return ConditionState(finding)
+    return ConditionState(state.finding, since)
+
+
+def verdicts(states: Mapping[str, ConditionState], sample: HealthSample) -> dict[str, tuple[bool, str, str]]:
+    """Return status, reason and message by condition."""
+    earlier = {
+        "UnderVoltage": sample.under_voltage and sample.under_voltage.total,
+        "Throttled": sample.was_throttled,
+    }
+    return {
+        kind: (True, *state.finding)
+        if state.finding
+        else (
+            False,
+            CHECKS[kind].healthy_reason,
+            "not now, but it has occurred since boot" if earlier.get(kind) else "",
+        )
+        for kind, state in states.items()
+    }
+
+
+def figures(sample: HealthSample) -> dict[str, float]:
+    """Return `node.board` of the stats summary; what is unknown is left out."""
+    found = {
+        "underVoltageCount": sample.under_voltage.total if sample.under_voltage else None,
+        "underVoltageSinceBoot": min(1, sample.under_voltage.total) if sample.under_voltage else None,
+        "throttledSinceBoot": int(sample.was_throttled),
+        "flashWearPercent": sample.wear.percent,
+        "flashWrittenBytes": sample.wear.written_bytes,
+        "diskErrors": sample.io_errors.total + sample.filesystem_errors + sample.wear.media_errors,
+        "diskSyncSeconds": sample.sync_seconds and round(sample.sync_seconds, 4),
+        "wifiSignalDbm": sample.wifi_dbm,
+        "clockSyncTime": sample.clock_synced_at,
+    }
+    return {name: value for name, value in found.items() if value is not None}

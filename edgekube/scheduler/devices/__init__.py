@@ -1,0 +1,1 @@
+"""Allocation of ResourceClaims (kube-scheduler's DynamicResources)."""

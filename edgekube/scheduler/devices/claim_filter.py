@@ -1,0 +1,54 @@
+"""The filter DynamicResources: nodes on which all of a pod's claims are, or can be, allocated. Pure."""
+
+from collections.abc import Sequence
+
+from edgekube.api.types import resource_v1
+from edgekube.control.node_affinity import matches_node_selector
+from edgekube.control.resource_claims import pod_resource_claims
+from edgekube.scheduler.devices.allocator import AllocationError, Allocator
+from edgekube.scheduler.devices.state import DeviceState
+from edgekube.scheduler.filters import FITS, NodeFilter, PreFilterRejected, UnschedulableAndUnresolvable
+from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
+
+
+def usable_claims(pod: PodInfo, state: DeviceState) -> list[resource_v1.ResourceClaim]:
+    """Return a pod's claims, each once; raises AllocationError."""
+    found = []
+    for key in dict.fromkeys(pod_resource_claims(pod.pod).values()):
+        claim = state.claims.get(key)
+        if claim is None:
+            raise AllocationError(f'resourceclaim "{key.name}" not found')
+        if claim.metadata.deletion_timestamp:
+            raise AllocationError(f'resourceclaim "{key.name}" is being deleted')
+        if key in state.in_flight:
+            raise AllocationError(f'resourceclaim "{key.name}" is in the process of being allocated')
+        found.append(claim)
+    return found
+
+
+def dynamic_resources(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilterRejected | None:
+    """Accept only nodes that have the devices of the pod's claims."""
+    state = snapshot.devices
+    try:
+        if not (claims := usable_claims(pod, state)):
+            return None
+        allocator = Allocator([each for each in claims if each.status.allocation is None], state.classes)
+    except AllocationError as error:
+        return PreFilterRejected(str(error))
+    places = [each.status.allocation.node_selector for each in claims if each.status.allocation]
+    real = {node.name: node for node in snapshot.nodes}
+
+    def check(node: NodeInfo) -> Sequence[str]:
+        if not all(matches_node_selector(each, node.name, node.labels) for each in places if each):
+            return (UnschedulableAndUnresolvable("resourceclaim not available on the node"),)
+        # Preemption asks with a copy of the node that lacks its victims.
+        taken = set(state.taken(node.name, real[node.name].pods.keys() - node.pods.keys()))
+        try:
+            if allocator.allocate(state.devices.get(node.name, ()), taken) is not None:
+                return FITS
+        except AllocationError as error:
+            return (UnschedulableAndUnresolvable(error),)
+        why = f" (selector: {allocator.selector_error})" if allocator.selector_error else ""
+        return (f"cannot allocate all claims{why}",)
+
+    return check
