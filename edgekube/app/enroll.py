@@ -41,11 +41,13 @@ def enroll(options: argparse.Namespace) -> bool:
         if waiting is None:
             join_status.clear(paths, screen)
             return True
-        if applicant.is_member and not waiting.codes:
+        if applicant.is_member and not waiting.is_answered:
             # Being offline is normal, and not worth a write to the card.
             sys.stderr.write(f"join: {'; '.join(waiting.text.splitlines())}\n")
+        else:
+            status.show(waiting.text, waiting.codes)
+        if applicant.is_member and not waiting.codes:
             return False
-        status.show(waiting.text, waiting.codes)
         time.sleep(next(pause for until, pause in PAUSES if time.monotonic() - begun < until))
 
 

@@ -53,6 +53,8 @@ class WaitingStatus:
 
     text: str
     codes: tuple[str, ...] = ()
+    is_answered: bool = False
+    """Whether a server that has proved its CA said so."""
 
 
 class Enrollment:
@@ -124,13 +126,14 @@ class Enrollment:
         reply, known = ServerReply(server=server), self._verified.get(server)
         if server.coap_host and not known and not request.token and not self._applicant.is_member:
             reply = replace(reply, answer=_apply_by_coap(server.coap_host, request))
+        certificate = b""
         try:
             certificate = known or fetch_authority(server.url, server.authority)
             answer = send_request(server.url, certificate, request=request)
         except ServerAway as error:
             return replace(reply, problem=str(error))
         except JoinRefused as error:
-            return ServerReply(server=server, problem=str(error))
+            return ServerReply(server=server, certificate=certificate, problem=str(error))
         proved = server._replace(authority=pki.fingerprint(certificate))
         return ServerReply(server=proved, certificate=certificate, answer=answer)
 
@@ -157,6 +160,7 @@ class Enrollment:
             lines.append(
                 "several clusters answer on this LAN: it joins the one that approves it with its PIN"
             )
+        approved = "approved without the board's PIN" if pin else "approved; listening for other clusters"
         proved = {reply.server.authority for reply in replies if reply.certificate}
         for reply in replies:
             url, answer = reply.server.url, reply.answer
@@ -172,9 +176,7 @@ class Enrollment:
             code = short_code(pki.key_fingerprint(board.key), answer.nonce, authority=reply.server.authority)
             if code not in codes:
                 codes.append(code)
-                why = (
-                    answer.message if isinstance(answer, JoinPending) else "approved without the board's PIN"
-                )
+                why = answer.message if isinstance(answer, JoinPending) else approved
                 lines += [
                     f"{url}: {printable(why, 400)}",
                     f"  code {code}; to approve it: edgekube board approve {code}{pin}",
@@ -182,7 +184,7 @@ class Enrollment:
         if not replies:
             others = "; those that do have another CA than the one it knows" if self._clusters else ""
             lines.append(f"no server answers on this LAN (CoAP, UDP port 5683){others}")
-        return WaitingStatus("\n".join(lines), tuple(codes))
+        return WaitingStatus("\n".join(lines), tuple(codes), is_answered=bool(proved))
 
 
 def _apply_by_coap(host: str, request: JoinRequest) -> JoinPending | None:

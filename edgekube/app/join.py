@@ -116,7 +116,10 @@ class JoinHandler:
         client = self.client_for(application.token.id if application.token else "")
         if (end := application.sent.certificate_end) is not None:
             if not await _is_member(client, application.name, application.asked.key):
-                raise Forbidden(f"this board was removed: it is not the node {application.name} any more")
+                raise Forbidden(
+                    f"this board was removed: it is not the node {application.name} any more. "
+                    "To join anew, delete membership.json in the agent's data directory and restart the agent"
+                )
             if end > self.clock():
                 return JoinAnswer(application.name, "", self.broker_authority.decode(), self.facts)
         request = await self._find(client, application) or await self._create(client, application)

@@ -33,10 +33,12 @@ class JoinStatus:
             return
         self._shown = text
         sys.stderr.write("".join(f"join: {line}\n" for line in text.splitlines()))
-        _write(self._paths.join_status, json.dumps({"text": text, "codes": list(codes)}))
+        is_new = text != read(self._paths)
+        if is_new:
+            _write(self._paths.join_status, json.dumps({"text": text, "codes": list(codes)}))
         if self._root is not None:
             _write(self._root / ISSUE_FILE, "edgekube: " + text.replace("\\", "\\\\") + "\n\n")
-            if boot := find_boot_folder(self._root):
+            if (boot := find_boot_folder(self._root)) and (is_new or not (boot / CARD_FILE).exists()):
                 _write(boot / CARD_FILE, f"{text}\n".replace("\n", "\r\n"))
             _refresh_screen(self._root)
 

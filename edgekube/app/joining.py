@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import random
 import subprocess
 import sys
 from collections.abc import Callable
@@ -22,7 +23,7 @@ from edgekube.transport.base import ConnectionState, Transport
 
 log = logging.getLogger(__name__)
 
-FIRST_SEARCH_SECONDS, MAX_SEARCH_SECONDS = 20.0, 300.0
+FIRST_SEARCH_SECONDS, MAX_SEARCH_SECONDS = 20.0, 200.0
 """Without a broker until the first search; doubled for each further one."""
 
 
@@ -108,7 +109,8 @@ class ServerSearch:
     async def _search(self) -> None:
         pause = FIRST_SEARCH_SECONDS
         while True:
-            await asyncio.sleep(pause)
+            # A whole fleet loses its server in the same second.
+            await asyncio.sleep(pause * random.uniform(1, 1.5))  # noqa: S311
             pause = min(2 * pause, MAX_SEARCH_SECONDS)
             try:
                 if await self._enroll(membership.load(self._paths.membership)):

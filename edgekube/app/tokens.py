@@ -19,7 +19,6 @@ from edgekube.lib.errors import EdgekubeError
 
 ALPHABET = "abcdefghijklmnopqrstuvwxyz0123456789"
 PATTERN = re.compile(r"edge1::([0-9a-f]{64})(?:::([a-z0-9]{6})\.([a-z0-9]{16}))?")
-GROUP = "system:bootstrappers"
 
 
 class InvalidToken(EdgekubeError):

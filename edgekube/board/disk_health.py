@@ -69,9 +69,10 @@ def filesystem_of(files: SystemFiles, path: Path) -> Filesystem:
 
 
 def refuses_writes(folder: Path) -> bool:
-    """Try a write: many kernels before 6.15 stop ext4 after an error and say nothing of it in the mount table."""
+    """Try a write: Debian's Linux 6.1 stops ext4 after an error and says nothing of it in the mount table."""
     try:
-        os.utime(folder)
+        (folder / "write-probe").touch()
+        (folder / "write-probe").unlink()
     except OSError as error:
         return error.errno in {errno.EROFS, errno.EIO}
     return False

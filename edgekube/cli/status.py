@@ -142,8 +142,10 @@ def _add_cluster(report: StatusReport, installed: Settings) -> None:
         report.rows["Node"] = (
             f"{member.node_name} in cluster {member.facts.cluster}" if member else "has not joined"
         )
-        if member is None:
-            why = join_status.read(AgentPaths(installed.data_dir / AGENT))
+        why = join_status.read(AgentPaths(installed.data_dir / AGENT))
+        if member is not None and why:
+            report.fail("NotAdmitted", why, fix="on the server: edgekube board list")
+        elif member is None:
             fix = f"approve it (on the server: edgekube board list), or: {APPLY} --server https://HOST:6443 --token-file FILE"
             report.fail("NotJoined", why or "the node has not joined a cluster", fix=fix)
     report.rows |= {"Data": str(installed.data_dir), "Logs": "sudo journalctl -u 'edgekube-*'"}

@@ -266,7 +266,8 @@ async def test_a_removed_board_and_its_replayed_request_stay_out(fleet):
     assert await board.ask(token) is None
     await fleet.client.patch(NODES, Key("", "fence"), {"metadata": {"finalizers": ["example.com/slow"]}})
     assert f"edgekube token delete {token.id}" in await fleet.type("board remove fence")
-    assert "was removed" in (await board.ask()).text
+    refused = await board.ask()
+    assert "was removed" in refused.text and refused.is_answered
     replayed = msgspec.json.encode(JoinRequest(board.applicant.csr, token=token.bearer))
     assert "used up" in (await fleet.handler.join(replayed, "10.0.0.9")).message
     assert "is being deleted" in (await fleet.board("fence", "bb").ask(await fleet.token())).text

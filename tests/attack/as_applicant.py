@@ -179,6 +179,7 @@ def test_a_board_with_only_the_package_needs_one_approval_and_removed_stays_out(
     said = eventually(
         lambda: re.search("this board was removed.*", site.log("node3")), "it has asked again", 120
     )
+    shown(card, "this board was removed")
     record_property("removed board got", said[0])
     assert "node3" not in site.type("board", "list")
 

@@ -13,8 +13,8 @@ from edgekube.app.lab import Lab, LabOptions
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
 OWN_DEV = """
-mkdir /run/dev; mount -t tmpfs -o mode=755 x /run/dev; cp -ax /dev/. /run/dev
-mount --rbind /dev/pts /run/dev/pts; mount --rbind /dev/shm /run/dev/shm; mount --move /run/dev /dev; touch /dev/own; exec "$@"
+mount -t tmpfs -o mode=755 x /mnt; cp -ax /dev/. /mnt
+mount --rbind /dev/pts /mnt/pts; mount --rbind /dev/shm /mnt/shm; mount --make-rprivate /dev; mount --rbind /mnt /dev; touch /dev/own; exec "$@"
 """
 RESTRICTED = {
     "runAsUser": 1000, "runAsGroup": 1000, "runAsNonRoot": True, "allowPrivilegeEscalation": False,
