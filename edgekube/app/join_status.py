@@ -13,8 +13,8 @@ from edgekube.board.boot_folder import find_boot_folder
 from edgekube.lib.files import write_atomic
 from edgekube.lib.rate_limit import TokenBucket
 
-ISSUE_FILE = "run/issue.d/edgekube.issue"
-"""What agetty(8) prints above the login prompt."""
+ISSUE_FILE = "etc/issue.d/edgekube.issue"
+"""What agetty(8) prints above the login prompt; Debian 12's ignores /run/issue.d."""
 CARD_FILE = "edgekube-join.txt"
 
 
@@ -33,12 +33,10 @@ class JoinStatus:
             return
         self._shown = text
         sys.stderr.write("".join(f"join: {line}\n" for line in text.splitlines()))
-        is_new = text != read(self._paths)
-        if is_new:
-            _write(self._paths.join_status, json.dumps({"text": text, "codes": list(codes)}))
+        _write(self._paths.join_status, json.dumps({"text": text, "codes": list(codes)}))
         if self._root is not None:
             _write(self._root / ISSUE_FILE, "edgekube: " + text.replace("\\", "\\\\") + "\n\n")
-            if (boot := find_boot_folder(self._root)) and (is_new or not (boot / CARD_FILE).exists()):
+            if boot := find_boot_folder(self._root):
                 _write(boot / CARD_FILE, f"{text}\n".replace("\n", "\r\n"))
             _refresh_screen(self._root)
 
@@ -62,12 +60,17 @@ def clear(paths: AgentPaths, root: Path | None = Path("/")) -> None:
     for file in reversed(files):
         with contextlib.suppress(OSError):
             file.unlink()
+    if root is not None:
+        with contextlib.suppress(OSError):  # Others have files there.
+            (root / ISSUE_FILE).parent.rmdir()
     _refresh_screen(root)
 
 
 def _write(file: Path, text: str) -> None:
     # A full disk or a read-only boot partition is no reason not to join.
     with contextlib.suppress(OSError):
+        if file.exists() and file.read_bytes() == text.encode():
+            return
         try:
             write_atomic(file, text.encode())
         except PermissionError:  # FAT refuses modes.

@@ -3,7 +3,14 @@
 from pathlib import Path
 
 BOARD, POD, USER, STRANGER = "stolen board", "pod", "user", "stranger"
-LAB = {"as_applicant": "joining", "as_board": BOARD, "as_pod": POD, "as_stranger": STRANGER, "as_user": USER}
+LAB = {
+    "as_applicant": "joining",
+    "as_board": BOARD,
+    "as_device_user": POD,
+    "as_pod": POD,
+    "as_stranger": STRANGER,
+    "as_user": USER,
+}
 """Modules that attack a whole lab, and as whom; the other tests attack a cluster of one machine, or a part."""
 ESCALATION = "apiserver/test_privilege_escalation.py::test_"
 KINDS = (
@@ -117,6 +124,7 @@ KINDS = (
         "ingress/test_serving.py::test_a_client_cannot_say_where_it_comes_from",
     ),
     (POD, "configures the runtime by its image", "attack/as_pod.py::test_brings_an_image_that_asks_for_more"),
+    (POD, "opens a device that is not its own", "attack/as_device_user.py"),
     (
         "joining",
         "joins without the right to",

@@ -18,6 +18,7 @@ from fleet.machines import Lan
 
 pytestmark = pytest.mark.timeout(1200)
 TOP = Path(__file__).parents[2]
+SCREEN = "script -qc 'agetty --show-issue' /dev/null"
 HTTPD = "pgrep -x httpd"
 # It notes each SIGTERM, and goes on.
 STUBBORN = "trap 'echo $0 >> /notes/order; $1' TERM; touch /notes/$0; while :; do sleep 1 & wait; done"
@@ -311,3 +312,24 @@ def test_a_pi_without_memory_cgroup_says_so_and_is_not_told_to_reboot_twice(lan,
     machine.wait_until("edgekube describe node | grep BootFileNotRead")
     machine.run("edgekube doctor --undo")
     assert (tmp_path / "cmdline.txt").read_text() == "rootwait  quiet\n"
+
+
+def test_a_board_with_only_the_package_shows_its_code_and_needs_one_approval(lan, bundle, tmp_path):
+    for name in ("config.txt", "start4.elf", "cmdline.txt"):
+        (tmp_path / name).touch()
+    image = Image("bookworm", RUNTIME)
+    server = boot(lan, image, read_only={"/mnt": bundle})
+    board = boot(lan, image, host=12, binds={"/boot/firmware": tmp_path}, read_only={"/mnt": bundle})
+    board.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+    server.run("EDGEKUBE_SKIP_INSTALL=1 apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+    server.run("edgekube install server --wait 120s")
+    line = board.wait_until(
+        "grep -o 'edgekube board approve [-A-Z0-9]*' /boot/firmware/edgekube-join.txt"
+    ).strip()
+    print(server.run("edgekube board list"))
+    assert line in board.attempt("edgekube status").stdout
+    screen = board.run(SCREEN)
+    server.run(line)
+    server.wait_until("edgekube board list | grep 'm12 *Ready'")
+    assert not (tmp_path / "edgekube-join.txt").exists()
+    assert line in screen and line not in board.run(SCREEN)
