@@ -11,6 +11,7 @@ from edgekube.app.join import JoinHandler
 from edgekube.app.join_messages import JoinAnswer, JoinPending
 from edgekube.app.options import ServerOptions, in_url, is_loopback
 from edgekube.lib import pki
+from edgekube.lib.aio import keep_running
 
 SCAN_SECONDS, UNPLUGGED_SCAN_SECONDS = 30.0, 2.0
 """Between two looks for new interfaces; the second while there is none."""
@@ -23,7 +24,12 @@ async def serve_discovery(joining: JoinHandler, options: Callable[[], ServerOpti
         return
     while is_loopback(options().advertise):  # noqa: ASYNC110 - until DHCP has answered
         await asyncio.sleep(UNPLUGGED_SCAN_SECONDS)
-    # 4 MB that a server without a LAN does without.
+    # An interface that cannot be read is no reason to end the server.
+    await keep_running(partial(_respond, joining, options), "discovery")
+
+
+async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -> None:
+    # Libraries that a server without a LAN does without.
     from edgekube.board.interfaces import lan_interfaces  # noqa: PLC0415
     from edgekube.transport.coap.link import ServerOffer  # noqa: PLC0415
     from edgekube.transport.coap.responder import JoinResponder  # noqa: PLC0415
