@@ -77,6 +77,13 @@ def _protocol(text: str) -> str:
     return text.upper()
 
 
+def _merged(value: Any, earlier: Any) -> Any:
+    """Return what two annotations for one setting come to; of two lists of CIDRs neither may be dropped."""
+    if isinstance(value, tuple) and set(value) != set(earlier):
+        raise ValueError("another annotation lists other CIDRs")
+    return max(value, earlier)
+
+
 SETTINGS: tuple[tuple[str, Callable[[str], Any], str], ...] = (
     ("protocol", _protocol, "backend-protocol|protocol"),
     ("protocol", lambda text: "HTTPS" if text == "true" else "HTTP", "server-ssl|secure-backends"),
@@ -95,21 +102,21 @@ PROTECTING = r"(basic-|o)?auth.*|router\.(middlewares|tls\.options)|.*list(-sour
 
 def read_annotations(annotations: Mapping[str, str]) -> IngressAnnotations:
     """Return what the annotations of an Ingress ask for, and which of them are not followed."""
-    known = {key.partition("/")[2]: key for key in sorted(annotations) if key.partition("/")[0] in DOMAINS}
-    values = {name: annotations[key].strip() for name, key in known.items()}
+    known = {key: key.partition("/")[2] for key in sorted(annotations) if key.partition("/")[0] in DOMAINS}
+    values = {name: annotations[key].strip() for key, name in known.items()}
     fields: dict[str, Any] = {}
     wrong = {}
-    for name, text in values.items():
+    for key, name in known.items():
         row = next((row for row in SETTINGS if re.fullmatch(row[2], name)), None)
         try:
             if row is not None:
-                value = row[1](text)
-                fields[row[0]] = max(value, fields.get(row[0], value))
+                value = row[1](annotations[key].strip())
+                fields[row[0]] = _merged(value, fields.get(row[0], value))
             elif not re.fullmatch(NO_SETTING, name):
-                wrong[name] = "not supported"
+                wrong[key] = "not supported"
         except ValueError as error:
-            wrong[name] = str(error)[:200]
-    closing = {name for name in wrong if re.fullmatch(PROTECTING, name)}
+            wrong[key] = str(error)[:200]
+    closing = {key for key in wrong if re.fullmatch(PROTECTING, known[key])}
     outcome = {True: "it may protect the site, which answers 503 until it is removed", False: "it is ignored"}
     entries = values.get("router.entrypoints", "")
     redirect = (
@@ -117,7 +124,7 @@ def read_annotations(annotations: Mapping[str, str]) -> IngressAnnotations:
     )
     return IngressAnnotations(
         BackendSettings(**fields), redirect, tls="websecure" in entries or values.get("router.tls") == "true", closed=bool(closing),
-        problems=tuple(f"{known[name]}: {why}; {outcome[name in closing]}" for name, why in wrong.items()),
+        problems=tuple(f"{key}: {why}; {outcome[key in closing]}" for key, why in wrong.items()),
     )  # fmt: skip
 
 

@@ -32,6 +32,7 @@ KINDS = (
         "comes back after its removal",
         "attack/as_board.py::test_stays_after_its_node_was_deleted",
         "e2e/test_removed_board.py",
+        "app/test_revocations.py",
     ),
     (
         BOARD,
@@ -122,6 +123,23 @@ KINDS = (
         STRANGER,
         "forges forwarding headers",
         "ingress/test_serving.py::test_a_client_cannot_say_where_it_comes_from",
+    ),
+    (
+        STRANGER,
+        "spells a restricted path otherwise",
+        "ingress/test_serving.py::test_a_restricted_path_has_no_other_spelling_and_a_loop_ends",
+    ),
+    (
+        USER,
+        "has the ingress call others' pods",
+        "ingress/test_controller.py::test_an_external_name_leads_to_no_pod_and_no_service",
+    ),
+    (POD, "has the node mount its own /proc", "node/test_network_volumes.py"),
+    (
+        BOARD,
+        "fills the store",
+        "apiserver/test_node.py::test_it_makes_mirror_pods_only",
+        "apiserver/test_node.py::test_certificates_for_its_own_name",
     ),
     (POD, "configures the runtime by its image", "attack/as_pod.py::test_brings_an_image_that_asks_for_more"),
     (POD, "opens a device that is not its own", "attack/as_device_user.py"),

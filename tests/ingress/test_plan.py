@@ -8,6 +8,7 @@ import pytest
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1, networking_v1
+from edgekube.ingress.annotations import read_annotations
 from edgekube.ingress.haproxy import ProxyOptions, certificate_list, render
 from edgekube.ingress.plan import (
     CONTROLLER,
@@ -216,3 +217,10 @@ def test_the_configuration_is_one_haproxy_takes(tmp_path):
         assert done.returncode == 0, done.stderr
         assert "WARNING" not in done.stderr
     assert certificate_list(table, options) == "\n"
+
+
+def test_of_two_lists_of_clients_neither_is_dropped():
+    first = {"nginx.ingress.kubernetes.io/denylist-source-range": "10.0.0.0/8"}
+    for other in ("haproxy.org/deny-list", "ingress.kubernetes.io/denylist-source-range"):
+        assert read_annotations(first | {other: "192.0.2.0/24"}).closed
+        assert not read_annotations(first | {other: "10.0.0.0/8"}).closed
