@@ -1,11 +1,10 @@
-"""What a pod's author and a board's other users get of network volumes; nothing is mounted here."""
+"""What a pod's author gets of network volumes; nothing is mounted here."""
 
 import pytest
 
 from edgekube.api.types import core_v1
 from edgekube.node.volumes.base import VolumeError
 from edgekube.node.volumes.claim import network_volume
-from edgekube.node.volumes.network.mounts import close_mount_folders
 
 
 def test_a_pod_names_no_file_system_that_reaches_the_node(tmp_path):
@@ -22,9 +21,3 @@ def test_a_pod_names_no_file_system_that_reaches_the_node(tmp_path):
     for fs_type in ("proc", "cgroup2", "fuse.sh", "auto"):
         with pytest.raises(VolumeError, match="needs a PersistentVolume"):
             inline(fs_type)
-
-
-def test_mounts_are_closed_to_other_users(tmp_path):
-    (tmp_path / "pods").mkdir(mode=0o755)
-    close_mount_folders(tmp_path)
-    assert [folder.stat().st_mode & 0o007 for folder in tmp_path.iterdir()] == [0, 0]

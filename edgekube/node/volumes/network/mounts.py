@@ -79,7 +79,6 @@ class NetworkMounts:
                 )
             async with self._lock(record):
                 await self._keep(file, record)
-                close_mount_folders(self._root)
                 volume.path.parent.mkdir(parents=True, exist_ok=True)
                 result = await plugin.set_up(context, volume, record=record)
             if result.own and context.fs_group is not None and not (volume.read_only or context.resumed):
@@ -122,15 +121,6 @@ class NetworkMounts:
 
     def _lock(self, record: MountRecord) -> asyncio.Lock:
         return self._locks.setdefault((record.server, record.handle), asyncio.Lock())
-
-
-def close_mount_folders(root: Path) -> None:
-    """Keep the board's other users from what is mounted below `root`, as the kubelet does; raises OSError."""
-    for folder in (root / "pods", root / "plugins"):
-        folder.mkdir(parents=True, exist_ok=True)
-        # A driver's hostPath may have made it.
-        if folder.stat().st_mode & 0o007:
-            folder.chmod(0o750)
 
 
 def _remove_mount_point(place: Path, root: Path) -> None:
