@@ -44,7 +44,10 @@ async def server(name, tls=None):
             await writer.drain()
         writer.close()
 
+    talks = {}
+
     async def quiet(reader, writer):
+        talks[asyncio.current_task()] = writer.transport
         try:
             await talk(reader, writer)
         except (asyncio.IncompleteReadError, ConnectionError):
@@ -52,7 +55,14 @@ async def server(name, tls=None):
 
     made = await asyncio.start_server(quiet, "127.0.0.1", 0, ssl=tls)
     async with made:
-        yield f"127.0.0.1:{made.sockets[0].getsockname()[1]}"
+        try:
+            yield f"127.0.0.1:{made.sockets[0].getsockname()[1]}"
+        finally:
+            # HAProxy keeps idle connections, and its worker may outlive the event loop.
+            for transport in talks.values():
+                if not transport.is_closing():
+                    transport.abort()
+            await asyncio.gather(*talks, return_exceptions=True)
 
 
 @pytest.fixture
