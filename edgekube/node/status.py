@@ -173,12 +173,12 @@ class NodeStatusLoop:
         return self._allocatable
 
     def labels(self) -> Mapping[str, str]:
-        """Return the node's labels: others' as far as the master has told them, and our own."""
+        """Return the node's labels: our own, and over them the Node's, by which the scheduler chose it."""
         known = self._known()
         return {
-            **(known.metadata.labels if known else {}),
             **self._context.hardware.labels,
             **node_labels(self._context.facts, self._context.config),
+            **(known.metadata.labels if known else {}),
         }
 
     def taints(self) -> tuple[core_v1.Taint, ...]:

@@ -44,7 +44,7 @@ spec:
   template:
     metadata: {{labels: {{app: keeper}}}}
     spec:
-      nodeSelector: {{room: cellar}}
+      nodeSelector: {{disk: ssd}}
       terminationGracePeriodSeconds: 1
       containers:
       - {{name: c, image: "{IMAGE}", command: [sleep, "9999"], volumeMounts: [{{name: data, mountPath: /data}}]}}
@@ -75,6 +75,7 @@ class History:
         return [
             f"{'+' if item in now[kind] else '-'} {kind}: {item}"
             for kind, before in self.bare[machine].items()
+            if kind != "users"  # Debian keeps the system users of purged packages.
             for item in sorted(before ^ now[kind])
             if not TRACES.match(item)
         ]
@@ -156,7 +157,8 @@ def test_a_second_run_changes_nothing_and_other_contexts_stay(laptop):
 
 def test_an_upgrade_fails_no_request_and_restarts_no_container(laptop):
     shutil.rmtree(laptop.home / "bundle")
-    bundle_of(current_package(), laptop.home / "bundle")
+    package = current_package()
+    bundle_of(package, laptop.home / "bundle")
     place = json.dumps({"spec": {"nodeName": PI1.name, "terminationGracePeriodSeconds": 1}})
     laptop.kubectl(
         "run", "client", f"--image={IMAGE}", f"--overrides={place}", "--command", "--", "sh", "-c", CLIENT
@@ -166,7 +168,7 @@ def test_an_upgrade_fails_no_request_and_restarts_no_container(laptop):
     services = {(machine, "agent") for machine in MACHINES} | {(SERVER, "server")}
     started = {invocation(*each) for each in services}
     laptop.play("upgrade")
-    new = current_package().name.split("_")[1]
+    new = package.name.split("_")[1]
     assert {version_of(machine) for machine in MACHINES} == {new} != {old}
     assert not started & {invocation(*each) for each in services}
     answers = laptop.kubectl("logs", "client").splitlines()
@@ -216,7 +218,7 @@ def test_all_reboot_and_a_cordon_stays(laptop):
 
 
 def test_after_a_restore_on_blank_cards_pods_find_their_data(laptop, history):
-    laptop.kubectl("label", "node", "pi2", "room=cellar", "--overwrite")
+    laptop.kubectl("label", "node", "pi2", "disk=ssd", "--overwrite")
     laptop.kubectl("create", "secret", "generic", "door", "--from-literal=code=sesame")
     laptop.kubectl("apply", "-f", "-", stdin=KEEPER)
     laptop.kubectl("rollout", "status", "statefulset/keeper", "--timeout=120s")

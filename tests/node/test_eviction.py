@@ -7,7 +7,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from edgekube.api.types import core_v1
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.node.eviction.settings import EvictionSettings
 from edgekube.runtime.base import ContainerPhase, ContainerRuntimeError
 from node.conftest import USAGE
@@ -380,3 +380,11 @@ async def test_images_on_a_disk_of_their_own_go_only_when_that_is_short(rig, sho
     await asyncio.sleep(60)
     assert "DiskPressure" in conditions(rig)
     assert any("example.org/big:1" in image.info.names for image in rig.machine.images.values()) is stays
+
+
+async def test_a_label_that_an_administrator_changed_admits_pods(rig, pod_of):
+    rig.settings = {"labels": {"room": "attic"}}
+    rig.start()
+    rig.cache.nodes.set(core_v1.Node(metadata=meta_v1.ObjectMeta(name="pi", labels={"room": "cellar"})))
+    pod = pod_of({"nodeSelector": {"room": "cellar"}})
+    await running(rig, pod)
