@@ -33,11 +33,11 @@ class Dashboards:
         self._api = api
         self.controller = BoardController(informers)
         boards, storage = self.controller.boards, api.services.registry.storage
-        self._history = UsageHistory(boards)
+        self.history = UsageHistory(boards)
         interruptions = InterruptionLog(boards).interruptions
         self._parts: tuple[Runnable, ...] = (
             self.controller,
-            self._history,
+            self.history,
             MqttDashboards(
                 Client(api.local(User(MQTT_USER, (MASTERS,)))),
                 informers,
@@ -57,7 +57,7 @@ class Dashboards:
     async def run(self) -> None:
         """Work until cancelled; no fault of a dashboard ends the server."""
         self._api.collectors.append(self._metrics)
-        self._api.services.histories[BOARDS] = self._history.encode
+        self._api.services.histories[BOARDS] = self.history.encode
         try:
             async with asyncio.TaskGroup() as group:
                 for part in self._parts:

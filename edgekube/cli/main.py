@@ -63,7 +63,7 @@ COMMANDS = (
     Command(PODS, "logs", "print the logs of containers", "logs"),
     Command(PODS, "exec", "execute a command in a container", "exec", "add_exec", "run_exec"),
     Command(PODS, "attach", "attach to a running container", "exec", "add_attach", "run_attach"),
-    Command(PODS, "top", "display the CPU and memory use of nodes or pods", "top"),
+    Command(PODS, "top", "display the CPU and memory use of nodes, pods or boards", "top"),
     Command(FLEET, "cordon", "mark a node as unschedulable", "drain", "add_cordon", "run_cordon"),
     Command(FLEET, "uncordon", "mark a node as schedulable", "drain", "add_cordon", "run_uncordon"),
     Command(FLEET, "drain", "evict the pods of a node in preparation for maintenance", "drain"),

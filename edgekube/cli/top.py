@@ -1,4 +1,4 @@
-"""`edgekube top`: display the CPU and memory use of nodes, pods or containers."""
+"""`edgekube top`: display the CPU and memory use of nodes, pods or containers, and what boards spend."""
 
 import argparse
 import sys
@@ -12,6 +12,12 @@ from edgekube.cli.session import Session, open_session
 
 METRICS = "/apis/metrics.k8s.io/v1beta1"
 UNKNOWN = "<unknown>"
+BOARD_COLUMNS = {
+    "CPU(%)": ("cpuPercent", "%"), "MEMORY(%)": ("memoryPercent", "%"), "DISK(%)": ("diskPercent", "%"),
+    "TEMP": ("temperatureCelsius", "C"), "NETWORK": ("networkKbps", "kbit/s"),
+    "DATA(boot)": ("networkMegabytes", "MB"), "WRITTEN(boot)": ("flashWrittenMegabytes", "MB"), "WEAR": ("flashWearPercent", "%"),
+}  # fmt: skip
+"""Field of a Board's usage, and its unit; (boot): since the board started."""
 
 
 class Usage(NamedTuple):
@@ -24,7 +30,7 @@ class Usage(NamedTuple):
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
-    parser.add_argument("what", choices=("nodes", "node", "no", "pods", "pod", "po"))
+    parser.add_argument("what", choices=("nodes", "node", "no", "pods", "pod", "po", "boards", "board"))
     parser.add_argument("name", nargs="?", default="", metavar="NAME", help="default: all")
     parser.add_argument("-A", "--all-namespaces", action="store_true", help="pods of every namespace")
     parser.add_argument("-l", "--selector", default="", help="a label selector, e.g. app=web")
@@ -38,10 +44,10 @@ def run(options: argparse.Namespace) -> int:
     if options.name and (options.selector or options.all_namespaces):
         raise UsageError("a name goes with neither -l nor -A; use -n for its namespace")
     with open_session(options) as session:
-        table = _nodes if options.what.startswith("no") else _pods
+        table = {"no": _nodes, "po": _pods, "bo": _boards}[options.what[:2]]
         header, rows = table(session, options)
         if not rows:
-            spaces = options.all_namespaces or table is _nodes
+            spaces = options.all_namespaces or table is not _pods
             print(
                 f"No resources found{'' if spaces else f' in {session.namespace} namespace.'}",
                 file=sys.stderr,
@@ -70,6 +76,24 @@ def _nodes(session: Session, options: argparse.Namespace) -> tuple[list[str], li
         rows.append(node_row(usage, status.get("allocatable") or {}))
     rows += [[name, *[UNKNOWN] * 4] for name in sorted(nodes)]
     return ["NAME", "CPU(cores)", "CPU(%)", "MEMORY(bytes)", "MEMORY(%)"], rows
+
+
+def _boards(session: Session, options: argparse.Namespace) -> tuple[list[str], list[list[str]]]:
+    usages: dict[str, dict[str, int]] = {
+        each["metadata"]["name"]: each.get("usage", {}) if each["status"] in {"Ready", "NotReady"} else {}
+        for each in _items(session, "/apis/edgekube.io/v1/boards", options.name, options.selector)
+    }
+    ordered = sorted(usages.items(), key=lambda pair: -pair[1].get(f"{options.sort_by}Percent", 0))
+    return ["NAME", *BOARD_COLUMNS], [
+        [
+            name,
+            *(
+                f"{usage[field]}{unit}" if field in usage else UNKNOWN
+                for field, unit in BOARD_COLUMNS.values()
+            ),
+        ]
+        for name, usage in ordered
+    ]
 
 
 def node_row(usage: Usage, allocatable: Mapping[str, str]) -> list[str]:

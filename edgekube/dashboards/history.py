@@ -13,7 +13,9 @@ from edgekube.control.clock import Clock, format_time
 from edgekube.control.object_cache import Lister
 
 STEP_SECONDS, STEPS = 300, 288
-FIGURES = tuple(field for field in msgspec.structs.fields(BoardUsage) if field.name != "time")
+FIGURES = tuple(
+    field for field in msgspec.structs.fields(BoardUsage) if not field.name.endswith(("time", "megabytes"))
+)
 ROW = struct.Struct(f"{len(FIGURES)}e")
 """Half-precision numbers; NaN: not known."""
 SCALE, MAX_HALF = 64, 65504
@@ -34,11 +36,15 @@ class UsageHistory:
     async def run(self) -> None:
         """Sample until cancelled."""
         while True:
-            self._sampled_at = asyncio.get_running_loop().time()
             await asyncio.sleep(STEP_SECONDS)
-            self._rows = {
-                board.metadata.uid: self._with_newest(board)[-STEPS * ROW.size :] for board in self._boards
-            }
+            self.sample()
+
+    def sample(self) -> None:
+        """Add a step; the oldest goes, and so do boards that were removed."""
+        self._sampled_at = asyncio.get_running_loop().time()
+        self._rows = {
+            board.metadata.uid: self._with_newest(board)[-STEPS * ROW.size :] for board in self._boards
+        }
 
     def encode(self, name: str) -> bytes | None:
         """Return a BoardHistory (JSON): `times` in Unix seconds, the last one now, and a list for each figure."""

@@ -83,6 +83,8 @@ def usage_of(sample: StatsSample, *, cpus: float, memory: float) -> BoardUsage:
         temperature_celsius=_figure(sensors.temperature_celsius),
         flash_wear_percent=_figure(sensors.flash_wear_percent),
         wifi_signal_dbm=_figure(sensors.wifi_signal_dbm),
+        network_megabytes=_figure((stats.network.rx_bytes + stats.network.tx_bytes) / 1e6),
+        flash_written_megabytes=_figure(sensors.flash_written_bytes and sensors.flash_written_bytes / 1e6),
         under_voltage_count=_figure(sensors.under_voltage_count),
     )
 

@@ -38,7 +38,9 @@ from edgekube.hub.sessions import NodeConnectivity, NodeSession, NodeSessions
 from edgekube.hub.tokens import TokenHandler
 from edgekube.hub.uplink import Uplink
 from edgekube.hub.volume_reports import VolumeReportWriter
+from edgekube.lib.decoding import MalformedData
 from edgekube.transport.base import ConnectionState, Disconnected, Message, Transport
+from edgekube.transport.stats_delta import apply_delta
 from edgekube.transport.topics import Topics, node_of
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
@@ -55,7 +57,9 @@ from edgekube.transport.wire import (
     Reply,
     Request,
     Resync,
+    StatsDelta,
     StatsReport,
+    StatsWanted,
     VolumeDeleted,
 )
 
@@ -210,6 +214,19 @@ class Hub:
             lambda node, e, body: self._event_reports.enqueue(node, e.seq, body),
         )
         on(MessageKind.STATS, StatsReport, lambda node, _e, body: self._summaries.enqueue(node, body.summary))
+        on(MessageKind.STATS_DELTA, StatsDelta, self._stats_delta_received)
+
+    def _stats_delta_received(self, node: str, _envelope: Envelope, body: StatsDelta) -> None:
+        try:
+            self._summaries.enqueue(node, apply_delta(self.stats.get(node, b""), body))
+        except MalformedData:
+            replies, request = (
+                self.sessions.get_or_create(node).pending_replies,
+                (MessageKind.STATS_WANTED, StatsWanted()),
+            )
+            if request not in replies:
+                replies.append(request)
+            self.downlink.controller.queue.add(node)
 
     def _resync_requested(self, node: str, _envelope: Envelope, body: Resync) -> None:
         self.sessions.get_or_create(node).resync_digest = body.digest

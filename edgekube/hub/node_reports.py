@@ -25,6 +25,8 @@ AGENT_LABELS = "edgekube.io/agent-labels"
 RECONNECT_GRACE_SECONDS = 1.0
 """Seconds a lost connection may take to come back before the node counts as unreachable."""
 MAX_TAINTS = 32
+COMPARE_SECONDS = 300.0
+"""A Node is compared with its last report again after this time: agents hardly repeat what has not changed."""
 NODE_CONDITIONS = ("Ready", "MemoryPressure", "DiskPressure", "PIDPressure")
 UNKNOWN = ("Unknown", "NodeStatusUnknown", "Kubelet stopped posting node status.")
 STOPPED = ("False", "KubeletStopped", "the node's agent was stopped")
@@ -99,7 +101,7 @@ class NodeReportWriter:
             await self._write(node, report.node)
         self._mark_written(name, seqs)
         del report.seqs[: len(seqs)]
-        return None
+        return COMPARE_SECONDS
 
     async def _write(self, node: core_v1.Node, report: core_v1.Node) -> None:
         key = Key("", node.metadata.name)

@@ -8,6 +8,8 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.boards import LINK_ANNOTATION
+from edgekube.api.resource import Key
 from edgekube.board.base import Board, BoardStats
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_unsynced
@@ -21,6 +23,15 @@ log = logging.getLogger(__name__)
 
 AT_LEAST = 4
 """Periods after which the summary is sent though hardly anything changed."""
+SETTLING_PERIODS = 3
+"""After a container began, each is sent: the first has no rate, and autoscalers ignore those before it was ready."""
+METERED_PERIODS = 20
+"""The same on a metered link, where nothing but other containers has it sent sooner."""
+NEWS_SHARE, NEWS_NANO_CORES, NEWS_BYTES = 0.1, 10_000_000, 4 << 20
+"""A container's use is news when it has changed by that share, autoscalers' tolerance, and by that much."""
+
+ContainerUse = Mapping[str, tuple[int, int]]
+"""Billionths of a core and bytes, by container."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,13 +50,13 @@ def nano_cores(before: CpuSample | None, now: CpuSample) -> int:
 
 
 class StatsLoop:
-    """Sends the summary every `stats_period` while pods run."""
+    """Reads the usage every `stats_period`, and sends the summary when that is news or due."""
 
     def __init__(self, context: KubeletContext, board: Board) -> None:
         self._context, self._board = context, board
         self._readings: dict[str, CpuSample] = {}
-        self._coarse: object = None
-        self._skipped = 0
+        self._sent: ContainerUse | None = None
+        self._skipped = self._steady = 0
 
     async def run(self) -> None:
         """Report until cancelled."""
@@ -68,16 +79,19 @@ class StatsLoop:
             i.id: CpuSample(now, used[i.id].cpu_ns) for i in infos
         }
         rates = {key: nano_cores(self._readings.get(key), reading) for key, reading in readings.items()}
+        self._steady = self._steady + 1 if readings.keys() <= self._readings.keys() else 0
         self._readings = readings
         pods = await self._pods(infos, used, rates, now=now)
         summary = {"node": self._node(usage, rates[""], now), "pods": pods}
         if self._context.config.port:
             write_unsynced(self._context.config.summary_file, msgspec.json.encode(summary))
-        coarse = _coarse(usage, used, rates)
-        if coarse == self._coarse and self._skipped + 1 < AT_LEAST:
+        use = {info.id: (rates[info.id], used[info.id].working_set_bytes) for info in infos}
+        node = self._context.cache.nodes.get(Key("", self._context.config.node_name))
+        metered = node is not None and node.metadata.annotations.get(LINK_ANNOTATION) == "metered"
+        if not is_due(self._sent, use, periods=self._skipped + 1, metered=metered):
             self._skipped += 1
             return
-        self._coarse, self._skipped = coarse, 0
+        self._sent, self._skipped = use if self._steady >= SETTLING_PERIODS else None, 0
         self._context.reporter.stats(msgspec.json.encode(summary))
 
     def _node(self, usage: BoardStats, rate: int, now: float) -> dict[str, Any]:
@@ -167,10 +181,12 @@ def _total(containers: list[dict[str, Any]], what: str, now: float) -> dict[str,
     }
 
 
-def _coarse(usage: BoardStats, used: Mapping[str, ContainerStats], rates: Mapping[str, int]) -> object:
-    """Return what must change for a summary to be news: hundredths of a core, steps of 4 MiB."""
-    return (
-        usage.memory_working_set >> 24,
-        {key: rate // 10_000_000 for key, rate in rates.items()},
-        {key: item.working_set_bytes >> 22 for key, item in used.items()},
+def is_due(sent: ContainerUse | None, use: ContainerUse, *, periods: int, metered: bool) -> bool:
+    """Tell whether a summary is worth its bytes, `periods` after the one that was sent."""
+    if sent is None or sent.keys() != use.keys() or periods >= (METERED_PERIODS if metered else AT_LEAST):
+        return True
+    return not metered and any(
+        abs(new - old) > max(NEWS_SHARE * old, least)
+        for key in use
+        for old, new, least in zip(sent[key], use[key], (NEWS_NANO_CORES, NEWS_BYTES), strict=True)
     )

@@ -24,6 +24,8 @@ log = logging.getLogger(__name__)
 STORAGE_PATH = "edgekube.io/storage-path"
 """Annotation: where this node keeps local volumes."""
 LOOK_PERIOD = 20.0
+REPEAT_SECONDS = 6 * 3600.0
+"""An unchanged Node is reported again after this time: that costs a kilobyte, and a write on the server."""
 RUNTIME_AWAY = 30.0
 """Seconds the runtime may be away before the node is not ready (kubelet's maxWaitForContainerRuntime)."""
 MAX_IMAGES, MAX_NAMES = 50, 5
@@ -142,7 +144,7 @@ def node_info(
 
 
 class NodeStatusLoop:
-    """Reports the Node when something about it changed, and every `status_period`."""
+    """Reports the Node when something about it changed, and every REPEAT_SECONDS."""
 
     def __init__(
         self, context: KubeletContext, board: Board, *, true: Callable[[], frozenset[str]] = frozenset
@@ -206,10 +208,10 @@ class NodeStatusLoop:
             self._wake.clear()
 
     async def _look(self) -> None:
-        now, config = asyncio.get_running_loop().time(), self._context.config
+        now = asyncio.get_running_loop().time()
         await self._ask_runtime(now)
         node = self._node(self._context.clock())
-        if _same(self._told, node) and now - self._told_at < config.status_period:
+        if _same(self._told, node) and now - self._told_at < REPEAT_SECONDS:
             return
         self._announce(node)
         self._told, self._told_at = node, now

@@ -44,6 +44,10 @@ class MessageKind(IntEnum):
     """node → hub: the data of a volume that is being deleted are removed."""
     MIRROR_POD = 16
     """node → hub: a static pod runs here; show it."""
+    STATS_DELTA = 20
+    """node → hub: how the summary differs from the one sent before."""
+    STATS_WANTED = 21
+    """hub → node: that one is not known here; send a whole one."""
     DUPLICATE_AGENT = 30
     """hub → node: two agents run with this node's key; the one of that epoch is refused."""
 
@@ -157,6 +161,17 @@ class StatsReport(msgspec.Struct, array_like=True, frozen=True):
     """Body of STATS: the kubelet's summary API shape as JSON."""
 
     summary: bytes
+
+
+class StatsDelta(msgspec.Struct, array_like=True, frozen=True):
+    """Body of STATS_DELTA (`transport.stats_delta`); `base` is the CRC-32 of the summary before."""
+
+    base: int
+    changes: bytes
+
+
+class StatsWanted(msgspec.Struct, array_like=True, frozen=True):
+    """Body of STATS_WANTED."""
 
 
 class Ack(msgspec.Struct, array_like=True, frozen=True):

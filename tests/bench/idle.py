@@ -1,11 +1,14 @@
 """
-Measure what a node with pods costs while nothing happens: CPU seconds and memory of its processes.
+Measure what a node with pods costs while nothing happens: CPU seconds, memory and writes of its processes, bytes on its link.
 
 Run as root: `python tests/bench/idle.py [pods] [seconds]`. Nothing is asserted.
 """
 
 import asyncio
+import re
+import subprocess
 import sys
+from pathlib import Path
 
 from sandboxed import busy, cluster, connected, cpu_seconds, pids, pod, prepared, resident
 
@@ -17,7 +20,26 @@ PARTS = {
     "podman": "system service",
     "broker": "mosquitto",
 }
-SETTLE = 20.0
+SETTLE = 45.0
+HEADER_BYTES = 52
+"""IPv4 and TCP with timestamps, which a SIM card's bill counts."""
+
+
+def link_counters(agent):
+    """Return bytes of TCP payload and segments, both ways, of the agent's connection to the broker."""
+    command = ("nsenter", f"--net=/proc/{agent}/ns/net", "ss", "-tinpOH", "dport", "8883")
+    (line,) = (
+        each for each in subprocess.check_output(command, text=True).splitlines() if f"pid={agent}," in each
+    )
+    return [
+        sum(map(int, re.findall(rf" (?:{names}):(\d+)", line)))
+        for names in ("bytes_sent|bytes_received", "segs_out|segs_in")
+    ]
+
+
+def written(pid):
+    """Return the bytes that a process had written to disks."""
+    return int(re.search(r"^write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)[1])
 
 
 async def measure(options, pods, seconds):
@@ -32,11 +54,21 @@ async def measure(options, pods, seconds):
         folder = str(options.data_dir.parent)
         found = {part: pids(words, folder) for part, words in PARTS.items()}
         before = {pid: cpu_seconds(pid) for group in found.values() for pid in group}
+        agent = max(found["agent"], key=resident)
+        link, disk = link_counters(agent), {pid: written(pid) for pid in before}
         await asyncio.sleep(seconds)
+        payload, segments = (
+            (new - old) / seconds for old, new in zip(link, link_counters(agent), strict=True)
+        )
         print(f"{pods} idle pods for {seconds:.0f} s, {busy()}")
         for part, group in found.items():
             used = sum(cpu_seconds(pid) - before[pid] for pid in group)
-            print(f"{part:7} {used:6.2f} CPU s ({used / seconds:6.2%})  {sum(map(resident, group)):6.1f} MiB")
+            print(
+                f"{part:7} {used:6.2f} CPU s ({used / seconds:6.2%})  {sum(map(resident, group)):6.1f} MiB  {sum(written(pid) - disk[pid] for pid in group)} bytes written"
+            )
+        print(
+            f"link    {payload:.1f} B/s of TCP payload, {payload + HEADER_BYTES * segments:.1f} B/s with headers"
+        )
 
 
 if __name__ == "__main__":

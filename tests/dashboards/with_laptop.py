@@ -6,6 +6,7 @@ import re
 import subprocess
 
 import pytest
+from msgspec.structs import replace
 from playwright.async_api import expect
 
 from e2e.harness import BIN
@@ -68,6 +69,16 @@ async def run_on(fleet, node, name, *, waiting=""):
     await fleet.client.patch(DEPLOYMENTS, Key("default", name), {"status": counts}, subresource="status")
 
 
+def pass_a_day(fleet, name):
+    board = fleet.boards.get(Key("", name))
+    for step in range(288):
+        usage = replace(
+            board.usage, temperature_celsius=50 + step % 3 + max(0, step - 255), network_kbps=step % 40 * 90
+        )
+        fleet.boards.set(replace(board, usage=None if 100 < step < 120 else usage))
+        fleet.dashboards.history.sample()
+
+
 async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, served, link, browser):
     async with visit(browser, link, failing_requests=True) as page:
         await go(page, "/", "No board yet.")
@@ -90,6 +101,7 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
             re.compile(r"Everything is all right.*All 5 boards work.*All 4 workloads run.*Next to do")
         )
         await inspect(page, "all-well")
+        pass_a_day(fleet, "attic")
 
         await fleet.report("greenhouse", ready="Unknown", ago=4800, UnderVoltage="")
         await fleet.report("boat", ready="Unknown", ago=30000)

@@ -292,6 +292,15 @@ async def test_stats_are_kept_in_memory(world):
         await until(lambda: hub.stats.get("n1") == b"{}")
 
 
+async def test_stats_travel_as_differences_and_whole_to_a_hub_that_missed_some(world):
+    async with world.hub_running() as hub, world.node_running() as link:
+        for summary, is_lost in ((b'{"a":1}', False), (b'{"a":2}', True), (b'{"a":3}', False)):
+            link.stats(summary)
+            await until(lambda summary=summary: hub.stats.get("n1") == summary)
+            if is_lost:
+                hub.stats["n1"] = b'{"a":1}'
+
+
 async def test_tokens_only_for_pods_of_the_node(world):
     async with world.hub_running(), world.node_running() as link:
         await until(link.cache.pods.synced.is_set)

@@ -707,4 +707,4 @@ async def test_stats_and_node(rig, pod_of):
     assert node.metadata.labels["kubernetes.io/hostname"] == "pi"
     sent = len(rig.notes.nodes)
     await asyncio.sleep(1000)
-    assert 3 <= len(rig.notes.nodes) - sent <= 4
+    assert len(rig.notes.nodes) - sent <= 1  # Its image; nothing is repeated.

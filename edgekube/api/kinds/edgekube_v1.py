@@ -53,7 +53,9 @@ class BoardUsage(_Value, frozen=True, kw_only=True):
     flash_wear_percent: int | None = None
     wifi_signal_dbm: int | None = None
     under_voltage_count: int | None = None
-    """Since boot."""
+    """Since boot, as are the next two."""
+    network_megabytes: int | None = None
+    flash_written_megabytes: int | None = None
 
 
 class BoardWorkload(_Value, frozen=True, kw_only=True):

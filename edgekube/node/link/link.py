@@ -27,6 +27,7 @@ from edgekube.node.link.requests import Requests
 from edgekube.node.link.tokens import Tokens
 from edgekube.transport.base import ConnectionState, Disconnected, Message, StreamHandler, Transport
 from edgekube.transport.sequence import MessageDispatcher, SequenceSender
+from edgekube.transport.stats_delta import encode_delta
 from edgekube.transport.streams import StreamServer
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import (
@@ -44,6 +45,7 @@ from edgekube.transport.wire import (
     Resync,
     ServerTime,
     StatsReport,
+    StatsWanted,
     VolumeDeleted,
     Written,
 )
@@ -97,6 +99,10 @@ class NodeLink:
         self.switch.register(
             MessageKind.DUPLICATE_AGENT, DuplicateAgent, lambda _e, body: self._duplicate_found(body)
         )
+        self.switch.register(
+            MessageKind.STATS_WANTED, StatsWanted, lambda _e, _body: self._send_whole_stats()
+        )
+        self._sent_summary = b""
         self.refused = asyncio.Event()
         """Set when the hub says that another agent runs with this key, and was there first."""
         self.cache.pods.subscribe(self._pod_changed)
@@ -180,7 +186,7 @@ class NodeLink:
 
     def stats(self, summary: bytes) -> None:
         """Report resource usage; an older report that was not sent yet is forgotten."""
-        self._put("stats", MessageKind.STATS, StatsReport(summary), confirmed=False)
+        self._put("stats", MessageKind.STATS, StatsReport(summary), kept=True, confirmed=False)
 
     async def service_account_token(
         self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
@@ -237,12 +243,24 @@ class NodeLink:
         item = self._outbox.get(slot)
         if item is None or item.done:
             return
-        payload = self._sender.encode(item.kind, item.body)
+        payload = self._sender.encode(*self._shortened(item.kind, item.body))
         self._outbox.sent(slot, self._sender.seq, asyncio.get_running_loop().time())
         try:
             await self._transport.publish(Message(self._topics.from_node(self._node), payload))
         except Disconnected as error:
             log.debug("not sent: %s", error)  # What matters is due again later.
+
+    def _shortened(self, kind: MessageKind, body: object) -> tuple[MessageKind, object]:
+        """Return a report as it travels: statistics as their difference to those sent before."""
+        if not isinstance(body, StatsReport):
+            return kind, body
+        delta, self._sent_summary = encode_delta(self._sent_summary, body.summary), body.summary
+        return (kind, body) if delta is None else (MessageKind.STATS_DELTA, delta)
+
+    def _send_whole_stats(self) -> None:
+        if item := self._outbox.get("stats"):
+            self._sent_summary, item.done, item.due = b"", False, 0.0
+            self._told.set()
 
     def _confirmed(self, body: Written) -> None:
         if body.epoch == self._sender.epoch:

@@ -1,0 +1,50 @@
+"""
+Statistics as differences: from one summary to the next, mostly nothing changes but numbers and times.
+
+Works on the JSON text, so the hub gets back the very bytes. Ten idle pods cost some 100 bytes instead of 1,400.
+"""
+
+import re
+import zlib
+
+import msgspec
+
+from edgekube.lib.decoding import MalformedData, decode_msgpack, inflate
+from edgekube.transport.wire import StatsDelta
+
+MAX_VALUES, MAX_VALUE_BYTES, MAX_SUMMARY_BYTES = 8192, 40, 256 << 10
+"""Larger summaries travel whole: a small message must not cost the hub much."""
+_VALUE = re.compile(rb'(?<=":)(-?\d[\d.e+-]{0,30}|"\d{4}-\d\d-\d\dT[\d:.]{8,18}Z")')
+_INTEGER = re.compile(rb"0|-?[1-9]\d{0,17}")
+
+
+def encode_delta(before: bytes, summary: bytes) -> StatsDelta | None:
+    """Return what makes `summary` of `before`; None when they differ in more than numbers and times."""
+    old, new = _VALUE.split(before, MAX_VALUES), _VALUE.split(summary, MAX_VALUES)
+    if len(before) > MAX_SUMMARY_BYTES or old[::2] != new[::2]:
+        return None
+    changes = [
+        0
+        if was == now
+        else int(now) - int(was)
+        if _INTEGER.fullmatch(was) and _INTEGER.fullmatch(now)
+        else now
+        for was, now in zip(old[1::2], new[1::2], strict=True)
+    ]
+    return StatsDelta(zlib.crc32(before), zlib.compress(msgspec.msgpack.encode(changes), 9))
+
+
+def apply_delta(before: bytes, delta: StatsDelta) -> bytes:
+    """Return the summary that a delta stands for; raises MalformedData, also if it was made of another one."""
+    if len(before) > MAX_SUMMARY_BYTES or zlib.crc32(before) != delta.base:
+        raise MalformedData("the summary before it is not known")
+    parts = _VALUE.split(before, MAX_VALUES)
+    changes = decode_msgpack(inflate(delta.changes, MAX_VALUES * MAX_VALUE_BYTES), list[int | bytes])
+    try:
+        parts[1::2] = [
+            change if isinstance(change, bytes) else b"%d" % (int(was) + change) if change else was
+            for was, change in zip(parts[1::2], changes, strict=True)
+        ]
+    except ValueError as error:
+        raise MalformedData("the changes do not fit the summary before") from error
+    return b"".join(parts)
