@@ -47,8 +47,8 @@ class ServerPaths:
 
     @property
     def store(self) -> Path:
-        """The embedded store."""
-        return self.root / "state.db"
+        """The embedded store; absolute, since in its URL a relative path would begin at /."""
+        return self.root.absolute() / "state.db"
 
     @property
     def etcd(self) -> Path:

@@ -1,8 +1,11 @@
 """Address plans a server may have, and those it refuses."""
 
+from pathlib import Path
+
 import pytest
 
 from edgekube.app.options import FAMILIES, ServerOptions, UpOptions, family_flags
+from edgekube.app.paths import ServerPaths
 
 PODS, PODS6, SERVICES, SERVICES6 = "10.244.0.0/16", "fd00:10:244::/48", "10.96.0.0/16", "fd00:10:96::/112"
 
@@ -43,3 +46,7 @@ def test_others_are_refused(pods, services, why):
 
 def test_an_ipv6_address_has_brackets_in_urls():
     assert ServerOptions(advertise="fd00::2").broker_urls == ("mqtts://[fd00::2]:8883",)
+
+
+def test_the_store_of_a_relative_data_dir_is_below_the_working_directory():
+    assert ServerPaths(Path("data")).store == Path.cwd() / "data/state.db"

@@ -21,6 +21,7 @@ until grep -q serving log; do kill -0 $!; sleep 1; done
 export KUBECONFIG=data/admin.kubeconfig
 echo '{apiVersion: v1, kind: Secret, metadata: {name: a}, stringData: {b: hello}}' | $edgekube apply -f -
 $edgekube get secret a -o yaml
+test -e data/state.db
 """
 
 
