@@ -1,0 +1,17 @@
+"""What hw_tests/ makes of a Pi's sensors, which no emulated board has."""
+
+from hw_tests.sensors import Readings, summary
+
+WELL = "/sys/class/thermal/thermal_zone0/temp:48150\nthrottled=0x0\nvolt=0.7200V\n EXT5V_V volt(24)=5.10540000V\n"
+WEAK = "/sys/class/thermal/thermal_zone0/temp:71000\nthrottled=0x50005\n EXT5V_V volt(24)=4.61000000V\n"
+
+
+def test_one_bad_sample_among_good_ones_is_a_fault():
+    assert not Readings(WELL).faults
+    readings = Readings(WELL + WEAK + WELL)
+    assert readings.faults == ["under-voltage", "throttled"]
+    assert (
+        summary(readings)
+        == "48.15 to 71 °C, 0.72 V core, 4.61 to 5.11 V supply, since the boot: under-voltage, throttled"
+    )
+    assert Readings("/sys/class/hwmon/hwmon1/in0_lcrit_alarm:1").faults == ["under-voltage"]
