@@ -39,7 +39,7 @@ def board(laptop, emulator):
     proxy = " ".join(lan.command(["busybox", "nc", "%h", "%p"]))
     made = Board(f"pi@{emulation.ADDRESS}", ("-F", str(lan.ssh_config), f"-oProxyCommand={proxy}"), PATIENCE)
     log = "/boot/firmware/edgekube-first-boot.log"
-    script = f"until [ -s {log} ]; do sleep 3; done; cat {log}"
+    script = f"until [ -s {log} ]; do sleep 8; done; cat {log}"
     text = eventually(
         lambda: made.attempt(script).stdout, "the first boot has ended", seconds=PATIENCE, pause=5
     )

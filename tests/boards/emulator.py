@@ -14,9 +14,10 @@ from fleet.machines import LAPTOP, NETWORK, Lan, ip, mac
 HOST = 30
 ADDRESS = f"{NETWORK}.{HOST}"
 CMDLINE = f"console=ttyAMA0 root=/dev/vda quiet mitigations=off cryptomgr.notests audit=0 address={ADDRESS}/24 gateway={LAPTOP}\n"
+# One processor: on a busy machine two spend their time waiting for each other.
 QEMU = (
     *("setpriv", "--pdeathsig", "KILL", "qemu-system-aarch64", "-M", "virt", "-cpu", "cortex-a72", "-accel", "tcg"),
-    *("-smp", "2", "-m", "1024", "-nodefaults", "-display", "none", "-no-reboot", "-rtc", "base=1970-01-02"),
+    *("-smp", "1", "-m", "1024", "-nodefaults", "-display", "none", "-no-reboot", "-rtc", "base=1970-01-02"),
     *("-device", "i6300esb", "-device", "virtio-rng-pci", "-netdev", "tap,id=lan,ifname=board,script=no,downscript=no"),
     *("-device", f"virtio-net-pci,netdev=lan,romfile=,mac={mac(HOST)}"),
 )  # fmt: skip

@@ -24,6 +24,7 @@ MASKED = (
     *("systemd-journal-catalog-update.service", "systemd-sysusers.service", "systemd-binfmt.service", "modprobe@.service"),
     *("sys-kernel-debug.mount", "sys-kernel-tracing.mount", "dev-hugepages.mount", "systemd-firstboot.service"),
 )  # fmt: skip
+GENERATORS = ("systemd-fstab-generator", "systemd-run-generator", "systemd-debug-generator")
 FILES = {
     "etc/fstab": "/dev/vdb /boot/firmware vfat defaults,x-systemd.device-timeout=0 0 0\n",
     "etc/hostname": "raspberrypi\n",
@@ -105,6 +106,9 @@ def write_disk(disk: Path, package: Path) -> None:
         (root / name).write_text(text)
     for unit in MASKED:
         run("ln", "-sf", "/dev/null", root / "etc/systemd/system" / unit)
+    for generator in root.glob("usr/lib/systemd/system-generators/*"):
+        if generator.name not in GENERATORS:
+            generator.unlink()
     run("dpkg-deb", "--extract", package, root)
     archive, busybox = root / "var/lib/edgekube/agent/images/demo.tar", root / "usr/bin/busybox"
     write_archive(archive, demo.IMAGE, binary=busybox, applets=demo.APPLETS.split(), architecture="arm64")

@@ -27,7 +27,7 @@ def await_boots(emulator, count):
 
 
 def result(board):
-    script = "cd /boot/firmware; while [ -e tryboot.txt ]; do sleep 3; done; cat edgekube/trial.json"
+    script = "cd /boot/firmware; while [ -e tryboot.txt ]; do sleep 8; done; cat edgekube/trial.json"
     return json.loads(
         eventually(
             lambda: board.attempt(script).stdout, "the trial has ended", seconds=board.patience, pause=5
@@ -49,7 +49,7 @@ def test_a_good_system_is_kept_without_server_and_clock_after_a_power_cut(board,
     try:
         await_boots(emulator, first + 2)
         assert result(board)["state"] == "good"
-        board.run("grep new=1 /proc/cmdline; until pgrep -xf 'sleep 86399'; do sleep 3; done")
+        board.run("grep new=1 /proc/cmdline; until pgrep -xf 'sleep 86399'; do sleep 8; done")
         print(f"without its server the board's clock is off by {board.clock_error():.0f} s")
         assert board.clock_error() < -30
     finally:
