@@ -54,7 +54,7 @@ def take_down(board, options):
 
 @pytest.fixture(scope="session")
 def restart(board, pods, web, options):
-    old = expendable_boot(board)
+    old = board.read(BOOT_ID) if options.power_off else expendable_boot(board)
     cause, start = take_down(board, options), time.monotonic()
 
     def seconds_until(check, what):
