@@ -102,7 +102,7 @@ masters: $(VENV)/test.stamp
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters fleet fleet-servers day homelab dashboards boards-all services hardware conformance bench SKIP=none
+	$(MAKE) --keep-going test search attack masters fleet fleet-servers day homelab dashboards boards services hardware conformance bench SKIP=none
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .
