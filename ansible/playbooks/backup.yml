@@ -1,14 +1,13 @@
 ---
 - name: Fetch a backup
-  # Without volumes no agent has to be reachable.
-  hosts: "{{ groups | edgekube.fleet.members('all' if backup_wanted | select | list else 'server') or 'server' }}"
+  hosts: "{{ groups | edgekube.fleet.members or 'server' }}"
   gather_facts: false
   become: true
   any_errors_fatal: true
-  vars:
-    backup_wanted: >-
-      {{ groups | edgekube.fleet.members | map('extract', hostvars | default({}))
-         | map(attribute='backup_volumes', default=false) | map('bool') }}
+  pre_tasks:
+    - name: Leave out the agents whose volumes are not wanted
+      ansible.builtin.meta: end_host
+      when: not backup_volumes | bool and not edgekube_is_server
   roles:
     - edgekube.fleet.edgekube
     - edgekube.fleet.backup

@@ -35,12 +35,12 @@
 
     - name: Remove the board
       ansible.builtin.command:
-        argv: [edgekube, board, remove, --, "{{ edgekube_node_name }}"]
+        argv: [edgekube, board, remove, "{{ edgekube_node_name }}"]
       when: edgekube_node_name in edgekube_member_names
       changed_when: true
 
     - name: Remove the server from etcd
       ansible.builtin.command:
-        argv: [edgekube, etcd, leave, --, "{{ edgekube_node_name }}"]
+        argv: [edgekube, etcd, leave, "{{ edgekube_node_name }}"]
       when: edgekube_is_server and ansible_facts.edgekube.server_of | default('unknown') != ''
       changed_when: true

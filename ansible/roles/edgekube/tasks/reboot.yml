@@ -13,7 +13,7 @@
 
 - name: Uncordon the node, unless it was cordoned before
   ansible.builtin.command:
-    argv: [edgekube, uncordon, --, "{{ edgekube_node_name }}"]
+    argv: [edgekube, uncordon, "{{ edgekube_node_name }}"]
   environment: "{{ edgekube_primary_environment }}"
   delegate_to: "{{ edgekube_primary }}"
   throttle: 4
