@@ -18,10 +18,9 @@ argument_specs:
         type: bool
         default: false
       backup_paths:
-        description: Folders with local volumes.
+        description: Folders with local volumes. By default those of the StorageClass C(local-path).
         type: list
         elements: path
-        default: [/var/lib/edgekube/storage]
   restore:
     short_description: Put a backup's snapshot into the first server, and its volumes on blank hosts
     options: *options
