@@ -36,7 +36,7 @@ def emulator(laptop):
 def board(laptop, emulator):
     """It has only the key, the name and the token that `board prepare` put on its card."""
     lan = laptop.lan
-    proxy = " ".join(lan.command(["busybox", "nc", "%h", "%p"]))
+    proxy = " ".join(lan.command(["setpriv", "--pdeathsig", "KILL", "busybox", "nc", "%h", "%p"]))
     made = Board(f"pi@{emulation.ADDRESS}", ("-F", str(lan.ssh_config), f"-oProxyCommand={proxy}"), PATIENCE)
     log = "/boot/firmware/edgekube-first-boot.log"
     script = f"until [ -s {log} ]; do sleep 8; done; cat {log}"

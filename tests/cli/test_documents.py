@@ -56,6 +56,7 @@ def test_the_readme_is_short_and_in_order():
 def test_each_library_has_its_reason():
     project = tomllib.loads((TOP / "pyproject.toml").read_text())["project"]
     needed = {Requirement(text).name.lower() for text in project["dependencies"]}
-    table = re.findall(r"^\| ([\w.,\- ]+) \| \S", (TOP / "README.md").read_text(), re.MULTILINE)
+    text = (TOP / "README.md").read_text().partition("| library |")[2].partition("\n\n")[0]
+    table = re.findall(r"^\| ([\w.,\- ]+) \| \S", text, re.MULTILINE)
     named = {name.lower() for cell in table for name in cell.split(", ") if name != "library"}
     assert named == needed
