@@ -49,6 +49,8 @@ class HealthSample(NamedTuple):
     """That ext4 has recorded since its last fsck."""
     sync_seconds: float | None = None
     wifi_dbm: int | None = None
+    is_watchdog_inactive: bool = False
+    """On boards only: most PCs have one that nobody uses."""
     clock_synced_at: int | None = None
     """Unix seconds of systemd-timesyncd's last success."""
 
@@ -96,6 +98,8 @@ class HealthSensors:
             ),
             sync_seconds=self._sync_seconds(uptime),
             wifi_dbm=int(wifi[1]) if wifi else None,
+            is_watchdog_inactive=files.text("/sys/class/watchdog/watchdog0/state") == "inactive"
+            and files.exists("/proc/device-tree/model"),
             clock_synced_at=files.modified_ns("/run/systemd/timesync/synchronized") // 10**9 or None,
         )
         self._last = (

@@ -92,6 +92,10 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Warning", "card", "Slow disk", "has a slow disk", "boards have a slow disk",
         "Use a card of class A2 or an SSD, or move pods that write much to another board.",
     ),
+    "WatchdogInactive": Remedy(
+        "Warning", "card", "No watchdog", "is not reset if it hangs", "boards are not reset if they hang",
+        "Arm its watchdog, on the board:", "sudo edgekube board prepare",
+    ),
     "WeakWifi": Remedy(
         "Warning", "net", "Weak Wi-Fi", "has weak Wi-Fi", "boards have weak Wi-Fi",
         "Move it nearer to the access point, take it out of a metal case, or use a cable.",

@@ -93,6 +93,11 @@ def _wifi(sample: HealthSample) -> Finding:
     )
 
 
+def _watchdog(sample: HealthSample) -> Finding:
+    message = "nothing feeds the hardware watchdog: if the board hangs, it stays down"
+    return ("WatchdogNotArmed", message) if sample.is_watchdog_inactive else None
+
+
 CHECKS: Mapping[str, HealthCheck] = {
     "UnderVoltage": HealthCheck(_voltage, "NoUnderVoltage"),
     "Throttled": HealthCheck(_throttling, "NotThrottled", recovery_seconds=300),
@@ -102,6 +107,7 @@ CHECKS: Mapping[str, HealthCheck] = {
     "DiskErrors": HealthCheck(_errors, "NoDiskErrors"),
     # Longer than until the next measurement: one during an image pull proves nothing.
     "SlowDisk": HealthCheck(_speed, "NoSlowDisk", onset_seconds=900),
+    "WatchdogInactive": HealthCheck(_watchdog, "NoInactiveWatchdog"),
     "WeakWifi": HealthCheck(_wifi, "NoWeakWifi", onset_seconds=120, recovery_seconds=300),
 }
 
