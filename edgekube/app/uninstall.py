@@ -23,6 +23,8 @@ NAMESPACES, PODMAN = Path("/run/netns"), Path("/var/lib/containers")
 SHARED_FOLDERS = (
     str(NAMESPACES),
     str(PODMAN),
+    "/run/containers/networks",
+    "/run/containers",
     "/run/crun",
     "/run/runc",
     "/var/lib/cni/networks",
@@ -90,6 +92,10 @@ def _clear_node(settings: Settings) -> None:
             _remove(Path(name))
     if NAMESPACES.is_dir() and not any(NAMESPACES.iterdir()):
         unmount(NAMESPACES)
+    # Loading an image leaves these, empty, wherever the storage is.
+    for empty in ("storage/tmp", "storage"):
+        with contextlib.suppress(OSError):
+            (PODMAN / empty).rmdir()
     if not (PODMAN / "storage").exists():
         shutil.rmtree(PODMAN / "cache", ignore_errors=True)
     for folder in SHARED_FOLDERS:

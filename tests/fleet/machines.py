@@ -51,7 +51,7 @@ LISTS = {
     "links": "ls /sys/class/net; ip netns; ip -o -4 address | awk '{print $2, $4}'",
     "cgroups": "find /sys/fs/cgroup -type d -not -path '*/system.slice*' -not -name '*.mount'",
     "users": "cut -d: -f1 /etc/passwd /etc/group",
-    "packages": "dpkg-query -W",
+    "packages": "dpkg-query -W | cut -f1",
 }
 
 

@@ -34,6 +34,8 @@ THEIR_KUBECONFIG = {
 # What logins, Ansible, apt and dpkg leave whatever they are used for.
 TRACES = re.compile(
     r"/(home/pi|root)/\.ansible|/run/(sudo|agetty)|/var/lib/(sudo|apt)/|/var/cache/|/var/log/(apt|dpkg|alternatives)|.*-old$"
+    # Of Debian's packages and the journal, until the next boot.
+    r"|/run/(adduser|haproxy|mosquitto|podman)$|/run/log/journal/"
 )
 KEEPER = f"""
 apiVersion: apps/v1

@@ -78,9 +78,9 @@ def install(module):
             shutil.rmtree(folder)
 
 
-def unneeded(module, *without):
-    """Return the packages that nothing depends on once those named are removed, and these."""
-    strictly = (f"-oAPT::AutoRemove::{kind}Important=false" for kind in ("Recommends", "Suggests"))
+def unneeded(module, *without, weak):
+    """Return the packages that nothing depends on once those named are removed, but in a `weak` way; and these."""
+    strictly = (f"-oAPT::AutoRemove::{kind}Important=false" for kind in weak)
     plan = output_of(module, [*APT, *strictly, "--simulate", "--autoremove", "purge", *without])
     return set(re.findall(r"^(?:Purg|Remv) (\S+)", plan, re.MULTILINE))
 
@@ -89,7 +89,11 @@ def remove(module):
     """Purge the package and what only it needs; what was unneeded before is its owner's business."""
     if module.run_command(["dpkg-query", "--status", "edgekube"])[0]:
         return {"changed": False}
-    names = sorted(unneeded(module, "edgekube") - unneeded(module) | {"edgekube"})
+    found = {"edgekube"}
+    # What it recommends, and what it needs that others only recommend.
+    for weak in (["Suggests"], ["Suggests", "Recommends"]):
+        found |= unneeded(module, "edgekube", weak=weak) - unneeded(module, weak=weak)
+    names = sorted(found)
     if not module.check_mode:
         output_of(module, [*APT, "purge", *names])
     return {"changed": True, "diff": {"before": "".join(f"{name}\n" for name in names), "after": ""}}
