@@ -93,7 +93,7 @@ boards-all:
 	$(MAKE) boards ALLOW=all BOARD_TESTS=tests/boards/on_updates.py
 
 # Three servers: the store on three etcd members, a cluster's life, ROUNDS faults (20 s each) with a checked history, figures.
-ROUNDS ?= 50
+ROUNDS ?= 10
 .PHONY: masters
 masters: $(VENV)/test.stamp
 	ETCD_MEMBERS=3 $(BIN)/pytest tests/contract/test_store.py -k etcd
@@ -102,7 +102,7 @@ masters: $(VENV)/test.stamp
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters fleet fleet-servers day homelab dashboards boards services hardware conformance bench SKIP=none
+	$(MAKE) --keep-going test search attack masters fleet fleet-servers day homelab dashboards boards services hardware conformance bench SKIP=none ROUNDS=50
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

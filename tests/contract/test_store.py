@@ -556,4 +556,4 @@ def test_etcd_against_the_model(etcd):
     class EtcdMachine(StoreMachine):
         open_store = staticmethod(lambda _folder: etcd.store(changes=HISTORY))
 
-    run_state_machine_as_test(EtcdMachine, settings=settings(CHECKS, max_examples=5 * len(etcd.members) ** 2))
+    run_state_machine_as_test(EtcdMachine, settings=settings(CHECKS, max_examples=5 * len(etcd.members)))

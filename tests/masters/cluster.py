@@ -141,7 +141,8 @@ class Masters:
         }
 
     def log(self, master):
-        return (self.lab.options.directory / master / "logs" / "server.log").read_text()
+        file = self.lab.options.directory / master / "logs" / "server.log"
+        return file.read_text() if file.exists() else ""
 
     def start_pods(self):
         """Run a pod on each node that answers behind a node port and prints a line twice a second."""

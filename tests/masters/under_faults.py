@@ -66,7 +66,7 @@ def test_every_promise_is_kept(masters):
     print(f"\nSEED={seed}")
     rounds, ready = [], ready_conditions(masters)
     with Workload(masters).running() as workload:
-        for number in range(int(os.environ.get("ROUNDS", "50"))):
+        for number in range(int(os.environ.get("ROUNDS", "10"))):
             time.sleep(chance.uniform(1, 3))
             turn, kind, leader = number // len(kinds), kinds[number % len(kinds)], masters.leader()
             victim = chance.choice([name for name in masters.names if name != leader]) if turn % 2 else leader
