@@ -10,12 +10,12 @@ from edgekube.app import installation, join_status, sandbox, saved_options
 from edgekube.app.options import AgentOptions
 from edgekube.app.paths import NODE_RUN, RUN, AgentPaths
 from edgekube.board.checks.inputs import REBOOT_NOTE
-from edgekube.lib.mounts import unmount, unmount_below
+from edgekube.lib.mounts import unmount_below
 from edgekube.node.shutdown import MARKER
 from edgekube.provision import systemd, units
 from edgekube.provision.install import plan_removal
 from edgekube.provision.settings import AGENT, FOLDER, SERVER, Settings
-from edgekube.provision.steps import Action, Step
+from edgekube.provision.steps import Action, ProvisionError, Step, output_of
 
 DATA = (SERVER, AGENT, "logs", saved_options.FILE, Path(REBOOT_NOTE).name)
 """What is ours in the data directory: it may be a disk with other things on it."""
@@ -91,7 +91,9 @@ def _clear_node(settings: Settings) -> None:
         for name in KUBELET_FOLDERS:
             _remove(Path(name))
     if NAMESPACES.is_dir() and not any(NAMESPACES.iterdir()):
-        unmount(NAMESPACES)
+        # It is bound onto itself, which Path.is_mount does not see.
+        with contextlib.suppress(ProvisionError):
+            output_of(("umount", NAMESPACES))
     # Loading an image leaves these, empty, wherever the storage is.
     for empty in ("storage/tmp", "storage"):
         with contextlib.suppress(OSError):

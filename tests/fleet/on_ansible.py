@@ -35,7 +35,9 @@ THEIR_KUBECONFIG = {
 TRACES = re.compile(
     r"/(home/pi|root)/\.ansible|/run/(sudo|agetty)|/var/lib/(sudo|apt)/|/var/cache/|/var/log/(apt|dpkg|alternatives)|.*-old$"
     # Of Debian's packages and the journal, until the next boot.
-    r"|/run/(adduser|haproxy|mosquitto|podman)$|/run/log/journal/"
+    r"|/run/(adduser|haproxy|mosquitto|podman|issue\.d)$|/run/log/journal/"
+    # An idle podman's own: a service that ends by itself, and empty folders.
+    r"|netavark-dhcp-proxy\.service$|/var/lib/(cni(/networks)?|containers(/storage(/tmp)?)?)$"
 )
 KEEPER = f"""
 apiVersion: apps/v1
@@ -185,7 +187,7 @@ def test_a_changed_setting_restarts_only_its_service(laptop):
     server, agent = invocation(SERVER, "server"), invocation(SERVER, "agent")
     change = {"server_config_yaml": "kubelet-arg: [max-pods=20]"}
     run = laptop.play("site", "--limit=server", "--check", "--diff", **change)
-    assert re.findall(r"^[-+]\w.*", run.output, re.MULTILINE) == ["+max-pods: '20'"]
+    assert re.findall(r"^[-+]\w.*", run.output, re.MULTILINE) == ['+max-pods: "20"']
     assert invocation(SERVER, "agent") == agent
     assert laptop.play("site", "--limit=server", **change).changed == {SERVER.address: 1}
     assert invocation(SERVER, "server") == server
