@@ -68,7 +68,7 @@ class Replica:
         self._leadership = Leadership(plane, store, election=election, brokers=self._brokers, roster=roster)
         handler = ReplicatedHandler(plane.api.handler, plane.api.caches, store=store, catch_up=self._catch_up)
         plane.api.handler.serve = handler.serve
-        plane.api.readiness["etcd"] = lambda: store.has_leader
+        plane.api.readiness["etcd"] = lambda: store.has_leader and election.has_lease
         plane.summary_of = self._summary_of
         tokens = ServerTokens(plane.manager, secret.authorities.server)
         plane.routes.update(server_routes(roster, tokens, election=election, peers=peers))
@@ -102,6 +102,7 @@ class Replica:
             group.create_task(self._encryption.run(), name="secrets-encryption")
             group.create_task(plane.informers.run(), name="informers")
             group.create_task(self._brokers.run_gateway(), name="streams")
+            group.create_task(self._end_stale_watches(), name="stale-watches")
             group.create_task(self._serve_while_led(), name="broker")
 
     async def _wait_for_quorum(self) -> None:
@@ -159,13 +160,9 @@ class Replica:
                     await self._store.follow(await self._peers.connect(leader), self.state.name)
                 await asyncio.sleep(RETRY_SECONDS)
 
-        def current() -> ServerIdentity | None:
-            # Without its etcd a server counts as isolated, also if it reaches the leader.
-            return election.leader if election.has_lease else None
-
         while True:
-            leader = current()
-            changed = election.changed.until_changed(current, leader)
+            leader = election.leader
+            changed = election.changed.until_changed(lambda: election.leader, leader)
             await (
                 changed if leader is None or leader == election.identity else race(changed, follow(leader))
             )
@@ -202,6 +199,13 @@ class Replica:
                 await store.changed.until(lambda: not store.has_leader)
                 async with asyncio.timeout(ISOLATION_SECONDS):
                     await store.changed.until(lambda: store.has_leader)
+
+    async def _end_stale_watches(self) -> None:
+        """Without its etcd a server hears of no changes; its broker stays of use while the leader is in reach."""
+        while True:
+            await self._election.changed.until(lambda: not self._election.has_lease)
+            self._plane.api.http.end_watches()
+            await asyncio.sleep(ISOLATION_SECONDS)
 
     async def _check_generation(self) -> None:
         """Ask servers that are missed: two from before a reset would otherwise be a majority of the old cluster."""
