@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.authn.user import User
@@ -24,6 +25,9 @@ from edgekube.store.memory import MemoryStore
 settings.register_profile("repeatable", derandomize=True, deadline=None)
 settings.register_profile("search", max_examples=1000, deadline=None)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "repeatable"))
+if settings().derandomize:
+    # Else hypothesis also draws literals of whichever modules a process happens to have loaded; it has no setting for it.
+    providers._get_local_constants = providers.Constants
 
 MASTER = User("system:kube-controller-manager", ("system:masters",))
 WRITES = frozenset({"create", "update", "patch", "delete", "deletecollection"})

@@ -36,6 +36,7 @@ from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
 from edgekube.lib import pki
+from edgekube.lib.aio import abort
 from edgekube.lib.metrics import CONTENT_TYPE, exposition
 from edgekube.node.log import node_logs
 
@@ -218,7 +219,7 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path) -> None:
                 await asyncio.sleep(STRANGER_SECONDS)
                 for each in earlier:
                     if each.transport is not None and each.transport not in handler.authorized:
-                        each.transport.abort()
+                        abort(each.transport)
 
 
 def main() -> None:

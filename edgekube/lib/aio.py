@@ -1,6 +1,7 @@
 """Doing one thing until something else happens, or what may never end."""
 
 import asyncio
+import contextlib
 import logging
 import threading
 from collections.abc import Callable, Coroutine
@@ -155,3 +156,9 @@ class SharedCall(Generic[T]):
     async def _run(self) -> T:
         self._has_begun = True
         return await self._call()
+
+
+def abort(transport: asyncio.WriteTransport) -> None:
+    """End a connection at once; harmless for a TLS one that was closed twice, where Debian 12's Python 3.11.2 raises."""
+    with contextlib.suppress(AttributeError):
+        transport.abort()

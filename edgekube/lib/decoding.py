@@ -6,7 +6,6 @@ multiple of their length. What a decoder of the libraries raises besides its own
 for deep nesting above all, ends here.
 """
 
-import re
 import zlib
 from itertools import accumulate
 from typing import Any, TypeVar, overload
@@ -18,10 +17,9 @@ from edgekube.lib.errors import EdgekubeError
 T = TypeVar("T")
 
 _REFUSALS = (msgspec.MsgspecError, ValueError, RecursionError, OverflowError, MemoryError)
-_NOT_BRACKETS = bytes(byte for byte in range(256) if byte not in b"[]{}")
+_NOT_MARKS = bytes(byte for byte in range(256) if byte not in b'[]{}"')
 _STEPS = bytes(1 if byte in b"[{" else 255 if byte in b"]}" else 0 for byte in range(256))
 """What each bracket changes of the depth, as a signed byte."""
-_TEXT = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"', re.DOTALL)
 
 
 class MalformedData(EdgekubeError, ValueError):
@@ -64,10 +62,7 @@ def is_nested_deeper(data: bytes, levels: int) -> bool:
     """Tell whether valid JSON has arrays and objects within each other for more than `levels`."""
     if data.count(b"{") + data.count(b"[") <= levels:
         return False
-    # Brackets in texts count too at first: that is quicker, and mostly enough.
-    return _depth(data) > levels and _depth(_TEXT.sub(b"", data)) > levels
-
-
-def _depth(data: bytes) -> int:
-    steps = data.translate(_STEPS, _NOT_BRACKETS)
-    return max(accumulate(memoryview(steps).cast("b")), default=0)
+    # Without escaped backslashes and quotes, every second piece between quotes is outside of texts.
+    marks = data.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, _NOT_MARKS)
+    steps = b"".join(marks.replace(b'""', b"").split(b'"')[::2]).translate(_STEPS)
+    return max(accumulate(memoryview(steps).cast("b")), default=0) > levels

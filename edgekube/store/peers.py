@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from edgekube.lib.aio import race
+from edgekube.lib.aio import abort, race
 from edgekube.lib.errors import EdgekubeError
 from edgekube.store.base import StoreUnavailable
 
@@ -96,7 +96,7 @@ class PeerConnection:
 
     def close(self) -> None:
         """End the connection and the calls that wait."""
-        self._writer.transport.abort()
+        abort(self._writer.transport)
         for number in self._calls:
             self._settle(_Frame(number, "", b"", "the connection to the other server was lost"))
 

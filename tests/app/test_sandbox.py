@@ -3,6 +3,7 @@
 import os
 import signal
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 
@@ -45,9 +46,10 @@ def pid_namespaces():
 
 
 def mounts():
-    """Return this machine's mounts but for other programs' network namespaces, which come and go."""
-    lines = Path("/proc/self/mounts").read_text().splitlines()
-    return [line for line in lines if not line.startswith("nsfs ")]
+    """Return this machine's mounts but for other tests' network namespaces and volumes, which come and go."""
+    rows = [line.split() for line in Path("/proc/self/mounts").read_text().splitlines()]
+    others = ("/run/netns", f"{tempfile.gettempdir()}/")
+    return [row for row in rows if row[0] == "edgekube" or not row[1].startswith(others)]
 
 
 def run(handle, *command):

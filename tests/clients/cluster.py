@@ -27,6 +27,7 @@ from edgekube.control.informer import Informers
 from edgekube.controllers.all_controllers import build_controllers
 from edgekube.controllers.context import ControllerOptions
 from edgekube.lib import pki
+from edgekube.lib.aio import abort
 from edgekube.scheduler.scheduler import Scheduler
 from edgekube.store.memory import MemoryStore
 
@@ -135,7 +136,7 @@ async def _answering(server, sock, context):
         open_ones = [connection.transport for connection in server.http.protocols.connections]
     # A client that leaves without a word would keep its TLS connection half closed past the loop's end.
     for transport in filter(None, open_ones):
-        transport.abort()
+        abort(transport)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
 

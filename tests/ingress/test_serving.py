@@ -16,6 +16,7 @@ from edgekube.ingress.controller import IngressFailed
 from edgekube.ingress.haproxy import ProxyOptions
 from edgekube.ingress.plan import Route, RoutingTable, VirtualHost, plan
 from edgekube.lib import pki
+from edgekube.lib.aio import abort
 from ingress.test_plan import WEB, ingress, rule, to, world
 from ports import free_port
 
@@ -61,7 +62,7 @@ async def server(name, tls=None):
             # HAProxy keeps idle connections, and its worker may outlive the event loop.
             for transport in talks.values():
                 if not transport.is_closing():
-                    transport.abort()
+                    abort(transport)
             await asyncio.gather(*talks, return_exceptions=True)
 
 

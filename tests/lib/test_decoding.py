@@ -4,7 +4,7 @@ import json
 import zlib
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from edgekube.lib.decoding import MalformedData, decode_json, decode_msgpack, inflate, is_nested_deeper
@@ -25,6 +25,7 @@ def depth(tree):
 
 
 @given(TREES, st.integers(0, 6))
+@example({"]": []}, 1)
 def test_the_depth_of_json_is_found_without_decoding_it(tree, levels):
     assert is_nested_deeper(json.dumps(tree).encode(), levels) == (depth(tree) > levels)
 

@@ -29,6 +29,7 @@ from edgekube.apiserver.http1.headers import (
 )
 from edgekube.apiserver.request import Response
 from edgekube.apiserver.watch_stream import Events
+from edgekube.lib.aio import abort
 
 log = logging.getLogger(__name__)
 
@@ -234,7 +235,7 @@ class Connection(asyncio.Protocol):
         except Exception:
             # Nobody waits for this task.
             log.exception("%s %s", sent.method, sent.path)
-            self.transport.abort()
+            abort(self.transport)
         self._task = None
         self._since = self._owner.loop.time()
         if self._buffer and not self.transport.is_closing():

@@ -40,6 +40,7 @@ from edgekube.apiserver.http1.upgrade import requested_protocol
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.request import Request, Response
 from edgekube.apiserver.watch_stream import Event, Events, WatchStream, close
+from edgekube.lib.aio import abort
 
 log = logging.getLogger(__name__)
 
@@ -96,7 +97,7 @@ class HttpServer:
     def end_watches(self) -> None:
         """Close the connections of all watches: this server no longer hears of changes."""
         for transport in tuple(self._watching):
-            transport.abort()
+            abort(transport)
 
     def plain(self, method: str, path: str) -> bool:
         """Whether a request's response is neither a stream nor an extra route's."""
@@ -205,7 +206,7 @@ class HttpServer:
             if transport.get_write_buffer_size() > UNSENT_LIMIT:
                 peer = transport.get_extra_info("peername")
                 log.warning("watch of %s by %s: closed, the client does not read events", path, peer)
-                transport.abort()
+                abort(transport)
 
         async with self._followed(events, transport):
             if isinstance(events, WatchStream):

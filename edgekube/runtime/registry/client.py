@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode, urljoin, urlsplit
 
+from edgekube.lib.aio import abort
 from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.http1 import ClientConnection, HttpError
@@ -123,7 +124,7 @@ class RegistryClient:
                     yield reply
                     return
             finally:
-                connection.writer.transport.abort()
+                abort(connection.writer.transport)
             after = _resolve(url, reply.headers["location"])
             if urlsplit(after).netloc != urlsplit(url).netloc:
                 headers = {name: value for name, value in headers.items() if name != "Authorization"}

@@ -13,7 +13,7 @@ from grpclib.encoding.base import CodecBase
 from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
 from h2.exceptions import H2Error
 
-from edgekube.lib.aio import race
+from edgekube.lib.aio import abort, race
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd.messages import Fields
 
@@ -65,7 +65,7 @@ class _AbortingChannel(Channel):
     def close(self) -> None:
         """Close without waiting for TLS's farewell, which a frozen member never sends."""
         if self._protocol is not None and not self._protocol.connection.is_closing():
-            self._protocol.connection._transport.abort()  # noqa: SLF001 - grpclib has no call for this
+            abort(self._protocol.connection._transport)  # noqa: SLF001 - grpclib has no call for this
         super().close()
 
 
