@@ -124,6 +124,11 @@ def status_patch(current: Mapping[str, Any], report: Mapping[str, Any]) -> dict[
     reported = {condition["type"] for condition in report.get("conditions", ())}
     foreign = [c for c in current.get("conditions", ()) if c["type"] not in reported | KUBELET_CONDITIONS]
     conditions = [*report.get("conditions", ()), *foreign]
+    if "startTime" in report and all(condition["type"] != "PodScheduled" for condition in conditions):
+        # As a kubelet says of pods that no scheduler saw: mirror pods, and those made with a nodeName.
+        conditions.append(
+            {"type": "PodScheduled", "status": "True", "lastTransitionTime": report["startTime"]}
+        )
     if conditions:
         wanted["conditions"] = conditions
     if _same_conditions(conditions, current.get("conditions", ())):
