@@ -26,10 +26,9 @@ def seconds_until_missed(fleet, board, since):
 
 def as_a_container_starts(fleet, board, dice):
     """Start a Job on a board, and return within some milliseconds of its container's start."""
-    pods = board.disk / "agent" / "pods"
     name, deadline = fleet.start_job(board), time.monotonic() + 120
     # The container's monitor makes its log just before the program is started.
-    while not any(pods.glob(f"default_{name}-*/main/0.log")):
+    while not any(board.pod_logs.glob(f"default_{name}-*/main/0.log")):
         if time.monotonic() > deadline:
             raise NoRecovery(f"{name} does not start")
         time.sleep(0.002)

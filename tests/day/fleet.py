@@ -113,6 +113,7 @@ class Fleet:
     def _things(self, board):
         for pattern in ("pods/*", "storage/*"):
             yield from map(str, (board.disk / "agent").glob(pattern))
+        yield from map(str, board.pod_logs.glob("default_*"))
         known = set()
         for each in json.loads(self.lab.run(board.name, [*PODMAN, "ps", "--all", "--format", "json"]).stdout):
             known.add(each["Id"])
@@ -149,7 +150,12 @@ def running_fleet(folder, *, boards):
         lab.start(())
         for machine in machines:
             machine.power_on()
-            stack.callback(shutil.copytree, machine.disk / "logs", folder / "logs" / machine.name)
+            stack.callback(
+                shutil.copytree,
+                machine.disk / "logs",
+                folder / "logs" / machine.name,
+                ignore=shutil.ignore_patterns("machine"),
+            )
             wait_for(lab.server_paths.kubeconfig.exists, "the server writes its kubeconfig")
         lab.wait_ready(lab.names)
         fleet = Fleet(lab, machines, ledger)

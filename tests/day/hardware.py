@@ -25,6 +25,7 @@ class Machine:
     def __init__(self, lab, name, folder):
         self.lab, self.name = lab, name
         self.disk = lab.options.directory / name
+        self.pod_logs = self.disk / "logs/machine/var-log/pods"
         self._image, self._offset, self._library = (
             folder / f"{name}.{end}" for end in ("img", "clock", "so")
         )
