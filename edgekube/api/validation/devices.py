@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from edgekube.api.cel import CelError, compile_with
+from edgekube.api.cel.value_size import check_selector_size
 from edgekube.api.devices import CLASS_SELECTORS
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import FieldErrors, repeated
@@ -130,6 +131,7 @@ def _selectors(tree: Tree, path: str, errors: FieldErrors) -> None:
         elif text not in CLASS_SELECTORS:
             try:
                 compile_with(text, ("device",))
+                check_selector_size(text)
             except CelError as error:
                 errors.invalid(f"{where}.cel.expression", text, str(error))
 
