@@ -124,3 +124,15 @@ async def test_who_may_only_read_gets_no_shell_by_a_websocket(api, account, serv
     )
     await api.get(f"{RBAC}/clusterroles")
     assert await tried() == 400  # The pod has no node: past the check of rights.
+
+
+async def test_a_small_role_is_not_multiplied_out_without_end(api):
+    await give(api, EDIT_ROLES)
+    words = [f"w{n}" for n in range(30)]
+    for wide in (
+        rule(*words, groups=words, resources=words),
+        rule("v" * 10_000, groups=words, resources=words),
+    ):
+        body = {"metadata": {"name": "wide"}, "rules": [wide]}
+        assert "split it" in (await api.post(f"{RBAC}/clusterroles", body, 403, user=JOE))["message"][:400]
+    await api.post(f"{RBAC}/clusterroles", body)

@@ -11,12 +11,14 @@ from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.authn.user import MASTERS
 from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
-from edgekube.apiserver.rbac.rules import describe, uncovered_rules
+from edgekube.apiserver.rbac.rules import count_permissions, describe, uncovered_rules
 
 ROLE_KINDS = frozenset({f"roles.{GROUP}", f"clusterroles.{GROUP}"})
 BINDING_KINDS = frozenset({f"rolebindings.{GROUP}", f"clusterrolebindings.{GROUP}"})
 VERBS = {True: "escalate", False: "bind"}
 """The verb on the role that allows it all the same: by whether a role itself is written."""
+MAX_PERMISSIONS = 20_000
+"""That are compared one by one; four lists of a hundred words are a hundred million."""
 EVERYTHING = (
     PolicyRule(verbs=("*",), api_groups=("*",), resources=("*",)),
     PolicyRule(verbs=("*",), non_resource_urls=("*",)),
@@ -52,6 +54,11 @@ class EscalationCheck:
         if wanted is None:
             # Whoever makes the role later decides what this binding gives: only `bind` allows that.
             raise NotFound(f'{plural}.{GROUP} "{name}" not found', group=GROUP, kind=plural, name=name)
+        if count_permissions(wanted) > MAX_PERMISSIONS:
+            raise attributes.forbid(
+                f"the role has more than {MAX_PERMISSIONS} combinations of verb, group, resource and name: "
+                f'split it, or ask for the verb "{asked.verb}" on it'
+            )
         missing = uncovered_rules(owned, wanted)
         if missing:
             listed = "\n".join(map(describe, missing))

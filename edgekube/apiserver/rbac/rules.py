@@ -7,6 +7,7 @@ from edgekube.api.types.rbac_v1 import PolicyRule
 from edgekube.apiserver.authz import AccessRequest
 
 ALL = "*"
+LONG_WORD = 256
 
 
 def allows(rule: PolicyRule, access: AccessRequest) -> bool:
@@ -45,6 +46,23 @@ def uncovered_rules(owned: Sequence[PolicyRule], wanted: Iterable[PolicyRule]) -
         for single in _singles(rule)
         if not any(_covers(own, single) for own in owned)
     ]
+
+
+def count_permissions(rules: Iterable[PolicyRule]) -> int:
+    """Return how many permissions `uncovered_rules` splits rules into; those with very long words count as several."""
+    count = 0
+    for rule in rules:
+        words = (
+            *rule.verbs,
+            *rule.api_groups,
+            *rule.resources,
+            *rule.resource_names,
+            *rule.non_resource_urls,
+        )
+        objects = len(rule.api_groups) * len(rule.resources) * (len(rule.resource_names) or 1)
+        weight = 1 + max(map(len, words), default=0) // LONG_WORD
+        count += len(rule.verbs) * (objects + len(rule.non_resource_urls)) * weight
+    return count
 
 
 def _singles(rule: PolicyRule) -> Iterator[PolicyRule]:
