@@ -4,7 +4,7 @@ import gzip
 
 import pytest
 
-from edgekube.apiserver.proxy.link_rewriter import LinkRewriter
+from edgekube.apiserver.proxy.link_rewriter import PAGE_LIMIT, LinkRewriter
 
 PREFIX = "/api/v1/namespaces/a/services/web/proxy"
 LINKS = LinkRewriter("http://10.0.0.1:80", PREFIX)
@@ -30,3 +30,16 @@ def test_a_page_keeps_every_byte_but_its_links():
     assert LINKS.page(page) == wanted
     assert gzip.decompress(LINKS.packed("gzip", gzip.compress(page))) == wanted
     assert LINKS.packed("br", b"\x00\x01") == b"\x00\x01"
+
+
+def test_a_page_is_not_unpacked_beyond_the_limit():
+    packed = gzip.compress(b"<a href=/a>" + b" " * PAGE_LIMIT)
+    assert LINKS.packed("gzip", packed) is packed
+
+
+@pytest.mark.parametrize(
+    "rest", [b"<a " + b"a" * 500_000 + b">", b"<a " * 100_000], ids=["name", "unfinished"]
+)
+def test_a_page_does_not_cost_the_square_of_its_length(rest):
+    """Each would outlast the test's time limit."""
+    assert LINKS.page(b"&#x; <a href=/a>" + rest) == f"&#x; <a href={PREFIX}/a>".encode() + rest

@@ -23,7 +23,7 @@ from edgekube.apiserver.handler import ApiHandler, access_of
 from edgekube.apiserver.http1.upgrade import requested_protocol
 from edgekube.apiserver.kubelet import logs
 from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints
-from edgekube.apiserver.proxy.link_rewriter import LinkRewriter
+from edgekube.apiserver.proxy.link_rewriter import PAGE_LIMIT, LinkRewriter
 from edgekube.apiserver.proxy.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.proxy.tunnel import tunnel
 from edgekube.apiserver.request import Request
@@ -43,8 +43,6 @@ CLIENT_DEFAULT_HEADERS = ("Accept", "Accept-Encoding", "Content-Type", "User-Age
 """Headers that the HTTP client must not add by itself."""
 SWITCHING_PROTOCOLS = 101
 HTML = "text/html"
-PAGE_LIMIT = 4 << 20
-"""Bytes of HTML that are kept to rewrite its links."""
 NODES = "nodes"
 KUBELET_PORTS = ("", "10250", "10255")
 

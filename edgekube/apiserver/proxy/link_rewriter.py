@@ -6,6 +6,7 @@ are those that kube-apiserver rewrites; relative links and those to other hosts 
 """
 
 import gzip
+import io
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -14,6 +15,8 @@ from html.parser import HTMLParser
 from itertools import accumulate
 from urllib.parse import urlsplit
 
+PAGE_LIMIT = 4 << 20
+"""Bytes of HTML that are kept to rewrite its links."""
 LINK_ATTRIBUTES: Mapping[str, frozenset[str]] = {
     "a": frozenset({"href"}),
     "applet": frozenset({"codebase"}),
@@ -42,6 +45,8 @@ LINK_ATTRIBUTES: Mapping[str, frozenset[str]] = {
     "video": frozenset({"poster", "src"}),
 }
 ATTRIBUTE = re.compile(
+    # Only where a name begins: to try each of its characters takes the square of its length.
+    r"""(?<![^\s"'=<>/])"""
     r"""(?P<name>[^\s"'=<>/]+)(?P<sign>\s*=\s*)(?:"(?P<double>[^"]*)"|'(?P<single>[^']*)'|(?P<bare>[^\s"'>]+))"""
 )
 
@@ -70,8 +75,8 @@ class LinkRewriter:
         # One character a byte: no encoding to guess, and markup is ASCII in all that are in use.
         text = html.decode("latin-1")
         finder = _Tags()
+        # No close(): it reads an unfinished tag or comment again from each `<` in it (CVE-2025-6069).
         finder.feed(text)
-        finder.close()
         lines = list(
             accumulate((len(line) for line in text.split("\n")), lambda at, size: at + size + 1, initial=0)
         )
@@ -84,9 +89,11 @@ class LinkRewriter:
         return "".join((*kept, text[at:])).encode("latin-1")
 
     def packed(self, encoding: str, body: bytes) -> bytes:
-        """Rewrite a compressed page; unchanged for encodings that are not supported."""
+        """Rewrite a compressed page; unchanged for encodings that are not supported, and over PAGE_LIMIT."""
         if encoding == "gzip":
-            return gzip.compress(self.page(gzip.decompress(body)), compresslevel=1)
+            with gzip.GzipFile(fileobj=io.BytesIO(body)) as file:
+                html = file.read(PAGE_LIMIT + 1)
+            return body if len(html) > PAGE_LIMIT else gzip.compress(self.page(html), compresslevel=1)
         return self.page(body) if encoding in {"", "identity"} else body
 
     def _attribute(self, names: frozenset[str], found: re.Match[str]) -> str:
@@ -100,7 +107,8 @@ class _Tags(HTMLParser):
     """Finds start tags that may have links: position (line from 1, column from 0), name, text."""
 
     def __init__(self) -> None:
-        super().__init__(convert_charrefs=False)
+        # Otherwise it stops at a malformed character reference.
+        super().__init__(convert_charrefs=True)
         self.found: list[tuple[tuple[int, int], str, str]] = []
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
