@@ -27,7 +27,7 @@ MACROS = {
 UNITS = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
 STARS = frozenset({"*", "?", "*/1", "?/1"})
 _ZONE = re.compile(r"[A-Za-z0-9_+-]{1,32}(?:/[A-Za-z0-9_+-]{1,32}){0,2}")
-_DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)(h|ms|us|µs|ns|m|s)")
+_DURATION = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,20})?)(h|ms|us|µs|ns|m|s)")
 
 
 class CronError(EdgekubeError, ValueError):

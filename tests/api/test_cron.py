@@ -49,6 +49,7 @@ def test_a_day_that_never_comes():
 @pytest.mark.parametrize("text", [
     "", "* * * *", "* * * * * *", "60 * * * *", "* 24 * * *", "* * 0 * *", "* * * 13 *", "* * * * 7", "5-1 * * * *",
     "*/0 * * * *", "a * * * *", "1,,2 * * * *", "@often", "@every", "@every 5", "@every x1h", "- * * * *", "+1 * * * *", "1 * * ٣ *",
+    pytest.param(f"@every {'9' * 400}s", id="endless digits"),
 ])  # fmt: skip
 def test_what_is_no_schedule(text):
     with pytest.raises(CronError):
