@@ -276,20 +276,25 @@ def _ranges(ports: Ports) -> tuple[PortRange, ...]:
 
 def block_cidrs(block: networking_v1.IPBlock) -> tuple[str, ...]:
     """Return what is left of a block without its exceptions."""
-    left: list[Network] = [ip_network(block.cidr, strict=False)]
-    for part in block.except_:
-        hole = ip_network(part, strict=False)
-        left = [piece for whole in left for piece in _without(whole, hole)]
-    return _collapsed(map(str, left))
+    whole = ip_network(block.cidr, strict=False)
+    holes = (ip_network(part, strict=False) for part in block.except_)
+    spans = sorted(_span(hole) for hole in holes if hole.version == whole.version)
+    start, end = _span(whole)
+    left: list[str] = []
+    for first, after in (*spans, (end, end)):
+        stop = min(first, end)
+        while start < stop:
+            # The largest network that begins here and fits.
+            bits = min(start & -start or stop, stop - start).bit_length() - 1
+            left.append(str(type(whole)((start, whole.max_prefixlen - bits))))
+            start += 1 << bits
+        start = max(start, after)
+    return tuple(left)
 
 
-def _without(whole: Network, hole: Network) -> Iterable[Network]:
-    if isinstance(whole, IPv4Network) and isinstance(hole, IPv4Network):
-        if whole.overlaps(hole):
-            return () if whole.subnet_of(hole) else whole.address_exclude(hole)
-    elif isinstance(whole, IPv6Network) and isinstance(hole, IPv6Network) and whole.overlaps(hole):
-        return () if whole.subnet_of(hole) else whole.address_exclude(hole)
-    return (whole,)
+def _span(network: Network) -> tuple[int, int]:
+    """Return the first address, and the one after the last."""
+    return int(network.network_address), int(network.broadcast_address) + 1
 
 
 def _collapsed(cidrs: Iterable[str]) -> tuple[str, ...]:

@@ -467,3 +467,9 @@ def test_a_policy_that_cannot_be_read_isolates_its_pods_and_stops_no_other():
     assert not made.allows("10.244.1.3", "10.244.1.2", TCP, 443)
     assert made.allows("10.244.1.3", "10.244.1.4", TCP, 80)
     assert not made.allows("10.244.1.2", "10.244.1.4", TCP, 80)
+
+
+def test_exceptions_do_not_cost_the_square_of_their_number():
+    """That would outlast the test's time limit."""
+    singles = tuple(f"10.0.{n >> 8}.{n & 255}/32" for n in range(1 << 15))
+    assert block_cidrs(networking_v1.IPBlock(cidr="10.0.0.0/17", except_=singles[::2])) == singles[1::2]
