@@ -98,6 +98,13 @@ KINDS = (
     ),
     (
         USER,
+        "writes little that multiplies",
+        "api/test_selector_size.py",
+        "apiserver/test_links.py",
+        f"{ESCALATION}a_small_role_is_not_multiplied_out_without_end",
+    ),
+    (
+        USER,
         "stops a loop that serves all",
         "node/test_logs.py::test_the_end_of_a_log_costs_the_same_however_long_it_is",
         "ingress/test_controller.py::test_a_bad_ingress_and_a_key_with_a_pass_phrase_stop_nobody_else",
