@@ -94,3 +94,9 @@ def test_types_that_do_not_exist():
     assert [field for field, _ in causes(policyTypes=["Ingress", "Egress", "Ingress"])] == [
         "spec.policyTypes"
     ]
+
+
+@pytest.mark.parametrize(("peers", "refused"), [(100, []), (101, ["spec.ingress"])])
+def test_a_small_policy_makes_no_million_rules(peers, refused):
+    rule = {"from": [{"podSelector": {}}] * peers, "ports": [{"port": 80 + n} for n in range(100)]}
+    assert [field for field, _ in causes(ingress=[rule])] == refused

@@ -10,6 +10,8 @@ from edgekube.api.validation.label_selector import label_selector
 Tree = dict[str, Any]
 _TYPES = ("Egress", "Ingress")
 _PROTOCOLS = ("TCP", "UDP", "SCTP")
+MAX_COMBINATIONS = 10_000
+"""Of peers and ports in one policy: each is a packet rule on the boards of its pods."""
 
 
 def network_policy(tree: Tree, errors: FieldErrors) -> None:
@@ -23,6 +25,11 @@ def network_policy(tree: Tree, errors: FieldErrors) -> None:
                 _port(port, f"{path}.ports[{number}]", errors)
             for number, peer in enumerate(rule.get(peers, ())):
                 _peer(peer, f"{path}.{peers}[{number}]", errors)
+        if sum(_combinations(rule, peers) for rule in spec.get(field, ())) > MAX_COMBINATIONS:
+            errors.forbidden(
+                f"spec.{field}",
+                f"more than {MAX_COMBINATIONS} combinations of peer and port: use endPort, or wider peers",
+            )
     types = spec.get("policyTypes", ())
     if len(types) > len(_TYPES):
         errors.invalid("spec.policyTypes", types, "may not specify more than two policyTypes")
@@ -30,6 +37,11 @@ def network_policy(tree: Tree, errors: FieldErrors) -> None:
     for index, kind in enumerate(types):
         if kind not in _TYPES:
             errors.unsupported(f"spec.policyTypes[{index}]", kind, _TYPES)
+
+
+def _combinations(rule: Tree, peers: str) -> int:
+    count = sum(1 + len((peer.get("ipBlock") or {}).get("except", ())) for peer in rule.get(peers, ()))
+    return max(count, 1) * max(len(rule.get("ports", ())), 1)
 
 
 def _port(port: Tree, path: str, errors: FieldErrors) -> None:
