@@ -293,3 +293,22 @@ async def test_it_undoes_nothing_that_the_cluster_decides(api, placed, pod):
     for address, code in (("10.43.0.1", 403), ("192.0.2.1", 200)):
         status = {"status": {"addresses": [{"type": "InternalIP", "address": address}]}}
         await api.patch(f"{own}/status", status, code=code, user=ONE)
+
+
+async def test_its_status_is_no_way_around_validation(api, placed):
+    """An invalid Node cannot be cordoned; one that moves to a namespace stays in caches when it is deleted."""
+    for change in (
+        {"metadata": {"namespace": "elsewhere"}},
+        {"metadata": {"labels": {"room": "not valid"}}},
+        {"metadata": {"annotations": {"not valid": ""}}},
+        {"status": {"capacity": {"cpu": "-1"}}},
+    ):
+        await api.patch("/api/v1/nodes/one/status", change, code=422, user=ONE)
+    claim = f"{CORE}/persistentvolumeclaims/data/status"
+    await api.patch(claim, {"metadata": {"labels": {"room": "not valid"}}}, code=422)
+
+
+async def test_it_fills_no_object_with_managed_fields(api, placed):
+    entry = {"manager": "m", "operation": "Apply", "apiVersion": "v1", "fieldsType": "FieldsV1"}
+    padding = {"metadata": {"managedFields": [{**entry, "fieldsV1": {"f:" + "x" * 200_000: {}}}]}}
+    await api.patch("/api/v1/nodes/one/status", padding, code=403, user=ONE)

@@ -156,6 +156,7 @@ _UPDATE_OF_SUBRESOURCE: dict[tuple[str, str, str], _Update] = {
     ("certificates.k8s.io", "CertificateSigningRequest", "approval"): certificate_request.approval,
     ("apiregistration.k8s.io", "APIService", "status"): api_service.status,
     ("resource.k8s.io", "ResourceClaim", "status"): devices.claim_status,
+    ("", "Node", "status"): node.status,
     ("", "Service", "status"): service.status,
     ("", "Pod", "ephemeralcontainers"): pod_update.ephemeral_containers,
     ("", "Pod", "resize"): pod_resize.resize,
@@ -192,6 +193,10 @@ def create(resource: AnyResource, tree: Tree) -> list[Cause]:
 
 def part(resource: AnyResource, tree: Tree, old: Tree, subresource: str) -> Sequence[Cause]:
     """Return what is wrong with a write to a subresource; most have no rules and cost nothing."""
+    meta, before = tree.get("metadata", {}), old.get("metadata", {})
+    # Invalid metadata would fail all later updates; another namespace would be another key in every cache.
+    if any(meta.get(field) != before.get(field) for field in ("namespace", "labels", "annotations")):
+        return update(resource, tree, old, subresource=subresource)
     if resource.custom is not None:
         return resource.custom.check(tree, old)
     if (resource.group, resource.kind, subresource) not in _UPDATE_OF_SUBRESOURCE:

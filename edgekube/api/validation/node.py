@@ -16,6 +16,11 @@ def node(tree: Tree, errors: FieldErrors) -> None:
     _taints(spec.get("taints", ()), errors)
     for index, text in enumerate(spec.get("podCIDRs", ())):
         errors.each(f"spec.podCIDRs[{index}]", text, names.cidr(text))
+    status(tree, {}, errors)
+
+
+def status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+    """Check a Node's status: with one that `node` refuses, nobody could cordon or taint it."""
     for part in ("capacity", "allocatable"):
         for name, amount in tree.get("status", {}).get(part, {}).items():
             if quantity.parse(amount) < 0:

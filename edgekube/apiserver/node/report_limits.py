@@ -16,6 +16,7 @@ ADDRESSES = 32
 _PARTS = (
     ("metadata", "labels"),
     ("metadata", "annotations"),
+    ("metadata", "managedFields"),
     ("status", "addresses"),
     ("status", ""),
     ("spec", ""),
