@@ -7,7 +7,7 @@ It deletes pods of deleted nodes, terminating ones of nodes out of service, and 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from edgekube.api.errors import Conflict, NotFound
+from edgekube.api.errors import Conflict, Invalid, NotFound, RequestEntityTooLarge
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
@@ -140,6 +140,9 @@ class PodGcReconciler:
                 )
             except (NotFound, Conflict):
                 return
+            except (Invalid, RequestEntityTooLarge):
+                # Its node wrote the status: that must keep neither this pod, with its tokens, nor those after it.
+                pass
         await self._writer.delete(pod, grace=0)
 
 

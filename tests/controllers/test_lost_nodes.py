@@ -1,14 +1,17 @@
 """Lost nodes against the real API server, with a clock of our own."""
 
 import asyncio
+import re
 import time
 
 import pytest
 
+from edgekube.api.errors import RequestEntityTooLarge
 from edgekube.api.kinds import coordination_v1 as coordination
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import coordination_v1, core_v1, meta_v1
+from edgekube.apiserver.registry.object_limits import OBJECT_BYTES
 from edgekube.control.clock import format_micro_time
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
@@ -264,5 +267,26 @@ async def test_a_node_out_of_service_frees_its_pods(lab):
     await lab.client.patch(core.NODES, Key("", "n2"), {"status": stopped}, subresource="status")
     await lab.look()
     assert collector.keys_of_pod(pod) == [pod_gc.ALL]
+    await collector.reconcile(pod_gc.ALL)
+    assert not (await lab.client.list(core.PODS)).items
+
+
+async def test_a_pod_too_full_for_another_condition_goes_with_its_node(lab):
+    meta = meta_v1.ObjectMeta(name="default", namespace="default")
+    await lab.client.create(core.SERVICE_ACCOUNTS, core_v1.ServiceAccount(metadata=meta))
+    spec = core_v1.PodSpec(node_name="removed", containers=(core_v1.Container(name="c", image="web:1"),))
+    await lab.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
+
+    async def fill(size):
+        patch = {"status": {"message": "x" * size}}
+        await lab.client.patch(core.PODS, Key("default", "default"), patch, subresource="status")
+
+    with pytest.raises(RequestEntityTooLarge) as refusal:
+        await fill(OBJECT_BYTES - 100)
+    excess = int(re.search(r"would have (\d+)", str(refusal.value))[1]) - OBJECT_BYTES
+    await fill(OBJECT_BYTES - 100 - excess)
+    collector = PodGcReconciler(lab.context)
+    await lab.look()
+    lab.tick += await collector.reconcile(pod_gc.ALL)
     await collector.reconcile(pod_gc.ALL)
     assert not (await lab.client.list(core.PODS)).items
