@@ -159,6 +159,17 @@ class World:
             ),
         )  # fmt: skip
 
+    async def mirror_pod(self, node, labels):
+        """Show a static pod, and wait until controllers know it."""
+        notes = {"kubernetes.io/config.mirror": "x"}
+        meta = meta_v1.ObjectMeta(
+            name=f"static-{node}", namespace="default", labels=labels, annotations=notes
+        )
+        spec = core_v1.PodSpec(node_name=node, containers=(core_v1.Container(name="web", image="web:1"),))
+        made = await self.client.create(core.PODS, core_v1.Pod(metadata=meta, spec=spec))
+        while self.informers.of(core.PODS).get(key_of(made)) is None:
+            await asyncio.sleep(0.005)
+
     async def kubelet(self):
         """Start what is bound, end what is deleted."""
         while True:

@@ -83,6 +83,7 @@ async def test_a_budget_over_a_deployment(world):
     await world.client.create(
         policy.POD_DISRUPTION_BUDGETS, policy_v1.PodDisruptionBudget(metadata=meta, spec=spec)
     )
+    await world.mirror_pod("n1", {"app": "web"})  # Does not count.
     await world.deploy(replicas=3)
     await world.rolled_out()
 

@@ -231,6 +231,7 @@ async def test_the_loop_scales_a_deployment(world):
     await world.client.create(apps.DEPLOYMENTS, apps_v1.Deployment(metadata=meta, spec=spec))
     await world.rolled_out("hot")
     (found,) = await world.list(core.PODS, namespace="default")
+    await world.mirror_pod("n1", labels)  # Does not count.
     started = {"startTime": "2026-01-01T00:00:00Z"}
     conditions = [{"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-01T00:00:10Z"}]
     patch = {"status": {**started, "conditions": conditions}}

@@ -9,6 +9,7 @@ from edgekube.api.kinds import policy_v1 as policy
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, policy_v1
 from edgekube.control.index import Index, namespace_of
+from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.reconcile import Controller
 from edgekube.control.selectors import matches
 from edgekube.control.writer import ObjectWriter
@@ -47,7 +48,11 @@ class DisruptionReconciler:
         if budget is None or budget.metadata.deletion_timestamp:
             return None
         selector = budget.spec.selector
-        pods = [p for p in self._by_namespace.of(key.namespace) if matches(selector, p.metadata.labels)]
+        pods = [
+            p
+            for p in self._by_namespace.of(key.namespace)
+            if matches(selector, p.metadata.labels) and not is_mirror_pod(p)
+        ]
         if not pods:
             self._events.normal(budget, "NoPods", "No matching pods found")
         try:

@@ -15,6 +15,7 @@ from edgekube.api.types import autoscaling_v1 as v1
 from edgekube.api.types import autoscaling_v2 as v2
 from edgekube.api.types import core_v1
 from edgekube.control.index import namespace_of
+from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
@@ -137,7 +138,11 @@ class HorizontalPodAutoscalerReconciler:
         if not selector:
             return []
         wanted = parse_labels(selector)
-        return [pod for pod in self._pods.of(namespace) if wanted.matches(pod.metadata.labels)]
+        return [
+            pod
+            for pod in self._pods.of(namespace)
+            if wanted.matches(pod.metadata.labels) and not is_mirror_pod(pod)
+        ]
 
     async def _write(
         self, owner: v2.HorizontalPodAutoscaler, status: v2.HorizontalPodAutoscalerStatus
