@@ -15,11 +15,13 @@ TOPICS = Topics("test")
 
 
 async def play(request, stream):
-    """Answer as a node does; `/away` as one that cannot."""
+    """Answer as a node does; `/away` as one that cannot, `/head?HEX` with that head."""
     if request.url == "/away":
         await stream.send(ERROR, json.dumps({"status": "Failure", "message": "no disk"}).encode())
+    elif request.url.startswith("/head?"):
+        await stream.send(STDERR, bytes.fromhex(request.url.partition("?")[2]))
     else:
-        headers = {"Content-Type": "text/plain; charset=utf-8", "X-Asked": request.url}
+        headers = {"Content-Type": f"text/plain; asked={request.url}"}
         await stream.send(STDERR, json.dumps({"code": 200, "headers": headers}).encode())
         for _ in range(50):
             await stream.send(STDOUT, b"x" * 30_000)
@@ -45,7 +47,9 @@ async def ask(make_server, start):
 
             async def get(page, *, node="n1", token="admin-token"):
                 headers = {"Authorization": f"Bearer {token}"}
-                async with session.get(f"/api/v1/nodes/{node}/proxy/{page}", headers=headers) as answer:
+                async with session.get(
+                    f"/api/v1/nodes/{node}/proxy/{page}", headers=headers, allow_redirects=False
+                ) as answer:
                     return answer.status, answer.headers, await answer.read()
 
             yield get
@@ -57,8 +61,9 @@ async def ask(make_server, start):
 
 async def test_the_nodes_answer_comes_whole(ask):
     code, headers, body = await ask("logs/?query=kubelet&tailLines=3")
-    assert (code, headers["X-Asked"], len(body)) == (200, "/?query=kubelet&tailLines=3", 1_500_000)
-    assert (await ask("logs"))[1]["X-Asked"] == ""
+    assert (code, len(body)) == (200, 1_500_000)
+    assert headers["Content-Type"].endswith("asked=/?query=kubelet&tailLines=3")
+    assert (await ask("logs"))[1]["Content-Type"].endswith("asked=")
 
 
 async def test_what_goes_wrong_is_said(ask):
@@ -66,3 +71,21 @@ async def test_what_goes_wrong_is_said(ask):
     assert (code, json.loads(body)["message"]) == (500, "no disk")
     assert (await ask("logs/", node="n2"))[0] == 404
     assert (await ask("logs/", token="joe-token"))[0] == 403
+
+
+async def test_a_node_sends_the_client_nowhere_else_and_runs_no_script(ask):
+    async def answered(code, headers):
+        return await ask("logs/head?" + json.dumps({"code": code, "headers": headers}).encode().hex())
+
+    for code, place in (
+        (307, "pods/"),
+        (301, "/api/v1/secrets"),
+        (301, "//thief/"),
+        (301, "%2e%2e/"),
+        (101, ""),
+    ):
+        assert (await answered(code, {"Location": place}))[0] == 503
+    assert (await answered(301, {"Location": "a%20b/"}))[1]["Location"] == "a%20b/"
+    _, headers, _ = await answered(200, {"Content-Type": "text/html", "Refresh": "0; url=/api"})
+    assert "Refresh" not in headers
+    assert "sandbox" in headers["Content-Security-Policy"]

@@ -1,5 +1,8 @@
 """The kubelet's `/logs/` endpoint and the board's `/checks`, read from the node by a stream."""
 
+from http import HTTPStatus
+from urllib.parse import quote, unquote
+
 import msgspec
 from aiohttp import web
 from multidict import CIMultiDict
@@ -13,6 +16,9 @@ from edgekube.transport.base import ERROR, NODE_CHECKS, NODE_LOGS, STDOUT, Strea
 LOGS_PATH = "logs"
 STREAMS = {LOGS_PATH: NODE_LOGS, "checks": NODE_CHECKS}
 """The first part of a path → the stream that answers it."""
+NODE_HEADERS = ("Content-Type", "Content-Length")
+INERT_PAGE = {"Content-Security-Policy": "sandbox; default-src 'none'", "X-Content-Type-Options": "nosniff"}
+"""Behind `kubectl proxy`, a script of the node would call the API as the user."""
 
 
 class _Head(msgspec.Struct, frozen=True):
@@ -31,7 +37,7 @@ async def relay(raw: web.BaseRequest, stream: Stream, in_flight: InFlightRequest
         head = await _head(stream)
         response = web.StreamResponse(
             status=head.code,
-            headers=CIMultiDict((*head.headers.items(), *in_flight.response_started(head.code))),
+            headers=CIMultiDict((*_headers(head).items(), *in_flight.response_started(head.code))),
         )
         await response.prepare(raw)
         if raw.method != "HEAD":
@@ -40,6 +46,17 @@ async def relay(raw: web.BaseRequest, stream: Stream, in_flight: InFlightRequest
         return response
     finally:
         await stream.close()
+
+
+def _headers(head: _Head) -> dict[str, str]:
+    """Return the headers to pass on; raises ServiceUnavailable. Clients follow redirects with their credentials (CVE-2020-8559)."""
+    headers = {name: head.headers[name] for name in NODE_HEADERS if name in head.headers} | INERT_PAGE
+    if head.code == HTTPStatus.OK or head.code in range(400, 600):
+        return headers
+    folder = unquote(head.headers.get("Location", "")).removesuffix("/")
+    if head.code != HTTPStatus.MOVED_PERMANENTLY or "/" in folder or folder in {"", ".", ".."}:
+        raise ServiceUnavailable("the node's answer makes no sense")
+    return headers | {"Location": f"{quote(folder)}/"}
 
 
 async def _head(stream: Stream) -> _Head:
