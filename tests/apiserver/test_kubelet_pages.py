@@ -25,7 +25,11 @@ SUMMARY = {
             "containers": [{"name": "c", **measured(2_000_000_000, 32)}],
             "network": {"time": TIME, "name": "eth0", "rxBytes": 5, "txBytes": 6},
             **measured(2_000_000_000, 32),
-        }
+        },
+        {
+            "podRef": {"name": "other", "namespace": "default", "uid": "u2"},
+            "containers": [{"name": "c", **measured(1, 1)}],
+        },
     ],
 }
 
@@ -90,3 +94,8 @@ async def test_what_is_not_there_says_so(ask):
     assert (await ask("nothing"))[0] == 404
     assert (await ask("pods", node="none"))[0] == 404
     assert (await ask("pods", token="joe-token"))[0] == 403
+
+
+async def test_figures_of_other_nodes_pods_are_left_out(ask):
+    for page in ("metrics/resource", "metrics/cadvisor"):
+        assert set(re.findall(r'pod="(\w+)"', (await ask(page))[1])) == {"web"}

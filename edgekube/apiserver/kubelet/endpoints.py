@@ -58,14 +58,21 @@ class KubeletEndpoints:
         return Response(body=await self._newest(node))
 
     async def _resources(self, node: str) -> Response:
-        return await metrics_response(metrics.resources(msgspec.json.decode(await self._newest(node))))
+        summary, _ = await self._summary_and_pods(node)
+        return await metrics_response(metrics.resources(summary))
 
     async def _cadvisor(self, node: str) -> Response:
+        summary, pods = await self._summary_and_pods(node)
+        return await metrics_response(metrics.cadvisor(summary, metrics.container_statuses(pods)))
+
+    async def _summary_and_pods(self, node: str) -> tuple[metrics.Tree, list[metrics.Tree]]:
+        """Return a node's summary, without what it says of others' pods, and its own pods."""
         pods = msgspec.json.decode((await self._pods(node)).body)["items"]
-        statuses = metrics.container_statuses(pods)
-        return await metrics_response(
-            metrics.cadvisor(msgspec.json.decode(await self._newest(node)), statuses)
-        )
+        own = {(pod["metadata"]["namespace"], pod["metadata"]["name"]) for pod in pods}
+        summary = msgspec.json.decode(await self._newest(node))
+        said = summary.get("pods", ())
+        summary["pods"] = [pod for pod in said if (pod["podRef"]["namespace"], pod["podRef"]["name"]) in own]
+        return summary, pods
 
     async def _newest(self, node: str) -> bytes:
         summary = self._summaries(node)
