@@ -106,7 +106,9 @@ class NodeReportWriter:
     async def _write(self, node: core_v1.Node, report: core_v1.Node) -> None:
         key = Key("", node.metadata.name)
         writer = ObjectWriter(self._clients(key.name), self._nodes)
-        if report.spec.taints and AGENT_LABELS not in node.metadata.annotations:
+        # A board can remove the annotation, and so send any number of first reports.
+        has_room = len(node.spec.taints) < MAX_TAINTS
+        if report.spec.taints and has_room and AGENT_LABELS not in node.metadata.annotations:
             node = await self._register_taints(node, report.spec.taints[:MAX_TAINTS])
         if patch := metadata_patch(node.metadata, report.metadata):
             try:

@@ -5,6 +5,7 @@ import msgspec
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.hub.node_reports import AGENT_LABELS, MAX_TAINTS
 from hub.conftest import until
 from hub.test_uplink import node_object
 
@@ -48,3 +49,14 @@ async def test_a_claim_that_names_anothers_volume_brings_no_secret(world):
     async with world.hub_running(), world.node_running() as link:
         await until(lambda: link.cache.pods.get(Key("default", "web")))
         assert [secret.metadata.name for secret in link.cache.secrets] == ["own"]
+
+
+async def test_taints_do_not_pile_up_by_first_reports(world):
+    forget = {"metadata": {"annotations": {AGENT_LABELS: None}}}
+    async with world.hub_running(), world.node_running() as link:
+        for turn in range(4):
+            taints = tuple(core_v1.Taint(key=f"t{turn}-{n}", effect="NoSchedule") for n in range(MAX_TAINTS))
+            link.node_status(msgspec.structs.replace(node_object(), spec=core_v1.NodeSpec(taints=taints)))
+            await until(lambda: link.unconfirmed == 0)
+            node = await world.client.patch(core.NODES, Key("", "n1"), forget)
+        assert len(node.spec.taints) < 2 * MAX_TAINTS
