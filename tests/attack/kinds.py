@@ -114,6 +114,14 @@ KINDS = (
         "reads pods' files with an account on the board",
         "e2e/test_machine.py::test_other_users_of_a_machine_enter_no_folder_with_secrets",
     ),
+    (
+        BOARD,
+        "spoils its Node and pods, so that they stay",
+        "apiserver/test_node.py::test_its_status_is_no_way_around_validation",
+        "apiserver/test_node.py::test_it_fills_no_object_with_managed_fields",
+        "controllers/test_lost_nodes.py::test_a_pod_too_full_for_another_condition_goes_with_its_node",
+    ),
+    (BOARD, "redirects who reads its logs", "apiserver/test_node_logs.py"),
     (BOARD, "has old Secrets on its card", "e2e/test_stolen_card.py"),
     (
         POD,
