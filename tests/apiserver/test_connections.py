@@ -99,6 +99,9 @@ CHUNKED = (
         (request("GET", MAPS, more="Connection: close\r\n"), 200),
         (request("GET", MAPS, more="X: a\r\n b\r\n"), 400),
         (request("POST", MAPS, b"{}", more="Content-Length: 3\r\n"), 400),
+        pytest.param(
+            request("GET", MAPS, more=f"Content-Length: {'1' * 5000}\r\n"), 400, id="endless length"
+        ),
         (b"nonsense\r\n\r\n", 400),
     ],
 )
@@ -132,6 +135,8 @@ async def test_plain_requests_need_no_full_parser(api, connect):
         b"Upgrade: x",
         b"Expect: 100-continue",
         b"A: \0",
+        pytest.param(b"A: b\r\n" * 100 + b"A", id="bad after many"),
+        pytest.param(b"A:\r\n" * 2000 + b"A:", id="too many"),
     ],
 )
 def test_headers_that_a_full_parser_must_judge(block):

@@ -16,9 +16,11 @@ from edgekube.apiserver.request import Response
 
 REQUEST_LINE = re.compile(rb'(GET|POST|PUT|PATCH|DELETE) (/[!"$-~]*) HTTP/1\.1')
 """A request line (RFC 9112 §3); a target with a fragment is no target."""
-HEADER_PATTERN = rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+):[ \t]*([^\r\n\0]*)"
+HEADER_PATTERN = rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+):([^\r\n\0]*)"
+"""Blanks are part of the value: if a line could match in two ways, n lines before a bad one would take 2^n steps."""
 HEADER_BLOCK = re.compile(rb"(?:%b\r\n)*%b" % (HEADER_PATTERN, HEADER_PATTERN))
 HEADER = re.compile(HEADER_PATTERN)
+MAX_HEADERS, MAX_LENGTH_DIGITS = 1024, 19
 VALUE_SEPARATOR = "\n"
 """Between the values of a header that came more than once."""
 FULL_PARSER_HEADERS = frozenset({"transfer-encoding", "content-encoding", "expect", "upgrade"})
@@ -29,7 +31,7 @@ REASONS = {status.value: status.phrase for status in HTTPStatus}
 
 def parse_headers(block: bytes) -> dict[str, str] | None:
     """Return headers by lower-case name, repeated ones as lines; None for a request that needs the full parser."""
-    if HEADER_BLOCK.fullmatch(block) is None:
+    if block.count(b"\n") >= MAX_HEADERS or HEADER_BLOCK.fullmatch(block) is None:
         return None
     headers = join_headers(HEADER.findall(block))
     if (
@@ -44,7 +46,7 @@ def join_headers(fields: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:
     """Return headers by lower-case name; the values of a repeated one as lines."""
     headers: dict[str, str] = {}
     for name, value in fields:
-        key, text = name.decode("latin-1").lower(), value.decode("latin-1").rstrip(" \t")
+        key, text = name.decode("latin-1").lower(), value.decode("latin-1").strip(" \t")
         headers[key] = headers[key] + VALUE_SEPARATOR + text if key in headers else text
     return headers
 
@@ -56,7 +58,7 @@ REPEATABLE_PARAMETER = "exclude"
 def content_length(headers: Mapping[str, str]) -> int:
     """Return Content-Length; -1 when it is not a number."""
     told = headers.get("content-length", "0")
-    return int(told) if told.isdecimal() and told.isascii() else -1
+    return int(told) if told.isdecimal() and told.isascii() and len(told) <= MAX_LENGTH_DIGITS else -1
 
 
 def parse_target(text: str) -> tuple[str, dict[str, str]]:
