@@ -63,3 +63,11 @@ def test_one_source_does_not_use_up_the_rate_of_all():
     limit = SourceRateLimit(each=TokenBucket(1, 3), total=TokenBucket(2, 5))
     assert [sum(limit.take(source, 0) for _ in range(100)) for source in "abc"] == [3, 2, 0]
     assert sum(limit.take("a", 2) for _ in range(100)) == 2
+
+
+@pytest.mark.parametrize(
+    "options", [b"\x10" * 301, b"\xe0\x12\x34", b"\xc3abc", b"\xd3\x04abc"], ids=range(4)
+)
+def test_numbers_that_the_library_would_keep_for_ever_are_not_decoded(options):
+    assert decode_message(b"\x51\x01idt" + options) is None
+    assert decode_message(b"\x51\x01idt\xc1\x32\xff" + options).payload == options

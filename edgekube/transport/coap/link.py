@@ -19,6 +19,10 @@ CORE_PATH, JOIN_PATH = (".well-known", "core"), ("edgekube", "join")
 RESOURCE_TYPE = "edgekube.join"
 MAX_DATAGRAM_BYTES = 1152
 """What needs no fragments on any link (RFC 7252, 4.6)."""
+MAX_OPTION_NUMBER = 300
+FORMAT_OPTIONS = frozenset({12, 17})
+"""Content-Format and Accept."""
+PAYLOAD_MARKER = 0xFF
 ATTRIBUTES = {
     "title": re.compile(r"[a-z0-9-]{1,63}"),
     "ca": re.compile(r"[0-9a-f]{64}"),
@@ -62,9 +66,28 @@ class ServerOffer:
 def decode_message(datagram: bytes) -> aiocoap.Message | None:
     """Return the message; None if the bytes are none."""
     try:
-        return aiocoap.Message.decode(datagram)
-    except (UnparsableMessage, ValueError):
+        return aiocoap.Message.decode(datagram) if _has_common_options(datagram) else None
+    except (UnparsableMessage, ValueError, IndexError):
         return None
+
+
+def _has_common_options(datagram: bytes) -> bool:
+    """Tell whether option numbers and formats are small: aiocoap keeps each that it sees for ever. Raises IndexError."""
+    at, number = 4 + (datagram[0] & 15), 0
+    while at < len(datagram) and datagram[at] != PAYLOAD_MARKER:
+        first = datagram[at]
+        delta, at = _option_field(first >> 4, datagram, at=at + 1)
+        length, at = _option_field(first & 15, datagram, at=at)
+        number, at = number + delta, at + length
+        if number > MAX_OPTION_NUMBER or (number in FORMAT_OPTIONS and length > 1):
+            return False
+    return True
+
+
+def _option_field(nibble: int, datagram: bytes, *, at: int) -> tuple[int, int]:
+    """Return an option's delta or length, and the offset behind it (RFC 7252, 3.1)."""
+    base, size = {13: (13, 1), 14: (269, 2)}.get(nibble, (nibble, 0))
+    return base + int.from_bytes(datagram[at : at + size]), at + size
 
 
 def link_socket(family: socket.AddressFamily, index: int, *, listening: bool) -> socket.socket:
