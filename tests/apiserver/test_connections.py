@@ -275,3 +275,11 @@ def test_addresses_that_one_machine_can_take_count_as_one():
     assert len(same) == 1
     assert _network_of("fd00:0:0:1::1") not in same
     assert _network_of("::ffff:10.0.0.1") == _network_of("10.0.0.1") != _network_of("10.0.0.2")
+
+
+async def test_long_paths_of_strangers_are_not_remembered(api, connect):
+    client, name = await connect(), "a" * 1000
+    for path in (f"/{name}", f"/api/v1/namespaces/{name}/pods"):
+        client.writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        assert (await client.answer())[0] == 403
+    assert name not in str(list(api.server.handler.filters.dispatcher._known))

@@ -28,7 +28,8 @@ TOTAL_SEATS = 300
 """Requests under way at most, all limited levels together."""
 QUEUE_TIMEOUT_SECONDS = 15.0
 """Seconds a request waits for a seat."""
-CLASSIFIED_LIMIT = 4096
+CLASSIFIED_LIMIT, CLASSIFIED_LENGTH = 4096, 512
+"""Kinds of requests that are remembered, and the characters of one: anybody chooses them."""
 HEADERS = ("X-Kubernetes-PF-FlowSchema-UID", "X-Kubernetes-PF-PriorityLevel-UID")
 MANDATORY = frozenset({"exempt", "catch-all"})
 """What always holds, whatever objects there are."""
@@ -88,7 +89,9 @@ class FlowDispatcher:
         if found is None:
             if len(self._known) >= CLASSIFIED_LIMIT:
                 self._known.clear()
-            found = self._known[key] = self._seat(user, access)
+            found = self._seat(user, access)
+            if sum(len(part) for part in key) <= CLASSIFIED_LENGTH:
+                self._known[key] = found
         return found
 
     async def acquire(self, seat: RequestSeat) -> None:
