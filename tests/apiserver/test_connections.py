@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.apiserver.http1.connection import IDLE_SECONDS, REQUEST_TIMEOUT_SECONDS
+from edgekube.apiserver.http1.connection import IDLE_SECONDS, PIPELINE_LIMIT, REQUEST_TIMEOUT_SECONDS
 from edgekube.apiserver.http1.connection_limits import UPLOADS_PER_USER, _network_of
 from edgekube.apiserver.http1.headers import parse_headers
 from edgekube.apiserver.request import Response
@@ -283,3 +283,18 @@ async def test_long_paths_of_strangers_are_not_remembered(api, connect):
         client.writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         assert (await client.answer())[0] == 403
     assert name not in str(list(api.server.handler.filters.dispatcher._known))
+
+
+async def test_who_sends_ahead_and_does_not_read_is_neither_answered_nor_read(api, connect):
+    client, sent = await connect(), request("GET", "/version", more=f"X: {'a' * (PIPELINE_LIMIT // 8)}\r\n")
+    client.writer.write(sent)
+    await client.answer()
+    (connection,) = api.server.http.protocols.connections
+    connection.pause_writing()
+    connection.data_received(sent * 10)
+    await client.answer()
+    assert len(connection._buffer) == 9 * len(sent)
+    assert not connection.transport.is_reading()
+    connection.resume_writing()
+    client.writer.write(sent)
+    assert [(await client.answer())[0] for _ in range(10)] == [200] * 10

@@ -179,6 +179,8 @@ class Connection(asyncio.Protocol):
         if len(body) > length:
             self._buffer += body[length:]
             body = body[:length]
+            if len(self._buffer) > PIPELINE_LIMIT:
+                self.transport.pause_reading()
         self._since, self._writing = self._owner.loop.time(), method not in READ_METHODS
         sent = RawRequest(method, path, query, headers, self._certificate, body)
         self._task = self._owner.loop.create_task(self._serve(sent))
@@ -236,6 +238,10 @@ class Connection(asyncio.Protocol):
             # Nobody waits for this task.
             log.exception("%s %s", sent.method, sent.path)
             abort(self.transport)
+        if self._room is not None:
+            # Who does not read answers gets no more of them.
+            self._writing = False
+            await self._room
         self._task = None
         self._since = self._owner.loop.time()
         if self._buffer and not self.transport.is_closing():
