@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gzip
 import socket
 
 import msgspec
@@ -101,6 +102,11 @@ CHUNKED = (
         (request("POST", MAPS, b"{}", more="Content-Length: 3\r\n"), 400),
         pytest.param(
             request("GET", MAPS, more=f"Content-Length: {'1' * 5000}\r\n"), 400, id="endless length"
+        ),
+        pytest.param(
+            request("POST", MAPS, gzip.compress(named("z")), more="Content-Encoding: gzip\r\n"),
+            400,
+            id="gzip",
         ),
         (b"nonsense\r\n\r\n", 400),
     ],

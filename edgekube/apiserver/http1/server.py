@@ -83,6 +83,8 @@ class HttpServer:
             logger=_protocol_log(),
             handler_cancellation=True,
             max_line_size=REQUEST_LINE_LIMIT,
+            # As kube-apiserver. aiohttp would inflate even a refused body to its end, while all others wait.
+            auto_decompress=False,
         )
         self.protocols = ConnectionManager(self, full)
         self._watching: set[asyncio.Transport] = set()
