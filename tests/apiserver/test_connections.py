@@ -10,7 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.apiserver.http1.connection import IDLE_SECONDS, PIPELINE_LIMIT, REQUEST_TIMEOUT_SECONDS
+from edgekube.apiserver.http1.connection import (
+    HEAD_LIMIT,
+    IDLE_SECONDS,
+    PIPELINE_LIMIT,
+    REQUEST_TIMEOUT_SECONDS,
+)
 from edgekube.apiserver.http1.connection_limits import UPLOADS_PER_USER, _network_of
 from edgekube.apiserver.http1.headers import parse_headers
 from edgekube.apiserver.request import Response
@@ -108,6 +113,7 @@ CHUNKED = (
             400,
             id="gzip",
         ),
+        pytest.param(b"GET /".ljust(HEAD_LIMIT + 1, b"a"), 431, id="endless head"),
         (b"nonsense\r\n\r\n", 400),
     ],
 )
@@ -304,3 +310,11 @@ async def test_who_sends_ahead_and_does_not_read_is_neither_answered_nor_read(ap
     connection.resume_writing()
     client.writer.write(sent)
     assert [(await client.answer())[0] for _ in range(10)] == [200] * 10
+
+
+@pytest.mark.parametrize("authorization", ["", "Authorization: Bearer nonsense\r\n"], ids=["none", "wrong"])
+async def test_a_stranger_queues_no_requests_at_the_full_parser(connect, authorization):
+    client = await connect()
+    client.writer.write(f"HEAD /version HTTP/1.1\r\nHost: x\r\n{authorization}\r\n".encode() * 2)
+    answers = await client.reader.read()
+    assert answers.count(b"HTTP/1.1 ") == answers.count(b"Connection: close") == 1

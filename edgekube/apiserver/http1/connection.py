@@ -35,7 +35,8 @@ log = logging.getLogger(__name__)
 
 BODY_LIMIT = 3 * 1024 * 1024
 """Bytes of a request body (Kubernetes' MaxRequestBodyBytes)."""
-HEAD_LIMIT = 64 * 1024
+HEAD_LIMIT = 320 * 1024
+"""Bytes of a request's line and headers; aiohttp would hold megabytes of them."""
 PIPELINE_LIMIT = 256 * 1024
 """Bytes that a client may send while it waits for an answer, before it is not read."""
 WRITE_BYTES = 64 * 1024
@@ -152,8 +153,8 @@ class Connection(asyncio.Protocol):
 
     def _begin(self, data: bytes) -> None:
         head, whole, body = data.partition(b"\r\n\r\n")
-        if not whole:
-            self._wait(data, 0) if len(data) < HEAD_LIMIT else self._hand_over(data)
+        if not whole or len(head) > HEAD_LIMIT:
+            self._wait(data, 0) if len(head) <= HEAD_LIMIT else self._refuse_head()
             return
         line, _, block = head.partition(b"\r\n")
         if block != self._block:
@@ -184,6 +185,10 @@ class Connection(asyncio.Protocol):
         self._since, self._writing = self._owner.loop.time(), method not in READ_METHODS
         sent = RawRequest(method, path, query, headers, self._certificate, body)
         self._task = self._owner.loop.create_task(self._serve(sent))
+
+    def _refuse_head(self) -> None:
+        self.transport.write(self._owner.heads.of(431, [("Connection", "close")], 0))
+        self.transport.close()
 
     def _wait(self, data: bytes, needed: int) -> None:
         """Wait for the rest of a request."""

@@ -117,7 +117,7 @@ class HttpServer:
         return await self._handler.answer(_known(sent, user))
 
     async def _serve(self, raw: web.BaseRequest) -> web.StreamResponse:
-        headers = join_headers(raw.raw_headers)
+        headers, user = join_headers(raw.raw_headers), ANONYMOUS
         try:
             path, query = parse_target(raw.raw_path)
             certificate = raw.transport.get_extra_info("peercert") if raw.transport else None
@@ -132,10 +132,12 @@ class HttpServer:
             request = _known(sent._replace(body=await _body(raw, user)), user)
             streamed = await self._stream(raw, request)
         except StatusError as error:
-            return await self._send(raw, headers, failure(error))
+            return await self._send(raw, headers, failure(error), user=user)
         if streamed is not None:
             return streamed
-        return await self._send(raw, headers, await self._answer(request))
+        if requested_protocol(raw).lower() != "websocket":
+            _stop_reading_stranger(raw, user)
+        return await self._send(raw, headers, await self._answer(request), user=user)
 
     async def _answer(self, request: Request) -> Response:
         """Answer a request; a write is finished even when the client disconnects."""
@@ -164,15 +166,22 @@ class HttpServer:
     ) -> web.StreamResponse:
         known = None if user.name == ANONYMOUS.name else user
         peer = (raw.remote or "::").removeprefix("::ffff:")
-        code, content_type, body = await extra(await _body(raw, user), {**headers, PEER_HEADER: peer}, known)
-        return await self._send(raw, headers, Response(code=code, content_type=content_type, body=body))
+        sent = await _body(raw, user)
+        _stop_reading_stranger(raw, user)
+        code, content_type, body = await extra(sent, {**headers, PEER_HEADER: peer}, known)
+        return await self._send(
+            raw, headers, Response(code=code, content_type=content_type, body=body), user=user
+        )
 
     async def _send(
-        self, raw: web.BaseRequest, headers: Mapping[str, str], response: Response
+        self, raw: web.BaseRequest, headers: Mapping[str, str], response: Response, *, user: User
     ) -> web.StreamResponse:
         if response.events is not None:
             return await self._follow(raw, response.events, response.content_type)
         told, length = CIMultiDict(await compressed_headers(response, headers)), response.length
+        if user.name == ANONYMOUS.name:
+            _stop_reading_stranger(raw, user)
+            told["Connection"] = "close"
         if length <= WRITE_BYTES or raw.method == "HEAD":
             return web.Response(body=response.body, status=response.code, headers=told)
         told["Content-Length"] = str(length)
@@ -235,6 +244,12 @@ def chunk_of(batch: Sequence[Event | WatchEvent]) -> bytes:
     """Return events as one chunk of a body."""
     data = batch[0].frame if len(batch) == 1 else b"".join([event.frame for event in batch])
     return b"%x\r\n%b\r\n" % (len(data), data)
+
+
+def _stop_reading_stranger(raw: web.BaseRequest, user: User) -> None:
+    """Make an anonymous request the last of its connection: aiohttp would queue dozens more, of megabytes each."""
+    if user.name == ANONYMOUS.name:
+        raw.protocol.close()
 
 
 def _protocol_log() -> logging.Logger:
