@@ -13,6 +13,7 @@ import os
 import signal
 from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,6 +35,7 @@ CONNECTIONS_PER_MACHINE = 1024
 """To the broker; boards behind one router count as one machine."""
 CALM = 30.0
 """Seconds the broker must live for the back-off to start afresh."""
+MAX_LOG_BYTES, LOG_CHECK_SECONDS = 1 << 20, 60.0
 START_TIMEOUT = 15.0
 PROBE = 0.05
 """Seconds between two looks whether it accepts."""
@@ -131,6 +133,15 @@ async def limit_connections(port: int, limit: int = CONNECTIONS_PER_MACHINE) -> 
         connection_limit.clear(port)
 
 
+async def limit_log(path: Path) -> None:
+    """Empty mosquitto's log whenever it is large, until cancelled: anybody's failed handshake is a line in it."""
+    while True:
+        with suppress(OSError):
+            if (await asyncio.to_thread(path.stat)).st_size > MAX_LOG_BYTES:
+                await asyncio.to_thread(os.truncate, path, 0)
+        await asyncio.sleep(LOG_CHECK_SECONDS)
+
+
 class Broker:
     """Runs mosquitto, and restarts it when it exits; `up` is set while it accepts connections."""
 
@@ -215,7 +226,9 @@ class Broker:
         try:
             async with asyncio.TaskGroup() as group:
                 watcher = group.create_task(self._watch(), name="broker-accepts")
+                limiter = group.create_task(limit_log(path.with_name("mosquitto.log")), name="broker-log")
                 code = await process.wait()
+                limiter.cancel()
                 watcher.cancel()
             log.error(
                 "mosquitto exited with code %d; see %s", code, self._options.directory / "mosquitto.log"
