@@ -91,6 +91,12 @@ KINDS = (
         "apiserver/test_connections.py",
     ),
     (
+        STRANGER,
+        "sends what the server keeps",
+        "transport/test_coap.py::test_numbers_that_the_library_would_keep_for_ever_are_not_decoded",
+        "app/test_broker_log.py",
+    ),
+    (
         USER,
         "asks for huge numbers",
         "attack/as_user.py::test_asks_for_two_thousand_million_pods",
