@@ -258,3 +258,11 @@ def test_a_mirror_with_a_login_in_registries_yaml_gives_images_by_tag_and_by_dig
         assert await images.pull(by_digest) == (await images.inspect(by_digest)).id == identity
 
     pulling(test)
+
+
+@pytest.mark.parametrize("digest", ["sha256:/../../outside", f"sha256:{'0' * 64}/../../outside", "none:00"])
+async def test_a_digest_in_a_manifest_names_no_file_of_the_node(tmp_path, digest):
+    cache = blobs.BlobCache(tmp_path / "downloads", (), owner="o")
+    with pytest.raises(RegistryRefusal):
+        await anext(cache.read(digest))
+    assert not list(tmp_path.iterdir())

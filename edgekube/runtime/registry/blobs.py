@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import logging
+import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from pathlib import Path
@@ -22,6 +23,7 @@ ATTEMPTS = 6
 """Connections in a row without a new byte after which a pull fails; its partial blobs stay."""
 EXPIRY_SECONDS = 86400.0
 """Age at which a partial blob that no pull uses is deleted."""
+DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha384:[0-9a-f]{96}|sha512:[0-9a-f]{128}")
 
 
 class _PartialBlob:
@@ -94,6 +96,9 @@ class BlobCache:
 
     async def read(self, digest: str) -> AsyncGenerator[bytes]:
         """Yield a blob's content; raises RegistryConnectionError after the last attempt, RegistryRefusal."""
+        # It becomes a file's name, and podman passes on whatever the image's manifest says.
+        if not DIGEST.fullmatch(digest):
+            raise RegistryRefusal(f"{digest[:80]!r} is not a digest")
         path = self._folder / f"{self._owner}-{digest.replace(':', '-')}"
         self._asked.add(path)
         file = await asyncio.to_thread(_PartialBlob, path, digest)
