@@ -226,6 +226,8 @@ async def test_only_nodes_send_by_vxlan(world):
                 made.sendto(forged, (b.address, 8472))
 
         netns.run_inside(world.router, inject)
+        # What a pod sends to another node leaves with its own node's address.
+        netns.run_inside(Path(a.pod.netns), inject)
 
         def honest() -> None:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as made:

@@ -11,11 +11,20 @@ from contextlib import suppress
 from edgekube.network.netlink import NetfilterSocket, NetlinkError
 from edgekube.network.nftables import expressions as nft
 from edgekube.network.nftables.families import family_of
-from edgekube.network.nftables.transaction import IPV4, IPV6, PREROUTING, Hook, Transaction, count_rules
+from edgekube.network.nftables.transaction import (
+    FORWARD,
+    IPV4,
+    IPV6,
+    PREROUTING,
+    Hook,
+    Transaction,
+    count_rules,
+)
 from edgekube.network.vxlan import PORT, VNI
 
 TABLE, NODES = "edgekube-vxlan", "nodes"
 _RAW = -300
+_RULES = 2
 
 
 def program(nodes: Collection[str]) -> None:
@@ -39,7 +48,7 @@ def ensure(nodes: Collection[str]) -> None:
     """Make the filter if another program flushed it."""
     if nodes:
         with NetfilterSocket() as netlink:
-            if count_rules(netlink, TABLE, family=family_of(next(iter(nodes))).number) == 1:
+            if count_rules(netlink, TABLE, family=family_of(next(iter(nodes))).number) == _RULES:
                 return
         program(nodes)
 
@@ -53,3 +62,8 @@ def _write(change: Transaction, nodes: Collection[str]) -> None:
     tunnel = (nft.match_local_destination(), nft.match_vxlan(PORT, VNI))
     stranger = (family.source(nft.FIRST), nft.lookup(NODES, inverted=True))
     change.add_rule("prerouting", *tunnel, *stranger, nft.counter(), nft.drop(), comment="of no node")
+    # What a pod sends is masqueraded, and would arrive as this node's own. After DNAT: a Service may lead there, too.
+    change.add_chain("forward", hook=Hook("filter", FORWARD, _RAW))
+    change.add_rule(
+        "forward", nft.match_vxlan(PORT, VNI), *stranger, nft.counter(), nft.drop(), comment="of a pod"
+    )
