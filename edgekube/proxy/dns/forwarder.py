@@ -25,6 +25,8 @@ _LONGEST, _LONGEST_DENIAL = 300, 30
 _STALE, _STALE_TTL = 86400, 30
 """Seconds an answer may be told after it ran out, while nobody can be asked; and the TTL it has then."""
 _ENTRIES = 1000
+_ENTRY_BYTES = 4608
+"""Of a query and its answer that are remembered: by TCP a pod can make each 64 KiB."""
 _TRUNCATED = 0x200
 _FAILURES = {ResponseCode.SERVFAIL, ResponseCode.REFUSED}
 
@@ -138,6 +140,8 @@ class Forwarder:
             return None
 
     def _remember(self, query: bytes, answer: bytes) -> None:
+        if len(query) + len(answer) > _ENTRY_BYTES:
+            return
         entry = _entry(answer, asyncio.get_running_loop().time())
         if entry is not None:
             self._cache.pop(query[2:], None)

@@ -10,6 +10,10 @@ from edgekube.lib.errors import EdgekubeError
 
 Name = tuple[str, ...]
 """Labels in lower case, `("web", "a", "svc", "cluster", "local")`; bytes above 127 as latin-1."""
+_POINTERS = 127
+"""Followed for one name at most: it cannot have more labels."""
+_QUERY_RECORDS = 8
+"""Records in a query at most; real ones have an OPT and perhaps a signature."""
 
 
 class Type(IntEnum):
@@ -119,6 +123,8 @@ def _bad(message_id: bytes, code: ResponseCode, *, recursion: bool) -> Query:
 
 def _edns(data: bytes, offset: int, records: int) -> tuple[bool, int, int]:
     """Look for the OPT record among `records`; return (there, UDP size, version)."""
+    if records > _QUERY_RECORDS:
+        raise MalformedMessage(f"{records} records in a query")
     for found in read_records(data, offset, records):
         if found.type == Type.OPT:
             return True, max(512, min(found.klass, _LARGEST)), found.ttl >> 16 & 0xFF
@@ -129,7 +135,7 @@ def read_name(data: bytes, offset: int) -> tuple[Name, int]:
     """Read a name, following compression; return it and where the next field begins. Raises Malformed."""
     labels: list[str] = []
     after = -1
-    length = 0
+    length = pointers = 0
     while True:
         if offset >= len(data):
             raise MalformedMessage("a name runs out of the message")
@@ -141,6 +147,9 @@ def read_name(data: bytes, offset: int) -> tuple[Name, int]:
             if target >= offset:
                 # Pointers lead back only, so this ends.
                 raise MalformedMessage("a pointer forwards")
+            pointers += 1
+            if pointers > _POINTERS:
+                raise MalformedMessage("too many pointers")
             after = offset + 2 if after < 0 else after
             offset = target
             continue

@@ -1,5 +1,7 @@
 """Reading and writing DNS messages."""
 
+import struct
+
 import dnslib
 import pytest
 from hypothesis import given
@@ -89,3 +91,17 @@ def test_damaged_answers_are_not_remembered_wrongly(place, noise):
 def test_deserve_no_answer(data):
     with pytest.raises(MalformedMessage):
         parse_query(data)
+
+
+def test_a_query_is_little_work_whatever_it_holds():
+    """Thousands of records, each named by a chain of thousands of pointers, would stop the agent for seconds."""
+
+    def code(*, records, pointers):
+        head = struct.pack(">6H", 1, 0, 1, 0, 0, records + 1) + b"\0\0\1\0\1"
+        head += b"\0" + struct.pack(">HHIH", Type.TXT, 1, 0, 2 * pointers)
+        *chain, last = (struct.pack(">H", 0xC000 | at) for at in (12, *range(28, 28 + 2 * pointers, 2)))
+        return parse_query(head + b"".join(chain) + (last + bytes(10)) * records).code
+
+    assert code(records=2, pointers=5) is ResponseCode.NOERROR
+    assert code(records=2, pointers=8000) is ResponseCode.FORMERR
+    assert code(records=4000, pointers=5) is ResponseCode.FORMERR

@@ -165,3 +165,15 @@ async def test_a_stale_answer_is_better_than_none():
         assert dnslib.DNSRecord.parse(other).header.rcode == 2
     finally:
         transport.close()
+
+
+async def test_a_padded_query_is_answered_but_not_kept():
+    loop = asyncio.get_running_loop()
+    transport, _ = await loop.create_datagram_endpoint(Flaky, local_addr=("127.0.0.1", 0))
+    forwarder = Forwarder([transport.get_extra_info("sockname")])
+    query = question("www.example.org") + bytes(5000)
+    try:
+        assert await forwarder.ask(query)
+        assert forwarder.stale(query) is None
+    finally:
+        transport.close()
