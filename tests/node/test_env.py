@@ -11,7 +11,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.node.env.downward import PodPlacement, UnknownField, field_value, resource_value
 from edgekube.node.env.environment import ConfigError, Sources, environment
-from edgekube.node.env.expand import expand
+from edgekube.node.env.expand import expand, missing
 from edgekube.node.env.services import service_environment
 
 PLACE = PodPlacement("10.244.0.5", "192.168.1.9", {"cpu": "4", "memory": "4Gi"})
@@ -157,3 +157,11 @@ def test_service_variables():
         "MY_DB_PORT_53_UDP": "udp://10.96.0.7:53", "MY_DB_PORT_53_UDP_PROTO": "udp", "MY_DB_PORT_53_UDP_PORT": "53",
         "MY_DB_PORT_53_UDP_ADDR": "10.96.0.7",
     }  # fmt: skip
+
+
+def test_references_that_never_end_are_read_once():
+    """Read anew from each of them, a megabyte would stop the agent for minutes."""
+    text = "$(" * 1_000_000
+    assert expand(text, {}) == text
+    assert not missing(text, {})
+    assert expand("$(A)$($$$($$", {"A": "1"}) == "1$($$($"

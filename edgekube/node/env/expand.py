@@ -18,7 +18,7 @@ class TooLong(EdgekubeError):
 
 def missing(text: str, known: Mapping[str, str]) -> str:
     """Return the first name that `text` refers to and that is not known; "" none."""
-    names = (match[2] for match in _REFERENCE.finditer(text) if match[1] != "$")
+    names = (match[2] for match in _REFERENCE.finditer(text, 0, _end(text)) if match[1] != "$")
     return next((name for name in names if name not in known), "")
 
 
@@ -34,7 +34,13 @@ def expand(text: str, known: Mapping[str, str]) -> str:
             raise TooLong(f"{text[:60]!r} expands to more than {LONGEST >> 10} KiB")
         return found
 
-    return _REFERENCE.sub(value, text)
+    end = _end(text)
+    return _REFERENCE.sub(value, text[:end]) + text[end:].replace("$$", "$")
+
+
+def _end(text: str) -> int:
+    """Return where the last reference may end: beyond it the pattern would read all the rest from each "$("."""
+    return text.rfind(")") + 1
 
 
 def expand_all(words: Sequence[str], known: Mapping[str, str]) -> tuple[str, ...]:
