@@ -103,6 +103,13 @@ async def node(machine: PodmanMachine, tmp_path: Path) -> AsyncIterator[Node]:
 # --- Limits and isolation -------------------------------------------------------------------------
 
 
+async def test_device_files_of_an_image_open_nothing(node):
+    """Podman opens an image's /etc/passwd outside of the container's cgroup."""
+    container, _ = await node.run(*SLEEP)
+    root = node.machine.podman("inspect", "--format", "{{.GraphDriver.Data.MergedDir}}", container).strip()
+    assert os.statvfs(f"/proc/{node.machine.pid1}/root{root}").f_flag & os.ST_NODEV
+
+
 async def test_limits_reach_the_kernel(node):
     limits = ResourceLimits(memory=32 << 20, cpu_shares=512, cpu_quota=20_000, pids=17, oom_score_adj=500)
     container, spec = await node.run(*SLEEP, limits=limits)

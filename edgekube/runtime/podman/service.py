@@ -153,6 +153,8 @@ class PodmanService:
             "podman", "--root", str(paths.storage), "--runroot", str(paths.run / "storage"),
             "--tmpdir", str(paths.run / "tmp"), "--network-config-dir", str(paths.run / "networks"),
             "--runtime", str(oci_runtime_path(paths.data, self._oci_runtime)), "--log-level", "warn",
+            # Podman itself reads and appends to an image's /etc/passwd, which could be a device file for the node's disk.
+            "--storage-opt", "overlay.mountopt=nodev",
             "system", "service", "--time=0", f"unix://{paths.socket}",
         ]  # fmt: skip
 
