@@ -163,6 +163,18 @@ KINDS = (
         "apiserver/test_node.py::test_certificates_for_its_own_name",
     ),
     (POD, "configures the runtime by its image", "attack/as_pod.py::test_brings_an_image_that_asks_for_more"),
+    (
+        POD,
+        "names the node's files in its image",
+        "runtime/test_pull.py::test_a_digest_in_a_manifest_names_no_file_of_the_node",
+        "runtime/test_podman.py::test_device_files_of_an_image_open_nothing",
+    ),
+    (
+        POD,
+        "keeps the agent parsing",
+        "proxy/dns/test_message.py::test_a_query_is_little_work_whatever_it_holds",
+        "node/test_env.py::test_references_that_never_end_are_read_once",
+    ),
     (POD, "opens a device that is not its own", "attack/as_device_user.py"),
     (
         "joining",
