@@ -65,12 +65,18 @@ class Controller(Generic[K]):
         """Wait until the caches have synced, then reconcile until cancelled."""
         for synced in self._synced:
             await synced.wait()
+        stopped = asyncio.Event()
         async with asyncio.TaskGroup() as group:
             for number in range(self.workers):
-                group.create_task(self._work(), name=f"{self.name}-{number}")
+                group.create_task(self._work(stopped), name=f"{self.name}-{number}")
+            try:
+                await stopped.wait()
+            finally:
+                stopped.set()
 
-    async def _work(self) -> None:
-        while True:
+    async def _work(self, stopped: asyncio.Event) -> None:
+        # Cancellation alone is not enough: a reconciler's TaskGroup loses it if one of its tasks fails just then.
+        while not stopped.is_set():
             key = await self.queue.get()
             try:
                 await self._reconcile(key)

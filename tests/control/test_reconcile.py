@@ -106,3 +106,17 @@ async def test_a_key_is_never_worked_on_twice_at_once():
     await asyncio.sleep(5)
     assert (slow.most, slow.total) == (1, 3)
     task.cancel()
+
+
+async def test_it_ends_also_when_an_error_takes_the_place_of_its_cancellation():
+    class Interrupted(Script):
+        async def reconcile(self, key):
+            await super().reconcile(key)
+            if len(self.calls) > 1:
+                pytest.fail("it goes on")
+            try:
+                await asyncio.sleep(1000)
+            finally:
+                raise TerminalError("as a TaskGroup does")
+
+    await run(Interrupted())
