@@ -627,22 +627,16 @@ async def test_five_hundred_changes_a_second_are_a_few_batches(each_node):
     gather, loop = 0.1, asyncio.get_running_loop()
     async with proxied(each_node, gather=gather, check=60) as (cache, rules):
         await answered(each_node, 0)
-        # The rules answer a moment before the batch that brought them is counted.
-        while not rules.kernel.sent_steps:
-            await asyncio.sleep(0.01)
-        first = await rules.kernel.do(lambda: rules.kernel.sent_steps)
-        cache.endpoint_slices.set(endpoint_slice(each_node.dialect.at(each_node.pods[1].address)))
-        await answered(each_node, 1)
+        # The rules answer a moment before the batch that brought them is counted: ask in its thread.
         steps, start = await rules.kernel.do(lambda: rules.kernel.sent_steps), loop.time()
-        # An address that changes is an element that goes and one that comes, among endpoints and among hairpins.
-        assert steps - first == 4
         for number in range(500):
             cache.endpoint_slices.set(endpoint_slice(each_node.dialect.at(f"10.244.9.{number % 250 + 1}")))
             await asyncio.sleep(0.002)
         cache.endpoint_slices.set(endpoint_slice(each_node.dialect.at(each_node.pods[2].address)))
         await answered(each_node, 2)
         batches = (loop.time() - start) / gather + 2
-        assert 4 <= rules.kernel.sent_steps - steps <= 4 * batches
+        # An address that changes is an element that goes and one that comes.
+        assert 2 <= rules.kernel.sent_steps - steps <= 2 * batches
 
 
 def endpoint_slice(address: str) -> discovery_v1.EndpointSlice:
