@@ -49,7 +49,10 @@ def footprint(name):
         "mounts": ours(sorted(Path("/proc/self/mounts").read_text().splitlines())),
         "tables": lines("nft", "list", "tables"),
         "containers": lines("podman", "ps", "-a", "-q"),
-        "cgroups": sorted(str(p) for p in Path("/sys/fs/cgroup").glob(f"**/{name}*")),
+        # Not glob: other tests' cgroups vanish meanwhile.
+        "cgroups": sorted(
+            path for path, _, _ in os.walk("/sys/fs/cgroup") if Path(path).name.startswith(name)
+        ),
         "processes": sorted(processes),
     }
 

@@ -389,6 +389,7 @@ def test_a_node_with_a_new_address_is_followed(world):
     for node in ("node1", "node2"):
         place = world.pods[node]
         eventually(lambda place=place: place.ask("get", target) == ["node3"], f"{node} reaches node3's pods")
-    assert all(world.answered(place) for place in world.inside)
+    # Routes follow the address at once; the node's pods are endpoints again once it is Ready.
+    eventually(lambda: all(world.answered(place) for place in world.inside), "Services lead to all nodes")
     node = world.cluster.json("get", "node", "node3")
     assert {"type": "InternalIP", "address": new} in node["status"]["addresses"]
