@@ -1,0 +1,154 @@
+"""A pod's sandbox: the network and the volumes that its containers share."""
+
+import asyncio
+import contextlib
+import math
+
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.errors import EdgekubeError
+from edgekube.network.base import NetworkError
+from edgekube.node.cgroups import remove_cgroup
+from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.pod.allocation import with_granted_resources
+from edgekube.node.pod.bandwidth import bandwidth_of
+from edgekube.node.pod.container_spec import pod_cgroup
+from edgekube.node.pod.spec import has_loopback_host_port
+from edgekube.node.pod.state import (
+    AttachNetwork,
+    DetachNetwork,
+    Failure,
+    MakeVolumes,
+    RemoveVolumes,
+    WorkerState,
+)
+from edgekube.node.pod_folder import PodFolder
+from edgekube.node.volumes.etc import pod_hostname
+from edgekube.node.volumes.projected import DEFAULT_EXPIRATION
+
+
+class PodSandbox:
+    """The steps of one pod's plan that make and remove its sandbox; each says whether to go on."""
+
+    def __init__(self, context: KubeletContext, memory: WorkerState) -> None:
+        self._context, self._memory = context, memory
+        self._tokens: dict[tuple[str, int], tuple[str, str]] = {}
+        """By audience and seconds: token and expiry, asked for ahead of time and used once."""
+        self._backoff = Backoff[str](first=1.0, limit=120.0)
+
+    async def attach(self, pod: core_v1.Pod, _step: AttachNetwork) -> bool:
+        """Give the pod its network namespace and address."""
+        network = self._context.network
+        if network is None:
+            return False
+        security = pod.spec.security_context
+        desired = {s.name.replace("/", "."): s.value for s in security.sysctls} if security else {}
+        sysctls = {key: value for key, value in desired.items() if key.startswith("net.")}
+        name = pod_hostname(pod, self._context.config.node_name)
+        try:
+            self._memory.attachment, _ = await asyncio.gather(
+                network.attach(
+                    pod.metadata.uid,
+                    name,
+                    sysctls=sysctls,
+                    bandwidth=bandwidth_of(pod),
+                    loopback=has_loopback_host_port(pod),
+                ),
+                self._warm(pod),
+            )
+        except NetworkError as error:
+            text = f"Failed to create pod sandbox: {error}"
+            self._failed(pod, "FailedCreatePodSandBox", text)
+            return False
+        self._made()
+        return True
+
+    async def _warm(self, pod: core_v1.Pod) -> None:
+        """Ask meanwhile for what the next steps will want: tokens, and the first container's image."""
+        account = Key(pod.metadata.namespace, pod.spec.service_account_name or "default")
+
+        async def ask(source: core_v1.ServiceAccountTokenProjection) -> None:
+            seconds = source.expiration_seconds or DEFAULT_EXPIRATION
+            with contextlib.suppress(EdgekubeError):
+                self._tokens[source.audience, seconds] = await self._context.reporter.service_account_token(
+                    account, source.audience, seconds, pod
+                )
+
+        wanted = [
+            ask(source.service_account_token)
+            for volume in pod.spec.volumes
+            if volume.projected is not None
+            for source in volume.projected.sources
+            if source.service_account_token is not None
+        ]
+        first = (*pod.spec.init_containers, *pod.spec.containers)[0]
+        await asyncio.gather(self._context.images.warm(first), *wanted)
+
+    async def make_volumes(self, pod: core_v1.Pod, _step: MakeVolumes) -> bool:
+        """Make the pod's volumes, or bring them up to date."""
+        memory, host = self._memory, self._context
+        memory.volumes_stale = False
+        attachment = memory.attachment
+        address = host.config.node_ip if attachment is None else attachment.address
+
+        async def token(audience: str, seconds: int) -> tuple[str, str]:
+            if (asked := self._tokens.pop((audience, seconds), None)) is not None:
+                return asked
+            account = Key(pod.metadata.namespace, pod.spec.service_account_name or "default")
+            return await host.reporter.service_account_token(account, audience, seconds, pod)
+
+        try:
+            memory.volumes_refresh_at = await host.volumes.make(
+                with_granted_resources(pod, memory.granted),
+                host.place(address, attachment),
+                token,
+                resumed=bool(host.containers.of_pod(pod.metadata.uid)),
+            )
+        except (EdgekubeError, OSError) as error:
+            self._failed(pod, "FailedMount", str(error))
+            assert memory.sandbox is not None
+            memory.volumes_refresh_at = memory.sandbox.retry_at
+            return False
+        memory.volumes_ready = True
+        self._made()
+        return True
+
+    def _made(self) -> None:
+        self._memory.sandbox = None
+        self._backoff.forget("sandbox")
+
+    def _failed(self, pod: core_v1.Pod, reason: str, message: str) -> None:
+        now = self._context.clock()
+        delay = self._backoff.next("sandbox")
+        self._memory.sandbox = Failure(reason=reason, message=message, at=now, retry_at=now + delay)
+        self._context.event(pod, reason, message, warning=True)
+
+    async def detach(self, pod: core_v1.Pod, _step: DetachNetwork) -> bool:
+        """Take the pod's network away; raises NetworkError."""
+        network = self._context.network
+        if network is not None:
+            try:
+                await network.detach(pod.metadata.uid)
+            except NetworkError as error:
+                self._context.event(pod, "FailedKillPod", f"error killing pod: {error}", warning=True)
+                raise
+        self._memory.attachment = None
+        self._memory.detached = True
+        return True
+
+    async def remove_volumes(self, pod: core_v1.Pod, step: RemoveVolumes) -> bool:
+        """Unmount and delete the pod's volumes; raises EdgekubeError."""
+        config = self._context.config
+        try:
+            await self._context.volumes.remove(PodFolder.of(config.pods_dir, pod), everything=step.everything)
+        except EdgekubeError as error:
+            self._context.event(pod, "FailedUnmount", str(error), warning=True)
+            raise
+        if step.everything:
+            path = pod_cgroup(config, pod)
+            remove_cgroup(config.cgroup_mount, path)
+            self._context.cgroups.drop(pod.metadata.uid, path)
+        self._memory.volumes_removed = True
+        self._memory.volumes_refresh_at = math.inf
+        return True
