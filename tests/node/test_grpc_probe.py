@@ -12,6 +12,8 @@ from edgekube.api.types import core_v1
 from edgekube.node.probes.check import ProbeTarget, check
 from edgekube.runtime.fake import FakeRuntime
 
+FAILED = "error: health rpc probe failed: rpc error: code ="
+
 
 @asynccontextmanager
 async def serving(handle):
@@ -85,14 +87,14 @@ async def probe(port, service=""):
         (answer(b"\x08\x01", padding=7), True, "service healthy"),
         (answer(b"\x08\x02"), False, 'service unhealthy (responded with "NOT_SERVING")'),
         (answer(b""), False, 'service unhealthy (responded with "UNKNOWN")'),
-        (answer(b"\x12\x01x"), False, "error: health rpc failed: the server's message is no health status"),
+        (answer(b"\x0a\x01x"), False, f"{FAILED} Unavailable desc = not a HealthCheckResponse: wrong wire type"),
         (
             ending(("grpc-status", "12"), ("grpc-message", "unknown service")), False,
             "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): unknown service",
         ),
-        (ending(("grpc-status", "14"), ("grpc-message", "busy")), False, "error: health rpc failed: the server answered with gRPC status 14: busy"),
-        (ending(), False, "error: health rpc failed: the server answered without a health status"),
-        (lambda c, s: c.reset_stream(s, 7), False, "error: health rpc failed: stream was reset with code 7"),
+        (ending(("grpc-status", "14"), ("grpc-message", "busy")), False, f"{FAILED} Unavailable desc = busy"),
+        (ending(), False, f"{FAILED} Unknown desc = the stream ended without a status"),
+        (lambda c, s: c.reset_stream(s, 7), False, f"{FAILED} Unknown desc = the stream ended without a status"),
     ],
 )  # fmt: skip
 async def test_what_servers_answer(reply, success, output):
@@ -106,7 +108,7 @@ async def test_what_is_asked(service):
     asked = []
     async with serving(health_server(asked, answer(b"\x08\x01"))) as port:
         assert (await probe(port, service)).success
-    headers, body = asked
+    headers, body = asked[0], b"".join(asked[1:])
     assert headers[":path"] == "/grpc.health.v1.Health/Check"
     assert headers["content-type"] == "application/grpc"
     assert headers[":authority"] == f"127.0.0.1:{port}"
@@ -122,18 +124,18 @@ async def test_server_of_another_kind():
     async with serving(http1) as port:
         found = await probe(port)
     assert not found.success
-    assert found.output.startswith("error: health rpc failed: ")
+    assert found.output.startswith(FAILED)
 
 
 async def test_a_server_that_never_comes_to_the_point():
     def reply(connection, stream):
         connection.send_headers(stream, [(":status", "200")])
         for _ in range(3):
-            connection.send_data(stream, b"x" * 10_000)
+            connection.send_data(stream, bytes(10_000))
 
     async with serving(health_server([], reply)) as port:
         found = await probe(port)
-    assert found.output == "error: health rpc failed: the server's answer is too long"
+    assert found.output == f"{FAILED} Unavailable desc = the answer is too long"
 
 
 async def test_nobody_listens():

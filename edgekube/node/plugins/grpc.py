@@ -1,7 +1,8 @@
-"""gRPC over Unix sockets, by h2 (grpc/doc/PROTOCOL-HTTP2.md): a client with a connection for each call, and a server."""
+"""gRPC by h2 (grpc/doc/PROTOCOL-HTTP2.md): a client with a connection for each call, and a server."""
 
 import asyncio
 import contextlib
+import math
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Mapping
 from pathlib import Path
@@ -30,32 +31,71 @@ CONTENT_TYPE = ("content-type", "application/grpc")
 
 
 class RpcError(EdgekubeError):
-    """A call failed; `code` is gRPC's status."""
+    """A call failed; `code` is gRPC's status, `text` its message."""
 
     def __init__(self, code: int, text: str) -> None:
-        super().__init__(
-            f"rpc error: code = {CODES[code] if code < len(CODES) else code} desc = {text[:1000]}"
-        )
-        self.code = code
+        self.code, self.text = code, text[:1000]
+        super().__init__(f"rpc error: code = {CODES[code] if code < len(CODES) else code} desc = {self.text}")
 
 
-class _Connection:
-    """One end of an HTTP/2 connection; methods raise OSError, ProtocolError."""
+class Connection:
+    """One end of an HTTP/2 connection, which reads `max_bytes` at most in its life."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, client: bool) -> None:
-        self._reader, self._writer = reader, writer
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        *,
+        client: bool,
+        max_bytes: float = math.inf,
+    ) -> None:
+        self._reader, self._writer, self._bytes_left = reader, writer, max_bytes
         self.h2 = H2Connection(
             H2Configuration(client_side=client, header_encoding="latin-1", validate_inbound_headers=False)
         )
         self.h2.initiate_connection()
         self._events: deque[events.Event] = deque()
 
+    async def ask(
+        self, headers: Mapping[str, str], request: Message, *, reply: type[M]
+    ) -> AsyncGenerator[M, None]:
+        """Make this connection's one call, at the `:path` and `:authority` of `headers`; raises RpcError."""
+        status: dict[str, str] = {}
+        buffer = bytearray()
+        try:
+            self.h2.send_headers(
+                1,
+                [
+                    (":method", "POST"),
+                    (":scheme", "http"),
+                    *headers.items(),
+                    ("te", "trailers"),
+                    CONTENT_TYPE,
+                ],
+            )
+            await self.send(1, request)
+            self.h2.end_stream(1)
+            while not isinstance(event := await self.event(), events.StreamEnded | events.StreamReset):
+                if isinstance(event, events.ResponseReceived | events.TrailersReceived):
+                    status |= {str(name): str(value) for name, value in event.headers}
+                elif isinstance(event, events.DataReceived):
+                    buffer += event.data
+                    while (body := _take_message(buffer)) is not None:
+                        yield decode(body, reply)
+        except (OSError, ProtocolError, MalformedData) as error:
+            raise RpcError(UNAVAILABLE, str(error)) from error
+        if (code := status.get("grpc-status", "")) != "0":
+            text = unquote(status.get("grpc-message", "" if code else "the stream ended without a status"))
+            raise RpcError(int(code) if code.isdecimal() and len(code) < 3 else UNKNOWN, text)
+
     async def event(self) -> events.Event:
+        """Return what the peer did next; raises OSError, ProtocolError, MalformedData."""
         while not self._events:
             await self._exchange()
         return self._events.popleft()
 
     async def send(self, stream: int, message: Message) -> None:
+        """Send a message as fast as the peer allows; raises what `event` raises."""
         body = encode(message)
         data = len(body).to_bytes(PREFIX_BYTES, "big") + body
         while data:
@@ -71,6 +111,9 @@ class _Connection:
         await self._writer.drain()
         if not (data := await self._reader.read(1 << 14)):
             raise ConnectionResetError("the connection was closed")
+        self._bytes_left -= len(data)
+        if self._bytes_left < 0:
+            raise MalformedData("the answer is too long")
         for event in self.h2.receive_data(data):
             if isinstance(event, events.DataReceived):
                 self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
@@ -95,36 +138,14 @@ async def call(
 
 async def stream(socket: Path, method: str, request: Message, *, reply: type[M]) -> AsyncGenerator[M, None]:
     """Yield the replies of a call until the server ends it; raises RpcError."""
-    headers = {
-        ":method": "POST",
-        ":scheme": "http",
-        ":path": method,
-        ":authority": "localhost",
-        "te": "trailers",
-    }
-    status: dict[str, str] = {}
-    buffer = bytearray()
     try:
         reader, writer = await asyncio.open_unix_connection(socket)
-        with contextlib.closing(writer):
-            connection = _Connection(reader, writer, client=True)
-            connection.h2.send_headers(1, [*headers.items(), CONTENT_TYPE])
-            await connection.send(1, request)
-            connection.h2.end_stream(1)
-            while not isinstance(event := await connection.event(), events.StreamEnded | events.StreamReset):
-                if isinstance(event, events.ResponseReceived | events.TrailersReceived):
-                    status |= {str(name): str(value) for name, value in event.headers}
-                elif isinstance(event, events.DataReceived):
-                    buffer += event.data
-                    while (body := _take_message(buffer)) is not None:
-                        yield decode(body, reply)
-    except (OSError, ProtocolError, MalformedData) as error:
+    except OSError as error:
         raise RpcError(UNAVAILABLE, f"{socket}: {error}") from error
-    if (code := status.get("grpc-status", "")) != "0":
-        known = code.isdecimal() and len(code) < 3
-        raise RpcError(
-            int(code) if known else UNKNOWN, unquote(status.get("grpc-message", "the stream was reset"))
-        )
+    with contextlib.closing(writer):
+        headers = {":path": method, ":authority": "localhost"}
+        async for message in Connection(reader, writer, client=True).ask(headers, request, reply=reply):
+            yield message
 
 
 async def serve(
@@ -134,7 +155,7 @@ async def serve(
     methods: Mapping[str, Callable[[bytes], Message]],
 ) -> None:
     """Answer the unary calls of one connection, for CALL_SECONDS at most. A method raises EdgekubeError to refuse."""
-    connection = _Connection(reader, writer, client=False)
+    connection = Connection(reader, writer, client=False)
     calls: dict[int, tuple[str, bytearray]] = {}
     with contextlib.closing(writer), contextlib.suppress(OSError, ProtocolError, MalformedData):
         async with asyncio.timeout(CALL_SECONDS):
@@ -154,7 +175,7 @@ async def serve(
 
 
 async def _answer(
-    connection: _Connection, number: int, *, method: Callable[[bytes], Message] | None, body: bytes
+    connection: Connection, number: int, *, method: Callable[[bytes], Message] | None, body: bytes
 ) -> None:
     connection.h2.send_headers(number, [(":status", "200"), CONTENT_TYPE])
     code, text = UNIMPLEMENTED, "unknown method"

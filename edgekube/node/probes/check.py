@@ -201,19 +201,12 @@ async def _grpc(action: core_v1.GRPCAction, target: ProbeTarget) -> ProbeResult:
     except (OSError, UnicodeError, OverflowError) as error:
         return ProbeResult(success=False, output=f"dial tcp {_at(host, port)}: {_reason(error)}")
     try:
-        status = await grpc.health(
-            reader, writer, action.service, authority=_at(host, port), agent=USER_AGENT
+        failure = await grpc.health_failure(
+            reader, writer, service=action.service, authority=_at(host, port), agent=USER_AGENT
         )
-    except grpc.Unimplemented as error:
-        text = "error: this server does not implement the grpc health protocol (grpc.health.v1.Health)"
-        return ProbeResult(success=False, output=f"{text}: {error}")
-    except (grpc.Refused, OSError) as error:
-        return ProbeResult(success=False, output=f"error: health rpc failed: {error}")
     finally:
         writer.close()
-    if status == grpc.SERVING:
-        return ProbeResult(success=True, output="service healthy")
-    return ProbeResult(success=False, output=f'service unhealthy (responded with "{status}")')
+    return ProbeResult(success=failure is None, output=failure or "service healthy")
 
 
 def _late(probe: core_v1.Probe, target: ProbeTarget, seconds: float) -> str:
