@@ -12,6 +12,7 @@ import msgspec
 
 from edgekube.api.errors import BadRequest, Cause, Conflict, Forbidden, InternalError, TooManyRequests
 from edgekube.api.validation.label_selector import matches
+from edgekube.apiserver.node.report_limits import is_mirror
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
 from edgekube.apiserver.registry.metadata import timestamp
@@ -115,7 +116,8 @@ def take_disruption(budget: Tree, pod_name: str, now: datetime) -> None:
 
 async def _permitted(context: RequestContext, action: WriteRequest, pod: Tree) -> bool:
     """Return whether a disruption was spent on the pod; False: it needs none."""
-    if not needs_budget(pod):
+    # A mirror pod counts for no budget, and its node chose its labels.
+    if not needs_budget(pod) or is_mirror(pod):
         return False
     registry, row = context.services.registry, context.services.scheme.by_kind(POLICY, BUDGET)
     if row is None:

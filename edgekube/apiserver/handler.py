@@ -226,7 +226,7 @@ def access_of(request: Request, address: RequestInfo | None) -> AccessRequest:
         group=address.group, plural=address.plural, subresource=address.subresource,
         namespace=address.namespace, name=address.name, fields=request.query.get("fieldSelector", ""),
     )  # fmt: skip
-    if address.name or not access.fields:
+    if address.name or not access.fields or access.verb == "create":
         return access
     return msgspec.structs.replace(access, name=access.selected("metadata.name"))
 

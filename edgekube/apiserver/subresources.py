@@ -8,7 +8,7 @@ from edgekube.api.errors import BadRequest, Cause, Conflict, NotFound
 from edgekube.api.resource import Key
 from edgekube.apiserver import eviction, scale, verbs
 from edgekube.apiserver.authn.service_accounts import BOUND_OBJECTS
-from edgekube.apiserver.node.restriction import check_token
+from edgekube.apiserver.node.token_requests import DEFAULT_TOKEN_SECONDS, check_token
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.registry.subresource_strategy import (
@@ -23,7 +23,7 @@ from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext, VerbHandler, check_body, success
 from edgekube.apiserver.request_info import RequestTarget
 
-MIN_TOKEN_SECONDS, DEFAULT_TOKEN_SECONDS, MAX_TOKEN_SECONDS = 600, 3600, 1 << 32
+MIN_TOKEN_SECONDS, MAX_TOKEN_SECONDS = 600, 1 << 32
 
 
 # --- pods
@@ -91,7 +91,7 @@ async def request_token(context: RequestContext) -> Response:
     wanted = await context.review(wanted, ("authentication.k8s.io/v1", "TokenRequest"))
     spec = wanted.get("spec") or {}
     bound = spec.get("boundObjectRef") or {}
-    await check_token(parts.registry.storage, context.request.user, target.namespace, bound)
+    await check_token(parts.registry.storage, context.request.user, namespace=target.namespace, spec=spec)
     account = (await parts.registry.stored(target)).tree()["metadata"]
     seconds = _lifetime(spec.get("expirationSeconds") or DEFAULT_TOKEN_SECONDS)
     audiences = spec.get("audiences") or list(parts.tokens.config.audiences)

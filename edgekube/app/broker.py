@@ -60,6 +60,8 @@ class BrokerOptions:
     program: str = "mosquitto"
     silence_seconds: int = 12
     """A board whose machine does not answer for so long loses its connection; its node is NotReady a second later."""
+    memory_bytes: int = 0
+    """Of messages and subscriptions together; 0: a quarter of the machine's memory."""
 
 
 def configuration(options: BrokerOptions) -> str:
@@ -88,6 +90,8 @@ def configuration(options: BrokerOptions) -> str:
         "max_packet_size": str(8 << 20),
         # They stay in the broker's memory, as many as a board likes; nothing here sends any.
         "retain_available": "false",
+        # No ACL limits subscriptions, and one of 200 bytes can cost 140 kB. Who asks for more is disconnected.
+        "memory_limit": min(options.memory_bytes or _machine_memory() // 4, 1 << 30),
         "max_keepalive": "300",
         "set_tcp_nodelay": "true",
         "sys_interval": "0",
@@ -104,6 +108,10 @@ def configuration(options: BrokerOptions) -> str:
         for value in (values if isinstance(values, tuple) else (values,))
     ]
     return "\n".join(lines) + "\n"
+
+
+def _machine_memory() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
 def gateway_user(address: str) -> str:

@@ -28,4 +28,6 @@ class RefusalLog:
         """Note a refusal."""
         count = self._counts[node] = self._counts.get(node, 0) + 1
         if count & (count - 1) == 0:
-            log.warning("node %s was refused (%d so far): %s: %s", node, count, type(error).__name__, error)
+            log.warning(
+                "node %s was refused (%d so far): %s: %.2000r", node, count, type(error).__name__, str(error)
+            )

@@ -22,7 +22,7 @@ class NodeRequestRouter:
         """Return the answer, also when it is a refusal."""
         answer = self._handlers.get(request.subject)
         if answer is None:
-            return Reply(request.id, f"unknown subject {request.subject!r}", b"")
+            return Reply(request.id, f"unknown subject {request.subject[:64]!r}", b"")
         try:
             return Reply(request.id, "", await answer(node, request.body))
         except EdgekubeError as error:

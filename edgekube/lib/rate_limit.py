@@ -21,6 +21,10 @@ class TokenBucket:
         self._full_at = full_at + 1 / self.rate
         return True
 
+    def charge(self, events: float) -> None:
+        """Count the event just taken as so many more; what exceeds the burst is waited off."""
+        self._full_at += events / self.rate
+
 
 class SourceRateLimit:
     """A bucket for each source in front of one for all, so that no single source uses up the whole."""

@@ -1,15 +1,42 @@
-"""aiomqtt's client, without two faults at a connection's end: a closed socket is watched, an error stays unread."""
+"""
+aiomqtt's client, without three faults.
+
+At a connection's end a closed socket is watched, and an error stays unread. And whoever may publish can end or stall
+the subscribers by a message's properties, which mosquitto passes on: paho raises for some, and takes quadratic time.
+"""
 
 import socket
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 import aiomqtt
 from paho.mqtt.client import Client as PahoClient
+from paho.mqtt.enums import MQTTErrorCode
+from paho.mqtt.properties import VariableByteIntegers
+
+_QOS_BITS = 0b110
+
+
+class _PropertylessClient(PahoClient):
+    """Drops the properties of messages unread; nothing here uses them."""
+
+    def _handle_publish(self) -> MQTTErrorCode:
+        # Topic, packet identifier, properties, payload (MQTT 5.0, section 3.3.2).
+        packet = self._in_packet["packet"]
+        start = 2 + int.from_bytes(packet[:2]) + (2 if self._in_packet["command"] & _QOS_BITS else 0)
+        if packet[start]:
+            length, digits = VariableByteIntegers.decode(packet[start : start + 4])  # type: ignore[no-untyped-call]  # paho has no types here
+            packet[start : start + digits + length] = b"\0"
+        return super()._handle_publish()
 
 
 class MqttClient(aiomqtt.Client):
-    """A connection to a broker."""
+    """A connection to a broker by MQTT 5."""
+
+    async def __aenter__(self) -> Self:
+        """Connect."""
+        self._client.__class__ = _PropertylessClient  # aiomqtt makes it, and takes no other.
+        return await super().__aenter__()
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None

@@ -74,7 +74,8 @@ class _StreamMultiplexer:
 
     def _reset_unknown_stream(self, topic: str, frame: Frame) -> None:
         """Tell a peer that sends into a stream we do not know: its end was lost on the way."""
-        if frame.type == FrameType.DATA and self._group is not None and len(self._resets) < MAX_RESETS:
+        has_room = topic not in self._resets and len(self._resets) < MAX_RESETS
+        if frame.type == FrameType.DATA and self._group is not None and has_room:
             self._resets.add(topic)
             self._group.create_task(self._send_reset(topic), name="stream-reset")
 

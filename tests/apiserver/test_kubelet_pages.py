@@ -66,7 +66,7 @@ async def test_pods_and_summary_are_the_nodes_own(ask):
     code, text = await ask("pods")
     assert (code, [item["metadata"]["name"] for item in json.loads(text)["items"]]) == (200, ["web"])
     code, text = await ask("stats/summary", node="n1:10250")
-    assert (code, json.loads(text)) == (200, SUMMARY)
+    assert (code, json.loads(text)) == (200, {**SUMMARY, "pods": SUMMARY["pods"][:1]})
 
 
 async def test_metrics_have_cadvisors_names_and_labels(ask):

@@ -108,8 +108,7 @@ async def test_the_name_alone_makes_no_node(api, placed):
 async def test_status_of_its_own_pods_only(api, placed):
     body = {"status": {"phase": "Running"}}
     await api.patch(f"{CORE}/pods/web/status", body, user=ONE)
-    status = await api.patch(f"{CORE}/pods/web/status", body, code=403, user=TWO)
-    assert 'node "two" can only change pods with spec.nodeName set to itself' in status["message"]
+    await api.patch(f"{CORE}/pods/web/status", body, code=403, user=TWO)
     await api.patch(f"{CORE}/pods/web", {"metadata": {"labels": {"a": "b"}}}, code=403, user=ONE)
     await api.delete(f"{CORE}/pods/web", code=403, user=TWO)
     await api.delete(f"{CORE}/pods/web", user=ONE)
@@ -139,7 +138,7 @@ async def test_it_makes_mirror_pods_only(api, placed, pod):
 
     await api.post(f"{CORE}/pods", mirror("m"), user=ONE)
     disguise = {"metadata": {"annotations": {"kubernetes.io/config.mirror": None}}}
-    await api.patch(f"{CORE}/pods/m-one/status", disguise, code=403, user=ONE)
+    await api.patch(f"{CORE}/pods/m-one/status", disguise, code=422, user=ONE)
     await api.post(f"{CORE}/pods", pod("plain", nodeName="one"), code=403, user=ONE)
     await api.post(f"{CORE}/pods", mirror("far", nodeName="two"), code=403, user=ONE)
     volume = {"name": "v", "configMap": {"name": "other"}}
@@ -240,6 +239,9 @@ async def test_certificates_for_its_own_name(api, placed):
         await api.post(CSRS, csr(f"a{number}", "one"), user=ONE)
     await api.post(CSRS, csr("more", "one"), code=403, user=ONE)
     await api.post(CSRS, csr("b", "two"), user=TWO)
+    await api.get(CSRS)
+    for path, code in (("/a", 200), ("?fieldSelector=metadata.name=a", 200), ("/b", 403), ("", 403)):
+        await api.get(CSRS + path, code=code, user=ONE)
     await api.delete(f"{CSRS}/a")
     await api.post(CSRS, csr("more", "one"), user=ONE)
 
@@ -261,6 +263,7 @@ def test_labels(label, allowed):
 def test_all_the_places_a_pod_refers_from():
     ref = {"name": "k", "key": "x"}
     spec = {
+        "serviceAccountName": "default",
         "imagePullSecrets": [{"name": "pull"}],
         "initContainers": [{"env": [{"name": "A", "valueFrom": {"secretKeyRef": {**ref, "name": "key"}}}]}],
         "containers": [{"envFrom": [{"configMapRef": {"name": "env"}}]}],
@@ -290,7 +293,7 @@ async def test_it_undoes_nothing_that_the_cluster_decides(api, placed, pod):
     mirror = pod("m-one", nodeName="one")
     mirror["metadata"] |= {"annotations": {"kubernetes.io/config.mirror": "x"}, **held}
     await api.post(f"{CORE}/pods", mirror, code=403, user=ONE)
-    for address, code in (("10.43.0.1", 403), ("192.0.2.1", 200)):
+    for address, code in (("10.43.0.1", 403), ("fd00::1%x", 403), ("192.0.2.1", 200)):
         status = {"status": {"addresses": [{"type": "InternalIP", "address": address}]}}
         await api.patch(f"{own}/status", status, code=code, user=ONE)
 
@@ -312,3 +315,69 @@ async def test_it_fills_no_object_with_managed_fields(api, placed):
     entry = {"manager": "m", "operation": "Apply", "apiVersion": "v1", "fieldsType": "FieldsV1"}
     padding = {"metadata": {"managedFields": [{**entry, "fieldsV1": {"f:" + "x" * 200_000: {}}}]}}
     await api.patch("/api/v1/nodes/one/status", padding, code=403, user=ONE)
+
+
+async def test_errors_of_patches_tell_nothing_of_others_objects(api, placed):
+    event = {
+        "metadata": {"name": "e"},
+        "involvedObject": {"kind": "Pod", "namespace": "default", "name": "web"},
+    }
+    await api.post(f"{CORE}/events", event)
+    await api.get(f"{CORE}/events")
+    echo = [{"op": "copy", "from": "/metadata/uid", "path": "/metadata/name"}]
+    for path in (
+        f"{CORE}/pods/web/status",
+        f"{CORE}/events/e",
+        "/api/v1/nodes/one",
+        "/api/v1/nodes/one/status",
+    ):
+        await api.patch(path, echo, kind="json-patch+json", code=403, user=TWO)
+
+
+@pytest.mark.parametrize("name", ["web", "m-two"])
+async def test_it_spends_no_disruption_budget_of_others(api, placed, pod, name):
+    budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets"
+    await api.post(budgets, {"metadata": {"name": "b"}, "spec": {"selector": {}, "minAvailable": 1}})
+    await api.patch(f"{budgets}/b/status", {"status": {"observedGeneration": 1, "disruptionsAllowed": 1}})
+    mirror = pod("m-two", nodeName="two")
+    mirror["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "x"}
+    await api.post(f"{CORE}/pods", mirror, user=TWO)
+    await api.patch(f"{CORE}/pods/{name}/status", {"status": {"phase": "Running"}})
+    await api.get(f"{CORE}/pods")
+    await api.send("POST", f"{CORE}/pods/{name}/eviction", {"metadata": {"name": name}}, user=TWO)
+    assert (await api.get(f"{budgets}/b"))["status"]["disruptionsAllowed"] == 1
+    await api.get(f"{CORE}/serviceaccounts/default", code=403, user=TWO)
+
+
+async def test_tokens_only_as_its_pods_mount_them(api, placed, pod):
+    async def ask(bound, code, **spec):
+        reference = {"kind": "Pod", "name": bound["metadata"]["name"], "uid": bound["metadata"]["uid"]}
+        body = {"spec": {"boundObjectRef": reference, **spec}}
+        await api.post(f"{CORE}/serviceaccounts/default/token", body, code=code, user=ONE)
+
+    await ask(placed, 403, expirationSeconds=2**32)
+    await ask(placed, 403, audiences=["vault"])
+    driver = {"metadata": {"name": "d"}, "spec": {"tokenRequests": [{"audience": "vault"}]}}
+    await api.post("/apis/storage.k8s.io/v1/csidrivers", driver)
+    await ask(placed, 201, audiences=["vault"])
+    await ask(placed, 403, audiences=["vault", "cloud"])
+    await ask(
+        await api.post(f"{CORE}/pods", pod("bare", nodeName="one", automountServiceAccountToken=False)), 403
+    )
+
+
+async def test_a_pods_status_is_no_way_to_what_controllers_act_on(api, placed):
+    for change in (
+        {"metadata": {"annotations": {"batch.kubernetes.io/job-completion-index": "7"}}},
+        {"status": {"resourceClaimStatuses": [{"name": "a", "resourceClaimName": "theirs"}]}},
+    ):
+        await api.patch(f"{CORE}/pods/web/status", change, code=403, user=ONE)
+
+
+async def test_no_pod_becomes_a_mirror_pod(api, placed):
+    for path in ("web", "web/status"):
+        await api.patch(
+            f"{CORE}/pods/{path}",
+            {"metadata": {"annotations": {"kubernetes.io/config.mirror": ""}}},
+            code=422,
+        )

@@ -26,6 +26,10 @@ async def backend(lan_address):
     async def move(_request):
         raise web.HTTPFound("/elsewhere?x=1")
 
+    async def misdirect(request):
+        headers = {"Location": request.headers["X-To"], "Connection": "upgrade", "Upgrade": "websocket"}
+        return web.Response(status=int(request.headers["X-Code"]), headers=headers)
+
     async def page(request):
         size = int(request.query.get("size", "0"))
         return web.Response(text='<a href="/a">a</a>' + " " * size, content_type="text/html")
@@ -39,6 +43,7 @@ async def backend(lan_address):
 
     app = web.Application()
     app.router.add_get("/move", move)
+    app.router.add_get("/a/misdirect", misdirect)
     app.router.add_get("/ws", talk)
     app.router.add_get("/page", page)
     app.router.add_route("*", "/{tail:.*}", hello)
@@ -77,6 +82,30 @@ async def test_there_and_back(served):
             302,
             f"{BASE}/services/web/proxy/elsewhere?x=1",
         )
+
+
+async def test_a_backend_sends_nobody_elsewhere_with_their_credentials(served):
+    root = f"{BASE}/services/web/proxy"
+
+    async def led_to(place, code=307):
+        headers = {"X-To": place, "X-Code": str(code)}
+        async with served.get(f"{root}/a/misdirect", headers=headers, allow_redirects=False) as answer:
+            return answer.headers.get("Location", answer.status)
+
+    for place in (
+        "https://thief.example/",
+        "//thief.example",
+        "%2e%2e/%2e%2e/x",
+        "..\\..\\x",
+        "http://[",
+        f"//x{root}/../x",
+    ):
+        assert await led_to(place) == 503, place
+    assert await led_to("/", 101) == 503
+    assert await led_to("../../../../secrets") == f"{root}/secrets"
+    assert await led_to(f"{root}/../../../secrets") == f"{root}{BASE}/secrets"
+    assert await led_to(f"https://thief.example{root}/b") == f"{root}/b"
+    assert await led_to("b?c=d") == f"{root}/a/b?c=d"
 
 
 async def test_links_of_a_page_lead_back(served):

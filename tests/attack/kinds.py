@@ -127,7 +127,32 @@ KINDS = (
         "apiserver/test_node.py::test_it_fills_no_object_with_managed_fields",
         "controllers/test_lost_nodes.py::test_a_pod_too_full_for_another_condition_goes_with_its_node",
     ),
-    (BOARD, "redirects who reads its logs", "apiserver/test_node_logs.py"),
+    (
+        BOARD,
+        "redirects who reads its logs or opens its pods",
+        "apiserver/test_node_logs.py",
+        "apiserver/test_proxy.py::test_a_backend_sends_nobody_elsewhere_with_their_credentials",
+    ),
+    (BOARD, "sends MQTT packets that no agent sends", "contract/test_board_packets.py"),
+    (
+        BOARD,
+        "has its way before admission refuses",
+        "apiserver/test_node.py::test_errors_of_patches_tell_nothing_of_others_objects",
+        "apiserver/test_node.py::test_it_spends_no_disruption_budget_of_others",
+    ),
+    (
+        BOARD,
+        "gets tokens for anything and for ever",
+        "apiserver/test_node.py::test_tokens_only_as_its_pods_mount_them",
+    ),
+    (
+        BOARD,
+        "misleads controllers and monitoring",
+        "apiserver/test_node.py::test_a_pods_status_is_no_way_to_what_controllers_act_on",
+        "apiserver/test_node.py::test_no_pod_becomes_a_mirror_pod",
+        "apiserver/test_node.py::test_it_undoes_nothing_that_the_cluster_decides",
+        "apiserver/test_kubelet_pages.py::test_pods_and_summary_are_the_nodes_own",
+    ),
     (BOARD, "has old Secrets on its card", "e2e/test_stolen_card.py"),
     (
         POD,

@@ -9,6 +9,11 @@ from edgekube.api.kinds.metrics_v1beta1 import NODE_METRICS, POD_METRICS
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.reporter import NodeEvent
+from edgekube.hub.sessions import NodeSessions
+from edgekube.hub.uplink import Uplink
+from edgekube.transport.base import Message
+from edgekube.transport.sequence import SequenceSender
+from edgekube.transport.wire import MessageKind, MirrorPod, PodTerminated, Resync
 from hub.conftest import until
 from hub.test_uplink import node_object, node_of
 
@@ -133,3 +138,29 @@ async def test_labels_that_administrators_place_pods_by_are_not_the_nodes(shop, 
         node = await node_of(shop)
         assert node.metadata.labels == {"kubernetes.io/hostname": "n1"}
         assert node.status.capacity == {"cpu": "8"}, "the rest of the report counts"
+
+
+def heard_of(kind, body, senders):
+    """Return the nodes whose messages reach the handler."""
+    uplink, sender, heard = Uplink(NodeSessions("hub"), lambda _node: None), SequenceSender("x"), []
+    uplink.register(kind, type(body), lambda node, *_: heard.append(node))
+    for node in senders:
+        uplink.receive(Message(f"ek/c/n/{node}/up", sender.encode(kind, body)))
+    return heard
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "sent"),
+    [(MessageKind.POD_TERMINATED, PodTerminated("a", "x" * 4_000_000, "u"), 8), (MessageKind.RESYNC, Resync({}), 200)],
+    ids=["inflates", "asks for everything"],
+)  # fmt: skip
+async def test_small_messages_that_cost_much_use_up_the_nodes_own_budget(kind, body, sent, monkeypatch):
+    monkeypatch.setattr("edgekube.hub.uplink.KIB_PER_SECOND", 1.0)
+    heard = heard_of(kind, body, ["n1"] * sent + ["n2"])
+    assert 0 < heard.count("n1") < sent
+    assert heard[-1] == "n2"
+
+
+async def test_a_report_of_countless_empty_objects_is_not_decoded():
+    raw = b'{"spec":{"containers":[' + b"{}," * 100_000 + b"{}]}}"
+    assert not heard_of(MessageKind.MIRROR_POD, MirrorPod(raw), ["n1"])

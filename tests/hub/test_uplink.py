@@ -377,7 +377,10 @@ def odd_messages():
     )
 
 
-async def test_whatever_a_bad_board_says_others_go_on_and_nothing_is_tried_for_ever(world, caplog):
+async def test_whatever_a_bad_board_says_others_go_on_and_nothing_is_tried_for_ever(
+    world, caplog, monkeypatch
+):
+    monkeypatch.setattr("edgekube.hub.uplink.BURST_KIB", 1 << 30)
     async with world.hub_running() as hub, world.node_running("bad") as bad, world.node_running() as link:
         await until(link.cache.pods.synced.is_set)
         spoken = odd_messages()

@@ -214,6 +214,8 @@ def update(resource: AnyResource, tree: Tree, old: Tree, *, subresource: str = "
     metadata.update(resource, tree.get("metadata", {}), old.get("metadata", {}), errors=errors)
     if resource.custom is not None:
         return [*errors.causes, *resource.custom.check(tree, old)]
+    if resource.kind == "Pod":
+        pod.mirror_unchanged(tree, old, errors)
     if subresource:
         rules = _UPDATE_OF_SUBRESOURCE.get((resource.group, resource.kind, subresource))
         if rules:

@@ -21,6 +21,14 @@ def pod(tree: dict[str, Any], errors: FieldErrors) -> None:
     pod_spec(spec, "spec", errors)
 
 
+def mirror_unchanged(tree: dict[str, Any], old: dict[str, Any], errors: FieldErrors) -> None:
+    """Check that no pod becomes a mirror pod or ceases to be one: drains, evictions and Services go by that."""
+    now, before = ((each.get("metadata", {}).get("annotations") or {}).get(MIRROR) for each in (tree, old))
+    if now != before:
+        deed = "add" if before is None else "remove or update"
+        errors.forbidden(f"metadata.annotations[{MIRROR}]", f"may not {deed} mirror pod annotation")
+
+
 def new_pod(tree: dict[str, Any], errors: FieldErrors) -> None:
     """Check what only a new Pod may not have."""
     if tree.get("spec", {}).get("ephemeralContainers"):

@@ -10,6 +10,7 @@ from edgekube.apiserver.handler import ApiHandler
 from edgekube.apiserver.kubelet import metrics
 from edgekube.apiserver.non_resource_paths import metrics_response
 from edgekube.apiserver.request import Request, Response
+from edgekube.lib.decoding import decode_json
 
 SERVER_USER = User("system:apiserver", (MASTERS,))
 
@@ -38,7 +39,10 @@ class KubeletEndpoints:
             raise NotFound(
                 f"a kubelet's page {path!r} is not served; there are: {', '.join(self._pages)}, logs/"
             )
-        return await page(node)
+        try:
+            return await page(node)
+        except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError) as error:
+            raise ServiceUnavailable(f"node {node} has reported malformed statistics") from error
 
     async def known(self, node: str) -> None:
         """Raise NotFound for a node that does not exist."""
@@ -55,7 +59,8 @@ class KubeletEndpoints:
         return await self._get("/api/v1/pods", {"fieldSelector": f"spec.nodeName={node}"})
 
     async def _summary(self, node: str) -> Response:
-        return Response(body=await self._newest(node))
+        summary, _ = await self._summary_and_pods(node)
+        return Response(body=msgspec.json.encode(summary))
 
     async def _resources(self, node: str) -> Response:
         summary, _ = await self._summary_and_pods(node)
@@ -69,10 +74,10 @@ class KubeletEndpoints:
         """Return a node's summary, without what it says of others' pods, and its own pods."""
         pods = msgspec.json.decode((await self._pods(node)).body)["items"]
         own = {(pod["metadata"]["namespace"], pod["metadata"]["name"]) for pod in pods}
-        summary = msgspec.json.decode(await self._newest(node))
-        said = summary.get("pods", ())
-        summary["pods"] = [pod for pod in said if (pod["podRef"]["namespace"], pod["podRef"]["name"]) in own]
-        return summary, pods
+        summary = decode_json(await self._newest(node))
+        said = {(pod["podRef"]["namespace"], pod["podRef"]["name"]): pod for pod in summary.get("pods", ())}
+        kept = [pod for key, pod in said.items() if key in own]
+        return {"node": {**summary["node"], "nodeName": node}, "pods": kept}, pods
 
     async def _newest(self, node: str) -> bytes:
         summary = self._summaries(node)

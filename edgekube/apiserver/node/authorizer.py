@@ -4,11 +4,14 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
+from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
+from edgekube.api.kinds.core_v1 import EVENTS, PODS
 from edgekube.api.kinds.storage_v1 import VOLUME_ATTACHMENTS
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.node.identity import node_of
 from edgekube.apiserver.node.pod_references import PodReferenceCache
+from edgekube.apiserver.node.quota import is_request_of
 from edgekube.apiserver.watch_caches import WatchCaches
 
 LEASE_NAMESPACE = "kube-node-lease"
@@ -25,19 +28,19 @@ ANY_NODE: Mapping[Resource, frozenset[str]] = {
     ("authorization.k8s.io", "localsubjectaccessreviews", ""): frozenset({"create"}),
     ("", "services", ""): READ,
     ("", "endpoints", ""): frozenset({"get"}),
-    ("", "events", ""): CHANGE | {"create"},
-    ("", "nodes", ""): CHANGE | {"create"},
-    ("", "nodes", "status"): CHANGE,
-    ("", "pods", ""): frozenset({"create", "delete"}),
-    ("", "pods", "status"): CHANGE,
-    ("", "pods", "eviction"): frozenset({"create"}),
-    ("certificates.k8s.io", "certificatesigningrequests", ""): READ | {"create"},
+    ("", "events", ""): frozenset({"create"}),
+    ("", "pods", ""): frozenset({"create"}),
+    ("certificates.k8s.io", "certificatesigningrequests", ""): frozenset({"create"}),
     ("certificates.k8s.io", "clustertrustbundles", ""): READ,
-    ("certificates.k8s.io", "podcertificaterequests", ""): READ | {"create"},
     ("storage.k8s.io", "csidrivers", ""): READ,
     ("node.k8s.io", "runtimeclasses", ""): READ,
 }
-"""Admission narrows the writes among these to the node's own objects."""
+"""
+Admission narrows what is created to the node's own.
+
+For changes it would come too late: the errors of a patch tell what the object holds,
+and an eviction has spent its disruption budget by then.
+"""
 CLIENT_AUTHORITY = (("", "configmaps", ""), "get", "kube-system", "extension-apiserver-authentication")
 """The certificate of the clients' CA, by which a node knows who calls its port 10250."""
 
@@ -58,7 +61,12 @@ class NodeAuthorizer:
             ("", "serviceaccounts", "token"): self._token,
             ("", "serviceaccounts", ""): self._account,
             ("", "pods", ""): self._pod,
+            ("", "pods", "status"): self._pod_status,
+            ("", "pods", "eviction"): self._eviction,
+            ("", "events", ""): self._event,
             ("", "nodes", ""): _own_node,
+            ("", "nodes", "status"): _own_node,
+            ("certificates.k8s.io", "certificatesigningrequests", ""): self._certificate_request,
             ("coordination.k8s.io", "leases", ""): _own_lease,
             ("storage.k8s.io", "csinodes", ""): _own_csi_node,
             ("storage.k8s.io", "volumeattachments", ""): self._attachment,
@@ -98,9 +106,32 @@ class NodeAuthorizer:
         """A node's pods, one or all of them (KEP-4601)."""
         if access.verb == "get":
             return self._graph.runs(node, access.namespace, access.name)
+        if access.verb == "delete":
+            return not self._is_foreign_pod(node, access.namespace, access.name)
         chosen = access.selected("spec.nodeName") == node
         single = bool(access.name) and self._graph.runs(node, access.namespace, access.name)
         return access.verb in {"list", "watch", "deletecollection"} and (chosen or single)
+
+    def _is_foreign_pod(self, node: str, namespace: str, name: str) -> bool:
+        """One that does not exist is not: a node has to hear NotFound of its deleted pods."""
+        entry = self._caches.of(PODS).get(namespace, name)
+        return entry is not None and entry.fields.get("spec.nodeName") != node
+
+    def _pod_status(self, node: str, access: AccessRequest) -> bool:
+        return access.verb in CHANGE and not self._is_foreign_pod(node, access.namespace, access.name)
+
+    def _eviction(self, node: str, access: AccessRequest) -> bool:
+        return access.verb == "create" and self._graph.runs(node, access.namespace, access.name)
+
+    def _event(self, node: str, access: AccessRequest) -> bool:
+        entry = self._caches.of(EVENTS).get(access.namespace, access.name)
+        source = {"host": node} if entry is None else msgspec.json.decode(entry.raw).get("source") or {}
+        return access.verb in CHANGE and source.get("host") == node
+
+    def _certificate_request(self, node: str, access: AccessRequest) -> bool:
+        """Others' tell the codes, serial numbers and addresses of boards that wait to join."""
+        entry = self._caches.of(CERTIFICATE_SIGNING_REQUESTS).get("", access.name)
+        return access.verb in READ and entry is not None and is_request_of(entry, node)
 
     def _attachment(self, node: str, access: AccessRequest) -> bool:
         entry = self._caches.of(VOLUME_ATTACHMENTS).get("", access.name) if access.verb == "get" else None
@@ -108,7 +139,7 @@ class NodeAuthorizer:
 
 
 def _own_node(node: str, access: AccessRequest) -> bool:
-    return access.verb in READ and node == access.name
+    return access.verb in READ | CHANGE and node == access.name
 
 
 def _own_lease(node: str, access: AccessRequest) -> bool:

@@ -20,7 +20,8 @@ def pod_references(pod: Tree) -> frozenset[Reference]:
     """Return the objects a pod needs on its node."""
     spec, meta = pod.get("spec") or {}, pod["metadata"]
     namespace = meta.get("namespace", "")
-    found = {("serviceaccounts", spec.get("serviceAccountName") or "default")}
+    # A mirror pod has none.
+    found = {("serviceaccounts", spec.get("serviceAccountName", ""))}
     found |= {("secrets", each.get("name", "")) for each in spec.get("imagePullSecrets") or ()}
     for field in CONTAINERS:
         for container in spec.get(field) or ():

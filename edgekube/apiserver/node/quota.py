@@ -21,14 +21,15 @@ def _is_mirror_pod_of(entry: CacheEntry, node: str) -> bool:
     return entry.fields.get("spec.nodeName") == node and is_mirror(msgspec.json.decode(entry.raw))
 
 
-def _is_request_of(entry: CacheEntry, node: str) -> bool:
+def is_request_of(entry: CacheEntry, node: str) -> bool:
+    """Tell whether a node made a CertificateSigningRequest."""
     user = PREFIX + node
     return user.encode() in entry.raw and msgspec.json.decode(entry.raw)["spec"].get("username") == user
 
 
 LIMITS: Mapping[str, tuple[int, str, Callable[[CacheEntry, str], bool]]] = {
     "pods": (MAX_MIRROR_PODS, "mirror pods", _is_mirror_pod_of),
-    "certificatesigningrequests.certificates.k8s.io": (MAX_CERTIFICATE_REQUESTS, "certificate requests", _is_request_of),
+    "certificatesigningrequests.certificates.k8s.io": (MAX_CERTIFICATE_REQUESTS, "certificate requests", is_request_of),
 }  # fmt: skip
 """By resource: how many, of what, and whether an object counts for a node. Events have a retention instead."""
 

@@ -4,12 +4,11 @@ from collections.abc import Callable, Iterable, Mapping
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from edgekube.api.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
-from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.node_labels import forbidden_labels
 from edgekube.api.resource import Key
+from edgekube.api.validation import names
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
-from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.node.identity import PREFIX, node_of
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.report_limits import check_report
@@ -23,6 +22,11 @@ CLAIM_STATUS = frozenset({
     "currentVolumeAttributesClassName", "modifyVolumeStatus",
 })  # fmt: skip
 """What a node may say of a claim: how a resize went."""
+NOT_REPORTED = (
+    ("metadata", "labels"), ("metadata", "annotations"),
+    ("status", "resourceClaimStatuses"), ("status", "extendedResourceClaimStatus"),
+)  # fmt: skip
+"""What a write of a pod's status could change, and controllers act on: a Job's index, a deletion cost, claims."""
 
 
 class NodeRestriction:
@@ -68,6 +72,9 @@ class NodeRestriction:
                 raise attributes.forbid(
                     f'node "{node}" cannot have the address {address}, which is in a ServiceCIDR'
                 )
+            # All nodes make routes of it.
+            if entry.get("type") in {"InternalIP", "ExternalIP"} and (wrong := names.ip_address(address)):
+                raise attributes.forbid(f'node "{node}" cannot have the address {address!r}: {wrong[0]}')
 
     async def _pod(self, attributes: Attributes, node: str) -> None:
         if attributes.verb == "create":
@@ -183,11 +190,9 @@ def _pod_status(attributes: Attributes, node: str) -> None:
     if attributes.subresource not in {"status", "eviction"}:
         raise attributes.forbid(f'node "{node}" can only update pod status')
     old = attributes.old or {"metadata": {}}
-    if (attributes.obj["metadata"].get("labels") or {}) != (old["metadata"].get("labels") or {}):
-        raise attributes.forbid(f'node "{node}" cannot update labels through pod status')
-    marks = {((each["metadata"].get("annotations")) or {}).get(MIRROR) for each in (attributes.obj, old)}
-    if len(marks) > 1:
-        raise attributes.forbid(f'node "{node}" cannot make a mirror pod another, or another pod one')
+    for above, field in NOT_REPORTED:
+        if _part(attributes.obj, above, field) != _part(old, above, field):
+            raise attributes.forbid(f'node "{node}" cannot update {field} through pod status')
 
 
 def _node(attributes: Attributes, node: str) -> None:
@@ -273,19 +278,3 @@ def _request(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(
             f'requesting node "{node}" may only create certificate requests for its own name, not "{name}"'
         )
-
-
-async def check_token(
-    objects: ObjectReader, user: User, namespace: str, reference: Mapping[str, str]
-) -> None:
-    """Refuse a node tokens that are not bound to one of its own pods; raises Forbidden."""
-    node = node_of(user)
-    if not node:
-        return
-    if reference.get("kind") != "Pod" or not reference.get("name"):
-        raise Forbidden(f'node "{node}" can only request tokens bound to a pod')
-    if not reference.get("uid"):
-        raise Forbidden(f'node "{node}" can only request tokens with a bound object UID')
-    pod = await objects.find(PODS, Key(namespace, reference["name"]))
-    if pod is None or (pod.get("spec") or {}).get("nodeName") != node:
-        raise Forbidden(f'node "{node}" can only request tokens for pods running on the node')

@@ -4,7 +4,7 @@ The proxy subresource: HTTP and upgraded connections to a pod, a Service or a no
 A node's proxy leads to the kubelet's pages, which are answered here.
 
 The name may carry scheme and port: `https:web:8443`. Of the answer, redirects within the target and
-the links of HTML pages are rewritten.
+the links of HTML pages are rewritten; other redirects are refused.
 """
 
 import logging
@@ -219,14 +219,13 @@ async def relay(
         raw.method, url, headers=[*_without_token(headers), *upgrading], data=request.body or None,
         allow_redirects=False, server_hostname=server_hostname, skip_auto_headers=CLIENT_DEFAULT_HEADERS,
     ) as answer:  # fmt: skip
-        pairs = [
-            (name, value) for name, value in answer.headers.items() if name.lower() not in HOP_BY_HOP_HEADERS
-        ]
-        shown = CIMultiDict((*pairs, *response_started(answer.status)))
+        if answer.status == SWITCHING_PROTOCOLS and not protocol:
+            # It would get the connection's next requests, with their credentials.
+            raise ServiceUnavailable("the backend switched protocols, which the request did not ask for")
+        shown = _answer_headers(answer, url, links=links)
+        shown.extend(response_started(answer.status))
         if answer.status == SWITCHING_PROTOCOLS:
             return await tunnel(raw, answer, shown)
-        if links is not None and "Location" in shown:
-            shown["Location"] = links.url(shown["Location"])
         response = web.StreamResponse(status=answer.status, headers=shown)
         if protocol:
             # What came after the request is of no protocol that anybody here speaks.
@@ -249,6 +248,22 @@ async def relay(
             if raw.transport is not None:
                 raw.transport.abort()
         return response
+
+
+def _answer_headers(answer: ClientResponse, url: str, *, links: LinkRewriter | None) -> CIMultiDict[str]:
+    """
+    Return the headers to pass on; raises ServiceUnavailable for a redirect that leaves the target.
+
+    Clients follow it with their credentials, method and body (CVE-2020-8559, CVE-2022-3172).
+    """
+    shown = CIMultiDict(pair for pair in answer.headers.items() if pair[0].lower() not in HOP_BY_HOP_HEADERS)
+    if "Location" not in shown:
+        return shown
+    if location := links and links.redirect(shown["Location"], url):
+        shown["Location"] = location
+    elif answer.status in range(300, 400):
+        raise ServiceUnavailable("the backend attempted to redirect this request, which is not permitted")
+    return shown
 
 
 async def _page(answer: ClientResponse, links: LinkRewriter) -> bytes:

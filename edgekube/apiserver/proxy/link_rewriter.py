@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from html.parser import HTMLParser
 from itertools import accumulate
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urljoin, urlsplit
 
 PAGE_LIMIT = 4 << 20
 """Bytes of HTML that are kept to rewrite its links."""
@@ -44,6 +44,7 @@ LINK_ATTRIBUTES: Mapping[str, frozenset[str]] = {
     "source": frozenset({"src"}),
     "video": frozenset({"poster", "src"}),
 }
+_DEFAULT_PORT = re.compile(r":(80|443)$")
 ATTRIBUTE = re.compile(
     # Only where a name begins: to try each of its characters takes the square of its length.
     r"""(?<![^\s"'=<>/])"""
@@ -69,6 +70,24 @@ class LinkRewriter:
             return url
         query = f"?{parts.query}" if parts.query else ""
         return self.prefix + parts.path + query + (f"#{parts.fragment}" if parts.fragment else "")
+
+    def redirect(self, location: str, asked: str) -> str | None:
+        """Return the proxy's path for the Location in an answer to the URL `asked`; None if it leads elsewhere."""
+        try:
+            parts = urlsplit(urljoin(asked, location))
+        except ValueError:
+            return None
+        # Behind a proxy some servers name its address (X-Forwarded-Host) and path.
+        is_prefixed = parts.path.startswith(f"{self.prefix}/")
+        if not is_prefixed and f"{parts.scheme}://{parts.netloc}" not in {
+            self.base,
+            _DEFAULT_PORT.sub("", self.base),
+        }:
+            return None
+        if ".." in unquote(parts.path).replace("\\", "/").split("/"):
+            return None
+        path = parts.path if is_prefixed else self.prefix + (parts.path or "/")
+        return parts._replace(scheme="", netloc="", path=path).geturl()
 
     def page(self, html: bytes) -> bytes:
         """Return an HTML page with its links rewritten; every other byte stays."""

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from edgekube.api.types import core_v1, discovery_v1
+from edgekube.api.validation.service_traffic import special_address
 from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.selectors import has_labels
 from edgekube.controllers.pods import TERMINATED_PHASES, ready_since
@@ -51,6 +52,9 @@ def pod_endpoints(
             continue
         address = _address(pod, family)
         if not address or not pod.spec.node_name:
+            continue
+        # It is the node's word. The API would refuse the whole slice, and so freeze the Service's other endpoints.
+        if pod.spec.host_network and special_address(address):
             continue
         node = nodes.get(pod.spec.node_name)
         endpoint = _endpoint(service, pod, address, node, reachable=pod.spec.node_name not in unreachable)

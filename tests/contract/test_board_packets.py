@@ -1,0 +1,90 @@
+"""MQTT packets that no agent sends, from a board's certificate to a real mosquitto: the hub stays and hears others."""
+
+import asyncio
+import ssl
+from dataclasses import replace
+
+import pytest
+from paho.mqtt.properties import VariableByteIntegers
+
+from contract.test_transport import ONE, WAIT, MqttLab, inbox, running, take
+from edgekube.transport.base import Message
+
+CONNECT, PUBLISH_QOS_1, SUBSCRIBE, SUBACK, DISCONNECT = 0x10, 0x32, 0x82, 0x90, 0xE0
+UP = "ek/c/n/n1/up"
+
+
+def text(value):
+    return len(value.encode()).to_bytes(2) + value.encode()
+
+
+def sized(data):
+    return bytes(VariableByteIntegers.encode(len(data))) + data
+
+
+class Thief:
+    def __init__(self, reader, writer):
+        self.reader, self.writer = reader, writer
+
+    async def ask(self, kind, body):
+        """Send a packet; return type and body of the next one."""
+        self.writer.write(bytes([kind]) + sized(body))
+        try:
+            async with asyncio.timeout(WAIT):
+                answer, length = await self.reader.readexactly(2)
+                return answer, await self.reader.readexactly(length)
+        except (asyncio.IncompleteReadError, ConnectionError):
+            return DISCONNECT, b""
+
+    async def publish(self, topic, payload, *, properties=b""):
+        return await self.ask(PUBLISH_QOS_1, text(topic) + b"\0\1" + sized(properties) + payload)
+
+
+class SmallLab(MqttLab):
+    def options(self):
+        return replace(super().options(), memory_bytes=16 << 20)
+
+
+@pytest.fixture
+async def lab(tmp_path):
+    made = SmallLab(tmp_path)
+    await made.start_broker()
+    yield made
+    await made.kill_broker()
+
+
+@pytest.fixture
+async def thief(lab):
+    lab.issue(ONE)
+    context = ssl.create_default_context(cafile=lab.folder / "ca.crt")
+    context.load_cert_chain(lab.folder / f"{ONE}.crt", lab.folder / f"{ONE}.key")
+    made = Thief(*await asyncio.open_connection("127.0.0.1", lab.port, ssl=context))
+    await made.ask(CONNECT, text("MQTT") + b"\5\2\0\x3c\0" + text("x"))
+    yield made
+    made.writer.transport.abort()
+
+
+async def test_properties_of_a_message_neither_end_nor_stall_the_hub(lab, thief):
+    byte_order_mark, unknown_format, many = b"\3" + text("\ufeff"), b"\1\7", b"\x26\0\0\0\0" * 20_000
+    hub, states = lab.open("hub"), []
+    heard = inbox(hub, "ek/c/n/+/up")
+    async with running(hub):
+        hub.on_connection_change(states.append)
+        for properties in (many, byte_order_mark, unknown_format):
+            # A newer mosquitto may refuse it.
+            if (await thief.publish(UP, b"said", properties=properties))[0] != DISCONNECT:
+                assert (await take(heard))[0].payload == b"said"
+        assert not states
+
+
+async def test_subscriptions_do_not_take_the_machines_memory(lab, thief):
+    for number in range(400):
+        answer, _ = await thief.ask(SUBSCRIBE, b"\0\1\0" + text(f"{number}{'/' * 190}") + b"\0")
+        if answer != SUBACK:
+            break
+    assert answer == DISCONNECT
+    hub, other = lab.open("hub"), lab.open("n2")
+    heard = inbox(hub, "ek/c/n/+/up")
+    async with running(hub, other):
+        await other.publish(Message("ek/c/n/n2/up", bytes(1 << 20)))
+        await take(heard)
