@@ -65,7 +65,7 @@ class DashboardBroker(Broker):
             "max_packet_size": 64 << 10, "memory_limit": 128 << 20, "persistent_client_expiration": "1h",
             # All retained messages of a large fleet at once.
             "max_queued_messages": 20000, "max_queued_bytes": 16 << 20,
-            "sys_interval": 0, "set_tcp_nodelay": "true", "log_dest": "stderr", "log_type": "error",
+            "sys_interval": 0, "set_tcp_nodelay": "true", "log_dest": f"file {folder / 'mosquitto.log'}", "log_type": "error",
         } | ({"user": "root"} if os.geteuid() == 0 else {})  # fmt: skip
         write_atomic(
             folder / "passwords", "".join(f"{name}:{text}\n" for name, text in hashes.items()).encode()

@@ -81,6 +81,8 @@ class Enrollment:
             for server, reply in zip(servers, replies, strict=True)
             if reply.certificate
         }
+        for certificate in self._verified.values():
+            self._note_cluster(pki.fingerprint(certificate))
         for reply in replies:
             if isinstance(reply.answer, JoinAnswer) and (
                 pinned or self._is_believed(reply.server, reply.answer)
@@ -88,6 +90,10 @@ class Enrollment:
                 self._applicant.save(reply.answer, reply.certificate, server=reply.server.url)
                 return None
         return self._status(replies, request)
+
+    def _note_cluster(self, authority: str) -> None:
+        if len(self._clusters) < 2:
+            self._clusters.add(authority)
 
     def _known_authority(self) -> str:
         if self._applicant.member is None:
@@ -110,8 +116,7 @@ class Enrollment:
         offers = find_servers(lan_interfaces())
         self._search_count += bool(offers)
         for offer in offers:
-            if len(self._clusters) < 2:
-                self._clusters.add(offer.authority)
+            self._note_cluster(offer.authority)
         found = {
             Candidate(offer.url, offer.authority, host)
             for offer, host in offers.items()
@@ -138,8 +143,8 @@ class Enrollment:
         return ServerReply(server=proved, certificate=certificate, answer=answer)
 
     def _is_believed(self, server: Candidate, answer: JoinAnswer) -> bool:
-        if not server.coap_host:
-            return True  # Its owner named the address.
+        if not server.coap_host and len(self._clusters) == 1:
+            return True  # Its owner named the address, and nobody else has answered there.
         proof = pin_proof(pin_of(self._applicant.key), server.authority)
         is_alone = len(self._clusters) == 1 and self._search_count >= SEARCHES_BEFORE_TRUST
         return is_alone or hmac.compare_digest(proof.encode(), answer.pin_proof.encode())

@@ -104,7 +104,9 @@ def _call(
             stack.callback(timer.cancel)
             connection.request("POST" if body else "GET", path, body, {"Content-Type": "application/json"})
             answer = stack.enter_context(connection.getresponse())
-            return answer.status, answer.read(limit)
+            # Not read(), for which a chunk of negative size has no end.
+            data = bytearray(limit)
+            return answer.status, bytes(data[: answer.readinto(data)])
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise ServerAway(printable(str(error), 300)) from error
 

@@ -7,10 +7,10 @@ kubelet's by default, the certificate is self-signed. exec, attach and port-forw
 """
 
 import asyncio
-import contextlib
 import hashlib
 import logging
 import resource
+import socket
 import ssl
 import sys
 import time
@@ -19,7 +19,6 @@ from datetime import UTC, datetime
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
-from weakref import WeakSet
 
 import msgspec
 from aiohttp import web
@@ -27,6 +26,9 @@ from aiohttp import web
 from edgekube.api.errors import Forbidden, NotFound, StatusError, Unauthorized
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.api.resource import Key
+from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.http1.connection_limits import ConnectionLimits
+from edgekube.apiserver.http1.listener import Listener
 from edgekube.apiserver.kubelet import metrics
 from edgekube.app import membership
 from edgekube.app.options import in_url
@@ -36,7 +38,7 @@ from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
 from edgekube.lib import pki
-from edgekube.lib.aio import abort
+from edgekube.lib.metered_server import UNLIMITED, MeteredServer, set_allowance
 from edgekube.lib.metrics import CONTENT_TYPE, exposition
 from edgekube.node.log import node_logs
 
@@ -49,9 +51,8 @@ SUBRESOURCES = {
 REVIEW_SECONDS, REVIEWS = 30.0, 256
 """How long, and how many, answers of the API server are kept."""
 RETRY_SECONDS = 2.0
-OPEN_FILES = 128
-STRANGER_SECONDS = 10.0
-"""After which a connection is closed that has not made an authorized request."""
+OPEN_FILES, STRANGERS_CONNECTIONS = 256, 32
+CERTIFICATE_CHECK_SECONDS = 10.0
 
 
 class KubeletApi:
@@ -60,16 +61,17 @@ class KubeletApi:
     def __init__(self, api: HttpsTransport, node: str, *, summary: Path) -> None:
         self._api, self._node, self._summary = api, node, summary
         self._reviews: dict[bytes, tuple[float, Any]] = {}
-        self.authorized: WeakSet[asyncio.Transport] = WeakSet()
+        self.limits = ConnectionLimits(STRANGERS_CONNECTIONS)
         self._asking = asyncio.Semaphore(2)
 
     async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer one request."""
         path = request.path.strip("/")
         try:
-            await self._authorize(await self._user(request), path.partition("/")[0])
-            if request.transport is not None:
-                self.authorized.add(request.transport)
+            user = await self._user(request)
+            await self._authorize(user, path.partition("/")[0])
+            self.limits.authenticated(request.transport, User(user["user"]))
+            set_allowance(request, UNLIMITED)
             if request.method != "GET":
                 return web.Response(status=405, text="Method Not Allowed")
             if path.partition("/")[0] == "logs":
@@ -201,7 +203,7 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path) -> None:
     async with HttpsTransport(access) as api:
         context = await _tls(Client(api), member.node_name, folder=summary.parent)
         handler = KubeletApi(api, member.node_name, summary=summary)
-        http = web.Server(
+        http = MeteredServer(
             handler.serve,
             access_log=None,
             handler_cancellation=True,
@@ -209,17 +211,15 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path) -> None:
             max_headers=64,
             auto_decompress=False,
         )
-        with contextlib.closing(
-            await asyncio.get_running_loop().create_server(
-                http, port=port, ssl=context, ssl_handshake_timeout=10
-            )
-        ):
-            while paths.api_certificate.read_bytes() == certificate:
-                earlier = http.connections
-                await asyncio.sleep(STRANGER_SECONDS)
-                for each in earlier:
-                    if each.transport is not None and each.transport not in handler.authorized:
-                        abort(each.transport)
+        both = socket.has_dualstack_ipv6()
+        sock = socket.create_server(
+            ("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
+        )
+        async with asyncio.TaskGroup() as group:
+            listener = group.create_task(Listener(http, handler.limits).run([sock], context))
+            while paths.api_certificate.read_bytes() == certificate:  # noqa: ASYNC110 - another process writes it
+                await asyncio.sleep(CERTIFICATE_CHECK_SECONDS)
+            listener.cancel()
 
 
 def main() -> None:

@@ -9,7 +9,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from edgekube.ingress.annotations import BackendSettings
-from edgekube.ingress.plan import ANY, Route, RoutingTable, VirtualHost
+from edgekube.ingress.guards import path_condition, share_rules, share_tables, spelling_rules
+from edgekube.ingress.plan import ANY, RoutingTable, VirtualHost
 
 CLIENT_ADDRESS_HEADERS = (
     "Forwarded", "X-Real-IP", "X-Client-IP", "Client-IP", "True-Client-IP", "CF-Connecting-IP", "Fastly-Client-IP",
@@ -19,6 +20,7 @@ CLIENT_ADDRESS_HEADERS = (
 """Headers besides X-Forwarded-* by which proxies tell who asks, for what (RFC 7239; httpoxy for the last)."""
 _FORGED_HEADERS = "|".join(("X-Forwarded-.*", *CLIENT_ADDRESS_HEADERS)).lower().replace("-", "[^a-z0-9]")
 """CGI, PHP and WSGI do not tell X_Real_IP from X-Real-IP."""
+_HOST = r"^([A-Za-z0-9._-]*|\[[A-Za-z0-9:.%]+\])(:[0-9]*)?$"
 MAX_HOPS = 5
 
 
@@ -54,7 +56,7 @@ def render(table: RoutingTable, options: ProxyOptions) -> str:
         lines += ["", f"backend {name}", "  balance roundrobin"]
         lines += _backend(table.settings.get(name, BackendSettings()))
         lines += [f"  server {_server(table, name, address=address)}" for address in servers]
-    lines += ["", "backend nowhere"]
+    lines += ["", "backend nowhere", *share_tables(options.connections)]
     return "\n".join(lines) + "\n"
 
 
@@ -147,6 +149,13 @@ def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
     if table.certificates:
         yield f"  bind {_place(options.https, options)} ssl crt-list {options.directory / 'certificates.list'} alpn h2,http/1.1"
     yield from (
+        *share_rules(options.connections),
+        # Of "a,b" or "a:@b" the proxy would read one name, and the app the other.
+        f"  http-request deny deny_status 400 if {{ req.fhdr(host) -m found }} !{{ req.fhdr(host) -m reg '{_HOST}' }}",
+        # A proxy in front of the app would drop our headers that are named there (RFC 9110, 7.6.1).
+        f"  http-request deny deny_status 400 if {{ req.hdr(connection) -i -m reg '^({_FORGED_HEADERS})$' }}",
+        # What follows an upgrade to HTTP/2 would pass no rule.
+        "  http-request del-header Upgrade if { req.hdr(upgrade) -i -m beg h2 }",
         # Apps believe these headers, so none of a client's own gets through.
         f"  http-request del-header '^({_FORGED_HEADERS})$' -m reg",
         # An ExternalName may lead back here: one request would take all connections (RFC 8586).
@@ -158,17 +167,17 @@ def _frontend(table: RoutingTable, options: ProxyOptions) -> Iterator[str]:
         "  http-request set-header X-Forwarded-Proto https if { ssl_fc }",
         "  http-request set-header X-Forwarded-Proto http if !{ ssl_fc }",
         "  http-request set-header X-Forwarded-Host %[req.hdr(host)]",
-        "  http-request set-var(txn.host) req.hdr(host),field(1,:),lower",
+        "  http-request set-var(txn.host) req.hdr(host),field(1,:),rtrim(.),lower",
     )
     for number, site in enumerate(table.virtual_hosts):
         yield f"  http-request set-var(txn.site) int({number}){_when(site)}"
     for number, site in enumerate(table.virtual_hosts):
-        yield from _guards(table, site, number=number)
+        yield from spelling_rules(table, site, number=number)
         if site.redirect:
             yield f"  http-request redirect scheme https code 308 if !{{ ssl_fc }} {{ var(txn.site) -m int {number} }}"
     for number, site in enumerate(table.virtual_hosts):
         for route in site.routes:
-            yield f"  use_backend {route.backend} if {{ var(txn.site) -m int {number} }} {_path(route)}"
+            yield f"  use_backend {route.backend} if {{ var(txn.site) -m int {number} }} {path_condition(route)}"
     if table.default:
         yield f"  default_backend {table.default}"
     else:
@@ -194,33 +203,3 @@ def _when(site: VirtualHost) -> str:
         rest = site.host[1:].replace(".", "\\\\.")
         return f"{free} {{ var(txn.host) -m reg ^[^.]+{rest}$ }}"
     return f"{free} {{ var(txn.host) -m str {site.host.lower()} }}"
-
-
-def _guards(table: RoutingTable, site: VirtualHost, *, number: int) -> Iterator[str]:
-    """
-    Yield the rules that refuse other spellings of a site's restricted paths.
-
-    Apps take //admin, /%61dmin and /x/../admin for /admin, to which a route for / would lead everybody.
-    """
-    restricted = [route for route in site.routes if _path(route) and _is_restricted(table, route.backend)]
-    deny = f"  http-request deny deny_status 400 if {{ var(txn.site) -m int {number} }}"
-    if restricted:
-        yield f"{deny} !{{ path,url_dec -m found }}"
-        yield f"{deny} {{ path -m sub %00 }}"
-        yield f"{deny} {{ path,url_dec,concat(/) -m sub /./ /../ }}"
-    for route in restricted:
-        yield f"{deny} !{_path(route)} {_path(route, 'path,url_dec,regsub(/+,/,g)')}"
-
-
-def _is_restricted(table: RoutingTable, backend: str) -> bool:
-    settings = table.settings.get(backend)
-    # Without settings it leads nowhere, which is a way to close a path, too.
-    return settings is None or bool(settings.allowed or settings.denied)
-
-
-def _path(route: Route, sample: str = "path") -> str:
-    if route.exact:
-        return f"{{ {sample} -m str '{route.path}' }}"
-    if route.path == "/":
-        return ""
-    return f"{{ {sample},concat(/) -m beg '{route.path}/' }}"

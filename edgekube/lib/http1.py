@@ -177,7 +177,7 @@ class ServerConnection(_Connection):
 
     async def start_response(self, status: int, headers: Headers) -> None:
         """Send the head of a response whose body follows by `send`: chunked unless Content-Length is given."""
-        reason = HTTPStatus(status).phrase
+        reason = next((each.phrase for each in HTTPStatus if each == status), "")
         self._write(h11.Response(status_code=status, headers=_fields(headers), reason=reason))
         await self.writer.drain()
 

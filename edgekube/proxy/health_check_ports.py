@@ -15,6 +15,7 @@ from http import HTTPStatus
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.lib.connection_limit import FairConnectionLimit, network_of
 from edgekube.network.base import ANY_IPV4, ANY_IPV6
 from edgekube.network.sysctl import has_ipv6
 from edgekube.proxy.endpoints import Slices, is_ready
@@ -98,7 +99,7 @@ class HealthCheckServer:
         self._checks: dict[Key, ServiceHealthCheck] = {}
         self._servers: dict[int, asyncio.Server] = {}
         self._changed = asyncio.Event()
-        self._clients = 0
+        self._clients = FairConnectionLimit(_CONNECTIONS)
 
     def put(self, service: Key, check: ServiceHealthCheck | None) -> None:
         """Set or remove the health check of a Service."""
@@ -151,10 +152,8 @@ class HealthCheckServer:
         return well
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
-        if self._clients >= _CONNECTIONS:
-            writer.close()
-            return
-        self._clients += 1
+        machine = network_of((writer.get_extra_info("peername") or ("",))[0])
+        self._clients.add(machine, writer, writer.get_extra_info("socket"))
         try:
             async with asyncio.timeout(_IDLE):
                 head = await reader.readuntil(b"\r\n\r\n")
@@ -164,7 +163,7 @@ class HealthCheckServer:
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             return
         finally:
-            self._clients -= 1
+            self._clients.pop(machine, writer)
             writer.close()
 
     def _respond(self, port: int, method: str, path: str) -> bytes:

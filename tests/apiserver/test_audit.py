@@ -11,7 +11,7 @@ from edgekube.apiserver.audit import log_backend
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.log_backend import LogBackend, LogFile
 from edgekube.apiserver.audit.policy import InvalidAuditPolicy, policy_of
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.authn.user import ANONYMOUS, User
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.pod_streams import PodStreamHandler
 from edgekube.apiserver.request import Request, Response
@@ -211,3 +211,23 @@ async def test_a_watch_is_noted_when_it_begins_and_when_it_ends(make_server, sta
         await events.aclose()
     stages = [event["stage"] for event in lines(tmp_path / "log") if event["verb"] == "watch"]
     assert stages == ["RequestReceived", "ResponseStarted", "ResponseComplete"]
+
+
+@pytest.mark.parametrize("stranger", [ANONYMOUS, User("")], ids=["none", "wrong"])
+def test_strangers_do_not_turn_the_log_over(tmp_path, stranger):
+    sink = LogBackend(LogFile(path=tmp_path / "log", size=50_000, kept=0))
+    auditor, long = Auditor(policy({"level": "Request"}), sink), "a" * 8000
+    for user in (JOE, *[stranger] * 100):
+        request = Request(
+            method="GET", path=f"/{long}", user=user, headers={"user-agent": long, "audit-id": long}
+        )
+        auditor.begin(request, AccessRequest(verb="get", path=request.path))
+        sink._write()
+    assert [event["user"] for event in lines(tmp_path / "log")] == [JOE.tree(), *[stranger.tree()] * 2]
+    assert lines(tmp_path / "log.anonymous")
+
+
+@pytest.mark.parametrize("body", [b'{"items":1}', b"[" * 100_000, b'{"a":"\xff"}'], ids=range(3))
+def test_no_body_keeps_a_request_out_of_the_log(tmp_path, body):
+    rules = policy({"level": "Request"}, omitManagedFields=True, omitStages=["RequestReceived"])
+    assert record(tmp_path, rules, Request(method="GET", path=MAPS, user=JOE, body=body), SECRETS, Response())

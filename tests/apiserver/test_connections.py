@@ -16,9 +16,10 @@ from edgekube.apiserver.http1.connection import (
     PIPELINE_LIMIT,
     REQUEST_TIMEOUT_SECONDS,
 )
-from edgekube.apiserver.http1.connection_limits import UPLOADS_PER_USER, _network_of
 from edgekube.apiserver.http1.headers import parse_headers
+from edgekube.apiserver.http1.upload_slots import UPLOADS_PER_USER
 from edgekube.apiserver.request import Response
+from edgekube.lib.connection_limit import network_of
 from edgekube.store.memory import MemoryStore
 
 MAPS = "/api/v1/namespaces/default/configmaps"
@@ -91,6 +92,7 @@ async def test_requests_sent_ahead_are_answered_in_order_however_they_are_cut(co
     assert all("\r\ndate: " in headers and "no-cache, private" in headers for _, headers, _ in answers)
 
 
+LONG_FIELDS = b"X: %b\r\n" % (b"a" * 8000) * 100
 CHUNKED = (
     request("POST", MAPS, more="Transfer-Encoding: chunked\r\n") + b"19\r\n" + named("c") + b"\r\n0\r\n\r\n"
 )
@@ -114,6 +116,13 @@ CHUNKED = (
             id="gzip",
         ),
         pytest.param(b"GET /".ljust(HEAD_LIMIT + 1, b"a"), 431, id="endless head"),
+        pytest.param(
+            b"\r\n\r\n" + (b"GET / HTTP/1.1\r\n" + LONG_FIELDS)[: HEAD_LIMIT + 1], 431, id="after empty lines"
+        ),
+        pytest.param(
+            b"GET /version?%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"a&" * 5000), 413, id="stranger's parameters"
+        ),
+        pytest.param(request("GET", f"{MAPS}?{'a&' * 5000}labelSelector=!"), 400, id="user's last parameter"),
         (b"nonsense\r\n\r\n", 400),
     ],
 )
@@ -283,10 +292,10 @@ async def test_idle_strangers_displace_only_each_other(api, connect, monkeypatch
 
 
 def test_addresses_that_one_machine_can_take_count_as_one():
-    same = {_network_of(address) for address in ("fd00::1", "fd00::ffff:1:2:3")}
+    same = {network_of(address) for address in ("fd00::1", "fd00::ffff:1:2:3")}
     assert len(same) == 1
-    assert _network_of("fd00:0:0:1::1") not in same
-    assert _network_of("::ffff:10.0.0.1") == _network_of("10.0.0.1") != _network_of("10.0.0.2")
+    assert network_of("fd00:0:0:1::1") not in same
+    assert network_of("::ffff:10.0.0.1") == network_of("10.0.0.1") != network_of("10.0.0.2")
 
 
 async def test_long_paths_of_strangers_are_not_remembered(api, connect):
@@ -318,3 +327,12 @@ async def test_a_stranger_queues_no_requests_at_the_full_parser(connect, authori
     client.writer.write(f"HEAD /version HTTP/1.1\r\nHost: x\r\n{authorization}\r\n".encode() * 2)
     answers = await client.reader.read()
     assert answers.count(b"HTTP/1.1 ") == answers.count(b"Connection: close") == 1
+
+
+async def test_a_strangers_trailers_are_not_kept(connect):
+    client = await connect()
+    client.writer.write(
+        b"POST /x HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n" + LONG_FIELDS
+    )
+    with contextlib.suppress(ConnectionError):
+        assert await client.reader.read() == b""

@@ -12,6 +12,7 @@ import pytest
 
 from edgekube.app.applicant import Applicant
 from edgekube.app.enrollment import Enrollment
+from edgekube.app.join_client import post
 from edgekube.app.paths import AgentPaths
 from edgekube.app.tokens import JoinToken
 from edgekube.board.system_files import SystemFiles
@@ -27,9 +28,11 @@ def server(tmp_path):
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
-            status, body = self.server.answers[self.path]
+            status, body, *headers = self.server.answers[self.path]
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
             self.send_response(status)
+            for header in headers:
+                self.send_header(*header)
             self.end_headers()
             self.wfile.write(body)
 
@@ -103,3 +106,36 @@ def test_a_token_file_that_cannot_be_read_ends_joining(tmp_path, file, said):
         capture_output=True, text=True, check=False, timeout=50,
     )  # fmt: skip
     assert (done.returncode, done.stderr) == (1, f"join: --token-file {tmp_path / file}: {said}\n")
+
+
+def test_who_takes_the_address_while_a_board_waits_needs_its_pin(server, tmp_path):
+    applicant = Applicant.load(AgentPaths(tmp_path), "pi", files=SystemFiles(tmp_path))
+    enrollment = Enrollment(applicant, [f"https://127.0.0.1:{server.server_port}"], searches=False)
+    facts = dict.fromkeys(("cluster", "clusterDns", "clusterDomain", "clusterCidr", "serviceCidr"), "") | {
+        "brokers": []
+    }
+    joined = {"type": "joined", "nodeName": "pi", "certificates": "", "brokerAuthority": "", "facts": facts}
+    for answer in ({"type": "pending", "nonce": "", "message": ""}, joined):
+        authority, files = (
+            pki.new_authority("ca", datetime.now(UTC)),
+            (tmp_path / "x.crt", tmp_path / "x.key"),
+        )
+        pki.issue(authority, pki.Subject(name="x", hosts=("127.0.0.1",)), datetime.now(UTC)).save(*files)
+        server.socket.context.load_cert_chain(*files)
+        server.answers = {
+            "/edgekube/v1/ca": (200, authority.certificate),
+            "/edgekube/v1/join": (200, json.dumps(answer).encode()),
+        }
+        waiting = [enrollment.attempt(None) for _ in range(3)]
+        assert all(waiting)
+    assert "--pin" in waiting[-1].text
+
+
+def test_a_chunk_of_negative_size_is_not_read_without_end(server):
+    server.answers = {
+        "/": (200, b"-1\r\n" + b"x" * 99 + b"\r\nffff\r\n" + b"x" * 999, ("Transfer-Encoding", "chunked"))
+    }
+    assert (
+        len(post(f"https://127.0.0.1:{server.server_port}", server.authority, path="/", body=b"", limit=100))
+        == 100
+    )

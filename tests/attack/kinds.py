@@ -89,11 +89,21 @@ KINDS = (
         "attack/as_stranger.py::test_begins_two_hundred_uploads",
         "attack/as_stranger.py::test_holds_thousands_of_connections",
         "apiserver/test_connections.py",
+        "app/test_crowded_ports.py",
+        "ingress/test_serving.py::test_a_stranger_does_not_take_all_connections",
     ),
+    (
+        STRANGER,
+        "wipes or evades the audit log",
+        "apiserver/test_audit.py::test_strangers_do_not_turn_the_log_over",
+        "apiserver/test_audit.py::test_no_body_keeps_a_request_out_of_the_log",
+    ),
+    (STRANGER, "answers in a registry's place", "runtime/test_false_registry.py"),
     (
         STRANGER,
         "sends what the server keeps",
         "transport/test_coap.py::test_numbers_that_the_library_would_keep_for_ever_are_not_decoded",
+        "transport/test_coap.py::test_a_false_servers_answers_pass_the_same_decoder",
         "app/test_broker_log.py",
     ),
     (
@@ -174,6 +184,7 @@ KINDS = (
         STRANGER,
         "spells a restricted path otherwise",
         "ingress/test_serving.py::test_a_restricted_path_has_no_other_spelling_and_a_loop_ends",
+        "ingress/test_serving.py::test_no_header_leads_past_the_rules",
     ),
     (
         USER,

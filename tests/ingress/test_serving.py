@@ -3,7 +3,7 @@
 import asyncio
 import shutil
 import ssl
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -262,14 +262,53 @@ async def test_a_port_that_is_taken_is_named(proxy):
 
 async def test_a_restricted_path_has_no_other_spelling_and_a_loop_ends(proxy):
     async with server("one") as one:
-        sites = (site("a", (1, "/", "all"), (1, "/admin", "few")), site("loop", (1, "/", "loop")))
+        sites = (
+            site("a", (1, "/", "all"), (1, "/admin", "few"), (0, "/A%20b", "few")),
+            site("loop", (1, "/", "loop")),
+        )
         backends = {"all": (one,), "few": (one,), "loop": (f"127.0.0.1:{proxy.ports[0]}",)}
         settings = {"few": BackendSettings(allowed=("192.0.2.0/24",))}
         await proxy.serve(RoutingTable(sites, "", backends, settings=settings))
         for status, paths in {
-            "403": ("/admin", "/admin//x"),
-            "400": ("//admin", "/%61dmin", "/x/../admin", "/%2e/admin", "/admin%2Fx", "/%61dmin/%zz", "/admin%00"),
-            "200": ("/", "/a%2Fb//c%20d", "/.well-known/x?to=/../admin", "/administrator"),
+            "403": ("/admin", "/admin//x", "/A%20b"),
+            "400": (
+                "//admin", "/%61dmin", "/x/../admin", "/%2e/admin", "/admin%2Fx", "/%61dmin/%zz", "/admin%00",
+                "/admin;x", "/;x/admin", "/x/..;/admin", "/;%2fx/admin", "/admin%3bx", "/admin\\x", "/x\\..\\admin",
+                "/%5cadmin", "/;x\\admin", "/ADMIN", "/admin#", "/A%20b/", "/A%20%62", "admin", "/ADMIN/" + "x" * 12_000,
+                "/" * 12_000 + "admin",
+            ),
+            "200": ("/", "/a%2Fb//c%20d", "/.well-known/x?to=/../admin", "/administrator", "/x;id=1", "/x\\y"),
         }.items():  # fmt: skip
             assert [(await get(proxy, "a", path))[0] for path in paths] == [status] * len(paths)
         assert (await get(proxy, "loop"))[0] == "508"
+
+
+async def test_no_header_leads_past_the_rules(proxy):
+    async with server("one") as one:
+        settings = {"few": BackendSettings(allowed=("192.0.2.0/24",))}
+        await proxy.serve(
+            RoutingTable(
+                (site("a", (1, "/", "few")),), "all", {"all": (one,), "few": (one,)}, settings=settings
+            )
+        )
+        hosts = {"a.": "403", "a.:80": "403", "a,b": "400", "b:@a": "400", "[::1]:80": "200", "b_c": "200"}
+        assert {host: (await get(proxy, host))[0] for host in hosts} == hosts
+        assert (await get(proxy, "b", extra="Connection: X-Real-IP\r\n"))[0] == "400"
+        assert "h2c" not in (await get(proxy, "b", extra="Connection: upgrade\r\nUpgrade: x, h2c\r\n"))[1]
+
+
+async def test_a_stranger_does_not_take_all_connections(proxy):
+    async with server("one") as one:
+        await proxy.serve(RoutingTable((), "one", {"one": (one,)}))
+        held = []
+        with ExitStack() as stack:
+            for source in ["127.0.1.1"] * 100 + ["127.0.1.2", "127.0.1.3"] * 20:
+                with suppress(ConnectionError):
+                    reader, writer = await asyncio.open_connection(
+                        "127.0.0.1", proxy.ports[0], local_addr=(source, 0)
+                    )
+                    stack.callback(writer.close)
+                    writer.write(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")
+                    held += [source] * len(await asyncio.wait_for(reader.read(1), 20))
+            assert held.count("127.0.1.1") == 75, "a tunnel's clients all have one address"
+            assert (await get(proxy, "h"))[0] == "200"

@@ -111,8 +111,10 @@ async def test_a_lost_or_busy_answer_is_not_the_registrys_end(tmp_path):
 
 
 async def test_a_silent_registry_is_asked_once(tmp_path, monkeypatch):
-    monkeypatch.setattr("edgekube.runtime.registry.client.CONNECT", 0.1)
+    monkeypatch.setattr("edgekube.runtime.registry.client.CONNECT", 1.0)
     monkeypatch.setattr("edgekube.runtime.registry.pull_through.MANIFEST_PATIENCE", 0.1)
+    # Reading the system's CAs may take longer than that.
+    monkeypatch.setenv("SSL_CERT_FILE", "/dev/null")
     asked = []
 
     async def silent(reader, writer):

@@ -1,13 +1,16 @@
 """Discovery by CoAP, in a network namespace of its own; tests/attack/as_applicant.py has whole LANs."""
 
+import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
+from edgekube.transport.coap import link, search
 from edgekube.transport.coap.link import ServerOffer, decode_message
 
 OFFER = ServerOffer("home", "ab" * 32, "https://[fd00::1]:6443")
@@ -51,6 +54,7 @@ def test_servers_are_found_on_every_lan_and_not_among_pods():
 def test_an_offer_reads_back_unless_it_leads_elsewhere():
     assert ServerOffer.decode(b"</other>;obs," + OFFER.encode()) == OFFER
     assert ServerOffer.decode(OFFER.encode().replace(b"6443", b"6443/\x1b")) is None
+    assert ServerOffer.decode(b"<   >," + OFFER.encode()) is None
 
 
 @given(st.binary(max_size=40), st.integers(0, 150))
@@ -71,3 +75,15 @@ def test_one_source_does_not_use_up_the_rate_of_all():
 def test_numbers_that_the_library_would_keep_for_ever_are_not_decoded(options):
     assert decode_message(b"\x51\x01idt" + options) is None
     assert decode_message(b"\x51\x01idt\xc1\x32\xff" + options).payload == options
+
+
+def test_a_false_servers_answers_pass_the_same_decoder(monkeypatch):
+    with socket.socket(type=socket.SOCK_DGRAM) as server, ThreadPoolExecutor() as pool:
+        server.bind(("127.0.0.1", 0))
+        server.settimeout(20)
+        monkeypatch.setattr(link, "PORT", server.getsockname()[1])
+        answer = pool.submit(search.post_application, "127.0.0.1", b"{}")
+        request, board = server.recvfrom(2000)
+        for rest in (b"\xe0\x12\x35\xffodd option", b"\xffplain"):
+            server.sendto(b"\x68\x41" + request[2:12] + rest, board)
+        assert answer.result() == (201, b"plain")

@@ -1,5 +1,6 @@
 """Audit events (audit.k8s.io/v1 Event) of requests and their responses."""
 
+import re
 import uuid
 from datetime import UTC, datetime
 from typing import Any
@@ -8,11 +9,17 @@ import msgspec
 
 from edgekube.apiserver.audit.log_backend import LogBackend
 from edgekube.apiserver.audit.policy import Policy, Rule
+from edgekube.apiserver.authn.user import ANONYMOUS
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.request import Request, Response
+from edgekube.lib.decoding import MalformedData, decode_json
 
 Tree = dict[str, Any]
 BODIES_OF_LEVEL = {"Request": ("request",), "RequestResponse": ("request", "response")}
+AUDIT_ID = re.compile(r"[ -~]{1,64}")
+"""What a client may choose: it goes back as a header."""
+MAX_TEXT_LENGTH = 1024
+"""Of a user agent, as in Kubernetes, and of every text in a stranger's event."""
 
 
 class AuditContext:
@@ -37,7 +44,11 @@ class AuditContext:
             event.update(_answer(self._rule, self._request, response))
         if self._request.audit_annotations:
             event["annotations"] = self._request.audit_annotations
-        self._sink.put(msgspec.json.encode(event))
+        if self._request.user.name in {"", ANONYMOUS.name}:
+            event.pop("requestObject", None)
+            self._sink.put_anonymous(msgspec.json.encode(_shortened(event)))
+        else:
+            self._sink.put(msgspec.json.encode(event))
 
 
 class Auditor:
@@ -54,15 +65,16 @@ class Auditor:
 
 def _first(rule: Rule, request: Request, access: AccessRequest) -> Tree:
     query = "&".join(f"{name}={value}" for name, value in request.query.items())
+    chosen = request.headers.get("audit-id", "")
     event: Tree = {
         "kind": "Event",
         "apiVersion": "audit.k8s.io/v1",
         "level": rule.level,
-        "auditID": request.headers.get("audit-id") or str(uuid.uuid4()),
+        "auditID": chosen if AUDIT_ID.fullmatch(chosen) else str(uuid.uuid4()),
         "requestURI": f"{request.path}?{query}" if query else request.path,
         "verb": access.verb,
         "user": request.user.tree(),
-        "userAgent": request.headers.get("user-agent", ""),
+        "userAgent": request.headers.get("user-agent", "")[:MAX_TEXT_LENGTH],
         "requestReceivedTimestamp": _now(),
     }
     if access.plural:
@@ -93,16 +105,23 @@ def _answer(rule: Rule, request: Request, response: Response) -> Tree:
 def _tree(body: bytes) -> Tree:
     """Return a JSON object; {} for anything else."""
     try:
-        tree = msgspec.json.decode(body) if body else None
-    except msgspec.DecodeError:
+        tree = decode_json(body) if body else None
+    except MalformedData:
         return {}
     return tree if isinstance(tree, dict) else {}
 
 
 def _strip(tree: Tree) -> None:
-    for each in (tree, *(tree.get("items") or ())):
+    items = tree.get("items")
+    for each in (tree, *(items if isinstance(items, list) else ())):
         if isinstance(each, dict) and isinstance(each.get("metadata"), dict):
             each["metadata"].pop("managedFields", None)
+
+
+def _shortened(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _shortened(each) for name, each in value.items()}
+    return value[:MAX_TEXT_LENGTH] if isinstance(value, str) else value
 
 
 def _now() -> str:

@@ -18,7 +18,7 @@ from aiohttp import web
 from edgekube.api.errors import RequestEntityTooLarge, Timeout
 from edgekube.apiserver.authn.user import ANONYMOUS, User
 from edgekube.apiserver.handler import failure
-from edgekube.apiserver.http1.connection_limits import ConnectionLimits, UploadSlots
+from edgekube.apiserver.http1.connection_limits import ConnectionLimits
 from edgekube.apiserver.http1.headers import (
     REQUEST_LINE,
     ResponseHeaders,
@@ -27,6 +27,7 @@ from edgekube.apiserver.http1.headers import (
     parse_headers,
     parse_target,
 )
+from edgekube.apiserver.http1.upload_slots import UploadSlots
 from edgekube.apiserver.request import Response
 from edgekube.apiserver.watch_stream import Events
 from edgekube.lib.aio import abort
@@ -37,6 +38,7 @@ BODY_LIMIT = 3 * 1024 * 1024
 """Bytes of a request body (Kubernetes' MaxRequestBodyBytes)."""
 HEAD_LIMIT = 320 * 1024
 """Bytes of a request's line and headers; aiohttp would hold megabytes of them."""
+CACHED_HEADER_BYTES = 8 * 1024
 PIPELINE_LIMIT = 256 * 1024
 """Bytes that a client may send while it waits for an answer, before it is not read."""
 WRITE_BYTES = 64 * 1024
@@ -52,6 +54,8 @@ TIMEOUT_MESSAGE = (
 )
 UNIDENTIFIED_BODY_LIMIT = 64 * 1024
 """Bytes of a body that are read before it is known who sends it."""
+UNIDENTIFIED_TARGET_LIMIT = 8 * 1024
+"""Bytes of a URL that are parsed before that: its parameters take thirty times their size."""
 READ_METHODS = frozenset({"GET", "HEAD"})
 GZIP_MIN_BYTES = 128 * 1024
 """Bytes from which an answer is compressed, if the client takes that (Kubernetes compresses from 128 KiB)."""
@@ -152,6 +156,8 @@ class Connection(asyncio.Protocol):
         self._begin(data)
 
     def _begin(self, data: bytes) -> None:
+        # Empty lines before a request are no head that has ended (RFC 9112 §2.2).
+        data = data.lstrip(b"\r\n")
         head, whole, body = data.partition(b"\r\n\r\n")
         if not whole or len(head) > HEAD_LIMIT:
             self._wait(data, 0) if len(head) <= HEAD_LIMIT else self._refuse_head()
@@ -159,7 +165,10 @@ class Connection(asyncio.Protocol):
         line, _, block = head.partition(b"\r\n")
         if block != self._block:
             self._block, self._headers = block, parse_headers(block)
-        asked, headers = REQUEST_LINE.fullmatch(line), self._headers
+        asked = REQUEST_LINE.fullmatch(line) if len(line) <= UNIDENTIFIED_TARGET_LIMIT else None
+        headers = self._headers
+        if len(block) > CACHED_HEADER_BYTES:
+            self._block, self._headers = b"", {}
         if asked is None or headers is None or not 0 <= (length := content_length(headers)) <= BODY_LIMIT:
             self._hand_over(data)
             return
@@ -245,6 +254,7 @@ class Connection(asyncio.Protocol):
             abort(self.transport)
         if self._room is not None:
             # Who does not read answers gets no more of them.
+            del sent
             self._writing = False
             await self._room
         self._task = None

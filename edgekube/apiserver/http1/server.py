@@ -25,11 +25,13 @@ from edgekube.apiserver.cache import WatchEvent
 from edgekube.apiserver.handler import ApiHandler, failure
 from edgekube.apiserver.http1.connection import (
     BODY_LIMIT,
+    HEAD_LIMIT,
     IDLE_SECONDS,
     READ_METHODS,
     REQUEST_TIMEOUT_SECONDS,
     TIMEOUT_MESSAGE,
     UNIDENTIFIED_BODY_LIMIT,
+    UNIDENTIFIED_TARGET_LIMIT,
     WRITE_BYTES,
     ConnectionManager,
     RawRequest,
@@ -41,6 +43,7 @@ from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.request import Request, Response
 from edgekube.apiserver.watch_stream import Event, Events, WatchStream, close
 from edgekube.lib.aio import abort
+from edgekube.lib.metered_server import UNLIMITED, MeteredServer, set_allowance
 
 log = logging.getLogger(__name__)
 
@@ -75,8 +78,10 @@ class HttpServer:
         self._streamed = streamed
         self._metrics = metrics
         # A watch must end when its client goes; writes are finished all the same, see `_answer`.
-        full = web.Server(
+        full = MeteredServer(
             self._serve,
+            # The first head has come as a whole, and says who asks.
+            allowance=UNLIMITED,
             request_factory=_request,
             keepalive_timeout=IDLE_SECONDS,
             access_log=None,
@@ -119,7 +124,7 @@ class HttpServer:
     async def _serve(self, raw: web.BaseRequest) -> web.StreamResponse:
         headers, user = join_headers(raw.raw_headers), ANONYMOUS
         try:
-            path, query = parse_target(raw.raw_path)
+            path, query = parse_target(raw.raw_path[:UNIDENTIFIED_TARGET_LIMIT])
             certificate = raw.transport.get_extra_info("peercert") if raw.transport else None
             sent = RawRequest(raw.method, path, query, headers, certificate)
             extra = self._extra.get(f"{raw.method} {path}")
@@ -127,6 +132,7 @@ class HttpServer:
             public = extra is not None and not headers.get("authorization") and not certificate
             user = ANONYMOUS if public else await self._user(sent)
             self.protocols.limits.authenticated(raw.transport, user)
+            sent = _with_whole_target(sent, raw.raw_path, user=user)
             if extra is not None:
                 return await self._call(extra, raw, headers, user)
             request = _known(sent._replace(body=await _body(raw, user)), user)
@@ -246,6 +252,16 @@ def chunk_of(batch: Sequence[Event | WatchEvent]) -> bytes:
     return b"%x\r\n%b\r\n" % (len(data), data)
 
 
+def _with_whole_target(sent: RawRequest, target: str, *, user: User) -> RawRequest:
+    """Return the request with all of a long URL; raises RequestEntityTooLarge for a stranger's."""
+    if len(target) <= UNIDENTIFIED_TARGET_LIMIT:
+        return sent
+    if user.name == ANONYMOUS.name:
+        raise RequestEntityTooLarge(f"URL too long: limit is {UNIDENTIFIED_TARGET_LIMIT} without credentials")
+    path, query = parse_target(target)
+    return sent._replace(path=path, query=query)
+
+
 def _stop_reading_stranger(raw: web.BaseRequest, user: User) -> None:
     """Make an anonymous request the last of its connection: aiohttp would queue dozens more, of megabytes each."""
     if user.name == ANONYMOUS.name:
@@ -283,6 +299,8 @@ async def _body(raw: web.BaseRequest, user: User) -> bytes:
         # curl waits for this before it sends a large body (RFC 9110 §10.1.1).
         raw.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
     limit = UNIDENTIFIED_BODY_LIMIT if user.name == ANONYMOUS.name else BODY_LIMIT
+    if user.name == ANONYMOUS.name:
+        set_allowance(raw, HEAD_LIMIT)  # Trailers are not of the body.
     body = bytearray()
     try:
         async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):

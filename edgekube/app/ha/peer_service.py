@@ -3,10 +3,11 @@
 import asyncio
 import socket
 import ssl
-from collections import Counter
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.http1.connection_limits import ConnectionLimits
 from edgekube.app.ha.state import peer_tls
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
@@ -20,7 +21,7 @@ CALL_SECONDS = 30.0
 CONTEXT_SECONDS = 600.0
 """After which the certificate is read again: it is renewed while the server runs."""
 SILENCE_SECONDS = 30
-MAX_HANDSHAKES, MAX_HANDSHAKES_PER_MACHINE = 128, 8
+MAX_HANDSHAKES = 128
 ACCEPT_RETRY_SECONDS = 0.1
 
 
@@ -30,7 +31,7 @@ class PeerService:
     def __init__(self, options: ServerOptions) -> None:
         self.methods: dict[str, tuple[Any, PeerHandler]] = {}
         self._options, self._tls = options, peer_tls(ServerPaths(options.data_dir))
-        self._handshakes = Counter[str]()
+        self._limits = ConnectionLimits(MAX_HANDSHAKES)
 
     async def connect(self, server: ServerIdentity) -> PeerConnection:
         """Return a new connection to a server; raises StoreUnavailable."""
@@ -61,7 +62,7 @@ class PeerService:
             async with asyncio.TaskGroup() as group:
                 while True:
                     try:
-                        accepted, (host, *_) = await loop.sock_accept(listener)
+                        accepted, peer = await loop.sock_accept(listener)
                     except OSError:
                         await asyncio.sleep(ACCEPT_RETRY_SECONDS)
                         continue
@@ -70,14 +71,8 @@ class PeerService:
                             self._tls.context(ssl.Purpose.CLIENT_AUTH),
                             loop.time() + CONTEXT_SECONDS,
                         )
-                    if (
-                        self._handshakes[host] >= MAX_HANDSHAKES_PER_MACHINE
-                        or self._handshakes.total() >= MAX_HANDSHAKES
-                    ):
-                        accepted.close()
-                    else:
-                        self._handshakes[host] += 1
-                        group.create_task(self._serve(accepted, host, context=context), name=f"peer-{host}")
+                    self._limits.accepted(accepted, peer)
+                    group.create_task(self._serve(accepted, peer[0], context=context), name=f"peer-{peer[0]}")
 
     async def _serve(self, accepted: socket.socket, host: str, *, context: ssl.SSLContext) -> None:
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
@@ -92,8 +87,7 @@ class PeerService:
         except OSError:
             accepted.close()
             return
-        finally:
-            self._handshakes -= Counter([host])
+        self._limits.authenticated(transport, User(host))
         await PeerConnection(reader, asyncio.StreamWriter(transport, protocol, reader, loop)).run(
             self.methods
         )

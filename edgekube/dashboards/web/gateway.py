@@ -24,6 +24,7 @@ from edgekube.dashboards.web.upstream import (
     is_allowed,
 )
 from edgekube.lib.aio import drop
+from edgekube.lib.metered_server import UNLIMITED, MeteredServer, set_allowance
 
 KEY_HEADER, CODE_HEADER = "X-Edgekube-Key", "X-Edgekube-Code"
 SESSION_SECONDS = 12 * 3600
@@ -60,7 +61,7 @@ class PageGateway:
         # aiohttp logs each malformed request: strangers could fill the disk.
         quiet = logging.getLogger(f"{__name__}.protocol")
         quiet.setLevel(logging.DEBUG if logging.root.isEnabledFor(logging.DEBUG) else logging.CRITICAL)
-        self.protocols = web.Server(
+        self.protocols = MeteredServer(
             self._serve, access_log=None, logger=quiet, handler_cancellation=True, keepalive_timeout=75, auto_decompress=False
         )  # fmt: skip
 
@@ -74,6 +75,7 @@ class PageGateway:
         if user is None:
             return _refusal(401, "sign in with a link: edgekube dashboard")
         self._authenticated(request, user)
+        set_allowance(request, UNLIMITED)
         if self._under_way[secret] >= MAX_REQUESTS_PER_SESSION:
             return _refusal(429, "too many requests of this session")
         self._under_way[secret] += 1

@@ -48,6 +48,7 @@ class RegistryResponse:
     status: int
     headers: Mapping[str, str]
     connection: ClientConnection
+    url: str
 
     async def pieces(self) -> AsyncIterator[bytes]:
         """Yield the body; raises RegistryConnectionError."""
@@ -64,12 +65,12 @@ class RegistryResponse:
 
     async def read(self, limit: int) -> bytes:
         """Return the whole body; raises RegistryConnectionError, RegistryRefusal when it is larger than `limit`."""
-        body = b""
+        body = bytearray()
         async for piece in self.pieces():
             body += piece
             if len(body) > limit:
                 raise RegistryRefusal("the registry's answer is too large")
-        return body
+        return bytes(body)
 
 
 class RegistryClient:
@@ -88,7 +89,9 @@ class RegistryClient:
         """Request manifests/… or blobs/…; raises RegistryConnectionError, RegistryRefusal."""
         for attempt in range(2):
             own = dict(headers) | ({"Authorization": self._authorization} if self._authorization else {})
-            async with self._follow(method, self._base + path, own) as reply:
+            async with self._follow(
+                method, self._base + path, own, has_digest=path.startswith("blobs/")
+            ) as reply:
                 if reply.status != 401 or attempt:
                     if reply.status >= 500 or reply.status == 429:
                         # Busy or restarting: that says nothing of the image.
@@ -98,11 +101,13 @@ class RegistryClient:
                     yield reply
                     return
                 challenge = reply.headers.get("www-authenticate", "")
-            self._authorization = await self._authorize(challenge)
+            self._authorization = await self._authorize(challenge, asker=reply.url)
 
-    async def _authorize(self, challenge: str) -> str:
+    async def _authorize(self, challenge: str, *, asker: str) -> str:
         scheme, _, rest = challenge.partition(" ")
-        known = basic_authorization(self._login) if self._login else ""
+        # Where a registry redirects to has no say in who gets the password (CVE-2020-15157).
+        is_registry = self._is_same_origin(asker, self._base)
+        known = basic_authorization(self._login) if self._login and is_registry else ""
         if scheme.lower() != "bearer":
             return known
         url = token_url(rest, self._endpoint.path)
@@ -111,12 +116,29 @@ class RegistryClient:
                 raise RegistryRefusal(f"{urlsplit(url).netloc} gives no token: {reply.status}", reply.status)
             return bearer_authorization(await reply.read(TOKEN_LIMIT))
 
+    def _is_downgrade(self, url: str) -> bool:
+        is_verified = self._base.startswith("https:") and not self._endpoint.insecure
+        return is_verified and urlsplit(url).scheme != "https"
+
+    def _require_tls(self, url: str) -> None:
+        if self._is_downgrade(url):
+            # No refusal, after which podman would try by itself, and follow.
+            raise RegistryConnectionError(
+                f"{self._endpoint.host} refers to {urlsplit(url).netloc[:80]!r} without TLS: "
+                "correct its external URL, or configure it as insecure"
+            )
+
+    def _is_same_origin(self, url: str, first: str) -> bool:
+        return urlsplit(url).netloc == urlsplit(first).netloc and not self._is_downgrade(url)
+
     @asynccontextmanager
     async def _follow(
-        self, method: str, url: str, headers: dict[str, str]
+        self, method: str, url: str, headers: dict[str, str], *, has_digest: bool = False
     ) -> AsyncIterator[RegistryResponse]:
-        """Send a request and follow redirections; credentials are sent to the first host only."""
+        """Send a request and follow redirections; credentials go to the first host only, and only what `has_digest` leaves TLS."""
         for _ in range(HOPS):
+            if not has_digest:
+                self._require_tls(url)
             connection = await self._connect(url)
             try:
                 reply = await _request(connection, method, url, headers)
@@ -126,7 +148,7 @@ class RegistryClient:
             finally:
                 abort(connection.writer.transport)
             after = _resolve(url, reply.headers["location"])
-            if urlsplit(after).netloc != urlsplit(url).netloc:
+            if not self._is_same_origin(after, url):
                 headers = {name: value for name, value in headers.items() if name != "Authorization"}
             url = after
         raise RegistryRefusal(f"{url}: too many redirections")
@@ -211,7 +233,7 @@ async def _request(
             response = await connection.request(method, target, fields)
     except (OSError, HttpError, TimeoutError) as error:
         raise RegistryConnectionError(f"{parts.netloc}: {_why(error)}") from error
-    return RegistryResponse(response.status, response.headers, connection)
+    return RegistryResponse(response.status, response.headers, connection, url)
 
 
 def _why(error: Exception, seconds: float = STALL) -> str:

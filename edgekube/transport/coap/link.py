@@ -51,6 +51,8 @@ class ServerOffer:
     @classmethod
     def decode(cls, payload: bytes) -> "ServerOffer | None":
         """Return the offer among the links of `payload`; None if there is no well-formed one."""
+        if b"  " in payload:
+            return None  # The library takes cubic time for blanks, in which the true server goes unheard.
         try:
             links = linkformat.parse(payload.decode()).links
         except (ParseException, ValueError):

@@ -1,6 +1,5 @@
 """The board's end: asks every LAN for servers, and leaves an application. Blocking."""
 
-import asyncio
 import contextlib
 import secrets
 import select
@@ -9,7 +8,6 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 
 import aiocoap
-from aiocoap.error import Error as CoapError
 from aiocoap.numbers import ContentFormat
 
 from edgekube.transport.base import Disconnected
@@ -18,7 +16,8 @@ from edgekube.transport.coap import link
 QUESTIONS, GATHER_SECONDS = 3, 0.4
 """Multicast is not acknowledged: the question is repeated, and answers are gathered for a fixed time after each."""
 MAX_SOURCES = 4096
-APPLY_SECONDS = 8.0
+APPLY_SECONDS = (2.0, 6.0)
+"""Waited for the answer after each transmission (RFC 7252, 4.2)."""
 
 
 def find_servers(interfaces: Iterable[int]) -> dict[link.ServerOffer, str]:
@@ -43,7 +42,7 @@ def find_servers(interfaces: Iterable[int]) -> dict[link.ServerOffer, str]:
             for sock in sockets:
                 with contextlib.suppress(OSError):  # No address of that family yet.
                     sock.sendto(question.encode(), (link.GROUPS[sock.family], link.PORT))
-            for host, answer in _answers(sockets):
+            for host, answer in _answers(sockets, GATHER_SECONDS):
                 offer = link.ServerOffer.decode(answer.payload) if answer.token == question.token else None
                 if offer is not None and len(offers) < MAX_SOURCES:
                     offers[host] = offer
@@ -51,8 +50,8 @@ def find_servers(interfaces: Iterable[int]) -> dict[link.ServerOffer, str]:
     return {offers[host]: host for host in sorted(offers, reverse=True)}
 
 
-def _answers(sockets: Sequence[socket.socket]) -> Iterator[tuple[str, aiocoap.Message]]:
-    deadline = time.monotonic() + GATHER_SECONDS
+def _answers(sockets: Sequence[socket.socket], seconds: float) -> Iterator[tuple[str, aiocoap.Message]]:
+    deadline = time.monotonic() + seconds
     while (left := deadline - time.monotonic()) > 0:
         for sock in select.select(sockets, (), (), left)[0]:
             try:
@@ -66,22 +65,24 @@ def _answers(sockets: Sequence[socket.socket]) -> Iterator[tuple[str, aiocoap.Me
 
 
 def post_application(host: str, application: bytes) -> tuple[int, bytes]:
-    """Return the answer's code, written as HTTP's, and its JSON; raises Disconnected."""
-    try:
-        answer = asyncio.run(_post(host, application))
-    except (CoapError, OSError, ValueError) as error:
-        raise Disconnected(f"coap://{host}: {str(error) or 'no answer'}") from error
-    return (answer.code >> 5) * 100 + (answer.code & 31), answer.payload
+    """
+    Return the answer's code, written as HTTP's, and its JSON; raises Disconnected.
 
-
-async def _post(host: str, application: bytes) -> aiocoap.Message:
-    uri = f"coap://{host}/{'/'.join(link.JOIN_PATH)}"
+    Not by aiocoap's client, which decodes and remembers whatever anybody sends to its port.
+    """
     request = aiocoap.Message(
-        code=aiocoap.POST, uri=uri, payload=application, content_format=ContentFormat.JSON
+        code=aiocoap.POST, uri_path=link.JOIN_PATH, payload=application, content_format=ContentFormat.JSON
     )
-    context = await aiocoap.Context.create_client_context(transports=["udp6"])
+    request.mtype, request.mid, request.token = aiocoap.CON, secrets.randbits(16), secrets.token_bytes(8)
     try:
-        async with asyncio.timeout(APPLY_SECONDS):
-            return await context.request(request, handle_blockwise=False).response
-    finally:
-        await context.shutdown()
+        family, *_, address = socket.getaddrinfo(host.strip("[]"), link.PORT, flags=socket.AI_NUMERICHOST)[0]
+        with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
+            sock.connect(address)
+            for seconds in APPLY_SECONDS:
+                sock.send(request.encode())
+                for _host, answer in _answers([sock], seconds):
+                    if answer.token == request.token:
+                        return (answer.code >> 5) * 100 + (answer.code & 31), answer.payload
+    except OSError as error:
+        raise Disconnected(f"coap://{host}: {error}") from error
+    raise Disconnected(f"coap://{host}: no answer")

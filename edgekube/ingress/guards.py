@@ -1,0 +1,98 @@
+"""HAProxy's rules against strangers: fair shares of connections, and other spellings of restricted paths. Pure."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from urllib.parse import unquote_to_bytes
+
+from edgekube.ingress.plan import Route, RoutingTable, VirtualHost
+
+_SLASHES, _PARAMETERS = r"regsub('[/\\\\]+',/,g)", "regsub(';[^/]*',,g)"
+READINGS = (
+    "url_dec",
+    f"{_PARAMETERS},url_dec",
+    f"url_dec,{_PARAMETERS}",
+    f"url_dec,{_SLASHES},{_PARAMETERS}",
+)
+"""What apps make of a path: servlets drop `;parameters`, Node.js and .NET take a backslash for a slash, in any order."""
+MAX_TWINS = 6
+"""HAProxy reads 64 words of a line."""
+TABLES = ("by-address", "by-network", "requests")
+
+
+def share_rules(connections: int) -> Iterator[str]:
+    """
+    Yield the frontend's rules that keep the last quarter of `connections` for clients that have few.
+
+    Until then nobody is refused: behind a tunnel or a router all clients have one address.
+    """
+    crowded, few = connections * 3 // 4, max(2, connections // 100)
+    yield from (
+        "  tcp-request connection track-sc0 src table by-address",
+        "  tcp-request connection track-sc1 src,ipmask(32,64) table by-network if !{ src 0.0.0.0/0 }",
+        f"  tcp-request connection reject if {{ fe_conn gt {crowded} }} {{ sc0_conn_cur gt {few} }}",
+        f"  tcp-request connection reject if {{ fe_conn gt {connections * 17 // 20} }} {{ sc0_conn_cur gt 2 }}",
+        f"  tcp-request connection reject if {{ fe_conn gt {connections * 17 // 20} }} {{ sc1_conn_cur gt {few} }}",
+        # By HTTP/2 each connection has a hundred requests, each with buffers and a connection to the app.
+        "  http-request track-sc2 src table requests",
+        f"  http-request deny deny_status 429 if {{ sc2_conn_cur gt {crowded} }}",
+    )
+
+
+def share_tables(connections: int) -> Iterator[str]:
+    """Yield the sections that `share_rules` count in."""
+    for name in TABLES:
+        yield from (
+            "",
+            f"backend {name}",
+            f"  stick-table type ipv6 size {4 * connections} expire 10s store conn_cur",
+        )
+
+
+def spelling_rules(table: RoutingTable, site: VirtualHost, *, number: int) -> Iterator[str]:
+    """
+    Yield the rules that refuse other spellings of a site's restricted paths.
+
+    Apps take //admin, /%61dmin, /Admin, /admin;x and /x/../admin for /admin, to which a route for / would lead everybody.
+    """
+    restricted = [
+        route for route in site.routes if path_condition(route) and _is_restricted(table, route.backend)
+    ]
+    if not restricted:
+        return
+    here = f"if {{ var(txn.site) -m int {number} }}"
+    deny = f"  http-request deny deny_status 400 {here}"
+    yield f"{deny} !{{ path,url_dec -m found }}"
+    yield f"{deny} {{ path -m sub %00 '#' }}"
+    # Spellings that have a route of their own are meant.
+    twins = defaultdict(list)
+    for route in site.routes:
+        if condition := path_condition(route):
+            twins[route.exact, _normal_form(route)].append(f"!{condition}")
+    for reading in READINGS:
+        yield f'  http-request set-var(req.path) "path,{reading},concat(/),{_SLASHES},lower" {here}'
+        yield f"{deny} {{ var(req.path) -m sub /./ /../ }}"
+        for route in restricted:
+            form, method = _normal_form(route), "str" if route.exact else "beg"
+            others = " ".join(twins[route.exact, form][:MAX_TWINS])
+            yield f"{deny} {others} {{ var(req.path),hex -m {method} {form} }}"
+
+
+def path_condition(route: Route) -> str:
+    """Return the condition under which a request is for a route; "" if all are."""
+    if route.exact:
+        return f"{{ path -m str '{route.path}' }}"
+    if route.path == "/":
+        return ""
+    return f"{{ path,concat(/) -m beg '{route.path}/' }}"
+
+
+def _normal_form(route: Route) -> str:
+    """Return a route's path as readings end, in hex: decoded, it may hold any byte."""
+    return re.sub(rb"[/\\]+", b"/", unquote_to_bytes(route.path) + b"/").lower().hex().upper()
+
+
+def _is_restricted(table: RoutingTable, backend: str) -> bool:
+    settings = table.settings.get(backend)
+    # Without settings it leads nowhere, which is a way to close a path, too.
+    return settings is None or bool(settings.allowed or settings.denied)
