@@ -4,6 +4,10 @@ from edgekube.api.types import core_v1
 
 MEMORY_CGROUP_MISSING = "MemoryCgroupMissing"
 CLOCK_UNSYNCHRONIZED = "ClockUnsynchronized"
+KUBELET_STOPPED, LINK_FLAPPING = "KubeletStopped", "LinkFlapping"
+"""Reasons of the Ready condition."""
+SHUTTING_DOWN = "node is shutting down"
+"""In its message."""
 
 
 def lacks_memory_cgroup(node: core_v1.Node) -> bool:

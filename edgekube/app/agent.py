@@ -10,7 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from edgekube.app import nameservers, nodecertificate, open_files, single_heap
+from edgekube.api.cut_off import FENCING_LABEL
+from edgekube.app import autonomy, nameservers, nodecertificate, open_files, single_heap
 from edgekube.app.broker_list import KEEP_ALIVE_SECONDS, BrokerList
 from edgekube.app.child_process import keep_module_running
 from edgekube.app.joining import ServerSearch, ensure_member, leave_if_copied, stop_when_refused
@@ -38,6 +39,7 @@ from edgekube.node.hardware import HardwareMonitor
 from edgekube.node.kubelet import Kubelet
 from edgekube.node.link.link import NodeLink
 from edgekube.node.node_address import AddressPreference
+from edgekube.node.offline.guard_process import fencing_kind
 from edgekube.node.shutdown import MARKER, is_machine_shutting_down
 from edgekube.node.system_pods import DNS
 from edgekube.node.time_sync import TimeSync
@@ -153,7 +155,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         cache=link.cache, reporter=link, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=paths.podman),
         config=config,
     )  # fmt: skip
-    link.serve_streams(kubelet.stream_handler)
+    autonomy.connect(link, kubelet, transport=transport, name=name)
     dns = DnsServer(
         link.cache,
         addresses=own,
@@ -269,10 +271,16 @@ def _kubelet(
     options: AgentOptions, facts: ClusterFacts, name: str, node_ips: tuple[str, str]
 ) -> KubeletConfig:
     node = options.node
-    return KubeletConfig(
+    config = KubeletConfig(
         node_name=name, node_ip=node_ips[0], other_ip=node_ips[1], data_dir=options.data_dir, cluster_dns=(facts.cluster_dns,),
         cluster_domain=facts.cluster_domain, cgroup_root=options.cgroup_root, service_cidr=facts.service_cidr,
         run_dir=options.run_dir, max_pods=node.max_pods, kube_reserved=node.kube_reserved,
         system_reserved=node.system_reserved, eviction=node.eviction, image_gc=node.image_gc, manifests=node.manifests,
         **node.kubelet,
     )  # fmt: skip
+    # The guard finds pods by their cgroups.
+    return (
+        replace(config, labels={**config.labels, FENCING_LABEL: fencing_kind()})
+        if config.cgroup_root
+        else config
+    )

@@ -37,6 +37,12 @@ CALM = 30.0
 """Seconds the broker must live for the back-off to start afresh."""
 MAX_LOG_BYTES, LOG_CHECK_SECONDS = 1 << 20, 60.0
 START_TIMEOUT = 15.0
+METERED_QUIET_SECONDS = 46.0
+"""
+A connection that sends nothing for so long is a metered board's, and is spared TCP's probes (1.5 MB a day).
+
+Other boards ask for an MQTT keep-alive of 30 s at most; mosquitto does not tell whose a socket is.
+"""
 PROBE = 0.05
 """Seconds between two looks whether it accepts."""
 
@@ -256,7 +262,7 @@ class Broker:
             raise BrokerFailed(f"{self._options.program} is not installed: apt install mosquitto") from error
 
     async def _watch(self) -> None:
-        """Set `up` as soon as a connection is accepted."""
+        """Set `up` as soon as a connection is accepted, then look after the connections."""
         host = self._options.bind or "127.0.0.1"
         deadline = asyncio.get_running_loop().time() + START_TIMEOUT
         while True:
@@ -271,7 +277,21 @@ class Broker:
             writer.close()
             self._enable_keepalive()
             self.up.set()
-            return
+            await self._review_connections()
+
+    async def _review_connections(self) -> None:
+        options = self._options
+        wait = float(tcp_keepalive.PROBING_SECONDS)
+        while True:
+            await asyncio.sleep(wait)
+            with suppress(OSError):  # Told by `_enable_keepalive`.
+                wait = await asyncio.to_thread(
+                    tcp_keepalive.review_in_child,
+                    self.pid,
+                    options.port,
+                    silence_seconds=options.silence_seconds,
+                    quiet_seconds=METERED_QUIET_SECONDS,
+                )
 
     def _enable_keepalive(self) -> None:
         options = self._options

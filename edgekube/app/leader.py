@@ -52,7 +52,11 @@ class Leader:
         controllers = build_controllers(
             manager,
             informers,
-            replace(controller_options(options, secret, api.scheme), is_connected=hub.is_connected),
+            replace(
+                controller_options(options, secret, api.scheme),
+                is_connected=hub.is_connected,
+                pod_lease_age=hub.pod_leases.age,
+            ),
         )
         self._queues = [*(part for part in controllers if isinstance(part, Controller)), *hub.controllers]
         self._health = LeaderTasks(informers)

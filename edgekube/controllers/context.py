@@ -54,6 +54,8 @@ class ControllerOptions:
     """Returns seconds that only grow: what durations are counted by, for a board's clock is set while it runs."""
     is_connected: Callable[[str], bool] = field(default=lambda _node: False)
     """Tells whether a node has a connection: it lives then, however late its Lease is renewed."""
+    pod_lease_age: Callable[[str], float] = field(default=lambda _node: 0.0)
+    """Returns the seconds since a lease of any pod on a node was last renewed (`when-cut-off: stop`)."""
     scheme: Scheme = field(default_factory=Scheme)
 
 

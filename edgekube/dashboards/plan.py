@@ -9,6 +9,7 @@ from edgekube.api import quantity
 from edgekube.api.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, SERIAL_ANNOTATION
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
 from edgekube.api.labels import BOARD_MODEL
+from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.clock import parse_time
 from edgekube.dashboards.remedies import CONDITIONS, OTHER_CONDITION, STATES, describe
@@ -63,8 +64,10 @@ def status_of(node: core_v1.Node) -> tuple[BoardStatus, str]:
     if ready is None or ready.reason == "NodeStatusNeverUpdated":
         return "Joining", node.metadata.creation_timestamp
     since = ready.last_transition_time or node.metadata.creation_timestamp
-    if ready.status == "False":
-        return "Stopped" if ready.reason == "KubeletStopped" else "NotReady", since
+    if ready.reason == KUBELET_STOPPED:
+        return "Stopped", since
+    if ready.status == "False" or ready.reason == LINK_FLAPPING:
+        return "NotReady", since
     return "Ready" if ready.status == "True" else "Offline", since
 
 

@@ -31,6 +31,7 @@ from edgekube.hub.metrics import MetricsWriter
 from edgekube.hub.mirror_pods import MirrorPodWriter
 from edgekube.hub.node_clients import NodeClients
 from edgekube.hub.node_reports import RECONNECT_GRACE_SECONDS, NodeReportWriter
+from edgekube.hub.pod_leases import PodLeases
 from edgekube.hub.pod_reports import PodReportWriter
 from edgekube.hub.requests import NodeRequestRouter
 from edgekube.hub.server_time import TimeHandler
@@ -44,6 +45,7 @@ from edgekube.transport.stats_delta import apply_delta
 from edgekube.transport.topics import Topics, node_of
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
+    POD_LEASE_REQUEST,
     TIME_REQUEST,
     TOKEN_REQUEST,
     Ack,
@@ -109,9 +111,11 @@ class Hub:
         self._volume_reports = VolumeReportWriter(client, informers, self._mark_written)
         self._mirror_pods = MirrorPodWriter(clients, informers, self._mark_written)
         self._leases = NodeLeases(clients, informers, clock=clock)
+        self.pod_leases = PodLeases(informers)
         self._requests = NodeRequestRouter(
             {
                 TOKEN_REQUEST: TokenHandler(clients).handle,
+                POD_LEASE_REQUEST: self.pod_leases.handle,
                 CERTIFICATE_REQUEST: CertificateHandler(sign_certificate, informers).handle,
                 **({TIME_REQUEST: TimeHandler(system_clock).handle} if system_clock else {}),
             }

@@ -1,11 +1,13 @@
 """Writes the Node objects that agents report, and their Ready condition while an agent is away. Keys are node names."""
 
+import asyncio
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, SHUTTING_DOWN
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.api.validation.resources import is_extended
@@ -14,6 +16,7 @@ from edgekube.control.clock import Clock, format_time
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
+from edgekube.hub.flap_damping import HOLD_SECONDS
 from edgekube.hub.mark_written import MarkWritten
 from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
 from edgekube.hub.node_view import to_json_tree
@@ -29,7 +32,13 @@ COMPARE_SECONDS = 300.0
 """A Node is compared with its last report again after this time: agents hardly repeat what has not changed."""
 NODE_CONDITIONS = ("Ready", "MemoryPressure", "DiskPressure", "PIDPressure")
 UNKNOWN = ("Unknown", "NodeStatusUnknown", "Kubelet stopped posting node status.")
-STOPPED = ("False", "KubeletStopped", "the node's agent was stopped")
+STOPPED = ("False", KUBELET_STOPPED, "the node's agent was stopped")
+SHUT_DOWN = ("False", KUBELET_STOPPED, "the node was shut down")
+FLAPPING = (
+    "Unknown",
+    LINK_FLAPPING,
+    f"the node's link keeps breaking; it is Ready once that holds for {HOLD_SECONDS:.0f}s",
+)
 
 
 @dataclass(slots=True)
@@ -88,12 +97,15 @@ class NodeReportWriter:
         node = self._nodes.get(Key("", name))
         if session is None:
             return None
+        epoch, now = session.receiver.epoch, asyncio.get_running_loop().time()
         if session.connectivity is not NodeConnectivity.CONNECTED:
-            if node is not None:
-                await self._mark_disconnected(
-                    node, UNKNOWN if session.connectivity is NodeConnectivity.LOST else STOPPED
-                )
-            return None
+            session.flaps.lost(epoch, now)
+            if node is not None and not session.flaps.is_damped(now):
+                await self._mark_disconnected(node, _absence(session.connectivity, report))
+            return HOLD_SECONDS if session.flaps.is_damped(now) else None
+        if node is not None and (hold := session.flaps.hold(epoch, now)):
+            await self._mark_disconnected(node, FLAPPING)
+            return max(hold, 1.0)
         if report is None:
             return None
         seqs = tuple(report.seqs)
@@ -141,6 +153,13 @@ class NodeReportWriter:
         )
         if conditions is not None:
             await _patch_status(self._writer, node, {"conditions": conditions})
+
+
+def _absence(connectivity: NodeConnectivity, report: _PendingReport | None) -> tuple[str, str, str]:
+    """Return why a node is away. A machine that shuts down may lose its network before the goodbye."""
+    if report is not None and any(SHUTTING_DOWN in each.message for each in report.node.status.conditions):
+        return SHUT_DOWN
+    return UNKNOWN if connectivity is NodeConnectivity.LOST else STOPPED
 
 
 async def _patch_status(
@@ -231,7 +250,9 @@ def disconnected_conditions(
         kind = condition["type"]
         # Stopped is known of Ready only; the rest is then as unknown as of a lost node.
         new = (status, reason, message) if kind == "Ready" else UNKNOWN
-        if kind not in NODE_CONDITIONS or condition.get("status") == new[0]:
+        if kind not in NODE_CONDITIONS or (
+            condition.get("reason") == new[1] and condition.get("status") in {new[0], "Unknown"}
+        ):
             found.append(dict(condition))
             continue
         changed = True

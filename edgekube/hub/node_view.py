@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.cut_off import CUT_OFF
 from edgekube.api.devices import INVENTORY_ANNOTATION
 from edgekube.api.resource import Object
 from edgekube.api.types import core_v1, meta_v1, networking_v1, resource_v1
@@ -36,7 +37,7 @@ def _pod(pod: core_v1.Pod) -> core_v1.Pod:
     foreign = tuple(
         core_v1.PodCondition(type=c.type, status=c.status)
         for c in status.conditions
-        if c.type not in KUBELET_CONDITIONS
+        if c.type not in KUBELET_CONDITIONS and c.type != CUT_OFF
     )
     phase = status.phase if status.phase in FINAL_PHASES else ""
     return replace(pod, status=core_v1.PodStatus(phase=phase, conditions=foreign))

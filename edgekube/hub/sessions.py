@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from edgekube.hub.duplicates import DuplicateDetector
+from edgekube.hub.flap_damping import FlapDamper
 from edgekube.hub.object_refs import ObjectRef
 from edgekube.transport.sequence import SequenceReceiver, SequenceSender
 from edgekube.transport.wire import MessageKind
@@ -27,6 +28,7 @@ class NodeSession:
     sender: SequenceSender
     receiver: SequenceReceiver = field(default_factory=SequenceReceiver)
     agents: DuplicateDetector = field(default_factory=DuplicateDetector)
+    flaps: FlapDamper = field(default_factory=FlapDamper)
     connectivity: NodeConnectivity = NodeConnectivity.CONNECTED
     has_reported: bool = True
     """Whether it said anything since our own connection came up."""

@@ -10,6 +10,7 @@ import ctypes
 import errno
 import os
 import socket
+import struct
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +18,9 @@ SYS_PIDFD_GETFD = 438
 """The same on ARM and x86; glibc has a function for it from 2.36 on only."""
 PROBING_SECONDS = 6
 """A probe a second is sent for so long before a connection is given up: a shorter outage ends none."""
+TCP_INFO = struct.Struct("BxBB48xII")
+"""Of struct tcp_info: state, retransmits, probes, and the milliseconds since data and an ACK were received."""
+ESTABLISHED = 1
 
 
 def socket_options(silence_seconds: int) -> tuple[tuple[int, int, int], ...]:
@@ -35,11 +39,42 @@ def enable_in_child(pid: int, port: int, *, silence_seconds: int) -> None:
 
     For programs without such a setting. Raises OSError: pidfd_getfd(2) needs Linux 5.6, and may be forbidden.
     """
+    for sock in _sockets_at(pid, port):
+        for option in socket_options(silence_seconds):
+            sock.setsockopt(*option)
+
+
+def review_in_child(pid: int, port: int, *, silence_seconds: int, quiet_seconds: float) -> float:
+    """
+    Review the connections that `enable_in_child` covers; return the seconds until the next review. Raises OSError.
+
+    One that is silent is ended: the kernel would count anew from any data sent into the silence. One whose peer
+    answers but has sent no data for `quiet_seconds` is probed no more, and left to the program's own time-out.
+    """
+    wait = float(PROBING_SECONDS)
+    for sock in _sockets_at(pid, port):
+        state, retransmits, probes, data_ms, ack_ms = TCP_INFO.unpack(
+            sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
+        )
+        if state != ESTABLISHED or not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
+            continue
+        left, is_unanswered = silence_seconds - min(data_ms, ack_ms) / 1000, retransmits or probes
+        if is_unanswered and left <= 0:
+            with contextlib.suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+        elif not is_unanswered and data_ms / 1000 >= quiet_seconds:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 0)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+        else:
+            wait = min(wait, left)
+    return max(wait, 1.0)
+
+
+def _sockets_at(pid: int, port: int) -> Iterator[socket.socket]:
     for sock in _sockets_of(pid):
         is_tcp = sock.family in {socket.AF_INET, socket.AF_INET6} and sock.type == socket.SOCK_STREAM
         if is_tcp and sock.getsockname()[1] == port:
-            for option in socket_options(silence_seconds):
-                sock.setsockopt(*option)
+            yield sock
 
 
 def _sockets_of(pid: int) -> Iterator[socket.socket]:

@@ -12,10 +12,11 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
-from edgekube.api.resource import Object
+from edgekube.api.resource import Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.board.base import Board
 from edgekube.control.cluster_cache import ClusterCache
+from edgekube.control.cut_off import stops_when_cut_off
 from edgekube.control.recorded_times import RecordedTimes
 from edgekube.control.reporter import Reporter
 from edgekube.lib.aio import Loop, keep_running
@@ -32,6 +33,8 @@ from edgekube.node.image_gc import ImageGc
 from edgekube.node.kubelet_context import HardwareStatus, KubeletContext
 from edgekube.node.log.files import Rotation
 from edgekube.node.node_images import NodeImages
+from edgekube.node.offline.boot_order import hold_for_boot, start_in_order
+from edgekube.node.offline.fencing import FencePorts, PodFence
 from edgekube.node.orphans import OrphanCleaner
 from edgekube.node.plugins.manager import PluginManager
 from edgekube.node.pod.allocation import Allocations
@@ -113,6 +116,11 @@ class Kubelet:
         self._stats = StatsLoop(self._context, board)
         self._orphans = OrphanCleaner(self._context, self._known)
         self._streams = StreamServer(self._context)
+        self._fence: PodFence | None = None
+
+    def enable_fencing(self, ports: FencePorts) -> None:
+        """Honour `when-cut-off: stop`; call before `run`."""
+        self._fence = PodFence(self._context, ports)
 
     @property
     def stream_handler(self) -> StreamHandler:
@@ -157,6 +165,7 @@ class Kubelet:
             self._group = group
             group.create_task(self._static.run(), name="static-pods")
             self._cache.pods.subscribe(self._bound_changed)
+            group.create_task(start_in_order(hold_for_boot(host, self._workers.values())), name="boot-order")
             self._cache.config_maps.subscribe(self._config_map_changed)
             self._cache.resource_claims.subscribe(lambda _old, _new: self._plugins_changed())
             self._cache.secrets.subscribe(self._secret_changed)
@@ -190,6 +199,7 @@ class Kubelet:
             "eviction": self._evictor.run,
             "image-gc": self._collector.run,
             "dead-containers": self._dead.run,
+            **({"fence": self._fence.run} if self._fence else {}),
         }
 
     async def shut_down(self, *, grace: float, critical: float) -> None:
@@ -244,6 +254,8 @@ class Kubelet:
             worker.update(new)
         elif self._group is not None:
             worker = self._workers[new.metadata.uid] = PodWorker(self._context, new)
+            if self._fence and stops_when_cut_off(new) and new is not self._static.get(key_of(new)):
+                self._fence.add(worker)
             work = self._work(worker, late=not self._gate.admit(worker))
             self._group.create_task(work, name=f"pod-{new.metadata.name}")
 

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from edgekube.api.node_conditions import SHUTTING_DOWN
 from edgekube.api.types import core_v1
 from edgekube.node.eviction.manager import EvictablePod
 from edgekube.node.eviction.rank import is_critical
@@ -32,7 +33,7 @@ TERMINATED, MESSAGE = "Terminated", "Pod was terminated in response to imminent 
 REFUSED = TerminationReason(
     reason="NodeShutdown", message="Pod was rejected: Pod was rejected as the node is shutting down."
 )
-READY = "node is shutting down"
+READY = SHUTTING_DOWN
 """What the Ready condition says meanwhile."""
 MARKER = "shutdown"
 ASK = 2.0

@@ -49,6 +49,8 @@ NO_DELAY = (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 TIMEOUT_SECONDS = 10.0
 STABLE_SECONDS = 30.0
 """Seconds a connection must last for the back-off to start afresh."""
+METERED_KEEP_ALIVE_SECONDS, METERED_SILENCE_SECONDS = 74, 110
+"""The broker misses such a client after one and a half of the first: within two minutes."""
 DEFAULT_PORTS = {"mqtts": 8883, "mqtt": 1883}
 
 Handler = Callable[[Message], None]
@@ -65,6 +67,7 @@ class MqttTransport:
         self._options = options
         self.keep_alive_seconds = options.keep_alive_seconds
         """Of the next connection."""
+        self._is_metered = False
         self._addresses = [_parse_broker_url(url) for url in options.brokers]
         self._filters: dict[str, list[Handler]] = {}
         self._state_handlers: list[Callable[[ConnectionState], None]] = []
@@ -137,6 +140,12 @@ class MqttTransport:
         self._addresses = [_parse_broker_url(url) for url in brokers]
         self._backoff.forget("connect")
 
+    def set_metered(self, *, metered: bool) -> None:
+        """Spend few bytes on signs of life, or the usual again; a change costs the connection."""
+        if metered != self._is_metered:
+            self._is_metered = metered
+            self.reconnect()
+
     def reconnect(self) -> None:
         """Connect anew at once."""
         self._reconnect_requested.set()
@@ -198,14 +207,16 @@ class MqttTransport:
         properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]  # paho has no types here
         properties.MaximumPacketSize = MAX_PACKET_BYTES
         will = self._options.will
+        keep_alive = METERED_KEEP_ALIVE_SECONDS if self._is_metered else self.keep_alive_seconds
+        silence = METERED_SILENCE_SECONDS if self._is_metered else self._options.silence_seconds
         client = MqttClient(
             host, port, identifier=self._options.client_id, protocol=aiomqtt.ProtocolVersion(MQTTv5),
-            clean_start=MQTT_CLEAN_START_FIRST_ONLY, properties=properties, keepalive=self.keep_alive_seconds,
+            clean_start=MQTT_CLEAN_START_FIRST_ONLY, properties=properties, keepalive=keep_alive,
             username=self._options.username or None, password=self._options.password or None,
             will=aiomqtt.Will(will.topic, will.payload, 1, will.retain) if will else None,
             tls_context=self._tls() if scheme == "mqtts" else None, timeout=TIMEOUT_SECONDS, queue_type=Inbox,
             max_inflight_messages=MAX_IN_FLIGHT, max_concurrent_outgoing_calls=MAX_PENDING_PUBLISHES,
-            socket_options=(NO_DELAY, *tcp_keepalive.socket_options(self._options.silence_seconds)),
+            socket_options=(NO_DELAY, *tcp_keepalive.socket_options(silence)),
         )  # fmt: skip
         client.pending_calls_threshold = MAX_PENDING_PUBLISHES
         return client

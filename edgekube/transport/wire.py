@@ -231,6 +231,10 @@ CERTIFICATE_REQUEST = "certificate"
 """Subject of a REQUEST with a PEM certificate request (PKCS#10) of the node's key; answered with the PEM certificate."""
 
 
+POD_LEASE_REQUEST = "lease"
+"""Subject of a REQUEST without a body; answered with the uids of the node's `when-cut-off: stop` pods that may run."""
+
+
 TIME_REQUEST = "time"
 """Subject of a REQUEST without a body; answered with a ServerTime."""
 

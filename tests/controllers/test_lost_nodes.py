@@ -217,14 +217,18 @@ async def test_stopping_the_only_ready_node_drives_nobody_out(lab):
     assert await lab.taints("n1") == {(NOT_READY, NO_SCHEDULE)}
 
 
-async def test_pods_of_a_lost_node_go_when_their_patience_is_over(lab):
+async def test_a_jobs_pods_on_a_lost_node_go_when_their_patience_is_over(lab):
     await lab.client.create(
         core.SERVICE_ACCOUNTS,
         core_v1.ServiceAccount(metadata=meta_v1.ObjectMeta(name="default", namespace="default")),
     )
     spec = core_v1.PodSpec(node_name="n2", containers=(core_v1.Container(name="c", image="web:1"),))
+    job = meta_v1.OwnerReference(api_version="batch/v1", kind="Job", name="j", uid="j", controller=True)
     made = await lab.client.create(
-        core.PODS, core_v1.Pod(metadata=meta_v1.ObjectMeta(name="p", namespace="default"), spec=spec)
+        core.PODS,
+        core_v1.Pod(
+            metadata=meta_v1.ObjectMeta(name="p", namespace="default", owner_references=(job,)), spec=spec
+        ),
     )
     assert {t.toleration_seconds for t in made.spec.tolerations} == {300}
     await lab.look()

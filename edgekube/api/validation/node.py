@@ -4,6 +4,7 @@ from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.validation import names
+from edgekube.api.validation.edge_annotations import budgets
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors
 
 Tree = dict[str, Any]
@@ -21,6 +22,7 @@ def node(tree: Tree, errors: FieldErrors) -> None:
 
 def status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
     """Check a Node's status: with one that `node` refuses, nobody could cordon or taint it."""
+    budgets(tree, errors)
     for part in ("capacity", "allocatable"):
         for name, amount in tree.get("status", {}).get(part, {}).items():
             if quantity.parse(amount) < 0:

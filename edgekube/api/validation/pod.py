@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from edgekube.api.validation.edge_annotations import when_cut_off
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.pod_extras import apparmor_annotations
 from edgekube.api.validation.pod_spec import pod_spec
@@ -14,6 +15,7 @@ def pod(tree: dict[str, Any], errors: FieldErrors) -> None:
     spec = tree.get("spec", {})
     annotations = tree.get("metadata", {}).get("annotations", {})
     apparmor_annotations(annotations, spec, "metadata.annotations", errors=errors)
+    when_cut_off(annotations, "metadata.annotations", errors)
     mirror = annotations.get(MIRROR)
     if mirror is not None and not spec.get("nodeName"):
         why = "must set spec.nodeName if mirror pod annotation is set"

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from edgekube.api.validation.edge_annotations import when_cut_off_update
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.pod_spec import pod_spec
 
@@ -20,6 +21,7 @@ def pod(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     spec, before = tree.get("spec", {}), old.get("spec", {})
     if not _same_containers(spec, before, errors):
         return
+    when_cut_off_update(tree, old, errors)
     _deadline(spec, before, errors)
     _tolerations(spec, before, errors)
     _gates(spec, before, errors)

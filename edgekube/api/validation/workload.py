@@ -3,6 +3,7 @@
 from typing import Any
 
 from edgekube.api.validation import metadata, pod_spec
+from edgekube.api.validation.edge_annotations import when_cut_off
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector, matches
 from edgekube.api.validation.pod_extras import apparmor_annotations
@@ -43,6 +44,7 @@ def pod_template(template: Tree, path: str, errors: FieldErrors) -> None:
     metadata.labels(meta.get("labels", {}), f"{path}.metadata.labels", errors)
     notes, where = meta.get("annotations", {}), f"{path}.metadata.annotations"
     metadata.annotations(notes, where, errors)
+    when_cut_off(notes, where, errors)
     apparmor_annotations(notes, template.get("spec", {}), where, errors=errors)
     pod_spec.pod_spec(template.get("spec", {}), f"{path}.spec", errors)
     if template.get("spec", {}).get("ephemeralContainers"):

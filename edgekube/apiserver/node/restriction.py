@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
+from edgekube.api import budgets
 from edgekube.api.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.node_labels import forbidden_labels
@@ -214,9 +215,10 @@ def _node(attributes: Attributes, node: str) -> None:
     )
     if any(notes.get(name) != noted.get(name) for name in ANNOTATIONS):
         raise attributes.forbid(f'node "{node}" is not allowed to say which board it is')
-    if notes.get(LINK_ANNOTATION) != noted.get(LINK_ANNOTATION):
-        # It would hide that it is being carried away.
-        raise attributes.forbid(f'node "{node}" is not allowed to modify the annotation {LINK_ANNOTATION}')
+    # By the first it would hide that it is being carried away.
+    for note in (LINK_ANNOTATION, *budgets.PARSERS):
+        if notes.get(note) != noted.get(note):
+            raise attributes.forbid(f'node "{node}" is not allowed to modify the annotation {note}')
     if old is not None:
         _node_update(attributes, node, old=old)
 

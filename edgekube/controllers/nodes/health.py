@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.api.node_conditions import KUBELET_STOPPED
 from edgekube.api.types import core_v1
 from edgekube.control.clock import format_time
 from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, UNREACHABLE, UNSCHEDULABLE
@@ -57,6 +58,11 @@ def is_node_ready(node: core_v1.Node) -> bool:
     return _ready(node.status.conditions) == "True"
 
 
+def is_node_silent(node: core_v1.Node) -> bool:
+    """Tell whether the node's Ready condition is Unknown."""
+    return _ready(node.status.conditions) == "Unknown"
+
+
 def _ready(conditions: Iterable[core_v1.NodeCondition]) -> str:
     return next((c.status for c in conditions if c.type == "Ready"), "")
 
@@ -71,6 +77,9 @@ def _unknown_conditions(node: core_v1.Node, now: float) -> tuple[core_v1.NodeCon
                 message="Kubelet never posted node status.", last_transition_time=format_time(now),
                 last_heartbeat_time=node.metadata.creation_timestamp,
             )  # fmt: skip
+        elif before.reason == KUBELET_STOPPED:
+            # It said goodbye: why and since when stay known.
+            known[kind] = msgspec.structs.replace(before, status="Unknown")
         elif before.status != "Unknown":
             known[kind] = msgspec.structs.replace(
                 before, status="Unknown", reason="NodeStatusUnknown",

@@ -6,8 +6,10 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.api.cut_off import REPLACEABLE, RETURNED, RETURNING
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.control.clock import ParseTime, format_time, parse_time
+from edgekube.control.cut_off import cut_off_reason
 from edgekube.control.selectors import has_labels
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.pod_creation import BURST, creatable
@@ -37,6 +39,14 @@ def plan(
 ) -> Plan:
     """Plan for a ReplicaSet with `pods`; `related`, all pods of its owner, keep nodes evenly used on scale-down."""
     running = [pod for pod in pods if is_active(pod)]
+    # Pods on boards that are away get a copy, unless that would be bound to the same board.
+    away = (
+        []
+        if replica_set.spec.template.spec.node_name
+        else [pod for pod in running if cut_off_reason(pod) == REPLACEABLE]
+    )
+    if away:
+        running = [pod for pod in running if cut_off_reason(pod) != REPLACEABLE]
     missing = desired_replicas(replica_set) - len(running)
     doomed: tuple[core_v1.Pod, ...] = ()
     if replica_set.metadata.deletion_timestamp:
@@ -44,9 +54,22 @@ def plan(
     elif missing < 0:
         pods_by_node = Counter(pod.spec.node_name for pod in related if is_active(pod))
         ranked = sorted(running, key=lambda pod: _rank(pod, pods_by_node[pod.spec.node_name]))
-        doomed = tuple(ranked[: min(-missing, BURST)])
+        doomed = _without_needed_copies(ranked, min(-missing, BURST))
+    elif away:
+        oldest_first = sorted(away, key=lambda pod: (pod.metadata.creation_timestamp, pod.metadata.name))
+        doomed = tuple(oldest_first[desired_replicas(replica_set) :][:BURST])
     status, again = _status(replica_set, running, now, parse=parse)
     return Plan(creatable(missing, running), doomed, status, again)
+
+
+def _without_needed_copies(ranked: Sequence[core_v1.Pod], surplus: int) -> tuple[core_v1.Pod, ...]:
+    """Return the first `surplus` pods, but for a ready copy of each pod that is back and may not be ready itself."""
+    unsure = sum(cut_off_reason(pod) == RETURNING for pod in ranked[surplus:])
+    return tuple(
+        pod
+        for index, pod in enumerate(ranked[:surplus])
+        if index < surplus - unsure or ready_since(pod) is None
+    )
 
 
 def desired_replicas(replica_set: apps_v1.ReplicaSet) -> int:
@@ -127,6 +150,7 @@ def _rank(pod: core_v1.Pod, pods_on_node: int) -> tuple[float, ...]:
     except ValueError:
         cost = 0
     return (
+        cut_off_reason(pod) in {RETURNING, RETURNED},
         bool(pod.spec.node_name),
         _PHASES.get(pod.status.phase, 0),
         since is not None,

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable
 from pathlib import Path
 
 import msgspec
@@ -23,7 +23,7 @@ from edgekube.lib.decoding import MalformedData, decode_msgpack
 from edgekube.node.link.event_rate_limit import EventRateLimit
 from edgekube.node.link.inbound import Inbound
 from edgekube.node.link.outbox import Outbox
-from edgekube.node.link.requests import Requests
+from edgekube.node.link.requests import Requests, UnknownSubject
 from edgekube.node.link.tokens import Tokens
 from edgekube.transport.base import ConnectionState, Disconnected, Message, StreamHandler, Transport
 from edgekube.transport.sequence import MessageDispatcher, SequenceSender
@@ -32,6 +32,7 @@ from edgekube.transport.streams import StreamServer
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
+    POD_LEASE_REQUEST,
     TIME_REQUEST,
     Ack,
     DuplicateAgent,
@@ -204,6 +205,15 @@ class NodeLink:
             return decode_msgpack(await self._requests.request(TIME_REQUEST, b""), ServerTime)
         except MalformedData as error:
             raise Disconnected(f"the server's time is malformed: {error}") from error
+
+    async def renew_pod_leases(self) -> Collection[str]:
+        """Return the uids of the pods with `when-cut-off: stop` that may run on; raises Disconnected."""
+        try:
+            return decode_msgpack(await self._requests.request(POD_LEASE_REQUEST, b""), frozenset[str])
+        except UnknownSubject:
+            return [pod.metadata.uid for pod in self.cache.pods]  # An older server, which did answer.
+        except MalformedData as error:
+            raise Disconnected(f"the pods' leases are malformed: {error}") from error
 
     # --- Sending
 

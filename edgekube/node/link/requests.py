@@ -10,6 +10,10 @@ TIMEOUT = 10.0
 """Seconds to wait for the hub's answer."""
 
 
+class UnknownSubject(Disconnected):
+    """The hub is older than this kind of request."""
+
+
 class Requests:
     """Pending requests; `send` publishes a request and raises Disconnected."""
 
@@ -33,7 +37,8 @@ class Requests:
         finally:
             del self._waiting[number]
         if reply.error:
-            raise Disconnected(f"no {subject}: {reply.error}")
+            kind = UnknownSubject if reply.error.startswith("unknown subject") else Disconnected
+            raise kind(f"no {subject}: {reply.error}")
         return reply.body
 
     def answer(self, reply: Reply) -> None:

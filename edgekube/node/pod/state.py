@@ -64,7 +64,7 @@ class WorkerState:
     """The pod is not in the cluster cache any more."""
     termination: TerminationReason | None = None
     shutdown_grace: float | None = None
-    """Seconds its containers have to stop as the machine shuts down; the pod goes on after the next boot."""
+    """Seconds its containers have to stop while it is suspended, as when the machine shuts down."""
     attachment: Attachment | None = None
     detached: bool = False
     volumes_ready: bool = False

@@ -53,6 +53,8 @@ class PodWorker:
         self.pod = pod
         self.finished = False
         self.memory = WorkerState()
+        self.holds: dict[str, float] = {}
+        """Grace periods, by who suspended the pod."""
         self._context = context
         self._steps = PodExecutor(context, self.memory)
         self._wake = asyncio.Event()
@@ -143,11 +145,29 @@ class PodWorker:
         infos = self._context.containers.of_pod(self.pod.metadata.uid)
         return any(info.phase is ContainerPhase.RUNNING for info in infos)
 
-    def suspend(self, grace: float) -> None:
-        """Stop the containers within `grace` seconds, and start none; the next agent goes on with the pod."""
-        self.memory.shutdown_grace = grace
+    def suspend(self, grace: float, *, holder: str = "shutdown") -> None:
+        """Stop the containers within `grace` seconds, and start none until `holder` resumes the pod, or the next agent."""
+        self.holds[holder] = grace
+        self.memory.shutdown_grace = min(self.holds.values())
         self._ending.set()
         self.wake()
+
+    def resume(self, holder: str) -> None:
+        """Go on, unless the pod is suspended for others, too; harmless if it was not."""
+        memory = self.memory
+        if self.holds.pop(holder, None) is None or self.holds:
+            return
+        memory.shutdown_grace = None
+        memory.restarts.clear()
+        if not (memory.removed or memory.termination or self.pod.metadata.deletion_timestamp):
+            self._ending.clear()
+        self.wake()
+
+    @property
+    def ready(self) -> bool:
+        """Whether its Ready condition is True."""
+        conditions = self.memory.status.conditions if self.memory.status else ()
+        return any((each.type, each.status) == ("Ready", "True") for each in conditions)
 
     def sources_changed(self) -> None:
         """A ConfigMap or Secret the pod uses changed."""

@@ -87,14 +87,15 @@ def test_a_power_cut(cluster):
     assert waiting["metadata"]["uid"] == first, (
         "nobody knows whether it still runs: there must be no second one"
     )
-    assert "deletionTimestamp" in waiting["metadata"]
+    eventually(lambda: not ready(pods(cluster, "db")["db-0"]), "it counts as cut off")
 
     cluster.lab.start_node(victim)
 
     def back():
         pod = pods(cluster, "db").get("db-0")
-        return pod is not None and pod["metadata"]["uid"] != first and ready(pod)
+        restarted = pod["status"]["containerStatuses"][0]["restartCount"]
+        return pod["metadata"]["uid"] == first and restarted and ready(pod)
 
-    eventually(back, "the StatefulSet's pod is replaced on its node", seconds=100)
+    eventually(back, "the StatefulSet's pod goes on", seconds=100)
     assert cluster.kubectl("exec", "db-0", "--", "cat", "/data/who").split() == ["db-0", "db-0"]
-    eventually(lambda: len(pods(cluster, "web")) == 2, "the lost pods of the Deployment are cleared away")
+    eventually(lambda: len(pods(cluster, "web")) == 2, "the copies of the Deployment's pods are cleared away")

@@ -1,0 +1,13 @@
+"""What a pod does while its board cannot reach the server: the names that server and agent share."""
+
+WHEN_CUT_OFF = "edgekube.io/when-cut-off"
+"""Annotation of a pod: RUN (the default) or STOP."""
+RUN, STOP = "run", "stop"
+FENCING_LABEL = "edgekube.io/fencing"
+"""Label of a Node whose agent honours STOP. `watchdog`: systemd resets the board if that fails; else `process`."""
+CUT_OFF = "edgekube.io/CutOff"
+"""Condition of a pod that was left on its board beyond its tolerationSeconds; one of the reasons below."""
+REPLACEABLE, PINNED = "Replaceable", "Pinned"
+"""The board is away; another copy could run elsewhere, or could not."""
+RETURNING, RETURNED = "Returning", "Returned"
+"""The board is back; the pod has yet to show that it is ready, or has."""

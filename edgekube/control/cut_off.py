@@ -1,0 +1,34 @@
+"""Questions about pods whose board is, or may be, cut off from the server. Pure."""
+
+from edgekube.api.cut_off import CUT_OFF, STOP, WHEN_CUT_OFF
+from edgekube.api.types import core_v1
+from edgekube.control.taints import NO_EXECUTE, NOT_READY, UNREACHABLE, tolerates
+
+ABSENCE_TAINTS = (UNREACHABLE, NOT_READY)
+MIN_LEASE_SECONDS, DEFAULT_LEASE_SECONDS, MAX_LEASE_SECONDS = 10, 300, 365 * 86400
+
+
+def stops_when_cut_off(pod: core_v1.Pod) -> bool:
+    """Tell whether a pod may only run while the server renews its lease."""
+    return pod.metadata.annotations.get(WHEN_CUT_OFF) == STOP
+
+
+def lease_seconds(pod: core_v1.Pod) -> float:
+    """Return how long after its last renewal such a pod has certainly ended: its shortest tolerationSeconds."""
+    taints = [core_v1.Taint(key=key, effect=NO_EXECUTE) for key in ABSENCE_TAINTS]
+    limits = [
+        each.toleration_seconds
+        for each in pod.spec.tolerations
+        if each.toleration_seconds is not None and any(tolerates(each, taint) for taint in taints)
+    ]
+    return min(max(min(limits, default=DEFAULT_LEASE_SECONDS), MIN_LEASE_SECONDS), MAX_LEASE_SECONDS)
+
+
+def cut_off_reason(pod: core_v1.Pod) -> str:
+    """Return the reason of the pod's CutOff condition; "" if it has none."""
+    return next((each.reason for each in pod.status.conditions if each.type == CUT_OFF), "")
+
+
+def pinned_node(template: core_v1.PodSpec) -> str:
+    """Return the one node that pods of a template can run on; "" if it names none."""
+    return template.node_name or template.node_selector.get("kubernetes.io/hostname", "")

@@ -1,0 +1,1 @@
+"""What a node does by itself while it is cut off from its server."""

@@ -1,0 +1,57 @@
+"""
+Starts `fence_guard` apart from the agent.
+
+Where the agent is a service, the guard is one, too, and systemd reboots the board when it fails. The hardware watchdog
+has one user only, systemd (RuntimeWatchdogSec), and resets the board when that or the kernel hangs.
+"""
+
+import asyncio
+import fcntl
+import os
+import sys
+from pathlib import Path
+
+from edgekube.node.reboot import reboot_command
+
+AS_SERVICE = (
+    "systemd-run", "--quiet", "--collect", "--unit=edgekube-fence", "--description=edgekube guard of pods that stop when cut off",
+    "--slice=edgekube.slice", "--nice=-10", "--property=OOMScoreAdjust=-1000", "--property=WatchdogSec=15",
+    "--property=WatchdogSignal=SIGKILL", "--property=TimeoutStopSec=1", "--property=FailureAction=reboot-force",
+)  # fmt: skip
+AS_PROCESS = ("setsid", "--fork")
+START_POLLS, POLL_SECONDS = 200, 0.05
+
+
+def fencing_kind() -> str:
+    """Return the value of the Node's label."""
+    return "watchdog" if reboot_command() else "process"
+
+
+async def start_guard(folder: Path) -> None:
+    """Return when a guard watches the folder; raises OSError."""
+    if _is_guarded(folder):
+        return
+    starter, program = (
+        AS_SERVICE if reboot_command() else AS_PROCESS,
+        Path(__file__).with_name("fence_guard.py"),
+    )
+    process = await asyncio.create_subprocess_exec(
+        *starter, sys.executable, "-IS", program, folder, stdin=asyncio.subprocess.DEVNULL
+    )
+    code = await process.wait()
+    for _ in range(0 if code else START_POLLS):
+        if _is_guarded(folder):
+            return
+        await asyncio.sleep(POLL_SECONDS)
+    raise OSError(f"{starter[0]} exited with code {code} and no guard runs; see the agent's log")
+
+
+def _is_guarded(folder: Path) -> bool:
+    lock = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(lock)
+    return False
