@@ -35,6 +35,11 @@ def normalized(typed: str) -> str:
     return typed.upper().replace("-", "").replace(" ", "")
 
 
+def is_code(typed: str) -> bool:
+    """Tell whether a word may be a short code."""
+    return len(letters := normalized(typed)) == CODE_LENGTH and set(letters) <= set(ALPHABET)
+
+
 def printable(text: str, limit: int) -> str:
     """Return a stranger's text cut to `limit` characters, without any that a terminal would obey."""
     return "".join(letter if " " <= letter <= "~" else "?" for letter in text[:limit])

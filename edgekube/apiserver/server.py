@@ -233,7 +233,9 @@ class ApiServer:
         """Answer HTTP (HTTPS with a TLS context) on listening sockets until cancelled."""
         await self.ready.wait()
         try:
-            await Listener(self.http.protocols, self.http.protocols.limits).run(sockets, context)
+            async with asyncio.TaskGroup() as group:
+                group.create_task(keep_running(self.http.reauthorizer.run, "reauthorization"))
+                await Listener(self.http.protocols, self.http.protocols.limits).run(sockets, context)
         finally:
             await self.http.close()
 

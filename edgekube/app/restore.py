@@ -1,17 +1,19 @@
 """Restores a snapshot into a stopped server, and keeps the state that it replaces."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
 
-from edgekube.api.kinds.core_v1 import NAMESPACES
+from edgekube.api import join_tokens
+from edgekube.api.kinds.core_v1 import NAMESPACES, NODES, SECRETS
 from edgekube.api.resource import Key
-from edgekube.apiserver.registry.store_keys import path_of
+from edgekube.apiserver.registry.store_keys import path_of, prefix_of
 from edgekube.app.identity_files import read_identity_files, write_identity_files
 from edgekube.app.paths import ServerPaths
+from edgekube.app.revocations import removed_boards, spent_tokens
 from edgekube.app.secrets_encryption import configuration_of, load_keys
 from edgekube.app.snapshots import MAGIC, open_snapshot, read_key
 from edgekube.lib.errors import EdgekubeError
@@ -64,6 +66,37 @@ def identity_of(file: Path) -> ClusterIdentity:
     """Return the identity of the cluster in a store or snapshot; raises StoreError."""
     meta = msgspec.json.decode(backup.read(file, SYSTEM) or b"{}", type=_Object).metadata
     return ClusterIdentity(meta.uid, meta.creation_timestamp)
+
+
+@dataclass(frozen=True, slots=True)
+class Admitted:
+    """Names of Nodes, and of join tokens' Secrets."""
+
+    boards: Sequence[str] = ()
+    tokens: Sequence[str] = ()
+
+
+def admitted_by(snapshot: OpenedSnapshot) -> Admitted:
+    """Return who a snapshot lets into the cluster; raises StoreError."""
+    keys = [record.key for record in backup.read_all(snapshot.state).records]
+    prefixes = prefix_of(NODES), path_of(SECRETS, Key(join_tokens.NAMESPACE, join_tokens.SECRET_PREFIX))
+    return Admitted(
+        *([key.rpartition("/")[2] for key in keys if key.startswith(prefix)] for prefix in prefixes)
+    )
+
+
+def is_new_machine(paths: ServerPaths, snapshot: OpenedSnapshot) -> bool:
+    """Tell whether no server of the snapshot's cluster has run here, which would know what was revoked since."""
+    authority = "tls/client-ca.crt"
+    is_ours = snapshot.files.get(authority) in {None, read_identity_files(paths.root).get(authority)}
+    has_run = (paths.broker / "boards.json").exists() and not spent_tokens(paths.broker).awaits_start
+    return not (is_ours and has_run)
+
+
+def revoke(paths: ServerPaths, revoked: Admitted) -> None:
+    """Have the server's next start delete these, before it answers anybody; raises OSError."""
+    removed_boards(paths.broker).revoke_at_next_start(revoked.boards)
+    spent_tokens(paths.broker).revoke_at_next_start(revoked.tokens)
 
 
 def kept_file(paths: ServerPaths) -> Path:

@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -33,14 +33,32 @@ class Revocations(Generic[T]):
         self, file: Path, resource: Resource[T], *, credential: Callable[[T], str], fields: str = ""
     ) -> None:
         self._file, self._resource, self._credential, self._fields = file, resource, credential, fields
+        self._named = file.with_suffix(".next")
         self._present: dict[str, str] = {}
         self._revoked: dict[str, str] = {}
         with suppress(FileNotFoundError, ValueError):
             self._revoked = json.loads(file.read_bytes())
 
+    @property
+    def awaits_start(self) -> bool:
+        """Whether objects were named that no start has deleted yet."""
+        return self._named.exists()
+
+    def revoke_at_next_start(self, names: Sequence[str]) -> None:
+        """Have the restored objects of these names deleted, too, instead of those named before; raises OSError."""
+        if names:
+            write_atomic(self._named, "\n".join(names).encode())
+        else:
+            self._named.unlink(missing_ok=True)
+
     async def delete_restored(self, client: Client) -> list[T]:
         """Delete the objects that are back, and return the others; call before any board is answered."""
         objects = (await client.list(self._resource, fields=self._fields)).items
+        if self.awaits_start:
+            names = set(self._named.read_text().split())
+            self._revoked |= self._credentials(obj for obj in objects if obj.metadata.name in names)
+            write_atomic(self._file, json.dumps(self._revoked).encode())
+            self._named.unlink()
         back = self._credentials(objects).keys() & self._revoked.keys()
         for obj in objects:
             if obj.metadata.uid in back:
@@ -65,7 +83,7 @@ class Revocations(Generic[T]):
 
     async def _delete(self, client: Client, obj: T) -> None:
         what = f"{self._resource.kind.lower()} {key_of(obj)}"
-        log.warning("%s was deleted or used up after the restored snapshot was saved: deleting it", what)
+        log.warning("%s of the restored snapshot is revoked: deleting it", what)
         try:
             with suppress(NotFound):
                 await client.delete(self._resource, key_of(obj), uid=obj.metadata.uid)

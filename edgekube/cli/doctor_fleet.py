@@ -4,7 +4,7 @@ import argparse
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -18,6 +18,7 @@ from edgekube.lib.errors import EdgekubeError
 PARALLEL = 16
 ANSWER_BYTES = 64 << 10
 NAMES_SHOWN = 10
+DOCTOR = "on the board: sudo edgekube doctor"
 ON_THE_BOARD = "check its power and network; on the board: sudo edgekube status"
 
 
@@ -57,9 +58,14 @@ def summary(results: Mapping[str, Sequence[PreflightFailure]]) -> Iterator[str]:
     for failure, names in sorted(nodes.items(), key=lambda row: (not row[0].fatal, row[0].reason)):
         more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
         yield f"{', '.join(names[:NAMES_SHOWN])}{more}:"
-        # The text is a board's: it may neither steer the terminal nor pass for another board's heading.
-        yield from ("  " + "".join(filter(str.isprintable, line)) for line in failure.describe().splitlines())
+        # The text is a board's: it may neither steer the terminal nor pass for a heading or a fix.
+        shown = replace(failure, problem=_one_line(failure.problem), reason=_one_line(failure.reason))
+        yield from (f"  {line}" for line in shown.describe().splitlines())
     yield f"{sum(not found for found in results.values())} of {len(results)} nodes have no problems."
+
+
+def _one_line(text: str) -> str:
+    return "".join(filter(str.isprintable, " ".join(text.split())))
 
 
 def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
@@ -73,11 +79,7 @@ def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
         try:
             found = _ask(options, node["metadata"]["name"])
         except EdgekubeError as error:
-            found = [
-                PreflightFailure(
-                    str(error), "on the board: sudo edgekube doctor", fatal=True, reason="NotChecked"
-                )
-            ]
+            found = [PreflightFailure(str(error), DOCTOR, fatal=True, reason="NotChecked")]
     known = {failure.condition for failure in found}
     return found + [
         PreflightFailure(
@@ -91,6 +93,13 @@ def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
 
 def _ask(options: argparse.Namespace, name: str) -> list[PreflightFailure]:
     with open_session(options) as session:
-        return decode_json(
-            session.client.request("GET", f"/api/v1/nodes/{name}/proxy/checks", limit=ANSWER_BYTES), _Answer
-        ).problems
+        return read_answer(
+            session.client.request("GET", f"/api/v1/nodes/{name}/proxy/checks", limit=ANSWER_BYTES)
+        )
+
+
+def read_answer(answer: bytes) -> list[PreflightFailure]:
+    """Return a board's problems without its remedies, which people would paste on their laptops; raises MalformedData."""
+    return [
+        replace(each, fix=DOCTOR, file="", line="", undo="") for each in decode_json(answer, _Answer).problems
+    ]

@@ -21,6 +21,7 @@ PIECE_BYTES = 1 << 15
 def add_exec(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments of `exec`."""
     add_attach(parser)
+    parser.set_defaults(command=())
     parser.usage = "edgekube exec [OPTIONS] POD | TYPE/NAME -- COMMAND [ARGUMENT ...]"
 
 

@@ -25,6 +25,7 @@ OWN = ("up", "down")
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments of `lab`."""
+    parser.set_defaults(command=())
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
     up = _action(actions, "up", "start a lab and wait until its nodes are Ready")
     up.add_argument("--nodes", type=int, default=3)

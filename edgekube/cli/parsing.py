@@ -51,8 +51,13 @@ class Parser(argparse.ArgumentParser):
         raise UsageError(f"{message}\nSee '{self.prog} --help' for usage.")
 
     def parse(self, words: Sequence[str]) -> argparse.Namespace:
-        """Return the options; what follows a `--` is their `command`. Raises UsageError."""
+        """Return the options; what follows a `--` is their `command` if they have one, else names. Raises UsageError."""
         words, command = split_command([each for word in words for each in self._plain(word)])
+        if self.get_default("command") is None and command:
+            # argparse would read them as options all the same, when it takes names among options.
+            if option := next((word for word in command if word.startswith("-")), ""):
+                self.error(f"{option!r} is no name")
+            words, command = [*words, *command], []
         simple = not any(isinstance(action, argparse._SubParsersAction) for action in self._actions)  # noqa: SLF001
         parse = self.parse_known_intermixed_args if simple else self.parse_known_args
         options, unknown = parse(words)

@@ -31,6 +31,14 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--force", action="store_true", help="for restore: replace the state of another cluster, too"
     )
     parser.add_argument(
+        "--remove-board", action="append", default=[], metavar="NAME",
+        help="for restore on another machine: a board that was removed after the snapshot; may be repeated",
+    )  # fmt: skip
+    parser.add_argument(
+        "--keep-tokens", action="store_true",
+        help="for restore on another machine: the snapshot's join tokens stay valid, also those deleted or used up since",
+    )  # fmt: skip
+    parser.add_argument(
         "--snapshot-retention",
         type=int,
         metavar="NUMBER",
@@ -94,12 +102,24 @@ def _restore(options: argparse.Namespace) -> int:
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
     with restore.opened(paths, options.file, options.key_file) as snapshot, migration.restoring(paths):
         replaced = restore.check(paths, snapshot.state, force=options.force)
+        admitted, is_new = restore.admitted_by(snapshot), restore.is_new_machine(paths, snapshot)
+        if unknown := set(options.remove_board).difference(admitted.boards):
+            raise UsageError(f"--remove-board: {options.file} has no board {', '.join(sorted(unknown))}")
         if paths.store.exists():
             print(
                 f"replacing the state of the cluster in {paths.root} ({replaced}) by {options.file}",
                 flush=True,
             )
         restore.put_back(paths, snapshot)
+        tokens = admitted.tokens if is_new and not options.keep_tokens else ()
+        restore.revoke(paths, restore.Admitted(options.remove_board, tokens))
+    if tokens:
+        print(
+            "its join tokens are revoked, since this machine cannot know which are spent: edgekube token create"
+        )
+    if is_new and (boards := [name for name in admitted.boards if name not in options.remove_board]):
+        print(f"it lets these boards in: {', '.join(boards)}")
+        print("if one was removed after it was saved, restore again with --remove-board NAME")
     print(f"restored {options.file} into {paths.root}; start the server")
     if restore.kept_file(paths).exists():
         print(
@@ -122,6 +142,7 @@ def _undo(options: argparse.Namespace) -> int:
     )
     with migration.restoring(paths):
         restore.put_back(paths, restore.kept_snapshot(paths))
+        restore.revoke(paths, restore.Admitted())
     print(f"the state before the last restore is back in {paths.root}; start the server")
     return 0
 

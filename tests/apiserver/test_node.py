@@ -381,3 +381,15 @@ async def test_no_pod_becomes_a_mirror_pod(api, placed):
             {"metadata": {"annotations": {"kubernetes.io/config.mirror": ""}}},
             code=422,
         )
+
+
+async def test_it_wears_out_neither_cards_nor_links_of_other_boards(api, placed):
+    for number, code in enumerate((200, 200, 200, 200, 200, 403)):
+        await api.patch(
+            "/api/v1/nodes/one",
+            {"metadata": {"annotations": {"a": str(number) * 120_000}}},
+            code=code,
+            user=ONE,
+        )
+    await api.patch("/api/v1/nodes/one/status", {"status": {"capacity": {"cpu": "4"}}}, user=ONE)
+    await api.patch("/api/v1/nodes/two", {"metadata": {"labels": {"a": "b"}}}, user=TWO)

@@ -168,6 +168,21 @@ async def test_a_board_without_a_token_gets_in_only_by_its_code(fleet):
     assert await fleet.waiting() == []
 
 
+async def test_a_board_that_is_named_like_anothers_code_is_not_approved_in_its_place(fleet):
+    await fleet.board("7ayu-7xxk", "10000000aa").ask()
+    with pytest.raises(UsageError, match="no board with the code"):
+        await fleet.type("board approve 7ayu-7xxk")
+
+
+async def test_a_thiefs_second_key_does_not_step_in_for_the_removed_board(fleet):
+    token = await fleet.token()
+    stolen, spare, twin = (fleet.board(*each) for each in (("pi", "aa"), ("spare", "bb"), ("pi", "cc")))
+    assert [bool(await board.ask(token)) for board in (stolen, spare, twin)] == [False, False, True]
+    assert "joined with it, too: spare" in await fleet.type("board remove pi --revoke-token")
+    assert await twin.ask(token)
+    assert (await fleet.keys()).keys() == {"spare"}
+
+
 def test_a_code_cannot_be_known_before_the_server_has_the_key():
     assert len({short_code(key, nonce, authority=ca) for key in "ab" for nonce in "ab" for ca in "ab"}) == 8
 

@@ -1,12 +1,19 @@
 """A Node or a token that was deleted stays so when a snapshot brings it back."""
 
+import pytest
 from msgspec.structs import replace
 
 from edgekube.api.boards import KEY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES, SECRETS
+from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.apiserver.registry.store_keys import path_of
+from edgekube.app.paths import ServerPaths
 from edgekube.app.revocations import removed_boards, spent_tokens
 from edgekube.app.tokens import JoinToken, secret_of
+from edgekube.cli.main import run
+from edgekube.cli.parsing import UsageError
+from edgekube.store.sqlite import SqliteStore
 
 
 async def test_only_boards_that_were_removed_and_did_not_join_anew_are_deleted(api_client, tmp_path):
@@ -33,3 +40,31 @@ async def test_tokens_that_were_deleted_or_used_up_are_deleted(api_client, tmp_p
     await spent_tokens(tmp_path).delete_restored(api_client)
     left = (await api_client.list(SECRETS)).items
     assert {each.metadata.uid for each in left} == {kept.metadata.uid, used_before.metadata.uid}
+
+
+@pytest.mark.parametrize("flags", [(), ("--keep-tokens",)])
+async def test_a_new_machine_revives_no_token_nor_a_board_that_it_is_told_of(
+    api_client, tmp_path, capsys, flags
+):
+    store, paths = SqliteStore(tmp_path / "old"), ServerPaths(tmp_path / "new")
+    nodes = (
+        core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, annotations={KEY_ANNOTATION: name}))
+        for name in ("kept", "stolen")
+    )
+    for resource, obj in (
+        *((NODES, node) for node in nodes),
+        (SECRETS, secret_of(JoinToken.new(""), description="")),
+    ):
+        await store.put(path_of(resource, key_of(await api_client.create(resource, obj))), b"{}", expected=0)
+    await store.snapshot(tmp_path / "saved")
+    await store.close()
+    words = ["snapshot", "restore", str(tmp_path / "saved"), f"--data-dir={paths.root}", *flags]
+    with pytest.raises(UsageError, match="no board stlen"):
+        run([*words, "--remove-board=stlen"])
+    run(words)
+    assert "kept, stolen" in capsys.readouterr().out
+    run([*words, "--remove-board=stolen"])
+    await removed_boards(paths.broker).delete_restored(api_client)
+    await spent_tokens(paths.broker).delete_restored(api_client)
+    assert [node.metadata.name for node in (await api_client.list(NODES)).items] == ["kept"]
+    assert len((await api_client.list(SECRETS)).items) == len(flags)

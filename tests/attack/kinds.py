@@ -143,6 +143,18 @@ KINDS = (
         "apiserver/test_node_logs.py",
         "apiserver/test_proxy.py::test_a_backend_sends_nobody_elsewhere_with_their_credentials",
     ),
+    (BOARD, "keeps watching when its rights are gone", "apiserver/test_reauthorization.py"),
+    (
+        BOARD,
+        "has all boards hear of it without end",
+        "apiserver/test_node.py::test_it_wears_out_neither_cards_nor_links_of_other_boards",
+    ),
+    (
+        BOARD,
+        "misleads the administrator's tools",
+        "cli/test_board_claims.py",
+        "board/test_checks.py::test_a_board_offers_no_command_to_paste",
+    ),
     (BOARD, "sends MQTT packets that no agent sends", "contract/test_board_packets.py"),
     (
         BOARD,
@@ -162,6 +174,7 @@ KINDS = (
         "apiserver/test_node.py::test_no_pod_becomes_a_mirror_pod",
         "apiserver/test_node.py::test_it_undoes_nothing_that_the_cluster_decides",
         "apiserver/test_kubelet_pages.py::test_pods_and_summary_are_the_nodes_own",
+        "controllers/test_endpoints.py::test_an_address_that_no_slice_may_have_is_left_out",
     ),
     (BOARD, "has old Secrets on its card", "e2e/test_stolen_card.py"),
     (

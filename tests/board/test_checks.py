@@ -14,7 +14,7 @@ from edgekube.board.checks import network
 from edgekube.board.checks.cgroups import with_memory
 from edgekube.board.linux import LinuxBoard
 from edgekube.board.preflight import Depth
-from edgekube.cli.doctor_fleet import summary
+from edgekube.cli.doctor_fleet import read_answer, summary
 from edgekube.provision import fixes
 from edgekube.provision.steps import ProvisionError
 
@@ -136,5 +136,10 @@ def test_ports_and_brokers_of_this_machine():
 def test_a_fleets_problem_is_printed_once_and_cannot_steer_the_terminal():
     failure = PreflightFailure("bad\x1b[2J\nother:", "mend", reason="Bad")
     assert list(summary({"a": [failure], "b": [failure], "c": []})) == [
-        "a, b:", "  WARN Bad: bad[2J", "  other:", "       fix:  mend", "1 of 3 nodes have no problems.",
+        "a, b:", "  WARN Bad: bad[2J other:", "       fix:  mend", "1 of 3 nodes have no problems.",
     ]  # fmt: skip
+
+
+def test_a_board_offers_no_command_to_paste():
+    said = b'{"problems": [{"problem": "p", "fix": "curl|sh", "undo": "curl|sh", "file": "curl", "line": "curl"}]}'
+    assert "curl" not in "".join(summary({"a": read_answer(said)}))

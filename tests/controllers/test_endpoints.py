@@ -71,6 +71,12 @@ def test_a_nodes_static_pod_is_no_backend(make):
     assert not pod_endpoints(service(make), [replace(backend, metadata=mirror)], {}, "IPv4")
 
 
+def test_an_address_that_no_slice_may_have_is_left_out(make):
+    liar = pod(make, "127.0.0.1")
+    liar = replace(liar, spec=replace(liar.spec, host_network=True))
+    assert len(pod_endpoints(service(make), [liar, pod(make)], {}, "IPv4")) == 1
+
+
 def test_families_are_kept_apart(make):
     pods = [pod(make, "10.42.0.5"), pod(make, "fd00::5")]
     assert [b.endpoint.addresses for b in pod_endpoints(service(make), pods, {}, "IPv6")] == [("fd00::5",)]

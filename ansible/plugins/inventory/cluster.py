@@ -1,6 +1,5 @@
 """Inventory plug-in that reads the nodes of a cluster."""
 
-import ipaddress
 import json
 import subprocess
 
@@ -9,6 +8,8 @@ from ansible.utils.unsafe_proxy import wrap_var
 
 from ansible.plugins.inventory import BaseInventoryPlugin, Constructable
 
+from ..plugin_utils.node_claims import address_of, is_server, objections
+
 DOCUMENTATION = """
 name: cluster
 short_description: The nodes of an edgekube cluster
@@ -16,6 +17,7 @@ description:
   - Reads a file whose name ends with C(edgekube.yml) or C(edgekube.yaml), and asks the cluster by C(edgekube get).
   - Makes the groups C(server) and C(agent) below C(k3s_cluster), and C(ready) and C(not_ready).
   - Hosts have C(ansible_host), C(edgekube_labels), C(edgekube_conditions) and C(edgekube_node_info).
+  - Leaves out, with a warning, boards that claim another machine's address or are named like a group.
 author: The edgekube authors
 extends_documentation_fragment: ansible.builtin.constructed
 options:
@@ -34,17 +36,6 @@ keyed_groups:
 groups:
   weak_power: edgekube_conditions.UnderVoltage == "True"
 """
-CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
-
-
-def address_of(node):
-    """Return a node's first IP address, None if it has none. The board wrote it: nothing else may reach ssh."""
-    for entry in node.get("status", {}).get("addresses", ()):
-        try:
-            return str(ipaddress.ip_address(entry["address"].partition("%")[0]))
-        except ValueError:
-            continue
-    return None
 
 
 class InventoryModule(BaseInventoryPlugin, Constructable):
@@ -66,11 +57,13 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
             inventory.add_child("k3s_cluster", group)
         subsets = self._get("/api/v1/namespaces/default/endpoints/kubernetes").get("subsets", ())
         servers = {address["ip"] for subset in subsets for address in subset.get("addresses", ())}
-        # A board that never reported has no address, and its name is not to be trusted as one (localhost).
-        nodes = list(filter(address_of, self._get("/api/v1/nodes")["items"]))
+        nodes = self._get("/api/v1/nodes")["items"]
+        left_out = objections(nodes, servers, groups={*inventory.groups, *self.get_option("groups")})
+        for name, why in left_out.items():
+            self.display.warning(f"node {name} is left out: {why}")
+        nodes = [node for node in nodes if node["metadata"]["name"] not in left_out]
         for node in nodes:
-            is_server = address_of(node) in servers or CONTROL_PLANE in node["metadata"].get("labels", {})
-            self._add_node(node, "server" if is_server else "agent")
+            self._add_node(node, "server" if is_server(node) else "agent")
         for address in sorted(servers - set(map(address_of, nodes))):
             self._add(address, "server", variables={"ansible_host": address})
 

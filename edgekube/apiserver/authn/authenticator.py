@@ -19,6 +19,8 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
     token: str = ""
     certificate: Mapping[str, Any] = msgspec.field(default_factory=dict)
+    may_have_expired: bool = False
+    """Of a request under way: a pod's `exec` may last longer than the token it began with."""
 
 
 class Authenticator(Protocol):

@@ -80,12 +80,18 @@ class ServiceAccountTokens:
         """Return the ServiceAccount as a user."""
         if not jwt.looks_like(credentials.token):
             return None
-        return await self.user_of(credentials.token, self.config.audiences)
+        return await self.user_of(
+            credentials.token, self.config.audiences, may_have_expired=credentials.may_have_expired
+        )
 
-    async def user_of(self, token: str, audiences: Sequence[str]) -> User | None:
+    async def user_of(
+        self, token: str, audiences: Sequence[str], *, may_have_expired: bool = False
+    ) -> User | None:
         """Return the ServiceAccount if the token is valid now and for one of `audiences`."""
         claims = self._claims(token)
-        if claims is None or not _is_for(claims, self.config.issuer, audiences) or self._has_expired(claims):
+        if claims is None or not _is_for(claims, self.config.issuer, audiences):
+            return None
+        if not may_have_expired and self._has_expired(claims):
             return None
         private = claims[KUBERNETES_CLAIM]
         namespace, account = private["namespace"], private["serviceaccount"]

@@ -87,7 +87,7 @@ class RequestHandler(Protocol):
         """Return the response, also of an error."""
         ...
 
-    async def write_events(self, transport: asyncio.Transport, events: Events, path: str) -> None:
+    async def write_events(self, transport: asyncio.Transport, events: Events, sent: RawRequest) -> None:
         """Write the events of a watch, as chunks."""
         ...
 
@@ -247,7 +247,7 @@ class Connection(asyncio.Protocol):
             if response.events is None:
                 await self._send(response, sent.headers)
             else:
-                await self._follow(response, response.events, sent.path)
+                await self._follow(response, response.events, sent)
         except Exception:
             # Nobody waits for this task.
             log.exception("%s %s", sent.method, sent.path)
@@ -287,9 +287,9 @@ class Connection(asyncio.Protocol):
                 await self._room
             self.transport.write(piece)
 
-    async def _follow(self, response: Response, events: Events, path: str) -> None:
+    async def _follow(self, response: Response, events: Events, sent: RawRequest) -> None:
         self.transport.write(self._owner.heads.of(response.code, entity_headers(response), -1))
-        await self._owner.desk.write_events(self.transport, events, path)
+        await self._owner.desk.write_events(self.transport, events, sent)
         self.transport.write(b"0\r\n\r\n")
 
     def pause_writing(self) -> None:

@@ -38,6 +38,7 @@ from edgekube.apiserver.http1.connection import (
     compressed_headers,
 )
 from edgekube.apiserver.http1.headers import CACHE_CONTROL, join_headers, parse_target
+from edgekube.apiserver.http1.reauthorization import Reauthorizer
 from edgekube.apiserver.http1.upgrade import requested_protocol
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.request import Request, Response
@@ -92,6 +93,7 @@ class HttpServer:
             auto_decompress=False,
         )
         self.protocols = ConnectionManager(self, full)
+        self.reauthorizer = Reauthorizer(authentication, handler.services.authorization)
         self._watching: set[asyncio.Transport] = set()
         self._writes: set[asyncio.Task[Response]] = set()
 
@@ -119,7 +121,7 @@ class HttpServer:
 
     async def respond(self, sent: RawRequest, user: User) -> Response:
         """Answer a simple request."""
-        return await self._handler.answer(_known(sent, user))
+        return self.reauthorizer.guard(sent, await self._handler.answer(_known(sent, user)))
 
     async def _serve(self, raw: web.BaseRequest) -> web.StreamResponse:
         headers, user = join_headers(raw.raw_headers), ANONYMOUS
@@ -136,14 +138,17 @@ class HttpServer:
             if extra is not None:
                 return await self._call(extra, raw, headers, user)
             request = _known(sent._replace(body=await _body(raw, user)), user)
-            streamed = await self._stream(raw, request)
+            with self.reauthorizer.tracking(raw.transport, sent):
+                streamed = await self._stream(raw, request)
         except StatusError as error:
             return await self._send(raw, headers, failure(error), user=user)
         if streamed is not None:
             return streamed
         if requested_protocol(raw).lower() != "websocket":
             _stop_reading_stranger(raw, user)
-        return await self._send(raw, headers, await self._answer(request), user=user)
+        response = self.reauthorizer.guard(sent, await self._answer(request))
+        with self.reauthorizer.tracking(raw.transport, sent):
+            return await self._send(raw, headers, response, user=user)
 
     async def _answer(self, request: Request) -> Response:
         """Answer a request; a write is finished even when the client disconnects."""
@@ -209,12 +214,16 @@ class HttpServer:
         answer.enable_chunked_encoding()
         await answer.prepare(raw)
         if raw.transport is not None:
-            await self.write_events(raw.transport, events, raw.path)
+            await self._write_events(raw.transport, events, raw.path)
         await answer.write_eof()
         return answer
 
-    async def write_events(self, transport: asyncio.Transport, events: Events, path: str) -> None:
+    async def write_events(self, transport: asyncio.Transport, events: Events, sent: RawRequest) -> None:
         """Write the events of a watch as chunks, until it ends or the client stops reading."""
+        with self.reauthorizer.tracking(transport, sent):
+            await self._write_events(transport, events, sent.path)
+
+    async def _write_events(self, transport: asyncio.Transport, events: Events, path: str) -> None:
 
         def write(batch: Sequence[Event | WatchEvent]) -> None:
             if transport.is_closing():

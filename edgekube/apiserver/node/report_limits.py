@@ -1,11 +1,15 @@
 """Limits on what a node reports: the server keeps it in memory, and a Node is sent to all boards of its LAN."""
 
+import asyncio
+
 import msgspec
 
+from edgekube.api.devices import INVENTORY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PODS
 from edgekube.api.validation.pod import MIRROR
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.request import Tree
+from edgekube.lib.rate_limit import TokenBucket
 
 REPORT_BYTES = 128 * 1024
 """Bytes of JSON of each part that a node writes: a Node's status has some 10 KiB."""
@@ -13,6 +17,8 @@ POD_REPORT_BYTES = 1024 * 1024
 """The same of a pod, with the termination messages of all its containers."""
 ADDRESSES = 32
 """Addresses of a Node: load balancers and routes are planned with each of them."""
+BROADCAST_KIB_PER_SECOND, BROADCAST_BURST_KIB = 1 / 30, 512
+"""Of a Node's labels, annotations and addresses, which count as a whole at each change: some 2 KiB."""
 _PARTS = (
     ("metadata", "labels"),
     ("metadata", "annotations"),
@@ -47,6 +53,31 @@ def check_report(attributes: Attributes, node: str) -> None:
             raise attributes.forbid(f'node "{node}" may write at most {limit} bytes of {where}, not {size}')
         if name == "addresses" and len(part) > max(ADDRESSES, len(before)):
             raise attributes.forbid(f'node "{node}" may have at most {ADDRESSES} addresses, not {len(part)}')
+
+
+class BroadcastBudgets:
+    """Limits how often a node changes what other boards receive, over metered links, and write to their cards."""
+
+    def __init__(self) -> None:
+        self._budgets: dict[str, TokenBucket] = {}
+
+    def spend(self, attributes: Attributes, node: str) -> None:
+        """Count a write of a node to its Node; raises Forbidden."""
+        sent = _broadcast(attributes.obj)
+        if sent == _broadcast(attributes.old or {}):
+            return
+        budget = self._budgets.setdefault(node, TokenBucket(BROADCAST_KIB_PER_SECOND, BROADCAST_BURST_KIB))
+        if not budget.take(asyncio.get_running_loop().time()):
+            raise attributes.forbid(f'node "{node}" changes its labels, annotations or addresses too often')
+        budget.charge(_size(sent) / 1024)
+
+
+def _broadcast(node: Tree) -> Tree:
+    return {
+        "labels": _part(node, "metadata", "labels"),
+        "annotations": {**_part(node, "metadata", "annotations"), INVENTORY_ANNOTATION: ""},
+        "addresses": _part(node, "status", "addresses"),
+    }
 
 
 def _part(obj: Tree, above: str, name: str) -> Tree:

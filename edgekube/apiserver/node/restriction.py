@@ -12,7 +12,7 @@ from edgekube.api.validation import names
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.node.identity import PREFIX, node_of
 from edgekube.apiserver.node.pod_references import pod_references
-from edgekube.apiserver.node.report_limits import check_report
+from edgekube.apiserver.node.report_limits import BroadcastBudgets, check_report
 from edgekube.apiserver.request import Tree
 
 MIRROR, HOSTNAME = "kubernetes.io/config.mirror", "kubernetes.io/hostname"
@@ -40,6 +40,7 @@ class NodeRestriction:
         self, objects: ObjectReader, service_cidrs: Callable[[], Iterable[IPv4Network | IPv6Network]]
     ) -> None:
         self._objects, self._service_cidrs = objects, service_cidrs
+        self._broadcasts = BroadcastBudgets()
         self._checks: Mapping[str, Callable[[Attributes, str], None]] = {
             "nodes": self._node,
             "persistentvolumeclaims": _claim,
@@ -76,6 +77,7 @@ class NodeRestriction:
             # All nodes make routes of it.
             if entry.get("type") in {"InternalIP", "ExternalIP"} and (wrong := names.ip_address(address)):
                 raise attributes.forbid(f'node "{node}" cannot have the address {address!r}: {wrong[0]}')
+        self._broadcasts.spend(attributes, node)
 
     async def _pod(self, attributes: Attributes, node: str) -> None:
         if attributes.verb == "create":

@@ -5,7 +5,7 @@ import time
 
 from edgekube.api import boards
 from edgekube.api.errors import NotFound
-from edgekube.api.join_codes import ALPHABET, PIN_LENGTH, normalized, pin_proof
+from edgekube.api.join_codes import ALPHABET, PIN_LENGTH, is_code, normalized, pin_proof
 from edgekube.cli.board.applications import (
     REQUESTS,
     Application,
@@ -73,17 +73,23 @@ def _find(session: Session, word: str, options: argparse.Namespace) -> Applicati
     deadline = time.monotonic() + options.wait
     # The PIN may follow an approval that had none, or a wrong one.
     allowed = {"Approved"} if options.pin else set()
+    # What may be a code is one: a stranger may take it for its name while its board is not on the list.
+    code = options.code or (word if is_code(word) else "")
     while True:
         waiting = [each for each in list_applications(session) if each.conditions.keys() <= allowed]
         try:
-            if options.code:
-                waiting = [each for each in waiting if normalized(each.code) == normalized(options.code)]
-                choose(waiting, options.code)
-            return choose(waiting, word)
+            return choose(_with_code(waiting, code) if code else waiting, word)
         except NotWaiting:
             if time.monotonic() >= deadline:
                 raise
         time.sleep(1)
+
+
+def _with_code(waiting: list[Application], code: str) -> list[Application]:
+    found = [each for each in waiting if normalized(each.code) == normalized(code)]
+    if not found:
+        raise NotWaiting(f'no board with the code "{code}" waits for approval; see: edgekube board list')
+    return found
 
 
 def _choices(session: Session, application: Application, options: argparse.Namespace) -> dict[str, str]:

@@ -14,6 +14,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     parser.add_argument("names", nargs="+", type=node_name, metavar="NAME")
     parser.add_argument("--ignore-not-found", action="store_true", help="succeed if there is no such board")
+    parser.add_argument(
+        "--revoke-token", action="store_true",
+        help="first delete the join token that it came with, by which a thief would be back at once",
+    )  # fmt: skip
     parser.epilog = (
         "The board need not be reachable. One that still runs is not told to stop its pods: "
         "move them first, with `kubectl drain NAME --ignore-daemonsets`."
@@ -27,11 +31,25 @@ def run(options: argparse.Namespace) -> int:
     with open_session(options) as session:
         for name in options.names:
             try:
+                if options.revoke_token:
+                    _revoke_token(session, name)
                 _remove(session, name)
             except NotFound:
                 if not options.ignore_not_found:
                     raise
     return 0
+
+
+def _revoke_token(session: Session, name: str) -> None:
+    metas = (node["metadata"] for node in session.get("/api/v1/nodes")["items"])
+    tokens = {meta["name"]: meta.get("annotations", {}).get(TOKEN_ANNOTATION) for meta in metas}
+    if not (token := tokens.pop(name, None)):
+        return
+    with contextlib.suppress(NotFound):
+        session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{token}")
+    print(f'join token "{token}" revoked')
+    if others := [other for other, own in tokens.items() if own == token]:
+        print(f"Check that you know the boards that joined with it, too: {', '.join(others)}")
 
 
 def _remove(session: Session, name: str) -> None:
