@@ -120,7 +120,9 @@ class BoardAccess:
                 async with asyncio.timeout(END_SECONDS):
                     await up.wait()
             except TimeoutError:
-                log.warning("the session of a removed board could not be ended")
+                # Its subscriptions may have left no memory for another connection.
+                log.warning("the session of a removed board could not be ended: restarting the broker")
+                self._broker.restart()
             finally:
                 running.cancel()
                 await asyncio.gather(running, return_exceptions=True)

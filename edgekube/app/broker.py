@@ -96,7 +96,7 @@ def configuration(options: BrokerOptions) -> str:
         "max_packet_size": str(8 << 20),
         # They stay in the broker's memory, as many as a board likes; nothing here sends any.
         "retain_available": "false",
-        # No ACL limits subscriptions, and one of 200 bytes can cost 140 kB. Who asks for more is disconnected.
+        # No ACL limits subscriptions, and one of 200 bytes can cost 140 kB. Beyond this a client is dropped, or mosquitto exits.
         "memory_limit": min(options.memory_bytes or _machine_memory() // 4, 1 << 30),
         "max_keepalive": "300",
         "set_tcp_nodelay": "true",
@@ -222,6 +222,11 @@ class Broker:
         """Make mosquitto read its files again, certificates among them; connections stay."""
         if self.pid:
             os.kill(self.pid, signal.SIGHUP)
+
+    def restart(self) -> None:
+        """End mosquitto with all its sessions; `run` starts another."""
+        if self.pid:
+            os.kill(self.pid, signal.SIGKILL)
 
     async def run(self) -> None:
         """Run mosquitto, again with back-off when it dies; until cancelled. `set_boards` comes first."""

@@ -124,14 +124,19 @@ class Session:
         labels = selector.get("matchLabels", selector) if isinstance(selector, dict) else {}
         if not labels:
             raise UsageError(f"{word} selects no pods")
-        names = self.selected(",".join(f"{name}={value}" for name, value in labels.items()))
+        # Not mirror pods, which have no account: any board can make one with these labels, and get what is typed.
+        names = self.selected(
+            ",".join(f"{name}={value}" for name, value in labels.items()), fields="spec.serviceAccountName!="
+        )
         if not names:
             raise UsageError(f"{word} has no pods")
         return names
 
-    def selected(self, selector: str) -> list[str]:
+    def selected(self, selector: str, *, fields: str = "") -> list[str]:
         """Return the names of the pods that a label selector finds."""
-        items = self.get(self.pods.path(self.namespace), labelSelector=selector)["items"]
+        items = self.get(self.pods.path(self.namespace), labelSelector=selector, fieldSelector=fields)[
+            "items"
+        ]
         return [str(item["metadata"]["name"]) for item in items]
 
     @property

@@ -8,6 +8,7 @@ from edgekube.api.errors import NotFound, StatusError
 from edgekube.api.kinds.metrics_v1beta1 import NODE_METRICS, POD_METRICS
 from edgekube.api.resource import AnyResource, Key
 from edgekube.client.typed import Client
+from edgekube.control.clock import format_time, parse_time
 from edgekube.hub.node_clients import REFUSALS, RefusalLog
 from edgekube.lib.decoding import decode_json
 
@@ -18,6 +19,8 @@ PodLabels = Callable[[str, Key], Mapping[str, str] | None]
 NodeLabels = Callable[[str], Mapping[str, str]]
 WINDOW = "15s"
 """The period rates are taken over, as agents report."""
+MAX_AMOUNT = 1 << 50
+"""These objects have no schema: one value that clients cannot read would spoil the lists of all nodes and pods."""
 
 
 class MetricsWriter:
@@ -70,13 +73,13 @@ def metrics_from_summary(
             "apiVersion": NODE_METRICS.api_version,
             "kind": NODE_METRICS.kind,
             "metadata": {"name": node, **({"labels": dict(node_labels)} if node_labels else {})},
-            "timestamp": whole["cpu"]["time"],
+            "timestamp": _time(whole),
             "window": WINDOW,
             "usage": _usage(whole),
         },
     )
-    for pod in summary.get("pods", ()):
-        key = Key(pod["podRef"]["namespace"], pod["podRef"]["name"])
+    said = {Key(pod["podRef"]["namespace"], pod["podRef"]["name"]): pod for pod in summary.get("pods", ())}
+    for key, pod in said.items():
         labels = pod_labels(node, key)
         if labels is None:
             continue
@@ -86,9 +89,9 @@ def metrics_from_summary(
                 "apiVersion": POD_METRICS.api_version,
                 "kind": POD_METRICS.kind,
                 "metadata": _metadata(key, labels),
-                "timestamp": pod["cpu"]["time"],
+                "timestamp": _time(pod),
                 "window": WINDOW,
-                "containers": [{"name": c["name"], "usage": _usage(c)} for c in pod["containers"]],
+                "containers": [{"name": str(c["name"]), "usage": _usage(c)} for c in pod["containers"]],
             },
         )
 
@@ -98,7 +101,12 @@ def _metadata(key: Key, labels: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _usage(part: Mapping[str, Any]) -> dict[str, str]:
-    return {
-        "cpu": f"{part['cpu']['usageNanoCores']}n",
-        "memory": f"{part['memory']['workingSetBytes'] // 1024}Ki",
-    }
+    cpu, memory = (
+        max(0, min(int(each), MAX_AMOUNT))
+        for each in (part["cpu"]["usageNanoCores"], part["memory"]["workingSetBytes"])
+    )
+    return {"cpu": f"{cpu}n", "memory": f"{memory // 1024}Ki"}
+
+
+def _time(part: Mapping[str, Any]) -> str:
+    return format_time(parse_time(part["cpu"]["time"]))

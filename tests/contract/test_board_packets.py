@@ -1,13 +1,20 @@
 """MQTT packets that no agent sends, from a board's certificate to a real mosquitto: the hub stays and hears others."""
 
 import asyncio
+import os
+import signal
 import ssl
 from dataclasses import replace
 
 import pytest
 from paho.mqtt.properties import VariableByteIntegers
 
-from contract.test_transport import ONE, WAIT, MqttLab, inbox, running, take
+from contract.test_transport import ONE, TWO, WAIT, MqttLab, inbox, running, take
+from edgekube.api.boards import KEY_ANNOTATION
+from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.app.board_access import BoardAccess
+from edgekube.control.informer import Informers
 from edgekube.transport.base import Message
 
 CONNECT, PUBLISH_QOS_1, SUBSCRIBE, SUBACK, DISCONNECT = 0x10, 0x32, 0x82, 0x90, 0xE0
@@ -53,12 +60,16 @@ async def lab(tmp_path):
     await made.kill_broker()
 
 
-@pytest.fixture
-async def thief(lab):
+def context_of_board(lab):
     lab.issue(ONE)
     context = ssl.create_default_context(cafile=lab.folder / "ca.crt")
     context.load_cert_chain(lab.folder / f"{ONE}.crt", lab.folder / f"{ONE}.key")
-    made = Thief(*await asyncio.open_connection("127.0.0.1", lab.port, ssl=context))
+    return context
+
+
+@pytest.fixture
+async def thief(lab):
+    made = Thief(*await asyncio.open_connection("127.0.0.1", lab.port, ssl=context_of_board(lab)))
     await made.ask(CONNECT, text("MQTT") + b"\5\2\0\x3c\0" + text("x"))
     yield made
     made.writer.transport.abort()
@@ -83,8 +94,24 @@ async def test_subscriptions_do_not_take_the_machines_memory(lab, thief):
         if answer != SUBACK:
             break
     assert answer == DISCONNECT
+    await others_are_heard(lab)
+
+
+async def others_are_heard(lab):
     hub, other = lab.open("hub"), lab.open("n2")
     heard = inbox(hub, "ek/c/n/+/up")
     async with running(hub, other):
         await other.publish(Message("ek/c/n/n2/up", bytes(1 << 20)))
         await take(heard)
+
+
+async def test_removal_starts_a_broker_anew_that_a_board_has_brought_to_a_stand(lab, api_client, monkeypatch):
+    monkeypatch.setattr("edgekube.app.board_access.END_SECONDS", 0.2)
+    os.kill(lab.broker.pid, signal.SIGSTOP)
+    informers = Informers(api_client)
+    access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)
+    informers.of(NODES).set(
+        core_v1.Node(metadata=meta_v1.ObjectMeta(name="n2", annotations={KEY_ANNOTATION: TWO}))
+    )
+    await access.reconcile("")
+    await others_are_heard(lab)

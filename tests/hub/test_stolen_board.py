@@ -9,6 +9,8 @@ from edgekube.api.kinds.metrics_v1beta1 import NODE_METRICS, POD_METRICS
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.reporter import NodeEvent
+from edgekube.hub.metrics import metrics_from_summary
+from edgekube.hub.node_clients import REFUSALS
 from edgekube.hub.sessions import NodeSessions
 from edgekube.hub.uplink import Uplink
 from edgekube.transport.base import Message
@@ -120,6 +122,16 @@ async def test_usage_of_other_nodes_pods_is_not_taken(shop):
             "n1",
             {"kubernetes.io/hostname": "n1"},
         )
+
+
+@pytest.mark.parametrize("lie", [{"time": "never"}, {"usageNanoCores": "many"}])
+def test_usage_that_no_client_could_read_is_not_shown(lie):
+    usage = {
+        "cpu": {"time": "2026-01-01T00:00:00Z", "usageNanoCores": 1, **lie},
+        "memory": {"workingSetBytes": 1},
+    }
+    with pytest.raises(REFUSALS):
+        list(metrics_from_summary("n1", {}, {"node": usage}, lambda *_: None))
 
 
 async def listed(world, resource):
