@@ -100,9 +100,20 @@ masters: $(VENV)/test.stamp
 	ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/masters/on_*.py tests/masters/through_life.py tests/masters/under_faults.py
 	PYTHONPATH=tests $(BIN)/python -m masters.figures
 
+# Second adapters: Docker under the runtime's contract suite, libcloud against moto's server.
+.PHONY: adapters
+adapters: $(VENV)/test.stamp $(VENV)/docker/usr
+	$(BIN)/pip install --quiet --editable '.[cloud-test]'
+	$(BIN)/pytest tests/adapters/on_*.py
+
+# Unpacked only: an installed Docker would start at the next boot and change the machine's firewall.
+$(VENV)/docker/usr:
+	mkdir -p $(@D) && cd $(@D) && apt-get download docker.io containerd runc $$(apt-cache pkgnames docker-cli | grep -x docker-cli)
+	cd $(@D) && for package in *.deb; do dpkg --extract $$package . && rm $$package; done
+
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters fleet fleet-servers day homelab dashboards boards services hardware conformance bench SKIP=none ROUNDS=50
+	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day homelab dashboards boards services hardware conformance bench SKIP=none ROUNDS=50
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

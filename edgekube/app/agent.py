@@ -52,6 +52,7 @@ from edgekube.proxy.network_problems import NetworkProblemDetector
 from edgekube.proxy.reserved_ports import PortGuard
 from edgekube.proxy.service_plan import DNS_LISTEN_PORT
 from edgekube.proxy.services import ServiceProxy
+from edgekube.runtime.base import ContainerRuntime
 from edgekube.runtime.podman.runtime import open_runtime
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
 from edgekube.transport.base import Message
@@ -137,7 +138,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),
     )  # fmt: skip
     service = PodmanService(ServicePaths(paths.podman, options.run_dir))
-    runtime = open_runtime(options.runtime or service.url, registries=options.node.private_registry)
+    runtime, images = _runtime(options.runtime or service.url, options, paths)
     own = (facts.cluster_dns,)
     rules = NftablesServiceRules(
         ClusterCidrs(
@@ -152,7 +153,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     )  # fmt: skip
     config = _kubelet(options, facts, name, network.node_ips)
     kubelet = Kubelet(
-        cache=link.cache, reporter=link, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=paths.podman),
+        cache=link.cache, reporter=link, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=images),
         config=config,
     )  # fmt: skip
     autonomy.connect(link, kubelet, transport=transport, name=name)
@@ -204,6 +205,15 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         )
         group.create_task(announcer.run(), name="announcer")
         group.create_task(ServiceAddressAnnouncer(link.cache, announcer, name).run(), name="announced")
+
+
+def _runtime(url: str, options: AgentOptions, paths: AgentPaths) -> tuple[ContainerRuntime, Path]:
+    """Return the container runtime, and a folder on the disk of its images."""
+    if url.startswith("docker:"):
+        from edgekube.runtime import docker  # noqa: PLC0415 - few boards need it
+
+        return docker.open_runtime(url, state=paths.root / "docker"), docker.data_root(url)
+    return open_runtime(url, registries=options.node.private_registry), paths.podman
 
 
 def _server_search(options: AgentOptions, transport: MqttTransport, brokers: BrokerList) -> ServerSearch:

@@ -26,6 +26,7 @@ from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
 from edgekube.node.config import MOUNT_RECORDS
 from edgekube.node.volumes.network.mounts import read_records
+from edgekube.runtime.cgroups import slice_of
 
 TERMINATION_TIMEOUT_SECONDS = 10.0
 """Seconds pods' processes may take to be gone."""
@@ -69,7 +70,7 @@ def _processes(podman: Path | None, cgroup: str) -> Iterator[int]:
             monitor = (
                 podman and words[0].endswith(b"conmon") and any(w.startswith(bytes(podman)) for w in words)
             )
-            if monitor or any(place.startswith(f"{cgroup}/") for place in places):
+            if monitor or any(place.startswith((f"{cgroup}/", f"/{slice_of(cgroup)}/")) for place in places):
                 yield int(entry.name)
 
 

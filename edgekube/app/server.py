@@ -20,6 +20,7 @@ from edgekube.app.server_config import (
     hub_transport,
 )
 from edgekube.app.service_notify import ServiceNotifier, is_listening
+from edgekube.cloud.open import open_cloud
 from edgekube.store.base import StoreError
 from edgekube.store.open import open_store
 from edgekube.transport.mqtt import open_transport
@@ -57,6 +58,8 @@ async def _until_signalled(options: ServerOptions) -> None:
 async def serve(options: ServerOptions) -> None:
     """Compose everything and run it until cancelled."""
     paths = ServerPaths(options.data_dir)
+    if options.cloud:
+        open_cloud(options.cloud)  # A bad URL is refused now, not when this server comes to lead.
     if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):
         from edgekube.app.ha import startup  # noqa: PLC0415 - a single server loads none of it
 

@@ -44,7 +44,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--runtime",
         default="",
         metavar="URL",
-        help="podman:///path/to/podman.sock; default: a podman of our own",
+        help="docker://[/path/to/docker.sock] or podman:///path/to/podman.sock; default: a podman of our own",
     )
     parser.add_argument("--run-dir", type=Path, default=default.run_dir)
     parser.add_argument("--cgroup-root", default=default.cgroup_root)

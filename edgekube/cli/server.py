@@ -90,7 +90,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="the way to other nodes' pods: auto is a route on a shared LAN, else VXLAN",
     )  # fmt: skip
     parser.add_argument(
-        "--cloud", default=default.cloud, metavar="URL", help='the cloud provider; "" for none'
+        "--cloud",
+        default=default.cloud,
+        metavar="URL",
+        help='the cloud provider, such as libcloud://ec2?region=eu-west-1; "" for none',
     )
     parser.add_argument("-v", "--verbose", action="store_true")
 

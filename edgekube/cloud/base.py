@@ -1,7 +1,7 @@
 """
-Cloud provider port: load balancers and instance metadata (a small k8s.io/cloud-provider).
+Cloud provider port: load balancers, instance metadata and volumes (a small k8s.io/cloud-provider).
 
-A provider that lacks one of the two has None in its place. The API is the source of truth: after a restart `adopt`
+A provider that lacks one of them has None in its place. The API is the source of truth: after a restart `adopt`
 passes the addresses that Services have, so a provider needs no store of its own.
 """
 
@@ -49,6 +49,9 @@ class InstanceMetadata:
     region: str = ""
     type: str = ""
     shut_down: bool = False
+    provider_id: str = ""
+    external_addresses: tuple[str, ...] = ()
+    """Public addresses, which the machine's own interfaces may not show; they count if there is a `provider_id`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +71,10 @@ class LoadBalancer:
     """Addresses in the Service's status."""
     machine_ips: frozenset[str] = frozenset()
     """Addresses of the cluster's nodes and servers, which no pool may give away."""
+    node_ports: Mapping[Port, int] = field(default_factory=dict)
+    source_ranges: tuple[str, ...] = ()
+    provider: str = ""
+    """The provider that spec.loadBalancerClass names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +83,26 @@ class LoadBalancerStatus:
 
     addresses: tuple[str, ...]
     announced: bool = False
+    hostname: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VolumeRequest:
+    """A disk to be made; `parameters` are its StorageClass's."""
+
+    name: str
+    gibibytes: int
+    zone: str
+    parameters: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class CloudVolume:
+    """A disk of the cloud."""
+
+    id: str
+    gibibytes: int
+    zone: str
 
 
 class InstanceProvider(Protocol):
@@ -102,6 +129,26 @@ class LoadBalancerProvider(Protocol):
         ...
 
 
+class VolumeProvider(Protocol):
+    """Disks, by id or name (CSI: the Controller service). All methods may be repeated, and raise CloudError."""
+
+    async def create(self, request: VolumeRequest) -> CloudVolume:
+        """Create a disk, or return the one of that name."""
+        ...
+
+    async def attach(self, volume: str, provider_id: str) -> tuple[str, ...]:
+        """Attach a disk that no other machine has; return the paths at one of which it will appear."""
+        ...
+
+    async def detach(self, volume: str, provider_id: str) -> None:
+        """Detach a disk if this machine has it."""
+        ...
+
+    async def delete(self, volume: str) -> None:
+        """Delete a disk that is not attached; an unknown one is no error."""
+        ...
+
+
 class CloudProvider(Protocol):
     """A provider."""
 
@@ -118,6 +165,11 @@ class CloudProvider(Protocol):
     @property
     def load_balancers(self) -> LoadBalancerProvider | None:
         """Load balancers; None when not supported."""
+        ...
+
+    @property
+    def volumes(self) -> VolumeProvider | None:
+        """Disks; None when not supported."""
         ...
 
     def configure(self, data: Mapping[str, str]) -> None:

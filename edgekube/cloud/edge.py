@@ -234,6 +234,7 @@ class EdgeCloud:
     """The provider; assignments are in memory, restored by `adopt` after a restart."""
 
     name = "edge"
+    volumes = None
 
     def __init__(self) -> None:
         self._config = AddressPools()

@@ -6,11 +6,14 @@ from ipaddress import IPv4Address
 from edgekube.cloud.base import (
     AddressUnavailable,
     BadCloudConfig,
+    CloudError,
     CloudNode,
     CloudProvider,
+    CloudVolume,
     InstanceMetadata,
     LoadBalancer,
     LoadBalancerStatus,
+    VolumeRequest,
 )
 
 FIRST = IPv4Address("198.51.100.1")
@@ -21,6 +24,36 @@ SIZE = 16
 def open_cloud(_url: str) -> CloudProvider:
     """Open an empty cloud; `size` in its configuration is how many addresses it has."""
     return FakeCloud()
+
+
+class FakeVolumes:
+    """Disks whose ids are their names."""
+
+    def __init__(self) -> None:
+        self.disks: dict[str, CloudVolume] = {}
+        self.attached: dict[str, str] = {}
+        """Disk → providerID."""
+
+    async def create(self, request: VolumeRequest) -> CloudVolume:
+        """Create."""
+        return self.disks.setdefault(request.name, CloudVolume(request.name, request.gibibytes, request.zone))
+
+    async def attach(self, volume: str, provider_id: str) -> tuple[str, ...]:
+        """Attach."""
+        if volume not in self.disks or self.attached.setdefault(volume, provider_id) != provider_id:
+            raise CloudError(f"volume {volume} does not exist, or is attached to another machine")
+        return (f"/dev/disk/by-id/{volume}",)
+
+    async def detach(self, volume: str, provider_id: str) -> None:
+        """Detach."""
+        if self.attached.get(volume) == provider_id:
+            del self.attached[volume]
+
+    async def delete(self, volume: str) -> None:
+        """Delete."""
+        if volume in self.attached:
+            raise CloudError(f"volume {volume} is attached")
+        self.disks.pop(volume, None)
 
 
 class FakeCloud:
@@ -35,6 +68,7 @@ class FakeCloud:
         """Balancer uid → names of the nodes it leads to."""
         self._given: dict[str, str] = {}
         self._size = SIZE
+        self.volumes = FakeVolumes()
 
     @property
     def instances(self) -> "FakeCloud":

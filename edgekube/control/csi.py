@@ -9,6 +9,10 @@ from edgekube.api.types import core_v1
 DRIVERS_ANNOTATION = "edgekube.io/csi-drivers"
 """Annotation of a Node: its RegisteredDrivers by name, as JSON."""
 NODE_ID_ANNOTATION = "csi.volume.kubernetes.io/nodeid"
+CLOUD_DRIVER = "cloud.edgekube.io"
+"""Provisioner, attacher and driver of the cloud provider's disks."""
+DEVICE_PATHS = "devicePaths"
+"""In its attachmentMetadata: where the disk may appear on the node, with blanks between."""
 
 
 class RegisteredDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="camel"):

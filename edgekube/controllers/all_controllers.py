@@ -19,7 +19,7 @@ from edgekube.controllers import (
 )
 from edgekube.controllers.certificates import boards
 from edgekube.controllers.certificates import controller as certificates
-from edgekube.controllers.cloud import cloud_nodes, load_balancers
+from edgekube.controllers.cloud import attacher, cloud_nodes, load_balancers, provisioner
 from edgekube.controllers.context import ControllerContext, ControllerOptions, Runnable
 from edgekube.controllers.cronjob import controller as cronjob
 from edgekube.controllers.daemonset import controller as daemonset
@@ -66,6 +66,8 @@ CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     ipam.build,
     cloud_nodes.build,
     load_balancers.build,
+    provisioner.build,
+    attacher.build,
     pod_gc.build,
     disruption.build,
     quota.build,

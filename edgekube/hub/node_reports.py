@@ -129,7 +129,7 @@ class NodeReportWriter:
                 self._refusals.add(key.name, error)
         now = format_time(self._clock())
         try:
-            status = node_status_patch(to_json_tree(node.status), to_json_tree(report.status), now)
+            status = node_status_patch(to_json_tree(node.status), _reported_status(node, report), now)
             await _patch_status(writer, node, status)
         except REFUSALS as error:
             self._refusals.add(key.name, error)
@@ -184,6 +184,17 @@ def metadata_patch(current: meta_v1.ObjectMeta, report: meta_v1.ObjectMeta) -> d
     wanted = {**report.annotations, AGENT_LABELS: names}
     annotations = {name: v for name, v in wanted.items() if current.annotations.get(name) != v}
     return {k: v for k, v in (("labels", labels), ("annotations", annotations)) if v}
+
+
+def _reported_status(node: core_v1.Node, report: core_v1.Node) -> dict[str, Any]:
+    """Return a report's status; the public addresses of a machine in a cloud are the provider's to tell."""
+    status: dict[str, Any] = to_json_tree(report.status)
+    if node.spec.provider_id:
+        own = [each for each in report.status.addresses if each.type != "ExternalIP"]
+        status["addresses"] = to_json_tree(
+            [*own, *(each for each in node.status.addresses if each.type == "ExternalIP")]
+        )
+    return status
 
 
 def node_status_patch(current: Mapping[str, Any], report: Mapping[str, Any], now: str) -> dict[str, Any]:

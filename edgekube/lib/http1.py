@@ -129,18 +129,27 @@ class ClientConnection(_Connection):
         except ValueError as error:
             raise HttpError("header line too long") from error
 
-    async def request(self, method: str, target: str, headers: Headers, *, body: bytes = b"") -> Response:
-        """Send a request (Content-Length is added if there is a body); return the response's head."""
+    async def request(
+        self, method: str, target: str, headers: Headers, *, body: bytes | AsyncIterator[bytes] = b""
+    ) -> Response:
+        """Send a request (a body gets a Content-Length, or is chunked); return the response's head."""
         fields = _fields(headers)
-        if body:
+        if not isinstance(body, bytes):
+            fields.append(("Transfer-Encoding", "chunked"))
+        elif body:
             fields.append(("Content-Length", str(len(body))))
         try:
             head = h11.Request(method=method, target=target, headers=fields)
         except h11.LocalProtocolError as error:
             raise HttpError(str(error)) from error
-        self._write(head, *([h11.Data(data=body)] if body else []), h11.EndOfMessage())
+        self._write(head, *([h11.Data(data=body)] if body and isinstance(body, bytes) else []))
         # A server that refuses early closes before it has read all; its response is there nonetheless.
         with suppress(ConnectionError):
+            if not isinstance(body, bytes):
+                async for piece in body:
+                    self._write(h11.Data(data=piece))
+                    await self.writer.drain()
+            self._write(h11.EndOfMessage())
             await self.writer.drain()
         while True:
             event = await self._next_head()

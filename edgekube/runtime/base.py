@@ -173,6 +173,8 @@ class ContainerInfo:
     exit_code: int = 0
     oom_killed: bool = False
     error: str = ""
+    runtime: str = "podman"
+    """The scheme of its containerID in a pod's status."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,6 +72,11 @@ class Cgroups:
         )
 
 
+def slice_of(path: str) -> str:
+    """Return the slice that stands for a cgroup's tree where systemd makes the cgroups; a dash would nest it (systemd.slice(5))."""
+    return (path.strip("/").partition("/")[0].replace("-", "_") or "system") + ".slice"
+
+
 def _fields(file: Path) -> dict[str, int]:
     pairs = (line.split() for line in file.read_text().splitlines())
     return {pair[0]: int(pair[1]) for pair in pairs if len(pair) == 2}

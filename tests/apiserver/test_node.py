@@ -179,6 +179,7 @@ async def test_its_own_node_without_taints_and_reserved_labels(api, placed):
     taints = {"spec": {"taints": [{"key": "a", "effect": "NoSchedule"}]}}
     status = await api.patch(path, taints, code=403, user=ONE)
     assert "is not allowed to modify taints" in status["message"]
+    await api.patch(path, {"spec": {"providerID": "libcloud://ec2/eu-west-1/i-1"}}, code=403, user=ONE)
     await api.patch("/api/v1/nodes/two", {"metadata": {"labels": {"a": "b"}}}, code=403, user=ONE)
     await api.patch("/api/v1/nodes/two/status", {"status": {"capacity": {"cpu": "4"}}}, code=403, user=ONE)
     await api.delete(path, code=403, user=ONE)

@@ -2,7 +2,14 @@
 
 import pytest
 
-from edgekube.cloud.base import AddressUnavailable, BadCloudConfig, CloudError, CloudNode, LoadBalancer
+from edgekube.cloud.base import (
+    AddressUnavailable,
+    BadCloudConfig,
+    CloudError,
+    CloudNode,
+    LoadBalancer,
+    VolumeRequest,
+)
 from edgekube.cloud.open import open_cloud
 
 CONFIG = {"fake": {"size": "2"}, "edge": {"pool.default": "198.51.100.1-198.51.100.2"}, "edge-nodes": {}}
@@ -95,6 +102,33 @@ async def test_machines(cloud):
         assert await cloud.instances.instance(NODES[0]) is None
     else:
         assert not (await cloud.instances.instance(NODES[0])).shut_down
+
+
+@pytest.fixture
+def disks():
+    """A provider's volumes, a zone, and the providerIDs of two machines there; libcloud's are in tests/adapters."""
+    return open_cloud("fake://").volumes, "a", ("fake://1", "fake://2")
+
+
+async def test_each_step_of_a_disks_life_may_be_repeated(disks):
+    volumes, zone, (one, two) = disks
+    request = VolumeRequest(name="pvc-1", gibibytes=2, zone=zone)
+    disk = await volumes.create(request)
+    assert (disk.gibibytes, disk.zone) == (2, zone)
+    assert await volumes.create(request) == disk
+    paths = await volumes.attach(disk.id, one)
+    assert await volumes.attach(disk.id, one) == paths
+    other = await volumes.create(VolumeRequest(name="pvc-2", gibibytes=1, zone=zone))
+    assert not set(await volumes.attach(other.id, one)) & set(paths)
+    await volumes.detach(disk.id, two)
+    for refused in (volumes.attach(disk.id, two), volumes.delete(disk.id)):
+        with pytest.raises(CloudError):
+            await refused
+    for _ in range(2):
+        await volumes.detach(disk.id, one)
+        await volumes.delete(request.name)
+    with pytest.raises(CloudError, match="does not exist"):
+        await volumes.attach(disk.id, two)
 
 
 def test_a_provider_nobody_installed():

@@ -1,4 +1,4 @@
-"""What every container runtime must do: the fake one and podman, by the same words."""
+"""What every container runtime must do: the fake one and podman by the same words, and Docker in tests/adapters."""
 
 import asyncio
 import gzip
@@ -156,13 +156,19 @@ async def fake_world(_request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIt
     runtime.machine.power_off()
 
 
-@asynccontextmanager
-async def podman_world(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[World]:
+def podman_world(request: pytest.FixtureRequest, tmp_path: Path):
     machine: PodmanMachine = request.getfixturevalue("machine")
+    return served_world(machine, tmp_path, lambda: open_runtime(machine.service.url))
+
+
+@asynccontextmanager
+async def served_world(
+    machine: PodmanMachine, tmp_path: Path, connect: Callable[[], ContainerRuntime]
+) -> AsyncIterator[World]:
     opened: list[ContainerRuntime] = []
 
     def reopen() -> ContainerRuntime:
-        opened.append(open_runtime(machine.service.url))
+        opened.append(connect())
         return opened[-1]
 
     world = World(reopen(), reopen, machine.kill, machine.start, tmp_path, machine.cgroup)
@@ -437,6 +443,7 @@ async def test_reopening_a_log_after_a_rename_loses_nothing(world: World) -> Non
             await world.runtime.sessions.reopen_log(container)
             assert spec.log_path.exists()
     await session.close()
+    await until(lambda: len(records(old) + records(spec.log_path)) >= 20)
     expected = [b"line %d" % number for number in range(20)]
     assert [text for _, _, text in records(old) + records(spec.log_path)] == expected
     assert records(spec.log_path)
@@ -466,7 +473,7 @@ async def test_exec_sync_gives_the_code_and_the_beginning_of_the_output(world: W
     container, _ = await world.running()
     execute = world.runtime.sessions.exec_sync
     result = await execute(container, ["sh", "-c", "echo out; cat; echo err >&2; exit 3"])
-    assert (result.exit_code, result.output) == (3, b"out\nerr\n")
+    assert (result.exit_code, sorted(result.output.split())) == (3, [b"err", b"out"])
     result = await execute(container, ["echo", "x" * 100_000])
     assert (result.exit_code, result.output) == (0, b"x" * 10240)
     assert (await execute(container, ["nosuch"])).exit_code != 0
@@ -585,6 +592,7 @@ async def test_stdin_outlives_attachments_to_a_container_made_for_many(world: Wo
     await seen(session, b"four\n")
     await session.close()
     assert (await again.containers.inspect(container)).phase is ContainerPhase.RUNNING
+    await until(lambda: len(records(spec.log_path)) >= 4)
     assert [text for _, _, text in records(spec.log_path)] == [b"one", b"two", b"three", b"four"]
 
 
@@ -645,7 +653,8 @@ async def test_images_are_loaded_inspected_listed_and_removed(world: World, tmp_
     info = await world.runtime.images.inspect(name)
     assert info.names == (name,)
     assert info.size > 0
-    assert info.digests[0].startswith("localhost/other@sha256:")
+    if (await world.runtime.info()).name != "docker":  # Which knows digests from registries only.
+        assert info.digests[0].startswith("localhost/other@sha256:")
     assert await world.runtime.images.inspect(info.id) == info
     assert info.id in [image.id for image in await world.runtime.images.list()]
     for _ in range(2):
@@ -708,6 +717,6 @@ async def test_containers_outlive_the_service(world: World) -> None:
 
 async def test_info_names_the_runtime(world: World) -> None:
     info = await world.runtime.info()
-    assert info.name in {"fake", "podman"}
+    assert info.name in {"docker", "fake", "podman"}
     assert re.match(r"\d+\.\d+", info.version)
     assert info.cgroup_version in {1, 2}

@@ -229,10 +229,15 @@ class World:
 
 
 @pytest.fixture
-async def world(api_client, api_carrier):
+def cloud():
+    return open_cloud("edge://")
+
+
+@pytest.fixture
+async def world(api_client, api_carrier, cloud):
     """The whole control plane, running."""
     options = ControllerOptions(
-        root_ca="-----BEGIN CERTIFICATE-----\n", cluster_cidr="10.42.0.0/16", cloud=open_cloud("edge://")
+        root_ca="-----BEGIN CERTIFICATE-----\n", cluster_cidr="10.42.0.0/16", cloud=cloud
     )
     informers = Informers(api_client)
     world = World(api_client, api_carrier, informers, options)

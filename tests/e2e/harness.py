@@ -167,7 +167,7 @@ def few_open_files() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def running_lab(directory: Path, *, name: str, **options: Any) -> Iterator[LabCluster]:
+def running_lab(directory: Path, *, name: str, programs: Any = (), **options: Any) -> Iterator[LabCluster]:
     """A lab with the image on every node, for as long as it is needed; its logs stay."""
     demo.place_image(directory / "images")
     images = tuple((directory / "images").iterdir())
@@ -176,6 +176,7 @@ def running_lab(directory: Path, *, name: str, **options: Any) -> Iterator[LabCl
             directory=directory, name=f"{name}-{os.getpid()}", port=free_port(), images=images, **options
         )
     )
+    lab.programs.update(programs)
     made = LabCluster(lab)
     try:
         lab.up()

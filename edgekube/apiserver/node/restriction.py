@@ -228,7 +228,12 @@ def _node(attributes: Attributes, node: str) -> None:
 def _node_update(attributes: Attributes, node: str, *, old: Tree) -> None:
     if _part(attributes.obj, "spec", "taints") != _part(old, "spec", "taints"):
         raise attributes.forbid(f'node "{node}" is not allowed to modify taints')
-    for above, field in (("metadata", "ownerReferences"), ("spec", "podCIDR"), ("spec", "podCIDRs")):
+    for above, field in (
+        ("metadata", "ownerReferences"),
+        ("spec", "podCIDR"),
+        ("spec", "podCIDRs"),
+        ("spec", "providerID"),
+    ):
         if _part(attributes.obj, above, field) != _part(old, above, field):
             raise attributes.forbid(f'node "{node}" is not allowed to modify {field}')
     if _part(old, "spec", "unschedulable") and not _part(attributes.obj, "spec", "unschedulable"):

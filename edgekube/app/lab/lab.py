@@ -34,6 +34,8 @@ class Lab:
         self._machines = Machines(options)
         self._cables = MachineLinks(self._machines)
         self.places = self._machines.places
+        self.programs: dict[str, Sequence[str]] = {}
+        """By machine: what this object starts there in place of this edgekube, such as another version."""
 
     @classmethod
     def find(cls, directory: Path) -> "Lab":
@@ -129,7 +131,7 @@ class Lab:
         master = self.places[name].address
         with listen(self.options.port, is_shared=self.options.masters > 1) as listener:
             server = (
-                *PROGRAM, "server", "--data-dir", str(self.paths_of(name).root), "--cluster", self.options.name,
+                *self.programs.get(name, PROGRAM), "server", "--data-dir", str(self.paths_of(name).root), "--cluster", self.options.name,
                 "--listen-fd", str(listener.fileno()), "--advertise", master, "--external-port", str(self.options.port),
                 "--bind", "127.0.0.1", "--bind", master, "--network", self.options.network,
                 *family_flags(self.options.families), *self._member_flags(name),
@@ -142,7 +144,7 @@ class Lab:
         folder = self._machines.folder(node)
         self._place_images(folder / "agent" / "images")
         agent = (
-            *PROGRAM, "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{in_url(self.places['master'].address)}:6443",
+            *self.programs.get(node, PROGRAM), "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{in_url(self.places['master'].address)}:6443",
             "--await-token-file", "--token-file", str(self.server_paths.node_token), "--node-name", node, "--node-interface", NODE_INTERFACE,
             "--cgroup-root", self._machines.cgroup(node), *SHARED_DISK,
         )  # fmt: skip

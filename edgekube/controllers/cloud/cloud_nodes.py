@@ -65,12 +65,37 @@ class CloudNodeReconciler:
             return SYNC_PERIOD_SECONDS
         if labels := labels_to_update(node, instance):
             node = await self._writer.patch(key, metadata_patch(node.metadata.uid, labels=labels))
+        if instance.provider_id:
+            node = await self._identify(node, instance)
         desired = taints_with_shutdown(node, instance)
         if desired != node.spec.taints:
             tree = [{"key": taint.key, "effect": taint.effect, "value": taint.value} for taint in desired]
             meta = metadata_patch(node.metadata.uid, resourceVersion=node.metadata.resource_version)
             await self._writer.patch(key, {**meta, "spec": {"taints": tree or None}})
         return SYNC_PERIOD_SECONDS
+
+    async def _identify(self, node: core_v1.Node, instance: InstanceMetadata) -> core_v1.Node:
+        """Write which machine the node is, and its public addresses."""
+        if not node.spec.provider_id:
+            node = await self._writer.patch(
+                key_of(node),
+                {**metadata_patch(node.metadata.uid), "spec": {"providerID": instance.provider_id}},
+            )
+        if (
+            tuple(each.address for each in node.status.addresses if each.type == "ExternalIP")
+            == instance.external_addresses
+        ):
+            return node
+        addresses = [
+            {"type": each.type, "address": each.address}
+            for each in node.status.addresses
+            if each.type != "ExternalIP"
+        ]
+        addresses += [{"type": "ExternalIP", "address": each} for each in instance.external_addresses]
+        meta = metadata_patch(node.metadata.uid, resourceVersion=node.metadata.resource_version)
+        return await self._writer.patch(
+            key_of(node), {**meta, "status": {"addresses": addresses}}, subresource="status"
+        )
 
 
 def build(context: ControllerContext) -> Controller[Key]:

@@ -3,12 +3,21 @@
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+import msgspec
+
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
-from edgekube.cloud.base import CloudError, CloudNode, CloudProvider, LoadBalancerProvider, LoadBalancerStatus
+from edgekube.cloud.base import (
+    AddressUnavailable,
+    CloudError,
+    CloudNode,
+    CloudProvider,
+    LoadBalancerProvider,
+    LoadBalancerStatus,
+)
 from edgekube.control.index import Index
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter, metadata_patch
@@ -84,7 +93,9 @@ class LoadBalancerReconciler:
                 "SyncLoadBalancerFailed",
                 f"Error syncing load balancer: failed to ensure load balancer: {error}",
             )
-            await self._update_status(service, LoadBalancerStatus(()), nodes)
+            # A cloud whose API is away still forwards.
+            if isinstance(error, AddressUnavailable):
+                await self._update_status(service, LoadBalancerStatus(()), nodes)
             return RETRY_SECONDS
         spoken_for = await self._update_status(service, assigned, nodes)
         return RETRY_SECONDS if assigned.announced and not spoken_for else None
@@ -114,9 +125,9 @@ class LoadBalancerReconciler:
         if meta.annotations.get(ANNOUNCER, "") != speaker:
             patch = metadata_patch(meta.uid, annotations={ANNOUNCER: speaker or None})
             service = await self._writer.patch(key_of(service), patch)
-        desired = load_balancer_status(assigned.addresses)
+        desired = load_balancer_status(assigned.addresses, assigned.hostname)
         if (service.status.load_balancer or core_v1.LoadBalancerStatus()) != desired:
-            tree = [{"ip": item.ip, "ipMode": item.ip_mode} for item in desired.ingress]
+            tree = msgspec.to_builtins(desired.ingress)
             patch = {**metadata_patch(meta.uid), "status": {"loadBalancer": {"ingress": tree or None}}}
             await self._writer.patch(key_of(service), patch, subresource="status")
             if desired.ingress:

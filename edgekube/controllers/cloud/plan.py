@@ -4,13 +4,17 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 from ipaddress import ip_address, ip_network
+from typing import Any
 
 from edgekube.api.machine_ports import MACHINE_PORTS
-from edgekube.api.types import core_v1, discovery_v1
+from edgekube.api.types import core_v1, discovery_v1, meta_v1
+from edgekube.api.validation.service_traffic import SOURCE_RANGES
 from edgekube.cloud.base import CloudNode, LoadBalancer
+from edgekube.control.writer import metadata_patch
 from edgekube.controllers.nodes.health import is_node_ready
 
 FINALIZER = "service.kubernetes.io/load-balancer-cleanup"
+VOLUME_FINALIZER = "cloud.edgekube.io/volume"
 ANNOUNCER = "edgekube.io/announced-by"
 """Annotation of a Service: name of the node that answers ARP and NDP for its addresses."""
 CLASS_PREFIX = "edgekube.io/"
@@ -23,7 +27,7 @@ _LAN_PREFIX_LENGTHS = {4: 24, 6: 64}
 def wants_load_balancer(service: core_v1.Service, provider: str) -> bool:
     """Tell whether this provider should have a load balancer for the Service."""
     spec = service.spec
-    mine = spec.load_balancer_class in {None, "", CLASS_PREFIX + provider}
+    mine = spec.load_balancer_class in {None, "", CLASS_PREFIX + provider, CLASS_PREFIX + "edge"}
     return spec.type == "LoadBalancer" and mine and not service.metadata.deletion_timestamp
 
 
@@ -31,11 +35,20 @@ def load_balancer_of(service: core_v1.Service) -> LoadBalancer:
     """Return the load balancer that the Service asks for."""
     meta, spec = service.metadata, service.spec
     ingress = service.status.load_balancer.ingress if service.status.load_balancer else ()
+    ranges = ",".join(spec.load_balancer_source_ranges) or meta.annotations.get(SOURCE_RANGES, "")
     return LoadBalancer(
         uid=meta.uid, name=f"{meta.namespace}/{meta.name}",
         ports=frozenset((port.protocol or "TCP", port.port) for port in spec.ports),
         ip_families=spec.ip_families or ("IPv4",), requested_ip=spec.load_balancer_ip, annotations=meta.annotations, current_ips=tuple(item.ip for item in ingress if item.ip),
+        node_ports={(port.protocol or "TCP", port.port): port.node_port or 0 for port in spec.ports},
+        source_ranges=tuple(ranges.replace(",", " ").split()), provider=(spec.load_balancer_class or "").removeprefix(CLASS_PREFIX),
     )  # fmt: skip
+
+
+def finalizer_patch(meta: meta_v1.ObjectMeta, *, present: bool, **more: Any) -> dict[str, Any]:
+    """Return the merge patch that adds or removes VOLUME_FINALIZER."""
+    names = [name for name in meta.finalizers if name != VOLUME_FINALIZER] + [VOLUME_FINALIZER] * present
+    return metadata_patch(meta.uid, finalizers=names or None, resourceVersion=meta.resource_version, **more)
 
 
 def server_addresses(slices: Iterable[discovery_v1.EndpointSlice]) -> frozenset[str]:
@@ -122,8 +135,10 @@ def _is_on_same_lan(node: CloudNode, addresses: Sequence[str]) -> bool:
     return False
 
 
-def load_balancer_status(addresses: Sequence[str]) -> core_v1.LoadBalancerStatus:
+def load_balancer_status(addresses: Sequence[str], hostname: str = "") -> core_v1.LoadBalancerStatus:
     """Return the Service's status.loadBalancer."""
+    if hostname:
+        return core_v1.LoadBalancerStatus(ingress=(core_v1.LoadBalancerIngress(hostname=hostname),))
     return core_v1.LoadBalancerStatus(
         ingress=tuple(core_v1.LoadBalancerIngress(ip=address, ip_mode="VIP") for address in addresses)
     )

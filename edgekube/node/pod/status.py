@@ -202,7 +202,7 @@ def _container(seen: PodSnapshot, row: ContainerView, *, ended: bool) -> core_v1
         name=row.name,
         image=row.container.image,
         image_id=shown.labels.get(container_labels.IMAGE_ID, shown.image_id) if shown else "",
-        container_id=f"podman://{shown.id}" if shown else "",
+        container_id=f"{shown.runtime}://{shown.id}" if shown else "",
         restart_count=container_labels.attempt_of(current.labels)
         if current
         else max(row.next_attempt - 1, 0),
@@ -276,7 +276,7 @@ def _terminated(
     room = MESSAGES // max(len(seen.rows), 1)
     message = (seen.memory.messages.get(info.id, "") or info.error)[:room]
     return core_v1.ContainerStateTerminated(
-        container_id=f"podman://{info.id}",
+        container_id=f"{info.runtime}://{info.id}",
         exit_code=info.exit_code,
         reason=_reason(info, row),
         message=message or (LOST_MESSAGE if _is_lost(info, row) else ""),

@@ -1,104 +1,11 @@
-"""
-Our own connection to podman's unix socket, for what podman-py cannot do: exec with stdin, and attach.
+"""Our own connection to podman, for what podman-py cannot do: exec with stdin, attach, and pings that wait for no thread."""
 
-Also for pings, which must not wait for a free thread. (libpod's API, HTTP/1.1.)
-"""
-
-import asyncio
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from pathlib import Path
-from typing import Any
-from urllib.parse import urlencode
-
-import msgspec
-
-from edgekube.lib.http1 import ClientConnection, HttpError
-from edgekube.runtime.base import RuntimeUnavailable
-from edgekube.runtime.podman.client import API_VERSION, Params
-from edgekube.runtime.podman.errors import PodmanApiError
-
-ANSWER_LIMIT = 16 << 20
-CLOSE = {"Connection": "close"}
-UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
+from edgekube.runtime.engine.connection import EngineSocket
+from edgekube.runtime.podman.client import API_VERSION
 
 
-class PodmanSocket:
-    """The service at `path`; a connection per request. All methods raise PodmanApiError, RuntimeUnavailable."""
+class PodmanSocket(EngineSocket):
+    """libpod's API."""
 
-    def __init__(self, path: Path, *, timeout: float = 30.0) -> None:
-        self.path = path
-        self._timeout = timeout
-
-    async def request(
-        self, method: str, path: str, *, params: Params | None = None, body: object = None
-    ) -> Any:
-        """Send a request; return the decoded answer, None if it is empty."""
-        async with self._answering():
-            connection, status = await self._sent(method, _target(path, params), CLOSE, body)
-            content = await _content(connection)
-        _check(status, content)
-        return msgspec.json.decode(content) if content.strip() else None
-
-    async def upgrade(
-        self, path: str, *, params: Params | None = None, body: object = None
-    ) -> ClientConnection:
-        """POST, and return the connection, which then carries the process's streams in both directions."""
-        async with self._answering():
-            connection, status = await self._sent("POST", _target(path, params), UPGRADE, body)
-            content = await _content(connection) if status >= 400 else b""
-        _check(status, content)
-        return connection
-
-    async def ping(self) -> None:
-        """Return when the service answers."""
-        async with self._answering():
-            connection, status = await self._sent("GET", _target("/_ping", None), CLOSE, None)
-            content = await _content(connection)
-        _check(status, content)
-
-    async def _sent(
-        self, method: str, target: str, headers: Mapping[str, str], body: object
-    ) -> tuple[ClientConnection, int]:
-        """Send a request on a new connection; return it with the answer's status."""
-        connection = ClientConnection(*await asyncio.open_unix_connection(str(self.path)))
-        try:
-            fields = {"Host": "podman", "Content-Type": "application/json", **headers}
-            content = b"" if body is None else msgspec.json.encode(body)
-            return connection, (await connection.request(method, target, fields, body=content)).status
-        except BaseException:
-            connection.writer.close()
-            raise
-
-    @asynccontextmanager
-    async def _answering(self) -> AsyncIterator[None]:
-        """Limit the wait for an answer, and translate the errors of a connection."""
-        try:
-            async with asyncio.timeout(self._timeout):
-                yield
-        except TimeoutError as error:
-            raise RuntimeUnavailable(f"podman does not answer within {self._timeout:g} s") from error
-        except (OSError, HttpError) as error:
-            raise RuntimeUnavailable(f"podman at {self.path}: {error}") from error
-
-
-def _target(path: str, params: Params | None) -> str:
-    return f"/v{API_VERSION}/libpod{path}" + (f"?{urlencode(params)}" if params else "")
-
-
-async def _content(connection: ClientConnection) -> bytes:
-    try:
-        return await connection.read_body(ANSWER_LIMIT)
-    finally:
-        connection.writer.close()
-
-
-def _check(status: int, content: bytes) -> None:
-    if status < 400:
-        return
-    try:
-        answer = msgspec.json.decode(content)
-        error = PodmanApiError(status, str(answer["message"]), str(answer.get("cause", "")))
-    except (msgspec.DecodeError, KeyError, TypeError, AttributeError):
-        error = PodmanApiError(status, content.decode(errors="replace").strip() or f"HTTP {status}", "")
-    raise error
+    name = "podman"
+    prefix = f"/v{API_VERSION}/libpod"

@@ -7,15 +7,9 @@ from edgekube.runtime.base import (
     InvalidContainerSpec,
     StartInterrupted,
 )
+from edgekube.runtime.engine.connection import EngineApiError
 
-
-class PodmanApiError(ContainerRuntimeError):
-    """Podman answered with an HTTP error; `cause` is the text of the innermost error."""
-
-    def __init__(self, status: int, message: str, cause: str) -> None:
-        super().__init__(message)
-        self.status = status
-        self.cause = cause
+PodmanApiError = EngineApiError
 
 
 def port_error(error: PodmanApiError, container: str) -> ContainerRuntimeError:

@@ -18,7 +18,8 @@ from edgekube.node.env.environment import secret_data
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
 
-COMMAND_SECONDS = 60.0
+COMMAND_SECONDS, FORMAT_SECONDS = 60.0, 1800.0
+BLANK_BYTES = 1 << 20
 PACKAGES = {"iscsiadm": "open-iscsi", "mkfs.ext4": "e2fsprogs", "mkfs.xfs": "xfsprogs"}
 
 
@@ -111,6 +112,29 @@ async def mount(source: str, volume: NetworkVolume, *, kind: str) -> None:
     make_mount_point(volume.path)
     options = ("nosuid", "nodev", *volume.spec.mount_options, *(("ro",) if volume.read_only else ()))
     await run("mount", "-t", kind, "-o", ",".join(options), "--", source, str(volume.path))
+
+
+async def mount_disk(device: str, volume: NetworkVolume, *, kind: str) -> MountResult:
+    """Mount a block device, after making a file system on a blank one; link to it for volumeMode Block."""
+    if volume.spec.volume_mode == "Block":
+        volume.path.unlink(missing_ok=True)
+        volume.path.symlink_to(device)
+        return MountResult()
+    if not is_mounted(volume.path):
+        if not volume.read_only and await _is_blank(device):
+            await run(f"mkfs.{kind}", device, seconds=FORMAT_SECONDS)
+        await mount(device, volume, kind=kind)
+    return MountResult(own=True)
+
+
+async def _is_blank(device: str) -> bool:
+    """Tell whether a disk has neither file system nor partitions; raises VolumeError for one that cannot be read."""
+    # blkid says "nothing found" of a disk that fails, too.
+    read = ("dd", f"if={device}", "of=/dev/null", f"bs={BLANK_BYTES}", "count=1", "iflag=direct")
+    await run(*read)
+    found = await run("blkid", "--probe", device, accept=(0, 2))
+    await run(*read)
+    return not found
 
 
 async def unmount(target: str, *flags: str) -> None:

@@ -41,7 +41,7 @@ class CsiPlugin:
         mode = "Ephemeral" if volume.inline else "Persistent"
         if mode not in (_settings(context, source.driver).volume_lifecycle_modes or ("Persistent",)):
             raise VolumeError(f'volume mode "{mode}" not supported by driver {source.driver}')
-        _publish_context(context, volume)
+        publish_context(context, volume)
         digest = sha256(source.volume_handle.encode()).hexdigest()
         staging = self._root / "plugins/kubernetes.io/csi" / source.driver / digest / "globalmount"
         return MountRecord(
@@ -55,7 +55,7 @@ class CsiPlugin:
         """Stage, if the driver does, and publish."""
         source, settings = _source(volume), _settings(context, record.server)
         able = await self._capabilities(record)
-        capability, attached = _capability(context, volume, able=able), _publish_context(context, volume)
+        capability, attached = _capability(context, volume, able=able), publish_context(context, volume)
         staging = record.staging if STAGE_UNSTAGE_VOLUME in able else ""
         if staging:
             make_mount_point(Path(staging))
@@ -132,7 +132,7 @@ def _settings(context: VolumeContext, driver: str) -> storage_v1.CSIDriverSpec:
     return found.spec if found else storage_v1.CSIDriverSpec()
 
 
-def _publish_context(context: VolumeContext, volume: NetworkVolume) -> dict[str, str]:
+def publish_context(context: VolumeContext, volume: NetworkVolume) -> dict[str, str]:
     """Return what the driver's controller said when it attached the volume; raises VolumeError until it has."""
     source = _source(volume)
     if volume.inline or _settings(context, source.driver).attach_required is False:

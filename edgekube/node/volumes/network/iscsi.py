@@ -9,10 +9,16 @@ from pathlib import Path
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.control.csi import attachable, attachment_name
-from edgekube.lib.mounts import is_mounted
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
-from edgekube.node.volumes.network.base import MountRecord, MountResult, mount, run, secret_values, unmount
+from edgekube.node.volumes.network.base import (
+    MountRecord,
+    MountResult,
+    mount_disk,
+    run,
+    secret_values,
+    unmount,
+)
 
 SESSIONS = Path("/sys/class/iscsi_session")
 SESSION_EXISTS, NOTHING_FOUND = 15, 21
@@ -20,8 +26,7 @@ SESSION_EXISTS, NOTHING_FOUND = 15, 21
 CHAP_KEYS = tuple(
     f"node.session.auth.{name}" for name in ("username", "password", "username_in", "password_in")
 )
-DEVICE_SECONDS, FORMAT_SECONDS = 30, 1800.0
-BLANK_BYTES = 1 << 20
+DEVICE_SECONDS = 30
 
 
 class IscsiPlugin:
@@ -65,16 +70,7 @@ class IscsiPlugin:
         assert source is not None
         await _log_in(context, source, record=record)
         device = await _device(record, source.lun)
-        if volume.spec.volume_mode == "Block":
-            volume.path.unlink(missing_ok=True)
-            volume.path.symlink_to(device)
-            return MountResult()
-        if not is_mounted(volume.path):
-            kind = source.fs_type or "ext4"
-            if not volume.read_only and await _is_blank(device):
-                await run(f"mkfs.{kind}", device, seconds=FORMAT_SECONDS)
-            await mount(device, volume, kind=kind)
-        return MountResult(own=True)
+        return await mount_disk(device, volume, kind=source.fs_type or "ext4")
 
     async def tear_down(self, record: MountRecord, *, last: bool) -> None:
         """Unmount; log out unless another disk of the target is in use."""
@@ -134,13 +130,3 @@ async def _device(record: MountRecord, lun: int) -> str:
                 return f"/dev/{disk.name}"
         await asyncio.sleep(0.5)
     raise VolumeError(f"{record.handle} has no disk at LUN {lun}")
-
-
-async def _is_blank(device: str) -> bool:
-    """Tell whether a disk has neither file system nor partitions; raises VolumeError for one that cannot be read."""
-    # blkid says "nothing found" of a disk that fails, too.
-    read = ("dd", f"if={device}", "of=/dev/null", f"bs={BLANK_BYTES}", "count=1", "iflag=direct")
-    await run(*read)
-    found = await run("blkid", "--probe", device, accept=(0, 2))
-    await run(*read)
-    return not found

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from edgekube.control.csi import RegisteredDriver, attachable, unique_volume_name
+from edgekube.control.csi import CLOUD_DRIVER, RegisteredDriver, attachable, unique_volume_name
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_changed
 from edgekube.lib.mounts import is_mounted
@@ -23,6 +23,7 @@ from edgekube.node.config import KubeletConfig
 from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk
 from edgekube.node.volumes.claim import NetworkVolume
 from edgekube.node.volumes.network.base import MountRecord, VolumePlugin
+from edgekube.node.volumes.network.cloud_disk import CloudDiskPlugin
 from edgekube.node.volumes.network.csi import CsiPlugin
 from edgekube.node.volumes.network.iscsi import IscsiPlugin
 from edgekube.node.volumes.network.nfs import NfsPlugin
@@ -70,7 +71,7 @@ class NetworkMounts:
         file = self._folder / f"{context.pod.metadata.uid}_{volume.kind}_{volume.name[-200:]}.json"
         if (known := self._records.get(file)) is not None and known.boot_id == self._boot_id:
             return MountedVolume(volume.path)
-        plugin = self._plugins[volume.kind]
+        plugin = self._plugin(volume.kind, volume.spec.csi.driver if volume.spec.csi else "")
         try:
             record = plugin.record(context, volume)
             if not volume.inline and (source := attachable(volume.spec)):
@@ -105,7 +106,7 @@ class NetworkMounts:
     async def _tear_down(self, file: Path, record: MountRecord) -> None:
         others = {(r.server, r.handle) for name, r in self._records.items() if name != file}
         last = (record.server, record.handle) not in others
-        await self._plugins[record.kind].tear_down(record, last=last)
+        await self._plugin(record.kind, record.server).tear_down(record, last=last)
         for place in filter(None, (record.target, record.staging if last else "")):
             _remove_mount_point(Path(place), self._root)
         await asyncio.to_thread(file.unlink, missing_ok=True)
@@ -118,6 +119,9 @@ class NetworkMounts:
         self._records[file] = record
         if is_new:
             self._changed()
+
+    def _plugin(self, kind: str, driver: str) -> VolumePlugin:
+        return CloudDiskPlugin() if (kind, driver) == ("csi", CLOUD_DRIVER) else self._plugins[kind]
 
     def _lock(self, record: MountRecord) -> asyncio.Lock:
         return self._locks.setdefault((record.server, record.handle), asyncio.Lock())

@@ -1,0 +1,158 @@
+"""
+Cloud volumes for claims of the provisioner cloud.edgekube.io (what CSI's external-provisioner does).
+
+A disk costs money, so some object answers for it at every instant: first the claim by a finalizer, then the volume.
+"""
+
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, meta_v1, storage_v1
+from edgekube.cloud.base import CloudError, CloudVolume, VolumeProvider, VolumeRequest
+from edgekube.control import persistent_volumes as rules
+from edgekube.control.csi import CLOUD_DRIVER
+from edgekube.control.persistent_volumes import Claim, Volume
+from edgekube.control.reconcile import Controller
+from edgekube.control.writer import ObjectWriter, metadata_patch
+from edgekube.controllers.cloud.cloud_nodes import LABELS
+from edgekube.controllers.cloud.load_balancers import IdleReconciler
+from edgekube.controllers.cloud.plan import VOLUME_FINALIZER, finalizer_patch
+from edgekube.controllers.context import ControllerContext
+from edgekube.controllers.volumes.local_path_provisioner import MODES
+from edgekube.controllers.volumes.plan import PROVISIONED_BY, PROVISIONER
+
+ZONE = LABELS["zone"]
+FS_TYPE = "csi.storage.k8s.io/fstype"
+RETRY_SECONDS = 15.0
+
+
+def volume_request(claim: Claim, found: storage_v1.StorageClass, *, zone: str) -> VolumeRequest:
+    """Return the disk that a claim needs; raises CloudError."""
+    if set(claim.spec.access_modes) - MODES:
+        raise CloudError("spec.accessModes: a disk is attached to one node at a time")
+    if claim.spec.data_source or claim.spec.data_source_ref:
+        raise CloudError("spec.dataSource: snapshots and clones are not supported")
+    parameters = {name: value for name, value in found.parameters.items() if name != FS_TYPE}
+    return VolumeRequest(
+        name=_volume_name(claim),
+        gibibytes=-(-rules.requested_bytes(claim) >> 30),
+        zone=zone,
+        parameters=parameters,
+    )
+
+
+def new_volume(claim: Claim, found: storage_v1.StorageClass, *, disk: CloudVolume) -> Volume:
+    """Return the PersistentVolume of a disk."""
+    in_zone = core_v1.NodeSelectorRequirement(key=ZONE, operator="In", values=(disk.zone,))
+    selector = core_v1.NodeSelector(
+        node_selector_terms=(core_v1.NodeSelectorTerm(match_expressions=(in_zone,)),)
+    )
+    return Volume(
+        metadata=meta_v1.ObjectMeta(name=_volume_name(claim), annotations={PROVISIONED_BY: CLOUD_DRIVER}, finalizers=(VOLUME_FINALIZER,)),
+        spec=core_v1.PersistentVolumeSpec(
+            capacity={"storage": f"{disk.gibibytes}Gi"}, access_modes=claim.spec.access_modes, volume_mode=claim.spec.volume_mode,
+            persistent_volume_reclaim_policy=found.reclaim_policy or "Delete", storage_class_name=found.metadata.name,
+            mount_options=found.mount_options, claim_ref=rules.claim_reference(claim), node_affinity=core_v1.VolumeNodeAffinity(required=selector),
+            csi=core_v1.CSIPersistentVolumeSource(driver=CLOUD_DRIVER, volume_handle=disk.id, fs_type=found.parameters.get(FS_TYPE, "")),
+        ),
+    )  # fmt: skip
+
+
+class CloudProvisioner:
+    """Keys with a namespace are claims, the others volumes."""
+
+    def __init__(self, context: ControllerContext, disks: VolumeProvider) -> None:
+        of = context.informers.of
+        self.claims, self.volumes = of(core.PERSISTENT_VOLUME_CLAIMS), of(core.PERSISTENT_VOLUMES)
+        self._nodes, self._classes, self._disks = of(core.NODES), of(storage.STORAGE_CLASSES), disks
+        self._claim_writer, self._volume_writer = (
+            ObjectWriter(context.client, self.claims),
+            ObjectWriter(context.client, self.volumes),
+        )
+        self._events = context.events.recorder(CLOUD_DRIVER)
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Make the disk of a claim, or delete that of a volume."""
+        obj = self.claims.get(key) if key.namespace else self.volumes.get(key)
+        if obj is None:
+            return None
+        try:
+            await (self._serve(obj) if isinstance(obj, Claim) else self._reclaim(obj))
+        except CloudError as error:
+            self._events.warning(
+                obj, "ProvisioningFailed" if key.namespace else "VolumeFailedDelete", str(error)
+            )
+            return RETRY_SECONDS
+        return None
+
+    async def _serve(self, claim: Claim) -> None:
+        name, has_volume = _volume_name(claim), self.volumes.get(Key("", _volume_name(claim))) is not None
+        if not (has_volume or claim.spec.volume_name or claim.metadata.deletion_timestamp):
+            await self._provision(claim)
+        elif VOLUME_FINALIZER in claim.metadata.finalizers:
+            if claim.spec.volume_name != name and not await self._volume_writer.get_live(Key("", name)):
+                await self._disks.delete(name)
+            await self._claim_writer.patch(key_of(claim), finalizer_patch(claim.metadata, present=False))
+
+    async def _provision(self, claim: Claim) -> None:
+        found = self._classes.get(Key("", rules.storage_class_name(claim)))
+        selected = claim.metadata.annotations.get(rules.SELECTED_NODE, "")
+        if (
+            found is None
+            or found.provisioner != CLOUD_DRIVER
+            or (found.volume_binding_mode == "WaitForFirstConsumer" and not selected)
+        ):
+            return
+        zones = {
+            node.metadata.labels[ZONE]
+            for node in self._nodes
+            if node.spec.provider_id
+            and ZONE in node.metadata.labels
+            and selected in {"", node.metadata.name}
+            and rules.can_provision(found, node.metadata.labels)
+        }
+        if not zones:
+            if selected:
+                await self._claim_writer.patch(
+                    key_of(claim), metadata_patch(claim.metadata.uid, annotations={rules.SELECTED_NODE: None})
+                )
+            raise CloudError(
+                f"{f'{selected} is no' if selected else 'there is no'} node in the cloud; name its zones in the StorageClass's allowedTopologies"
+            )
+        request = volume_request(claim, found, zone=min(zones))
+        if VOLUME_FINALIZER not in claim.metadata.finalizers:
+            await self._claim_writer.patch(key_of(claim), finalizer_patch(claim.metadata, present=True))
+        await self._volume_writer.create(new_volume(claim, found, disk=await self._disks.create(request)))
+        self._events.normal(claim, "ProvisioningSucceeded", f"Successfully provisioned volume {request.name}")
+
+    async def _reclaim(self, volume: Volume) -> None:
+        meta, spec = volume.metadata, volume.spec
+        # A volume that is deleted before its claim keeps its disk until the claim is gone (KEP-2644).
+        if (
+            not meta.deletion_timestamp
+            or VOLUME_FINALIZER not in meta.finalizers
+            or (volume.status and volume.status.phase == "Bound")
+        ):
+            return
+        if spec.csi and spec.persistent_volume_reclaim_policy == "Delete":
+            await self._disks.delete(spec.csi.volume_handle)
+        await self._volume_writer.patch(key_of(volume), finalizer_patch(meta, present=False))
+
+
+def _volume_name(claim: Claim) -> str:
+    return f"pvc-{claim.metadata.uid}"
+
+
+def build(context: ControllerContext) -> Controller[Key]:
+    """Return the controller; idle if the provider has no volumes."""
+    cloud = context.options.cloud
+    if cloud is None or cloud.volumes is None:
+        return Controller("cloud-provisioner", IdleReconciler())
+    logic = CloudProvisioner(context, cloud.volumes)
+    controller = Controller("cloud-provisioner", logic)
+    controller.watch(
+        logic.claims,
+        lambda claim: [key_of(claim)] if claim.metadata.annotations.get(PROVISIONER) == CLOUD_DRIVER else [],
+    )
+    controller.watch(logic.volumes, lambda volume: [key_of(volume)])
+    return controller

@@ -1,0 +1,44 @@
+"""Disks that the cloud provider has attached to this machine: the driver cloud.edgekube.io needs no program on nodes."""
+
+from pathlib import Path
+
+from edgekube.control.csi import CLOUD_DRIVER, DEVICE_PATHS
+from edgekube.node.volumes.base import VolumeContext, VolumeError
+from edgekube.node.volumes.claim import NetworkVolume
+from edgekube.node.volumes.network.base import MountRecord, MountResult, mount_disk, unmount
+from edgekube.node.volumes.network.csi import publish_context
+
+
+class CloudDiskPlugin:
+    """A mount for each pod."""
+
+    def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
+        """Return what will be mounted; raises VolumeError until the disk is there."""
+        assert volume.spec.csi is not None
+        if volume.inline:
+            raise VolumeError(f'volume mode "Ephemeral" not supported by driver {CLOUD_DRIVER}')
+        _device(context, volume)
+        return MountRecord(
+            kind="csi", target=str(volume.path), server=CLOUD_DRIVER, handle=volume.spec.csi.volume_handle
+        )
+
+    async def set_up(
+        self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
+    ) -> MountResult:
+        """Make a file system on a blank disk, and mount it."""
+        del record
+        assert volume.spec.csi is not None
+        return await mount_disk(_device(context, volume), volume, kind=volume.spec.csi.fs_type or "ext4")
+
+    async def tear_down(self, record: MountRecord, *, last: bool) -> None:
+        """Unmount."""
+        del last
+        await unmount(record.target)
+
+
+def _device(context: VolumeContext, volume: NetworkVolume) -> str:
+    paths = publish_context(context, volume).get(DEVICE_PATHS, "").split()
+    for path in map(Path, paths):
+        if path.is_block_device():
+            return str(path.resolve())
+    raise VolumeError(f"waiting for the disk to appear as {' or '.join(paths)}")

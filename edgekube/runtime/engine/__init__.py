@@ -1,0 +1,1 @@
+"""What the APIs of Docker and podman have in common: errors, upgraded connections, framed output."""
