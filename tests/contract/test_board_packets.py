@@ -107,11 +107,17 @@ async def others_are_heard(lab):
 
 async def test_removal_starts_a_broker_anew_that_a_board_has_brought_to_a_stand(lab, api_client, monkeypatch):
     monkeypatch.setattr("edgekube.app.board_access.END_SECONDS", 0.2)
-    os.kill(lab.broker.pid, signal.SIGSTOP)
+    os.kill(stopped := lab.broker.pid, signal.SIGSTOP)
     informers = Informers(api_client)
     access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)
     informers.of(NODES).set(
         core_v1.Node(metadata=meta_v1.ObjectMeta(name="n2", annotations={KEY_ANNOTATION: TWO}))
     )
+    # Without it no handshake begins, whose socket paho would leave open.
+    hidden = (lab.folder / "ca.crt").rename(lab.folder / "hidden")
     await access.reconcile("")
+    hidden.rename(lab.folder / "ca.crt")
+    async with asyncio.timeout(WAIT):
+        while lab.broker.pid == stopped or not lab.broker.up.is_set():
+            await asyncio.sleep(0.01)
     await others_are_heard(lab)
