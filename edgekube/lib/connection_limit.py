@@ -41,10 +41,18 @@ class FairConnectionLimit:
                 del self._by_owner[owner]
         return sock
 
+    def __len__(self) -> int:
+        return self._size
+
+    def sockets(self) -> list[socket.socket]:
+        """Return the open connections."""
+        self._forget_closed()
+        return [sock for mine in self._by_owner.values() for sock in mine.values()]
+
     def close_all(self, owner: str) -> None:
         """Close the connections of an owner."""
         for sock in self._by_owner.get(owner, {}).values():
-            _shut_down(sock)
+            shut_down(sock)
 
     def _forget_closed(self) -> None:
         """Stop counting what has ended: nobody says so, which costs a connection nothing."""
@@ -59,10 +67,11 @@ class FairConnectionLimit:
         owner = max(self._by_owner, key=self._weight)
         sock = self.pop(owner, next(iter(self._by_owner[owner])))
         if sock is not None:
-            _shut_down(sock)
+            shut_down(sock)
 
 
-def _shut_down(sock: socket.socket) -> None:
+def shut_down(sock: socket.socket) -> None:
+    """End a connection that an event loop serves."""
     try:
         # The event loop, to which it belongs, sees its end and closes it.
         sock.shutdown(socket.SHUT_RDWR)

@@ -7,12 +7,14 @@ aiohttp limits single lines and their number: it holds 2 MB of headers or traile
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, cast
 
 from aiohttp import web
 
 from edgekube.lib.aio import abort
 
+MAX_MESSAGE_LENGTH = 200
 UNLIMITED = math.inf
 STRANGERS_BYTES = 64 * 1024
 """Enough for all requests of a page that signs in."""
@@ -49,6 +51,38 @@ class _MeteredConnection(web.RequestHandler):
             super().data_received(data)
         elif self.transport is not None:
             abort(self.transport)
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        try:
+            # The parser's message quotes what it was given.
+            return super().handle_error(request, status, exc, message and message[:MAX_MESSAGE_LENGTH])
+        finally:
+            _release_frames(exc)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        if self._task_handler is not None:
+            self._task_handler.add_done_callback(_release_cancellation)
+        super().connection_lost(exc)
+        for message, _payload in self._messages:
+            _release_frames(getattr(message, "exc", None))
+
+
+def _release_frames(error: BaseException | None) -> None:
+    """Break the cycle of a parser's error and its frames, which hold a megabyte until the collector comes by."""
+    if error is not None:
+        error.__traceback__ = error.__cause__ = error.__context__ = None
+
+
+def _release_cancellation(task: "asyncio.Task[None]") -> None:
+    """Likewise for a cancelled task, which keeps its CancelledError until somebody asks."""
+    with suppress(asyncio.CancelledError):
+        task.result()
 
 
 def set_allowance(request: web.BaseRequest, allowance: float) -> None:

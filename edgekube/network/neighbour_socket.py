@@ -30,6 +30,8 @@ OURS = "ek"
 """Prefix of the pod network's interfaces, where nothing is announced."""
 _OUTGOING = 4
 _READ = 2048
+_BATCH = 32
+"""Frames taken at a time: anybody on the LAN can send them faster than they are read."""
 _SIOCGIFCONF, _SIOCGIFHWADDR, _SIOCGIFINDEX = 0x8912, 0x8927, 0x8933
 _LOWER_UP = 1 << 16
 _NAME, _ETHERNET, _ROOM = 16, 1, 40 * 256
@@ -85,7 +87,7 @@ class EthernetSocket:
 
     def _readable(self) -> None:
         assert self._socket is not None
-        while True:
+        for _ in range(_BATCH):
             try:
                 frame, where = self._socket.recvfrom(_READ)
             except BlockingIOError:

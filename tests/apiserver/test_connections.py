@@ -16,6 +16,7 @@ from edgekube.apiserver.http1.connection import (
     PIPELINE_LIMIT,
     REQUEST_TIMEOUT_SECONDS,
 )
+from edgekube.apiserver.http1.connection_limits import BULKY_CONNECTIONS
 from edgekube.apiserver.http1.headers import parse_headers
 from edgekube.apiserver.http1.upload_slots import UPLOADS_PER_USER
 from edgekube.apiserver.request import Response
@@ -123,6 +124,7 @@ CHUNKED = (
             b"GET /version?%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"a&" * 5000), 413, id="stranger's parameters"
         ),
         pytest.param(request("GET", f"{MAPS}?{'a&' * 5000}labelSelector=!"), 400, id="user's last parameter"),
+        pytest.param(b"GET / HTTP/1.1\r\nImpersonate-User: %b\r\n\r\n" % (b"a" * 20_000), 413, id="quoted"),
         (b"nonsense\r\n\r\n", 400),
     ],
 )
@@ -336,3 +338,14 @@ async def test_a_strangers_trailers_are_not_kept(connect):
     )
     with contextlib.suppress(ConnectionError):
         assert await client.reader.read() == b""
+
+
+async def test_few_strangers_hold_large_heads_and_a_slow_upload_is_not_one_of_them(api, connect):
+    strangers = [await connect() for _ in range(BULKY_CONNECTIONS + 1)]
+    user, sent = await connect(), request("POST", MAPS, named("slow").ljust(200_000))
+    user.writer.write(sent[:-1])
+    for each in strangers:
+        each.writer.write(b"GET / HTTP/1.1\r\n" + LONG_FIELDS[:100_000])
+    assert await strangers[-1].reader.read() == b""
+    user.writer.write(sent[-1:])
+    assert (await user.answer())[0] == 201

@@ -98,6 +98,7 @@ KINDS = (
         "apiserver/test_audit.py::test_strangers_do_not_turn_the_log_over",
         "apiserver/test_audit.py::test_no_body_keeps_a_request_out_of_the_log",
     ),
+    (STRANGER, "sends faster than a node reads", "network/test_floods.py"),
     (STRANGER, "answers in a registry's place", "runtime/test_false_registry.py"),
     (
         STRANGER,
@@ -105,6 +106,7 @@ KINDS = (
         "transport/test_coap.py::test_numbers_that_the_library_would_keep_for_ever_are_not_decoded",
         "transport/test_coap.py::test_a_false_servers_answers_pass_the_same_decoder",
         "app/test_broker_log.py",
+        "apiserver/test_connection_garbage.py",
     ),
     (
         USER,

@@ -226,6 +226,7 @@ class Connection(asyncio.Protocol):
         refusal = self._owner.uploads.begin(user.name)
         if refusal is None:
             self._uploader = user.name
+            self._owner.limits.authenticated(self.transport, user)
         return refusal
 
     def _end_upload(self) -> None:

@@ -50,6 +50,8 @@ log = logging.getLogger(__name__)
 
 REQUEST_LINE_LIMIT = 256 * 1024
 """Bytes of a URL; that of an exec holds the whole command."""
+ANONYMOUS_HEADERS_LIMIT = 16 * 1024
+"""Bytes of a stranger's header values: refusals quote some, at twelve times their size."""
 UNSENT_LIMIT = 1024 * 1024
 """Bytes a watcher may leave unread before it is dropped."""
 _MALFORMED = (HttpProcessingError, web.RequestPayloadError)
@@ -168,6 +170,10 @@ class HttpServer:
             self._handler.audit_unauthenticated(_known(sent, UNKNOWN_USER), error)
             raise
         self._metrics.attempts["success"] += 1
+        if user is ANONYMOUS and sum(map(len, sent.headers.values())) > ANONYMOUS_HEADERS_LIMIT:
+            raise RequestEntityTooLarge(
+                f"Headers too large: limit is {ANONYMOUS_HEADERS_LIMIT} without credentials"
+            )
         if not is_impersonating(sent.headers):
             return user
         return impersonated_user(user, sent.headers, self._handler.services.authorization)

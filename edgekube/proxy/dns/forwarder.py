@@ -24,6 +24,8 @@ _LONGEST, _LONGEST_DENIAL = 300, 30
 """Seconds an answer, or a denial, is remembered at most."""
 _STALE, _STALE_TTL = 86400, 30
 """Seconds an answer may be told after it ran out, while nobody can be asked; and the TTL it has then."""
+_STRAYS = 8
+"""Datagrams read for one query: more are a forger's guesses, and would keep the event loop from all else."""
 _ENTRIES = 1000
 _ENTRY_BYTES = 4608
 """Of a query and its answer that are remembered: by TCP a pod can make each 64 KiB."""
@@ -177,10 +179,11 @@ async def _by_datagram(query: bytes, server: ServerAddress) -> bytes | None:
     with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as made:
         made.connect(server)
         made.send(query)
-        while True:
+        for _ in range(_STRAYS):
             answer = await loop.sock_recv(made, 65535)
             if _answers(query, answer):
                 return answer if _same_letters(query, answer) else None
+    return None
 
 
 def _same_letters(query: bytes, answer: bytes) -> bool:
