@@ -11,6 +11,9 @@ from typing import Protocol
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 
+MAX_MESSAGE = 2048
+"""Characters of a message in a pod's status or event: it may quote an image, a registry or a probe's answer."""
+
 
 @dataclass(frozen=True, slots=True)
 class NodeEvent:

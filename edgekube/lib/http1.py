@@ -31,6 +31,8 @@ from edgekube.lib.errors import EdgekubeError
 
 HEADER_LIMIT = 1 << 16
 """Bytes of a message's start line and headers together."""
+MAX_INFORMATIONAL = 5
+"""Responses before the real one, as in Go's client."""
 PIECE = 1 << 16
 Headers = Mapping[str, str] | Iterable[tuple[str, str]]
 
@@ -151,12 +153,13 @@ class ClientConnection(_Connection):
                     await self.writer.drain()
             self._write(h11.EndOfMessage())
             await self.writer.drain()
-        while True:
+        for _ in range(MAX_INFORMATIONAL + 1):
             event = await self._next_head()
             if not isinstance(event, h11.Response | h11.InformationalResponse):
                 raise HttpError("the server closed the connection without a response")
             if isinstance(event, h11.Response) or event.status_code == HTTPStatus.SWITCHING_PROTOCOLS:
                 return Response(event.status_code, _joined(event.headers))
+        raise HttpError("too many 1xx informational responses")
 
 
 class ServerConnection(_Connection):

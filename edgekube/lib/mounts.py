@@ -1,5 +1,6 @@
 """mount(2) and umount2(2) through libc: two calls need no subprocess."""
 
+import contextlib
 import ctypes
 import errno
 import os
@@ -35,8 +36,16 @@ def mount_tmpfs(folder: Path, *, size: int = 0) -> None:
 def mount_overlay(folder: Path, layers: Sequence[str]) -> None:
     """Mount folders over each other, the first on top, to be read only; harmless when it is done."""
     folder.mkdir(parents=True, exist_ok=True)
-    if not folder.is_mount():
-        options = f"lowerdir={':'.join(layers)}".encode()
+    if folder.is_mount():
+        return
+    with contextlib.ExitStack() as opened:
+        # The options have one page: too little for the real paths of 40 layers.
+        names = []
+        for layer in layers:
+            descriptor = os.open(layer, os.O_PATH | os.O_CLOEXEC)
+            opened.callback(os.close, descriptor)
+            names.append(f"/proc/self/fd/{descriptor}")
+        options = f"lowerdir={':'.join(names)}".encode()
         _check(
             _libc().mount(b"overlay", os.fsencode(folder), b"overlay", MS_RDONLY | MS_NODEV, options), folder
         )

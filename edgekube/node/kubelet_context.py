@@ -10,7 +10,7 @@ from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.recorded_times import RecordedTimes
-from edgekube.control.reporter import NodeEvent, Reporter
+from edgekube.control.reporter import MAX_MESSAGE, NodeEvent, Reporter
 from edgekube.network.base import Attachment, PodNetwork
 from edgekube.node.clock import Clock
 from edgekube.node.config import KubeletConfig
@@ -105,7 +105,7 @@ class KubeletContext:
         self.reporter.event(
             NodeEvent(
                 path=POD_PATH, key=Key(meta.namespace, meta.name), uid=meta.uid,
-                type="Warning" if warning else "Normal", reason=reason, message=message, field_path=path,
+                type="Warning" if warning else "Normal", reason=reason, message=message[:MAX_MESSAGE], field_path=path,
             )
         )  # fmt: skip
 

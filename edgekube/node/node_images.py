@@ -14,6 +14,7 @@ from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.env.environment import secret_data
 from edgekube.node.image_reference import invalid_reference_reason
+from edgekube.node.pull_turns import PullTurns
 from edgekube.node.pulled_images import PulledImages, PullLogin
 from edgekube.runtime.base import (
     ContainerRuntimeError,
@@ -24,6 +25,7 @@ from edgekube.runtime.base import (
     RegistryCredentials,
     RegistryUnavailable,
 )
+from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.saved_images import read_image_names
 
 log = logging.getLogger(__name__)
@@ -33,6 +35,8 @@ LOOK_PERIOD = 30.0
 INVALID_RETRY = 60.0
 WARM = 2.0
 """Seconds for which a look at an image is good enough."""
+MAX_LOGINS = 16
+"""Tried for one image; each costs a slow hash and a pull."""
 DOCKER_HUB = "https://index.docker.io/v1/"
 
 
@@ -57,7 +61,7 @@ class NodeImages:
 
     def __init__(self, images: ImageManager, pulled: PulledImages) -> None:
         self._images, self._pulled = images, pulled
-        self._lock = asyncio.Lock()
+        self._turns = PullTurns()
         self._seen: dict[str, tuple[float, ImageInfo]] = {}
         self._backoff = Backoff[str](first=10.0, limit=300.0)
         self._tried: dict[Path, tuple[int, int]] = {}
@@ -73,7 +77,7 @@ class NodeImages:
 
     async def ensure(
         self, container: core_v1.Container, logins: Sequence[PullLogin], tell: Callable[[str, str], None],
-        *, before: Container[str] = (),
+        *, before: Container[str] = (), namespace: str = "",
     ) -> ImageInfo:  # fmt: skip
         """
         Return the image, pulled if its policy says so, or if others pulled it with credentials that are not here.
@@ -107,7 +111,7 @@ class NodeImages:
                 )
             raise ImageUnavailable("ErrImageNeverPull", message, retry_after=10.0)
         clock, asked = asyncio.get_running_loop().time, asyncio.get_running_loop().time()
-        async with self._lock:
+        async with self._turns.turn(namespace, parse_reference(image).repository):
             if policy != "Always" and (found := await self._usable(image, logins)) is not None:
                 return found
             begun = clock()
@@ -139,7 +143,10 @@ class NodeImages:
     async def _usable(self, image: str, logins: Sequence[PullLogin]) -> ImageInfo | None:
         """Return the image if it is there and was pulled by whoever has one of these logins, or by anybody."""
         found = await self._look(image)
-        return found if found is not None and await self._pulled.may_use(image, found.id, logins) else None
+        if found is None:
+            return None
+        imported = self.preloaded.intersection(found.names)
+        return found if await self._pulled.may_use(image, found.id, logins, imported=imported) else None
 
     async def _look(self, image: str) -> ImageInfo | None:
         at, seen = self._seen.pop(image, (0.0, None))
@@ -257,7 +264,7 @@ def logins_for(image: str, secrets: Iterable[core_v1.Secret]) -> list[PullLogin]
             host = registry.removeprefix("https://").removeprefix("http://").rstrip("/")
             if _matches(image, host, registry) and (credentials := _credentials(login)) is not None:
                 found.append((len(host), PullLogin(credentials, secret.metadata.uid)))
-    return [login for _, login in sorted(found, key=lambda pair: -pair[0])]
+    return [login for _, login in sorted(found, key=lambda pair: -pair[0])][:MAX_LOGINS]
 
 
 def _matches(image: str, host: str, registry: str) -> bool:

@@ -17,11 +17,14 @@ from edgekube.api.types import core_v1
 from edgekube.node.config import KubeletConfig
 from edgekube.node.pod.limits import MIN_QUOTA, MIN_SHARES, PERIOD, SHARES_PER_CPU
 from edgekube.node.pod.spec import all_containers, qos_class
+from edgekube.runtime.cgroups import MAX_DESCENDANTS
 
 log = logging.getLogger(__name__)
 MAX_SHARES = 262_144
 MONITOR = 4 << 20
 """Bytes that the runtime's monitor of a container may take."""
+MAX_DEPTH = 14
+"""Of cgroups below a pod's: deeper ones might have paths too long to remove them."""
 V2 = "cgroup.controllers"
 
 
@@ -131,6 +134,9 @@ def _write_v2(mount: Path, relative: str, share: CgroupResources) -> None:
     for parent in above:
         for controller in ("cpu", "memory", "pids"):
             _write(parent / "cgroup.subtree_control", f"+{controller}")
+    if folder.name.startswith("pod"):
+        _write(folder / "cgroup.max.depth", str(MAX_DEPTH))
+        _write(folder / "cgroup.max.descendants", str(MAX_DESCENDANTS))
     _write(folder / "cpu.weight", str(weight(share.shares)))
     _write(folder / "cpu.max", f"{'max' if share.quota is None else share.quota} {PERIOD}")
     _write(folder / "memory.max", "max" if share.memory is None else str(share.memory))

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import logging
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -81,10 +81,13 @@ class PulledImages:
         found = self._records.images.get(image)
         return found.time if found else None
 
-    async def may_use(self, image: str, identity: str, logins: Sequence[PullLogin]) -> bool:
+    async def may_use(
+        self, image: str, identity: str, logins: Sequence[PullLogin], *, imported: Container[str] = ()
+    ) -> bool:
         """Tell whether a pod with these logins may use the image `identity`, which is there, by the name `image`."""
         reference, record = parse_reference(image), self._records.images.get(identity)
-        if record is None:
+        # `imported` are names that archives gave it: they hold though somebody pulls the same image from elsewhere.
+        if record is None or (reference.exact in imported and reference.exact not in self._records.names):
             return not self._damaged and reference.exact not in self._records.names
         access = record.access.get(reference.repository)
         if access is None:

@@ -1,10 +1,14 @@
 """Resource use and out-of-memory kills of containers, from cgroup v1 or v2 files."""
 
+import contextlib
+import os
 from pathlib import Path
 
 from edgekube.runtime.base import ContainerStats
 
 ROOT = Path("/sys/fs/cgroup")
+MAX_DESCENDANTS = 1000
+"""Cgroups below a pod's: root in a container can make them, by way of a user namespace."""
 
 
 class Cgroups:
@@ -39,11 +43,15 @@ class Cgroups:
         )
 
     def processes(self, path: str) -> tuple[int, ...]:
-        """Return the pids in the cgroup; none when it is gone."""
-        try:
-            return tuple(map(int, (self.folder("memory", path) / "cgroup.procs").read_text().split()))
-        except OSError:
-            return ()
+        """Return the pids in the cgroup and below; none when it is gone."""
+        folders, pids = [self.folder("memory", path)], list[int]()
+        for folder in folders:
+            with contextlib.suppress(OSError), os.scandir(folder) as entries:
+                folders += [Path(entry) for entry in entries if entry.is_dir()][
+                    : MAX_DESCENDANTS - len(folders)
+                ]
+                pids += map(int, (folder / "cgroup.procs").read_text().split())
+        return tuple(pids)
 
     def oom_kills(self, path: str) -> int:
         """Return how many processes in the cgroup (v2: and below) the out-of-memory killer ended; 0 if it is gone."""

@@ -110,6 +110,9 @@ class MqttTransport:
         client = self._client
         if client is None:
             raise Disconnected(self._options.client_id)
+        if len(message.payload) > MAX_PACKET_BYTES:
+            # The broker would close the connection, each time that it is sent again.
+            raise Disconnected(f"{message.topic}: {len(message.payload)} bytes are too many for one message")
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS) as patience:
                 self._publish_timeouts.add(patience)

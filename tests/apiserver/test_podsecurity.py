@@ -131,3 +131,30 @@ async def test_labels_are_checked(api):
         'Namespace "x" is invalid: metadata.labels[pod-security.kubernetes.io/enforce]: Invalid value: "wat": '
         "must be one of privileged, baseline, restricted"
     )
+
+
+INLINE = {
+    "media": {"nfs": {"server": "nas.lan", "path": "/media/films"}},
+    "backup": {"nfs": {"server": "nas.lan", "path": "/backup"}},
+    "around": {"nfs": {"server": "nas.lan", "path": "/media/../backup"}},
+    "own": {"nfs": {"server": "own.example", "path": "/x.lan/media/y"}},
+    "disk": {"iscsi": {"targetPortal": "nas.lan", "iqn": "iqn.2020-01.lan.nas:a", "lun": 0}},
+}
+
+
+@pytest.mark.parametrize(
+    ("level", "patterns", "allowed"),
+    [
+        ("privileged", None, INLINE),
+        ("privileged", "", ()),
+        ("baseline", None, ("media", "backup", "own")),
+        ("baseline", "nfs://*.lan/media/*, iscsi://nas.lan", ("media", "disk")),
+    ],
+)
+async def test_a_namespace_says_what_nodes_mount_for_its_pods(api, pod, level, patterns, allowed):
+    path = await space(api, enforce=level)
+    patch = {"metadata": {"annotations": {"edgekube.io/inline-volumes": patterns}}}
+    await api.send("PATCH", path, patch, content_type="application/merge-patch+json")
+    for name, source in INLINE.items():
+        made = pod(name, volumes=[{"name": "v", **source}])
+        await api.post(f"{path}/pods", made, code=201 if name in allowed else 403)

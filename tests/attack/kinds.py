@@ -13,6 +13,7 @@ LAB = {
 }
 """Modules that attack a whole lab, and as whom; the other tests attack a cluster of one machine, or a part."""
 ESCALATION = "apiserver/test_privilege_escalation.py::test_"
+BAD_POD = "node/test_bad_pods.py::test_"
 KINDS = (
     (
         BOARD,
@@ -225,6 +226,41 @@ KINDS = (
         "keeps the agent parsing",
         "proxy/dns/test_message.py::test_a_query_is_little_work_whatever_it_holds",
         "node/test_env.py::test_references_that_never_end_are_read_once",
+    ),
+    (POD, "has podman read its /etc/passwd", "runtime/test_bad_users.py"),
+    (POD, "hides its files and processes", "runtime/test_hiding.py"),
+    (
+        POD,
+        "has the node mount the NAS",
+        "apiserver/test_podsecurity.py::test_a_namespace_says_what_nodes_mount_for_its_pods",
+    ),
+    (
+        POD,
+        "takes all of its board's DNS",
+        "proxy/dns/test_server.py::test_one_client_does_not_take_all_connections",
+        "proxy/dns/test_server.py::test_one_client_does_not_take_all_turns_at_upstream_servers",
+    ),
+    (
+        POD,
+        "fills the agent's memory",
+        f"{BAD_POD}volumes_do_not_multiply_what_is_small",
+        f"{BAD_POD}names_count_towards_an_environments_size",
+        f"{BAD_POD}a_volume_that_cannot_be_written_leaves_no_copies",
+        f"{BAD_POD}a_probe_that_is_not_read_is_not_kept",
+    ),
+    (POD, "answers a hook without end", f"{BAD_POD}a_hook_is_not_told_to_continue_for_ever"),
+    (POD, "outlasts eviction and deletion", f"{BAD_POD}a_grace_period_of_years_protects_from_nothing"),
+    (
+        POD,
+        "keeps others from their images",
+        f"{BAD_POD}a_registry_that_never_ends_holds_up_its_own_namespace_only",
+        f"{BAD_POD}a_copy_from_another_registry_takes_no_imported_image_away",
+    ),
+    (
+        POD,
+        "cuts its board off by a huge status",
+        f"{BAD_POD}what_an_image_has_the_runtime_say_is_reported_in_short",
+        "contract/test_transport.py::test_a_message_that_is_too_large_costs_no_connection",
     ),
     (POD, "opens a device that is not its own", "attack/as_device_user.py"),
     (

@@ -236,6 +236,14 @@ async def real(tmp_path):
     await made.kill_broker()
 
 
+async def test_a_message_that_is_too_large_costs_no_connection(real):
+    node = real.open("n1")
+    async with running(node):
+        with pytest.raises(Disconnected, match="too many"):
+            await node.publish(Message("ek/c/n/n1/up", bytes(9 << 20)))
+        await node.publish(Message("ek/c/n/n1/up", b"on"))
+
+
 async def test_a_node_cannot_hear_or_say_what_is_another_nodes(real):
     hub, one, two = real.open("hub"), real.open("n1"), real.open("n2")
     spied, everything = inbox(two, "ek/c/n/n1/#"), inbox(two, "#")

@@ -8,12 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1
+from edgekube.lib.disk_usage import disk_usage
 from edgekube.node.allocatable import allocatable_resources
 from edgekube.node.eviction import plan
 from edgekube.node.eviction.plan import EvictionState, Observation
 from edgekube.node.eviction.rank import ContainerUse, PodUse, exceeded_limit, is_critical, message, rank
 from edgekube.node.eviction.settings import BadThreshold, EvictionSettings
-from edgekube.node.eviction.signals import disk_usage, observations, volumes_of
+from edgekube.node.eviction.signals import observations, volumes_of
 from edgekube.node.pod_folder import PodFolder
 from node.conftest import USAGE
 

@@ -91,7 +91,7 @@ async def holds(url: str, container: str) -> ContainerInfo:
 
 @pytest.fixture
 async def node(machine: PodmanMachine, tmp_path: Path) -> AsyncIterator[Node]:
-    runtime = open_runtime(machine.paths.url)
+    runtime = open_runtime(machine.service.url)
     await runtime.images.load(make_image(tmp_path))
     yield Node(machine, runtime, tmp_path)
     # The youngest first: it may live in another's namespaces.
@@ -309,7 +309,7 @@ async def test_much_output_arrives_whole(node):
 
 async def test_an_exit_code_is_known_after_podman_has_forgotten_the_exec(node):
     container, _ = await node.run(*SLEEP)
-    sessions = node.runtime.sessions
+    sessions = open_runtime(node.machine.paths.url).sessions
     session = await sessions.exec(container, ["sh", "-c", "echo bye; exit 7"], stdin=False, tty=False)
     while (await sessions._details(container))["ExecIDs"]:
         await asyncio.sleep(0.5)
@@ -320,7 +320,9 @@ async def test_an_exit_code_is_known_after_podman_has_forgotten_the_exec(node):
 async def test_the_monitors_of_ended_execs_go_away(node):
     # exit_command_delay is 5 s, not 5 min: seen in the monitors' own command lines.
     container, _ = await node.run(*SLEEP)
-    session = await node.runtime.sessions.exec(container, ["true"], stdin=False, tty=False)
+    session = await open_runtime(node.machine.paths.url).sessions.exec(
+        container, ["true"], stdin=False, tty=False
+    )
     assert await session.wait() == 0
     await session.close()
     delays = {

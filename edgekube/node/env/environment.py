@@ -12,6 +12,9 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.node.env.downward import PodPlacement, field_value, resource_value
 from edgekube.node.env.expand import MOST, TooLong, expand
 
+ENTRY_BYTES = 64
+"""What a variable is taken to cost beside its name and value."""
+
 
 class ConfigError(EdgekubeError):
     """The container refers to what is not there: CreateContainerConfigError."""
@@ -35,9 +38,9 @@ def environment(pod: core_v1.Pod, container: core_v1.Container, sources: Sources
     found: dict[str, str] = {}
     known, size = ChainMap(found, dict(sources.services)), 0
     for source in container.env_from:
-        more = _env_from(pod, source, sources)
-        found.update(more)
-        size = _more(size, *more.values())
+        for key, text in _env_from(pod, source, sources).items():
+            size = _more(size + ENTRY_BYTES, source.prefix, key, text)
+            found[source.prefix + key] = text
     for variable in container.env:
         if variable.value_from is None:
             value: str | None = expand(variable.value, known)
@@ -93,7 +96,7 @@ def _env_from(pod: core_v1.Pod, source: core_v1.EnvFromSource, sources: Sources)
             found |= {key: value.decode(errors="replace") for key, value in secret_data(secret).items()}
         elif not optional:
             raise ConfigError(f'secret "{name}" not found')
-    return {source.prefix + key: value for key, value in found.items() if "=" not in key}
+    return {key: value for key, value in found.items() if "=" not in key}
 
 
 def _value_from(
@@ -142,7 +145,7 @@ def _secret_key(pod: core_v1.Pod, ref: core_v1.SecretKeySelector, sources: Sourc
         if ref.optional:
             return None
         raise ConfigError(f'secret "{ref.name}" not found')
-    value = secret_data(secret).get(ref.key)
+    value = secret.data.get(ref.key)
     if value is None and not ref.optional:
         raise ConfigError(f"couldn't find key {ref.key} in Secret {pod.metadata.namespace}/{ref.name}")
-    return None if value is None else value.decode(errors="replace")
+    return None if value is None else decode(value).decode(errors="replace")

@@ -1,15 +1,12 @@
 """What is left of memory, disks and processes, and what each pod takes of them."""
 
 import asyncio
-import contextlib
-import stat
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 
 from edgekube.api.types import core_v1
 from edgekube.board.base import BoardStats
-from edgekube.lib.beneath import walk_beneath
+from edgekube.lib.disk_usage import DiskUsage, disk_usage
 from edgekube.node import container_labels
 from edgekube.node.eviction.plan import Observation
 from edgekube.node.eviction.rank import ContainerUse, PodUse
@@ -17,9 +14,6 @@ from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.files import generations, size_of
 from edgekube.node.pod_folder import PodFolder
 from edgekube.runtime.base import ContainerInfo, ContainerStats
-
-BLOCK = 512
-"""Bytes of a block as stat(2) counts them."""
 
 
 def observations(usage: BoardStats, *, memory: int) -> dict[str, Observation]:
@@ -40,29 +34,6 @@ def observations(usage: BoardStats, *, memory: int) -> dict[str, Observation]:
         left = usage.processes_limit - usage.processes
         found["pid.available"] = Observation(left, usage.processes_limit)
     return found
-
-
-@dataclass(frozen=True, slots=True)
-class DiskUsage:
-    """Bytes on disk and inodes."""
-
-    size: int = 0
-    inodes: int = 0
-
-
-def disk_usage(folder: Path) -> DiskUsage:
-    """Return what a tree takes on its file system, as du(1) counts; what vanishes meanwhile is not counted."""
-    size = inodes = 0
-    linked: set[int] = set()
-    with contextlib.suppress(OSError):
-        for found in walk_beneath(folder):
-            about = found.about
-            if about.st_nlink > 1 and not stat.S_ISDIR(about.st_mode):
-                if about.st_ino in linked:
-                    continue
-                linked.add(about.st_ino)
-            size, inodes = size + about.st_blocks * BLOCK, inodes + 1
-    return DiskUsage(size, inodes)
 
 
 class UsageMeter:

@@ -17,6 +17,7 @@ from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.pod_logs import make_log_folder
 from edgekube.node.pod.allocation import label_of
 from edgekube.node.pod.limits import limits_of, security_of
+from edgekube.node.pod.size import excess
 from edgekube.node.pod.spec import qos_class
 from edgekube.node.pod.state import WorkerState
 from edgekube.node.pod_folder import PodFolder
@@ -37,6 +38,9 @@ async def container_spec(
     if context.memory_cgroup_problem and has_memory_limit(pod.spec):
         # Bound without the scheduler, or before the reboot that lost the controller.
         raise ConfigError(context.memory_cgroup_problem)
+    if too_many := excess(pod):
+        # Ephemeral containers come after the sandbox.
+        raise ConfigError(too_many)
     if image.label_bytes > LABEL_BYTES:
         raise ConfigError(
             f'image "{container.image}" has {image.label_bytes >> 10} KiB of labels, more than {LABEL_BYTES >> 10} KiB'

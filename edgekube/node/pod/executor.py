@@ -109,14 +109,16 @@ class PodExecutor:
         try:
             for wanted in images_of(pod, container):
                 image = wanted.image
-                await self._context.images.ensure(wanted, logins_for(image, secrets), tell)
+                await self._context.images.ensure(
+                    wanted, logins_for(image, secrets), tell, namespace=pod.metadata.namespace
+                )
             image = container.image
             before = {
                 info.image_id for info in self._context.containers.of_pod(pod.metadata.uid)
                 if info.labels.get(CONTAINER_NAME) == container.name and info.labels.get(IMAGE) == image
             }  # fmt: skip
             info = await self._context.images.ensure(
-                container, logins_for(image, secrets), tell, before=before
+                container, logins_for(image, secrets), tell, before=before, namespace=pod.metadata.namespace
             )
         except ImageUnavailable as error:
             hint = (

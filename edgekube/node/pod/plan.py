@@ -15,7 +15,7 @@ from edgekube.api.types import core_v1
 from edgekube.node import container_labels
 from edgekube.node.pod import backoff, resize
 from edgekube.node.pod.container_view import ContainerRole, ContainerView, PodSnapshot, pod_snapshot
-from edgekube.node.pod.spec import full_name, grace_of
+from edgekube.node.pod.spec import DEFAULT_GRACE, full_name, grace_of
 from edgekube.node.pod.state import (
     AttachNetwork,
     ContainerToStop,
@@ -313,6 +313,9 @@ def _stops(seen: PodSnapshot) -> StopContainers | None:
     grace, termination = grace_of(seen.pod), seen.memory.termination
     if termination is not None and termination.grace is not None:
         grace = max(1.0, min(grace, termination.grace))
+    if seen.memory.removed:
+        # Nobody sees it any more, and no quota counts it.
+        grace = min(grace, DEFAULT_GRACE)
     if seen.memory.shutdown_grace is not None:
         grace = max(1.0, min(grace, seen.memory.shutdown_grace))
     targets = tuple(

@@ -14,6 +14,7 @@ from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.pod.allocation import with_granted_resources
 from edgekube.node.pod.bandwidth import bandwidth_of
 from edgekube.node.pod.container_spec import pod_cgroup
+from edgekube.node.pod.size import excess
 from edgekube.node.pod.spec import has_loopback_host_port
 from edgekube.node.pod.state import (
     AttachNetwork,
@@ -41,6 +42,9 @@ class PodSandbox:
         """Give the pod its network namespace and address."""
         network = self._context.network
         if network is None:
+            return False
+        if too_many := excess(pod):
+            self._failed(pod, "FailedCreatePodSandBox", f"Failed to create pod sandbox: {too_many}")
             return False
         security = pod.spec.security_context
         desired = {s.name.replace("/", "."): s.value for s in security.sysctls} if security else {}

@@ -4,6 +4,7 @@ import math
 from dataclasses import dataclass, field, replace
 
 from edgekube.api.types import core_v1
+from edgekube.control.reporter import MAX_MESSAGE
 from edgekube.network.base import Attachment
 from edgekube.node.pod.allocation import FreeResources
 from edgekube.node.probes.state import Health
@@ -19,6 +20,9 @@ class Failure:
     at: float
     retry_at: float
     count: int = 1
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "message", self.message[:MAX_MESSAGE])
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from edgekube.node.pod.container_view import ContainerView, container_views
 from edgekube.node.pod.executor import PodExecutor
 from edgekube.node.pod.plan import TERMINAL_PHASES, plan
 from edgekube.node.pod.resize import IN_PROGRESS, resize_message
-from edgekube.node.pod.spec import container_named, full_name, grace_of
+from edgekube.node.pod.spec import DEFAULT_GRACE, container_named, full_name, grace_of
 from edgekube.node.pod.state import (
     EnsureImage,
     FinishWorker,
@@ -30,6 +30,7 @@ from edgekube.node.pod.state import (
     Plan,
     RunContainer,
     Step,
+    StopContainers,
     TerminationReason,
     WorkerState,
 )
@@ -113,6 +114,8 @@ class PodWorker:
     def remove(self) -> None:
         """The pod was deleted behind our back: end it."""
         self.memory.removed = True
+        if self._ending.is_set() and grace_of(self.pod) > DEFAULT_GRACE:
+            self._steps.hurry.set()
         self._ending.set()
         self.wake()
 
@@ -128,13 +131,18 @@ class PodWorker:
 
     def terminate(self, termination: TerminationReason) -> None:
         """End the pod for a reason of the node's own; harmless when it has ended, or is about to."""
-        if self.active and self.memory.termination is None:
-            self.memory.termination = termination
-            if (
-                self._ending.is_set()
-                and termination.grace is not None
-                and termination.grace < grace_of(self.pod)
-            ):
+        if not self.active:
+            return
+        known = self.memory.termination
+        grace = (
+            grace_of(self.pod)
+            if known is None or known.grace is None
+            else min(known.grace, grace_of(self.pod))
+        )
+        is_sooner = termination.grace is not None and termination.grace < grace
+        if known is None or is_sooner:
+            self.memory.termination = replace(known or termination, grace=termination.grace)
+            if is_sooner and self._ending.is_set():
                 self._steps.hurry.set()
             self._ending.set()
             self.wake()
@@ -238,8 +246,8 @@ class PodWorker:
         raise EdgekubeError(f"no end of steps: {todo.steps}")
 
     async def _perform(self, step: Step) -> bool:
-        """Do a step; pulling and postStart hooks are dropped when the pod is to end."""
-        if not isinstance(step, EnsureImage | RunContainer) or self._ending.is_set():
+        """Do a step; pulling, postStart hooks and stops are dropped when the pod is to end, which has its own grace."""
+        if not isinstance(step, EnsureImage | RunContainer | StopContainers) or self._ending.is_set():
             return await self._steps.perform(self.pod, step)
         done, _ = await unless(self._ending, self._steps.perform(self.pod, step))
         return bool(done)

@@ -152,7 +152,9 @@ async def _get(action: core_v1.HTTPGetAction, url: str) -> tuple[int, str, str] 
     except OSError as error:
         return ProbeResult(success=False, output=f'Get "{url}": {error}')
     finally:
+        # To close alone would keep what the pod does not read, for as long as it likes.
         writer.close()
+        writer.transport.abort()
     return response.status, response.headers.get("location", ""), body
 
 

@@ -11,6 +11,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+from edgekube.lib.beneath import MAX_DEPTH
 from edgekube.node.volumes.base import Files, VolumeError, VolumeFile
 
 DATA, NEXT = "..data", "..data_tmp"
@@ -20,7 +21,7 @@ def write_files(folder: Path, files: Files, *, group: int | None = None) -> bool
     """Make `folder` hold exactly `files`; tell whether anything changed."""
     folder.mkdir(parents=True, exist_ok=True)
     for path in files:
-        if path.startswith(("/", "..")) or ".." in Path(path).parts:
+        if path.startswith(("/", "..")) or ".." in Path(path).parts or path.count("/") > MAX_DEPTH:
             raise VolumeError(f"invalid path {path}")
     files = {path: _for_group(content, group) for path, content in files.items()}
     names = {path.split("/", 1)[0] for path in files}
@@ -31,13 +32,18 @@ def write_files(folder: Path, files: Files, *, group: int | None = None) -> bool
         return False
     fresh = Path(tempfile.mkdtemp(dir=folder, prefix="..20"))
     fresh.chmod(0o755)
-    for path, content in files.items():
-        _write(fresh, path, content, group=group)
+    try:
+        for path, content in files.items():
+            _write(fresh, path, content, group=group)
+    except (OSError, ValueError):
+        # A path may be below another's file: each attempt would leave a copy.
+        shutil.rmtree(fresh, ignore_errors=True)
+        raise
     (folder / NEXT).unlink(missing_ok=True)
     (folder / NEXT).symlink_to(fresh.name)
     (folder / NEXT).rename(folder / DATA)
-    _link(folder, names)
     _clean(folder, keep=fresh.name)
+    _link(folder, names)
     return True
 
 

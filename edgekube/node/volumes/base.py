@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
@@ -15,6 +15,9 @@ from edgekube.node.env.downward import PodPlacement
 
 T = TypeVar("T")
 DEFAULT_MODE = 0o644
+MAX_PROJECTED_BYTES = 32 << 20
+"""Of all files that the agent writes into one pod's volumes: they are in its memory, and count towards no limit of the pod."""
+PAGE_BYTES = 4096
 PATIENCE = 30.0
 """Seconds that a disk may take to answer: some have to spin up."""
 
@@ -46,6 +49,23 @@ class VolumeFile:
 Files = Mapping[str, VolumeFile]
 """By path relative to the volume."""
 
+
+@dataclass(slots=True)
+class FileBudget:
+    """What may still be written into a pod's volumes, in bytes."""
+
+    left: int = MAX_PROJECTED_BYTES
+
+    def spend(self, files: Files) -> Files:
+        """Count files, with a page for each part of their paths, and return them; raises VolumeError."""
+        self.left -= sum(len(file.data) + PAGE_BYTES * (1 + path.count("/")) for path, file in files.items())
+        if self.left < 0:
+            raise VolumeError(
+                f"the Secrets, ConfigMaps and fields in a pod's volumes may take at most {MAX_PROJECTED_BYTES >> 20} MiB"
+            )
+        return files
+
+
 TokenSource = Callable[[str, int], Awaitable[tuple[str, str]]]
 """(audience, seconds) → token and expiry (RFC 3339)."""
 
@@ -68,6 +88,7 @@ class VolumeContext:
     """Whether memory-backed volumes may be mounted."""
     disks: DaemonThreads
     """For looks at file systems other than the node's own."""
+    budget: FileBudget = field(default_factory=FileBudget)
 
     @property
     def namespace(self) -> str:

@@ -24,4 +24,6 @@ def config_map_files(
         if optional:
             return ProjectedFiles({})
         raise VolumeError(f'configmap "{name}" not found')
-    return ProjectedFiles(pick(config_map_data(found), items, mode, what="configmap", optional=optional))
+    return ProjectedFiles(
+        context.budget.spend(pick(config_map_data(found), items, mode, what="configmap", optional=optional))
+    )

@@ -16,11 +16,11 @@ def downward_files(
 ) -> ProjectedFiles:  # fmt: skip
     """Return a file for each item."""
     default = DEFAULT_MODE if mode is None else mode
+    files: dict[str, VolumeFile] = {}
     try:
-        files = {
-            item.path: VolumeFile(_text(context, item).encode(), default if item.mode is None else item.mode)
-            for item in items
-        }
+        for item in items:
+            file = VolumeFile(_text(context, item).encode(), default if item.mode is None else item.mode)
+            files |= context.budget.spend({item.path: file})
     except UnknownField as error:
         raise VolumeError(str(error)) from error
     return ProjectedFiles(files)

@@ -89,6 +89,7 @@ class VolumeManager:
             except VolumeError as error:
                 raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}" : {error}') from error
             refresh_at = min(refresh_at, made.refresh_at)
+            await asyncio.sleep(0)
         self._write_etc(pod, folder, place.pod_ips or place.pod_ip)
         if self._tmpfs and shares_memory(pod):
             _share(folder.volume(SHARED))

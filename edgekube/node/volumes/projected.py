@@ -1,5 +1,6 @@
 """projected volumes: several sources in one folder, among them rotating ServiceAccount tokens."""
 
+import asyncio
 import math
 
 from edgekube.api.types import core_v1
@@ -27,6 +28,7 @@ async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles
     for source in volume.projected.sources:
         filled = await _source(context, volume.name, source, mode=mode)
         files |= filled.files
+        await asyncio.sleep(0)  # Each may decode a megabyte.
         refresh_at = min(refresh_at, filled.refresh_at)
     return ProjectedFiles(files, refresh_at)
 

@@ -24,4 +24,6 @@ def secret_files(
         if optional:
             return ProjectedFiles({})
         raise VolumeError(f'secret "{name}" not found')
-    return ProjectedFiles(pick(secret_data(found), items, mode, what="secret", optional=optional))
+    return ProjectedFiles(
+        context.budget.spend(pick(secret_data(found), items, mode, what="secret", optional=optional))
+    )

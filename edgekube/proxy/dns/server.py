@@ -16,6 +16,7 @@ from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.dns import DNS_CONFIG
 from edgekube.lib.errors import EdgekubeError
+from edgekube.proxy.dns.client_slots import ClientSlots
 from edgekube.proxy.dns.forwarder import ServerAddress
 from edgekube.proxy.dns.message import (
     Answer,
@@ -73,8 +74,8 @@ class DnsServer:
         self._changes = -1
         self._turn = 0
         self._subscribed = False
-        self._waiting = 0
-        self._connections = 0
+        self._waiting = ClientSlots(_WAITING)
+        self._connections = ClientSlots(_CONNECTIONS)
         self._group: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
@@ -147,19 +148,16 @@ class DnsServer:
         remembered = self._upstreams.of(query.name).remembered(data) if answer is None else None
         if remembered is not None:
             _send(listener, remembered, client)
-        elif self._group is None or self._waiting >= _WAITING:
+        elif self._group is None or not self._waiting.make_room(client[0]):
             _send(listener, self._build(query, Answer(ResponseCode.SERVFAIL), limit=query.size), client)
         else:
-            self._waiting += 1
-            self._group.create_task(self._answer_later(data, query, answer, listener, client))
+            task = self._group.create_task(self._answer_later(data, query, answer, listener, client))
+            self._waiting.add(client[0], task)
 
     async def _answer_later(
         self, data: bytes, query: Query, alias: Alias | None, listener: socket.socket, client: ServerAddress
     ) -> None:
-        try:
-            _send(listener, await self._elsewhere(data, query, alias, tcp=False), client)
-        finally:
-            self._waiting -= 1
+        _send(listener, await self._elsewhere(data, query, alias, tcp=False), client)
 
     def _local(self, query: Query) -> Answer | Alias | None:
         """Return what this server knows itself; None or an Alias need the upstream servers."""
@@ -227,11 +225,15 @@ class DnsServer:
         return self._build(query, Answer(answers=[alias.record, *records]), limit=limit)
 
     def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._group is None or self._connections >= _CONNECTIONS:
+        client = (writer.get_extra_info("peername") or ("",))[0]
+        if self._group is None or not self._connections.make_room(client):
             writer.close()
             return
-        self._connections += 1
-        self._group.create_task(self._serve_stream(reader, writer))
+        # Nothing is left in our buffer for a client that does not read: the connection would outlast its slot.
+        writer.transport.set_write_buffer_limits(0)
+        task = self._group.create_task(self._serve_stream(reader, writer))
+        task.add_done_callback(lambda _: writer.transport.abort())
+        self._connections.add(client, task)
 
     async def _serve_stream(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answer the questions of one TCP connection (RFC 7766), one after the other."""
@@ -249,11 +251,10 @@ class DnsServer:
                 writer.write(struct.pack(">H", len(packed)) + packed)
                 async with asyncio.timeout(_IDLE):
                     await writer.drain()
+                # Thousands of questions may have arrived at once.
+                await asyncio.sleep(0)
         except (MalformedMessage, OSError, TimeoutError, asyncio.IncompleteReadError):
             return
-        finally:
-            self._connections -= 1
-            writer.close()
 
 
 def _listen(address: str, port: int, kind: socket.SocketKind) -> socket.socket:

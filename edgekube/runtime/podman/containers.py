@@ -36,12 +36,15 @@ from edgekube.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
 from edgekube.runtime.podman.translate import (
     PHASES,
+    cgroup_of,
+    cgroup_path,
     create_body,
     event_labels,
     inspected,
     listed,
     update_body,
 )
+from edgekube.runtime.podman.written import written_bytes
 
 ACTIONS = {"create": "created", "start": "started", "died": "died", "oom": "oom", "remove": "removed"}
 KILL_TIMEOUT = 10.0
@@ -59,7 +62,7 @@ REMOVALS = 3
 """Attempts at a removal while the container ends by itself."""
 
 SIZE_TIMEOUT = 150.0
-"""Seconds that measuring the writable layers or deleting a volume may take."""
+"""Seconds that deleting a volume may take."""
 
 
 class PodmanContainers:
@@ -258,13 +261,12 @@ class PodmanContainers:
         return [u for i, path in found if path and (u := self._cgroups.stats(i, path)) is not None]
 
     async def writable_layer_sizes(self) -> Mapping[str, int]:
-        """Return the sizes of the writable layers; podman walks their files."""
-        filters = msgspec.json.encode({"label": [POD_UID_LABEL]}).decode()
-        params = {"all": "true", "size": "true", "filters": filters}
-        items = await self._podman.request(
-            ApiRequest("GET", "/containers/json", params, timeout=SIZE_TIMEOUT)
-        )
-        return {item["Id"]: int((item.get("Size") or {}).get("rwSize") or 0) for item in items or ()}
+        """Return the sizes of the writable layers, with the volumes that their images declare."""
+        sizes = {}
+        for info in await self.list():
+            with contextlib.suppress(ContainerNotFound):
+                sizes[info.id] = await asyncio.to_thread(written_bytes, await self._inspect(info.id))
+        return sizes
 
     async def remove_unused_volumes(self) -> None:
         """Remove anonymous volumes that no container has; one that gets a container meanwhile stays."""
@@ -305,7 +307,7 @@ class PodmanContainers:
             ApiRequest("POST", "/containers/create", body=body, timeout=CHANGE_TIMEOUT)
         )
         identity = str(answer["Id"])
-        self._unstarted[identity] = _path(str(body.get("cgroup_parent", "")), identity)
+        self._unstarted[identity] = cgroup_path(str(body.get("cgroup_parent", "")), identity)
         self._removed.note(identity, body.get("labels") or {})
         return identity
 
@@ -354,9 +356,7 @@ class PodmanContainers:
         return self._paths[container]
 
     def _cgroup(self, item: dict[str, Any]) -> str:
-        # Podman tells the path of running containers only; before, it follows from the parent's.
-        path = str(item["State"].get("CgroupPath") or _path(item["HostConfig"]["CgroupParent"], item["Id"]))
-        self._paths[item["Id"]] = path
+        path = self._paths[item["Id"]] = cgroup_of(item)
         return path
 
     async def _details(self, container: str) -> dict[str, Any]:
@@ -368,12 +368,15 @@ class PodmanContainers:
             details = await self._inspect(container)
         return details
 
-    async def _inspect(self, container: str) -> dict[str, Any]:
+    async def _inspect(self, container: str, *, again: bool = True) -> dict[str, Any]:
         try:
             details: dict[str, Any] = await self._podman.call(
                 lambda client: client.containers.get(container).attrs
             )
         except PodmanApiError as error:
+            if again and "no such process" in str(error):
+                # It ended while podman read its cgroup.
+                return await self._inspect(container, again=False)
             raise port_error(error, container) from error
         return details
 
@@ -394,7 +397,3 @@ class PodmanContainers:
         self._unstarted.pop(container, None)
         self._reported_oom.pop(container, None)
         self._ooms.forget(container)
-
-
-def _path(parent: str, container: str) -> str:
-    return f"{parent or '/libpod_parent'}/libpod-{container}"

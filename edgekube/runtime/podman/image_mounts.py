@@ -1,7 +1,8 @@
-"""Images mounted on the host, for image volumes with a subPath: podman mounts only whole images."""
+"""Images mounted on the host, for a look at their users, and for image volumes with a subPath."""
 
 import asyncio
 import os
+import tempfile
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -12,7 +13,10 @@ from edgekube.lib.beneath import open_beneath
 from edgekube.lib.mounts import mount_overlay, unmount
 from edgekube.runtime.base import ContainerSpec, InvalidContainerSpec, Mount
 from edgekube.runtime.podman.client import PodmanClientPool
-from edgekube.runtime.podman.errors import PodmanApiError
+from edgekube.runtime.podman.errors import PodmanApiError, port_error
+from edgekube.runtime.podman.image_users import home_of
+
+KNOWN_HOMES = 256
 
 
 class ImageMounts:
@@ -20,13 +24,48 @@ class ImageMounts:
 
     def __init__(self, podman: PodmanClientPool, folder: Path) -> None:
         self._podman, self._folder = podman, folder
+        self._homes: dict[tuple[str, str], Mapping[str, str]] = {}
+        """By image id and user: HOME, unless the image sets it."""
 
     async def resolve(self, spec: ContainerSpec) -> ContainerSpec:
-        """Replace mounts of parts of images by bind mounts; raises InvalidContainerSpec."""
+        """Add HOME, and replace mounts of parts of images by bind mounts; raises InvalidContainerSpec, ImageNotFound."""
+        spec = replace(spec, env={**await self._home(spec), **spec.env})
         if not any(mount.sub_path for mount in spec.mounts):
             return spec
         found = [await self._bind_mount(mount) if mount.sub_path else mount for mount in spec.mounts]
         return replace(spec, mounts=tuple(found))
+
+    async def _home(self, spec: ContainerSpec) -> Mapping[str, str]:
+        user = spec.security.user
+        if (known := self._homes.get((spec.image_id, user))) is not None:
+            return known
+        try:
+            item = await self._podman.call(
+                lambda client: client.images.get(spec.image_id or spec.image).attrs
+            )
+            if item["GraphDriver"]["Name"] != "overlay":
+                return {}  # Somebody else's podman.
+            home = await asyncio.to_thread(self._read_home, item["GraphDriver"]["Data"], user or item["User"])
+        except PodmanApiError as error:
+            raise port_error(error, spec.name) from error
+        except OSError as error:
+            raise InvalidContainerSpec(f'image "{spec.image}": {error.strerror}') from error
+        if len(self._homes) >= KNOWN_HOMES:
+            self._homes.clear()
+        has_own = any(entry.startswith("HOME=") for entry in item["Config"].get("Env") or ())
+        return self._homes.setdefault((item["Id"], user), {} if has_own else {"HOME": home})
+
+    def _read_home(self, layers: Mapping[str, str], user: str) -> str:
+        folders = _folders(layers)
+        if len(folders) == 1:
+            return home_of(Path(folders[0]), user)
+        root = Path(tempfile.mkdtemp(dir=self._folder.parent, prefix="image-"))
+        try:
+            mount_overlay(root, folders)
+            return home_of(root, user)
+        finally:
+            unmount(root)
+            root.rmdir()
 
     async def _bind_mount(self, mount: Mount) -> Mount:
         try:
@@ -43,7 +82,7 @@ class ImageMounts:
         return Mount(source=str(path), target=mount.target, read_only=True)
 
     def _mounted(self, identity: str, layers: Mapping[str, str]) -> Path:
-        folders = [layers["UpperDir"], *filter(None, layers.get("LowerDir", "").split(":"))]
+        folders = _folders(layers)
         if len(folders) == 1:
             return Path(folders[0])
         mount_overlay(self._folder / identity, folders)
@@ -55,6 +94,11 @@ class ImageMounts:
             if not await self._podman.call(partial(_exists, path.name)):
                 await asyncio.to_thread(unmount, path)
                 path.rmdir()
+
+
+def _folders(layers: Mapping[str, str]) -> list[str]:
+    """Return an image's layers, the topmost first."""
+    return [layers["UpperDir"], *filter(None, layers.get("LowerDir", "").split(":"))]
 
 
 def _exists(image: str, client: Any) -> bool:

@@ -32,10 +32,24 @@ class _Configuration(msgspec.Struct):
     process: dict[str, Any]
 
 
-class _OutputCollector(asyncio.SubprocessProtocol):
+class ProcessWatcher(asyncio.SubprocessProtocol):
+    """Sets `exited`, and all `waiters`, when the runtime has ended."""
+
     def __init__(self) -> None:
+        self.exited = asyncio.Event()
+        self.waiters = {self.exited}
+
+    def process_exited(self) -> None:
+        """Wake who waits."""
+        for waiter in self.waiters:
+            waiter.set()
+
+
+class _OutputCollector(ProcessWatcher):
+    def __init__(self) -> None:
+        super().__init__()
         self.output = bytearray()
-        self.exited, self.closed = asyncio.Event(), asyncio.Event()
+        self.closed = asyncio.Event()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.SubprocessTransport", transport)
@@ -46,9 +60,6 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         if len(self.output) >= EXEC_OUTPUT_BYTES and not pipe.is_closing():
             pipe.pause_reading()
             asyncio.get_running_loop().call_later(DISCARD_SECONDS, _resume, pipe)
-
-    def process_exited(self) -> None:
-        self.exited.set()
 
     def connection_lost(self, _error: Exception | None) -> None:
         self.closed.set()
@@ -64,13 +75,16 @@ class OciExecutor:
 
     def __init__(self, runtime: Sequence[str], storage: Path) -> None:
         self._runtime, self._bundles = tuple(runtime), storage / "overlay-containers"
+        self.is_crun = Path(runtime[-1]).name == "crun"
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
         """Run a command to its end, or kill it when cancelled; raises ContainerNotFound, RuntimeUnavailable."""
-        try:
-            transport, collector = await self._start(container, command)
-        except (OSError, msgspec.DecodeError) as error:
-            raise RuntimeUnavailable(f"cannot run a command in container {container}: {error}") from error
+        collector = _OutputCollector()
+        stdio = (subprocess.PIPE, subprocess.PIPE, subprocess.STDOUT)
+        transport = await self.spawn(container, command, watcher=collector, stdio=stdio)
+        # An empty pipe, not the machine's /dev/null: runtimes give stdin to the container's user.
+        if (stdin := transport.get_pipe_transport(0)) is not None:
+            stdin.close()
         try:
             await collector.exited.wait()
             with contextlib.suppress(TimeoutError):
@@ -82,28 +96,35 @@ class OciExecutor:
                 _kill_tree(transport.get_pid())
             transport.close()
 
-    async def _start(
-        self, container: str, command: Sequence[str]
-    ) -> tuple[asyncio.SubprocessTransport, _OutputCollector]:
+    async def spawn(
+        self, container: str, command: Sequence[str], *, watcher: ProcessWatcher, stdio: Sequence[int],
+        tty: bool = False, flags: Sequence[str] = (),
+    ) -> asyncio.SubprocessTransport:  # fmt: skip
+        """Start the runtime, which ends with the command; raises ContainerNotFound, RuntimeUnavailable."""
+        try:
+            process = self._process(container) | {"args": command, "terminal": tty}
+            if tty and not any(entry.startswith("TERM=") for entry in process["env"]):
+                process["env"].append("TERM=xterm")
+            # In memory: the environment may hold Secrets.
+            with os.fdopen(os.memfd_create("process.json"), "wb") as file:
+                file.write(msgspec.json.encode(process))
+                file.flush()
+                transport, _ = await asyncio.get_running_loop().subprocess_exec(
+                    lambda: watcher, *WITH_OOM_SCORE, str(process.get("oomScoreAdj", 0)),
+                    *self._runtime, "exec", *flags, "--process", f"/proc/self/fd/{file.fileno()}", container,
+                    stdin=stdio[0], stdout=stdio[1], stderr=stdio[2], pass_fds=(file.fileno(),), cwd="/",
+                    start_new_session=True, env={"PATH": os.environ.get("PATH", os.defpath)},
+                )  # fmt: skip
+        except (OSError, msgspec.DecodeError) as error:
+            raise RuntimeUnavailable(f"cannot run a command in container {container}: {error}") from error
+        return transport
+
+    def _process(self, container: str) -> dict[str, Any]:
         try:
             text = (self._bundles / container / "userdata" / "config.json").read_bytes()
         except FileNotFoundError as error:
             raise ContainerNotFound(container) from error
-        process = msgspec.json.decode(text, type=_Configuration).process
-        # In memory: the environment may hold Secrets.
-        with os.fdopen(os.memfd_create("process.json"), "wb") as file:
-            file.write(msgspec.json.encode({**process, "args": command, "terminal": False}))
-            file.flush()
-            transport, collector = await asyncio.get_running_loop().subprocess_exec(
-                _OutputCollector, *WITH_OOM_SCORE, str(process.get("oomScoreAdj", 0)),
-                *self._runtime, "exec", "--process", f"/proc/self/fd/{file.fileno()}", container,
-                stderr=subprocess.STDOUT, pass_fds=(file.fileno(),), cwd="/", start_new_session=True,
-                env={"PATH": os.environ.get("PATH", os.defpath)},
-            )  # fmt: skip
-        # An empty pipe, not the machine's /dev/null: runtimes give stdin to the container's user.
-        if (stdin := transport.get_pipe_transport(0)) is not None:
-            stdin.close()
-        return transport, collector
+        return msgspec.json.decode(text, type=_Configuration).process
 
 
 def _kill_tree(root: int) -> None:

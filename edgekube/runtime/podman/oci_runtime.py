@@ -14,9 +14,15 @@ from edgekube.lib.files import write_changed
 RUNTIMES = ("crun", "runc")
 BUNDLES = Path("storage", "overlay-containers")
 """Podman's folder for each container, below the folder on a tmpfs: no program outlives a boot, nor does its record."""
+CREATE_SECONDS = 25
+"""
+What the runtime may take to create a container. Podman lists none meanwhile, and a pod can hold the runtime up: by a signal
+from a container that shares its processes, or by its file server.
+"""
 
 _SCRIPT = """\
 #!/bin/sh
+case " $* " in *" create "*) exec timeout --foreground --verbose --signal KILL {seconds} {program} "$@" ;; esac
 if [ "$1" != start ]; then exec {program} "$@"; fi
 for container; do :; done
 record={bundles}/"$container"/userdata/started
@@ -50,7 +56,8 @@ def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
     """Write the script, in a folder that must allow programs; `run` is podman's folder on a tmpfs."""
     program, bundles = shlex.quote(oci_runtime_program(runtime)), shlex.quote(str(run / BUNDLES))
     script.parent.mkdir(parents=True, exist_ok=True)
-    write_changed(script, _SCRIPT.format(program=program, bundles=bundles).encode(), mode=0o755)
+    text = _SCRIPT.format(program=program, bundles=bundles, seconds=CREATE_SECONDS)
+    write_changed(script, text.encode(), mode=0o755)
 
 
 class StartRecords:

@@ -51,9 +51,17 @@ class ImagePuller:
         self._registries = registries
         """A registries.yaml; it is read at each pull."""
         self._podman, self._insecure, self._downloads = podman, frozenset(insecure), downloads
+        self._pulling = 0
 
     async def pull(self, image: str, login: RegistryCredentials | None) -> str:
         """Pull; a name without a registry means docker.io, as everywhere in Kubernetes. Raises ImagePullError."""
+        self._pulling += 1
+        try:
+            return await self._pull(image, login)
+        finally:
+            self._pulling -= 1
+
+    async def _pull(self, image: str, login: RegistryCredentials | None) -> str:
         reference = parse_reference(image)
         places = (
             await asyncio.to_thread(configured_endpoints, self._registries, reference)
@@ -145,7 +153,8 @@ class ImagePuller:
             await self._podman.request(ApiRequest("POST", f"/images/{quote(relay.name, safe='')}/tag", name))
         for image in await self._podman.request(ApiRequest("GET", "/images/json")) or ():
             for name in image.get("Names") or ():
-                if relay.owns_name(name):
+                # Another name may be of a pull that is about to tag its image.
+                if name == relay.name or (self._pulling == 1 and relay.owns_name(name)):
                     path = f"/images/{quote(name, safe='')}"
                     await self._podman.request(ApiRequest("DELETE", path, {"force": "false"}))
         return identity

@@ -21,7 +21,7 @@ class PodmanRuntime:
     A client of the podman service at `socket`; records out-of-memory kills in `state` (a folder on a tmpfs).
 
     `storage` is podman's own folder: Secrets of removed containers are overwritten in its files. With it and
-    `oci_runtime`, the command line of podman's crun or runc, probes run without podman.
+    `oci_runtime`, the command line of podman's crun or runc, probes and exec run without podman.
     """
 
     def __init__(

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.lib.http1 import ClientConnection
-from edgekube.runtime.base import ContainerRuntimeError, ExecResult
+from edgekube.runtime.base import ContainerRuntimeError, ExecResult, ProcessSession
 from edgekube.runtime.engine.session import PATIENCE, POLL, EngineSession
 from edgekube.runtime.exec_sync import exec_in_session
 from edgekube.runtime.podman.conmon import EXEC_EXITS, LEAVE_STDIN_OPEN
@@ -81,8 +81,20 @@ class PodmanSessions:
         self._kept.add(task)
         task.add_done_callback(self._kept.discard)
 
-    async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> PodmanSession:
-        """Make an exec session and start it attached."""
+    async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> ProcessSession:
+        """Run a command: without podman, where its OCI runtime is known."""
+        if self._executor is None:
+            return await self._exec(container, command, stdin=stdin, tty=tty)
+        from edgekube.runtime.podman.oci_session import OciSession  # noqa: PLC0415 - seldom asked for
+
+        identity, session = (await self._running(container))["Id"], OciSession()
+        await session.start(
+            self._executor, identity, command=command, stdin=stdin, tty=tty, run=self._podman.path.parent
+        )
+        return session
+
+    async def _exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> PodmanSession:
+        """Make an exec session of podman's and start it attached."""
         body = {
             "AttachStdin": stdin,
             "AttachStdout": True,
@@ -120,10 +132,8 @@ class PodmanSessions:
             "stream": "true",
             "logs": "false",
         }
+        details = await self._running(container)
         try:
-            details = await self._details(container)
-            if not details["State"]["Running"]:
-                raise ContainerRuntimeError(f"container {container} is not running")
             connection = await self._podman.upgrade(f"/containers/{container}/attach", params=query)
         except PodmanApiError as error:
             raise port_error(error, container) from error
@@ -137,10 +147,7 @@ class PodmanSessions:
 
     async def reopen_log(self, container: str) -> None:
         """Tell the container's monitor through its control fifo; returns when the new file is there."""
-        try:
-            details = await self._details(container)
-        except PodmanApiError as error:
-            raise port_error(error, container) from error
+        details = await self._details(container)
         log = Path(details["HostConfig"]["LogConfig"]["Path"])
         before = _inode(log)
         try:
@@ -155,8 +162,17 @@ class PodmanSessions:
                 raise ContainerRuntimeError(f"{container}: the log was not reopened")
             await asyncio.sleep(POLL)
 
+    async def _running(self, container: str) -> dict[str, Any]:
+        details = await self._details(container)
+        if not details["State"]["Running"]:
+            raise ContainerRuntimeError(f"container {container} is not running")
+        return details
+
     async def _details(self, container: str) -> dict[str, Any]:
-        answer: dict[str, Any] = await self._podman.request("GET", f"/containers/{container}/json")
+        try:
+            answer: dict[str, Any] = await self._podman.request("GET", f"/containers/{container}/json")
+        except PodmanApiError as error:
+            raise port_error(error, container) from error
         return answer
 
 

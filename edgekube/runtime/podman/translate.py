@@ -1,5 +1,6 @@
 """A ContainerSpec in podman's words (libpod's SpecGenerator), and podman's answers in ours. Pure."""
 
+import posixpath
 import re
 import signal
 from collections.abc import Iterator, Mapping, Sequence
@@ -32,6 +33,11 @@ PHASES: Mapping[str, ContainerPhase] = {
 }
 RUNTIME_ANNOTATIONS = ("run.oci.", "org.systemd.property.", "org.criu.", "io.containers.trace-syscall")
 """Annotations that crun, runc and hooks obey: they replace the seccomp filter, or name files and sockets of the host."""
+USER_FILES = ("/etc", "/etc/passwd", "/etc/group")
+"""Mounts from which podman would read users, as root and following links on the node, if they were spelled so."""
+MAX_IMAGE_VOLUMES = 32
+"""Each takes one of the 2,048 locks that podman has for all volumes and containers."""
+MAX_USER = 256
 PROPAGATIONS = {"private": "rprivate", "rslave": "rslave", "rshared": "rshared"}
 
 
@@ -53,6 +59,8 @@ def create_body(spec: ContainerSpec) -> Tree:
         "healthconfig": {"Test": ["NONE"]},
         "systemd": "false",
         "httpproxy": False,
+        # Podman's own file, with a line for an unknown user, would cover the pod's.
+        "manage_password": not any(_target(mount) in USER_FILES for mount in spec.mounts),
         "resource_limits": _limits(spec.limits),
         **_process(spec),
         **_security(spec.security),
@@ -127,6 +135,19 @@ def inspected(item: Tree, *, oom_killed: bool) -> ContainerInfo:
     )
 
 
+def cgroup_path(parent: str, container: str) -> str:
+    """Return the cgroup that podman makes for a container."""
+    return f"{parent or '/libpod_parent'}/libpod-{container}"
+
+
+def cgroup_of(item: Tree) -> str:
+    """Return the cgroup of an inspected container."""
+    made = cgroup_path(item["HostConfig"]["CgroupParent"], item["Id"])
+    # Podman tells where the main process is, if there is one; it may have moved to a cgroup of its own below.
+    told = str(item["State"].get("CgroupPath") or made)
+    return made if told.startswith(made) else told
+
+
 def image(item: Tree) -> ImageInfo:
     """Return an image of GET /images/json or /images/{name}/json (the list knows no user)."""
     names = item.get("RepoTags") or item.get("Names") or item.get("NamesHistory") or ()
@@ -148,6 +169,10 @@ def _unsafe_settings(item: Tree) -> Iterator[str]:
         # As `--env NAME` and `--env 'PREFIX*'`.
         if "=" not in entry:
             yield f"the variable {entry[:60]!r} without a value, which would be the node's own"
+    if len((item.get("Config") or {}).get("Volumes") or ()) > MAX_IMAGE_VOLUMES:
+        yield f"more than {MAX_IMAGE_VOLUMES} volumes"
+    if len(item.get("User") or "") > MAX_USER:
+        yield f"a user of more than {MAX_USER} characters"
     for name in item.get("Annotations") or ():
         if name.startswith(RUNTIME_ANNOTATIONS):
             yield f"the annotation {name[:60]!r}, which configures the container runtime"
@@ -199,7 +224,13 @@ def _limits(limits: ResourceLimits) -> Tree:
 
 def _mount(mount: Mount) -> Tree:
     options = ["rbind", "ro" if mount.read_only else "rw", PROPAGATIONS[mount.propagation]]
-    return {"type": "bind", "source": mount.source, "destination": mount.target, "options": options}
+    target = _target(mount)
+    destination = f"/{target}" if target in USER_FILES else target
+    return {"type": "bind", "source": mount.source, "destination": destination, "options": options}
+
+
+def _target(mount: Mount) -> str:
+    return posixpath.normpath(f"/{mount.target.lstrip('/')}")
 
 
 def _namespace(of: str) -> Tree | None:

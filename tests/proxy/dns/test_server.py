@@ -506,3 +506,28 @@ class TestRobustness:
         second.cancel()
         with pytest.raises(asyncio.CancelledError):
             await second
+
+
+async def test_one_client_does_not_take_all_connections():
+    query = dnslib.DNSRecord.question("web.a.svc.cluster.local").pack()
+    async with serving(filled()) as address:
+        greedy = (loopback(), 0)
+        held = [await asyncio.open_connection(address, PORT, local_addr=greedy) for _ in range(70)]
+        assert await held[-1][0].read() == b""
+        (answer,) = await send_stream(address, query)
+        assert data(dnslib.DNSRecord.parse(answer)) == ["10.96.7.1"]
+        for _, writer in held:
+            writer.close()
+
+
+async def test_one_client_does_not_take_all_turns_at_upstream_servers():
+    cache = filled()
+    with socket.socket(type=socket.SOCK_DGRAM) as silent, socket.socket(type=socket.SOCK_DGRAM) as greedy:
+        silent.bind((loopback(), PORT))
+        greedy.bind((loopback(), 0))
+        cache.config_maps.set(dns_config(stubDomains={"slow.example": [f"{silent.getsockname()[0]}:{PORT}"]}))
+        async with upstream() as good, serving(cache, f"{good.address}:{PORT}") as address:
+            for number in range(300):
+                greedy.sendto(dnslib.DNSRecord.question(f"n{number}.slow.example").pack(), (address, PORT))
+                await asyncio.sleep(0)
+            assert data(await ask(address, "www.example.org")) == ["192.0.2.7"]

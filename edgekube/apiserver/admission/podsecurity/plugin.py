@@ -11,6 +11,7 @@ from typing import Any
 
 from edgekube.api.errors import Cause, Invalid
 from edgekube.api.kinds.core_v1 import NAMESPACES, PODS
+from edgekube.api.podsecurity.inline_volumes import ANNOTATION, inline_volume_refusal
 from edgekube.api.podsecurity.policy import (
     LEVELS,
     Policy,
@@ -68,20 +69,25 @@ class PodSecurity:
         if resource == "namespaces":
             await self._namespace(attributes)
             return
-        policy = await self._policy(attributes)
-        if policy.idle:
+        policy, annotations = await self._policy(attributes)
+        if policy.idle and ANNOTATION not in annotations:
             return
         if resource == "pods":
             self._pod(attributes, policy)
+            spec, level = attributes.obj["spec"], policy.enforce.level
+            if attributes.old is None and (why := inline_volume_refusal(spec, annotations, level=level)):
+                raise attributes.forbid(why)
         else:
             self._template(attributes, policy, TEMPLATE_PATHS[resource])
 
-    async def _policy(self, attributes: Attributes) -> Policy:
+    async def _policy(self, attributes: Attributes) -> tuple[Policy, Mapping[str, str]]:
+        """Return the Namespace's standards and annotations."""
         namespace = attributes.target.namespace
         if namespace in self._exempt.namespaces or attributes.user.name in self._exempt.users:
-            return Policy()
+            return Policy(), {}
         found = await self._storage.find_shared(NAMESPACES, Key("", namespace))
-        return policy_of((found or {"metadata": {}})["metadata"].get("labels") or {}, self._default)
+        metadata = found["metadata"] if found else {}
+        return policy_of(metadata.get("labels") or {}, self._default), metadata.get("annotations") or {}
 
     def _pod(self, attributes: Attributes, policy: Policy) -> None:
         obj, old = attributes.obj, attributes.old

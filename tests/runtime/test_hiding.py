@@ -1,0 +1,33 @@
+"""Containers that hide their files or processes from the agent."""
+
+from pathlib import Path
+
+import pytest
+
+from edgekube.runtime.cgroups import Cgroups
+from edgekube.runtime.image_archive import write_archive
+from runtime.test_podman import node
+
+__all__ = ["node"]
+
+
+@pytest.mark.root
+async def test_files_count_in_deep_folders_and_in_an_images_volumes(node, tmp_path):
+    name, applets = "localhost/hiding:1", ("sh", "head", "mkdir", "mv", "seq")
+    write_archive(
+        tmp_path / "hiding.tar", name, binary=Path("/bin/busybox"), applets=applets, volumes=("/v",)
+    )
+    await node.runtime.images.load(tmp_path / "hiding.tar")
+    write = "mkdir d; for f in d/f v/f; do head -c 1000000 /dev/urandom >$f; done"
+    bury = f"for i in $(seq 21); do mkdir e; mv d e/{'x' * 200}; mv e d; done"
+    info, _ = await node.ended("sh", "-c", f"{write}; {bury}", image=name)
+    assert 2_000_000 < (await node.runtime.containers.writable_layer_sizes())[info.id] < 3_000_000
+
+
+def test_processes_count_in_cgroups_of_the_containers_own(tmp_path):
+    """Else podman would be left to wait for their end, with one of our few threads."""
+    (tmp_path / "cgroup.controllers").touch()
+    (tmp_path / "c/a/b").mkdir(parents=True)
+    (tmp_path / "c/cgroup.procs").touch()
+    (tmp_path / "c/a/b/cgroup.procs").write_text("7\n")
+    assert Cgroups(tmp_path).processes("/c") == (7,)
