@@ -8,11 +8,12 @@ address and returning it to the kubelet, and fails if it cannot.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.reconcile import Controller
 from edgekube.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, PodNetwork, TrafficCounters
-from edgekube.network.policy import DesiredPolicies, PolicyRules
+from edgekube.network.policy import DesiredPolicies, Direction, IsolatedPod, PolicyRules
 from edgekube.proxy.policy_plan import PolicyInputs, plan_policies
 
 log = logging.getLogger(__name__)
@@ -46,6 +47,8 @@ class NetworkPolicyEnforcer:
         self._stale = True
         """Whether something may have changed since it was last resolved."""
         self._last = self._looked = float("-inf")
+        self._isolated: set[tuple[str, IsolatedPod]] = set()
+        """With their uids: attached pods that policies have ever been about."""
         self._controller = Controller("policies", self)
 
     async def run(self) -> None:
@@ -120,10 +123,10 @@ class NetworkPolicyEnforcer:
 
     async def _desired_policies(self) -> DesiredPolicies:
         cache = self._cache
-        if not len(cache.policies):
+        if not len(cache.policies) and not self._isolated:
             return DesiredPolicies()
         attached = await (await self._network()).list()
-        return plan_policies(
+        desired = plan_policies(
             PolicyInputs(
                 node_name=self._node_name,
                 cluster_cidrs=self._cluster_cidrs,
@@ -134,6 +137,22 @@ class NetworkPolicyEnforcer:
                 slices=tuple(cache.peer_slices),
             )
         )
+        return self._close_deleted(desired, attached)
+
+    def _close_deleted(self, desired: DesiredPolicies, attached: Sequence[Attachment]) -> DesiredPolicies:
+        """Let nothing new through for isolated pods that were deleted by force: they still run, and no policy selects them."""
+        here = (
+            (item.uid, IsolatedPod(way, address))
+            for item in attached
+            for address in item.addresses
+            for way in Direction
+        )
+        self._isolated = {
+            (uid, pod) for uid, pod in here if pod in desired.isolated or (uid, pod) in self._isolated
+        }
+        known = {pod.metadata.uid for pod in self._cache.pods}
+        closed = {pod: () for uid, pod in self._isolated if uid not in known}
+        return replace(desired, isolated={**desired.isolated, **closed})
 
     async def admit(self) -> None:
         """Enforce policies for a newly attached pod; raises NetworkError if there are any and that fails."""

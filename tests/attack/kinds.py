@@ -132,6 +132,7 @@ KINDS = (
         USER,
         "reads pods' files with an account on the board",
         "e2e/test_machine.py::test_other_users_of_a_machine_enter_no_folder_with_secrets",
+        "node/test_claims.py::test_a_folder_of_volumes_is_closed_to_other_accounts",
     ),
     (
         BOARD,
@@ -228,6 +229,11 @@ KINDS = (
         "node/test_env.py::test_references_that_never_end_are_read_once",
     ),
     (POD, "has podman read its /etc/passwd", "runtime/test_bad_users.py"),
+    (
+        POD,
+        "leaves its NetworkPolicy by a forced deletion",
+        "proxy/test_network_policies.py::TestNodePolicies::test_a_pod_that_is_deleted_by_force_stays_isolated_while_it_runs",
+    ),
     (POD, "hides its files and processes", "runtime/test_hiding.py"),
     (
         POD,

@@ -59,6 +59,17 @@ async def test_our_directory_is_made_with_the_pod_for_any_user(tmp_path, pod_of)
     assert folder.stat().st_mode & 0o777 == 0o777
 
 
+@pytest.mark.parametrize(("beside", "mode"), [("pvc-1_a_b", 0o700), ("photos", 0o755)])
+async def test_a_folder_of_volumes_is_closed_to_other_accounts(tmp_path, pod_of, beside, mode):
+    disk = tmp_path / "ssd"
+    (disk / beside).mkdir(parents=True)
+    disk.chmod(0o755)
+    await made(
+        tmp_path, pod_of, [claim()], [volume(local_path(disk / "pv1_default_web"), finalizers=[LOCAL_PATH])]
+    )
+    assert disk.stat().st_mode & 0o777 == mode
+
+
 async def test_a_directory_that_is_there_keeps_its_mode(tmp_path, pod_of):
     folder = tmp_path / "pv1_default_web"
     folder.mkdir(mode=0o700)

@@ -76,6 +76,20 @@ class TestNodePolicies:
             await asyncio.sleep(1)
             assert not rules.desired
 
+    async def test_a_pod_that_is_deleted_by_force_stays_isolated_while_it_runs(self):
+        cache, rules = synced(), MemoryPolicyRules()
+        cache.policies.set(policy(podSelector=sel(), policyTypes=["Egress"]))
+        async with policed(cache, rules, MemoryPodNetwork("10.244.1.0/24")) as network:
+            web = (await network.attach("default-web", "web", sysctls={})).address
+            # A node hears of policies only while it has pods that they select.
+            for objects, name in ((cache.pods, "web"), (cache.policies, "policy")):
+                objects.delete(Key("default", name))
+                await asyncio.sleep(1)
+                assert not rules.allows(web, "192.0.2.1", TCP, 80)
+            await network.detach("default-web")
+            await asyncio.sleep(1)
+            assert not rules.desired
+
     async def test_follows_changes_and_gathers_them(self):
         cache, rules = synced(), MemoryPolicyRules()
         async with policed(cache, rules, MemoryPodNetwork("10.244.1.0/24")) as network:

@@ -1,5 +1,6 @@
 """PersistentVolumeClaims: the path of the volume that a claim is bound to."""
 
+import contextlib
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -11,6 +12,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.persistent_volumes import LOCAL_PATH
+from edgekube.lib.files import private_folder
 from edgekube.node.volumes import host_path
 from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk
 from edgekube.node.volumes.ownership import give
@@ -125,9 +127,24 @@ async def make(context: VolumeContext, volume: core_v1.Volume, folder: Path) -> 
     fresh = ours and not await on_disk(context.disks, path, path.exists)
     shown = core_v1.Volume(name=volume.name, host_path=found.spec.host_path)
     made = await host_path.make(context, shown, folder)
+    if ours:
+        await on_disk(context.disks, path, partial(_close_storage, path))
     if fresh:
         path.chmod(OPEN)
     return made
+
+
+def _close_storage(volume: Path) -> None:
+    """
+    Keep the node's other accounts out of the folder of volumes, unless it holds other things, too.
+
+    Volumes are open to all users, and a pod may leave a set-uid program there.
+    """
+    with contextlib.suppress(OSError):  # A file system may know no modes.
+        if all(
+            each == volume or each.name.startswith(("pvc-", "lost+found")) for each in volume.parent.iterdir()
+        ):
+            private_folder(volume.parent)
 
 
 async def _give(context: VolumeContext, volume: core_v1.Volume, path: Path, group: int) -> None:

@@ -41,6 +41,7 @@ SHARED = ".shm"
 """No volume's name: those begin with a letter or a digit."""
 SHARED_SIZE = 64 << 20
 """Bytes of a pod's shared memory, as containerd has it."""
+PATH_MAX = 4096
 PROPAGATION = {"HostToContainer": "rslave", "Bidirectional": "rshared"}
 
 
@@ -165,6 +166,8 @@ class VolumeManager:
             if unknown := missing(mount.sub_path_expr, env):
                 raise ConfigError(f'missing value for "{unknown}"')
             sub_path = expand(mount.sub_path_expr, env)
+            if len(sub_path) > PATH_MAX:
+                raise ConfigError(f'volume mount "{mount.name}": subPathExpr expands to too long a path')
         if volume.image is not None:
             return Mount(
                 source=volume.image.reference,
