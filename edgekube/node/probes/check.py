@@ -207,7 +207,7 @@ async def _grpc(action: core_v1.GRPCAction, target: ProbeTarget) -> ProbeResult:
             reader, writer, service=action.service, authority=_at(host, port), agent=USER_AGENT
         )
     finally:
-        writer.close()
+        writer.transport.abort()
     return ProbeResult(success=failure is None, output=failure or "service healthy")
 
 

@@ -102,7 +102,8 @@ class OciExecutor:
     ) -> asyncio.SubprocessTransport:  # fmt: skip
         """Start the runtime, which ends with the command; raises ContainerNotFound, RuntimeUnavailable."""
         try:
-            process = self._process(container) | {"args": command, "terminal": tty}
+            process = self._process(container)
+            process.update(args=command, terminal=tty)
             if tty and not any(entry.startswith("TERM=") for entry in process["env"]):
                 process["env"].append("TERM=xterm")
             # In memory: the environment may hold Secrets.
