@@ -92,7 +92,7 @@ def configuration(options: BrokerOptions) -> str:
         "max_queued_bytes": str(64 << 20),
         "max_inflight_messages": "100",
         "message_size_limit": str(4 << 20),
-        # The limit above is of the payload alone; properties may have 256 MiB.
+        # The limit above is of the payload alone; properties may have 256 MiB. Below `mqtt.MAX_PACKET_BYTES`.
         "max_packet_size": str(8 << 20),
         # They stay in the broker's memory, as many as a board likes; nothing here sends any.
         "retain_available": "false",

@@ -39,8 +39,12 @@ from edgekube.transport.topics import matches
 
 log = logging.getLogger(__name__)
 
-MAX_PACKET_BYTES = 4 << 20
-"""Bytes; a 1 MiB Secret in base64 within JSON is 1.4 MiB."""
+MAX_PACKET_BYTES = 9 << 20
+"""
+More than our broker takes from anybody (`max_packet_size`).
+
+mosquitto 2.0.11 counts a message that it drops for its size as in flight for ever: after a hundred we would hear nothing.
+"""
 MAX_IN_FLIGHT = 100
 MAX_PENDING_PUBLISHES = 1000
 """Publishes that may wait for their acknowledgement; more wait their turn before they are sent."""

@@ -49,12 +49,18 @@ class Thief:
 
 class SmallLab(MqttLab):
     def options(self):
-        return replace(super().options(), memory_bytes=16 << 20)
+        return replace(super().options(), memory_bytes=self.memory_mib << 20)
 
 
 @pytest.fixture
-async def lab(tmp_path):
+def memory_mib():
+    return 16
+
+
+@pytest.fixture
+async def lab(tmp_path, memory_mib):
     made = SmallLab(tmp_path)
+    made.memory_mib = memory_mib
     await made.start_broker()
     yield made
     await made.kill_broker()
@@ -86,6 +92,16 @@ async def test_properties_of_a_message_neither_end_nor_stall_the_hub(lab, thief)
             if (await thief.publish(UP, b"said", properties=properties))[0] != DISCONNECT:
                 assert (await take(heard))[0].payload == b"said"
         assert not states
+
+
+@pytest.mark.parametrize("memory_mib", [0])
+async def test_nothing_that_the_broker_takes_is_too_large_for_the_hub(lab, thief):
+    """Each message dropped on the way would keep one of the hub's places in flight."""
+    hub = lab.open("hub")
+    heard = inbox(hub, "ek/c/n/+/up")
+    async with running(hub):
+        await thief.publish(UP, bytes(4 << 20), properties=(b"\x26\0\0" + text("x" * 65_500)) * 64)
+        assert len((await take(heard))[0].payload) == 4 << 20
 
 
 async def test_subscriptions_do_not_take_the_machines_memory(lab, thief):
