@@ -124,9 +124,15 @@ def api_config() -> ApiServerConfig:
 
 
 @pytest.fixture
-async def api_server(schemas, api_config, api_store):
+def summaries() -> dict[str, bytes]:
+    """What nodes said of their usage, by name."""
+    return {}
+
+
+@pytest.fixture
+async def api_server(schemas, api_config, api_store, summaries):
     """The API server with the namespaces every cluster has."""
-    server = ApiServer(api_store, schemas, api_config)
+    server = ApiServer(api_store, schemas, api_config, summaries=summaries.get)
     async with running(server.run()):
         await asyncio.wait_for(server.ready.wait(), 10)
         yield server

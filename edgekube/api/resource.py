@@ -44,6 +44,8 @@ class Durability(Enum):
     """Synced: survives a power cut."""
     SOFT = "soft"
     """Survives a killed process; flushed within seconds."""
+    DEFERRED = "deferred"
+    """Written within a minute, and at an orderly end: for what a controller makes anew after a crash."""
     VOLATILE = "volatile"
     """Memory only."""
 

@@ -17,6 +17,7 @@ from edgekube.api.errors import (
     ServiceUnavailable,
     StatusError,
 )
+from edgekube.api.kinds.metrics_v1beta1 import POD_METRICS
 from edgekube.api.warnings import DEPRECATED
 from edgekube.apiserver import reviews
 from edgekube.apiserver.audit.auditor import AuditContext, Auditor
@@ -25,6 +26,7 @@ from edgekube.apiserver.codec import yaml_of
 from edgekube.apiserver.converted_selection import selecting
 from edgekube.apiserver.field_selectors import convert_selector
 from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher
+from edgekube.apiserver.kubelet import resource_metrics
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.negotiation import PROTOBUF, YAML, choose, not_acceptable
 from edgekube.apiserver.registry import errors
@@ -292,6 +294,8 @@ def _table_of(context: RequestContext) -> Mapping[str, VerbHandler]:
         if table is None:
             raise not_served()
         return table
+    if target.row.group == POD_METRICS.group and target.row.custom is None:
+        return resource_metrics.VERBS
     return VERBS if context.verb in target.row.verbs else {}
 
 

@@ -11,7 +11,7 @@ from edgekube.api.errors import BadRequest, Cause, Expired, Invalid, Timeout
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.selectors import FieldMatcher, LabelMatcher, parse_labels
 from edgekube.apiserver import field_selectors
-from edgekube.apiserver.cache import ListPage, WatchCache
+from edgekube.apiserver.cache import CacheEntry, ListPage, WatchCache
 from edgekube.apiserver.codec import list_parts
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.request import Tree, truthy
@@ -92,6 +92,11 @@ class ListWatch:
     async def keys(self, target: RequestTarget, query: Mapping[str, str]) -> Sequence[Key]:
         """Return the keys of the selected objects."""
         return [entry.key for entry in (await self._page(_list_options(target, query))).entries]
+
+    async def entries(self, choice: ObjectSelection) -> Sequence[CacheEntry]:
+        """Return all selected objects as they are cached."""
+        cache = await self._caches.fresh(choice.target.row)
+        return cache.page(choice.target.namespace, labels=choice.labels, fields=choice.fields).entries
 
     async def _page(self, options: _ListOptions) -> ListPage:
         target = options.choice.target

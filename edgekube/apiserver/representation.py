@@ -122,6 +122,12 @@ def partial_of(tree: Tree) -> Tree:
     return {"kind": "PartialObjectMetadata", "apiVersion": META, "metadata": tree["metadata"]}
 
 
+def _row_metadata(tree: Tree) -> Tree | None:
+    """Without managedFields, which no column shows: reading them takes kubectl most of its time."""
+    tree["metadata"].pop("managedFields", None)
+    return partial_of(tree)
+
+
 def _nothing(_tree: Tree) -> Tree | None:
     return None
 
@@ -131,5 +137,5 @@ def _whole(tree: Tree) -> Tree | None:
 
 
 INCLUDE: dict[str, Callable[[Tree], Tree | None]] = {
-    "": partial_of, "Metadata": partial_of, "Object": _whole, "None": _nothing,
+    "": _row_metadata, "Metadata": partial_of, "Object": _whole, "None": _nothing,
 }  # fmt: skip

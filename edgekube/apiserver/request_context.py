@@ -42,6 +42,8 @@ class ApiServices:
     tokens: ServiceAccountTokens | None = None
     components: dict[str, Callable[[], Awaitable[str]]] = field(default_factory=dict)
     """Health checks of ComponentStatuses; each returns what is wrong, "" when healthy."""
+    summaries: Callable[[str], bytes | Awaitable[bytes | None] | None] = field(default=lambda _node: None)
+    """Returns the newest summary of a node (kubelet summary API, JSON)."""
     histories: dict[AnyResource, Callable[[str], bytes | None]] = field(default_factory=dict)
     """Sources of the subresource `history`: JSON by an object's name, None for an unknown one."""
 

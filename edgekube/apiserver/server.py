@@ -4,7 +4,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network, IPv6Network
 
 from edgekube.api import defaults
@@ -157,7 +157,7 @@ class ApiServer:
         self._versions = VersionRegistry()
         self._dialer = ServiceDialer(self._storage, gateway)
         self._webhooks = WebhookClient(self._dialer)
-        self.services = self._services(schemas)
+        self.services = replace(self._services(schemas), summaries=summaries)
         self._definitions = CrdController(
             self.scheme,
             self.caches,

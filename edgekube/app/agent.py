@@ -51,6 +51,7 @@ from edgekube.proxy.network_policies import NetworkPolicyEnforcer
 from edgekube.proxy.network_problems import NetworkProblemDetector
 from edgekube.proxy.reserved_ports import PortGuard
 from edgekube.proxy.service_plan import DNS_LISTEN_PORT
+from edgekube.proxy.service_usage import ServiceUsage
 from edgekube.proxy.services import ServiceProxy
 from edgekube.runtime.base import ContainerRuntime
 from edgekube.runtime.podman.runtime import open_runtime
@@ -125,7 +126,7 @@ async def _until_signalled(
 
 async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, told: asyncio.Event) -> None:
     """Compose the agent and run it until `told` to end, or cancelled."""
-    facts, name = member.facts, member.node_name
+    facts, name, own = member.facts, member.node_name, (member.facts.cluster_dns,)
     transport = open_transport(_transport(options, facts, name, paths))
     link = NodeLink(transport, facts.cluster, name, paths.desired_state)
     brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
@@ -139,7 +140,6 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     )  # fmt: skip
     service = PodmanService(ServicePaths(paths.podman, options.run_dir))
     runtime, images = _runtime(options.runtime or service.url, options, paths)
-    own = (facts.cluster_dns,)
     rules = NftablesServiceRules(
         ClusterCidrs(
             service_cidr=facts.service_cidr, cluster_cidr=facts.cluster_cidr,
@@ -147,9 +147,10 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         )
     )  # fmt: skip
     guard = PortGuard(name, servers=_servers(options, facts), reporter=link)
+    usage = ServiceUsage(link.cache, link, node_name=name, file=paths.desired_state / "used-services.json")
     proxy = ServiceProxy(
         link.cache, rules, name, network=policies.open_network, own_addresses=own, health_port=proxy_health.PORT,
-        guard=guard,
+        guard=guard, usage=usage,
     )  # fmt: skip
     config = _kubelet(options, facts, name, network.node_ips)
     kubelet = Kubelet(
@@ -163,6 +164,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         domain=facts.cluster_domain,
         upstreams=nameservers.read(own, settings=config.resolv_conf),
         port=DNS_LISTEN_PORT,
+        usage=usage,
     )
     announcer = AddressAnnouncer(dual_stack_socket())
     diagnosis = NetworkProblemDetector(

@@ -56,7 +56,7 @@ class BoardAccess:
         self._spent = spent_tokens(broker.options.directory)
         self._changed = asyncio.Event()
         self.controller: Controller[str] = Controller("board-access", self)
-        self.controller.watch(self._nodes, lambda _node: [""])
+        self.controller.watch(self._nodes, lambda _node: [""], size=lambda _key: len(self._nodes))
         self.controller.watch(self._tokens, lambda _secret: [TOKENS])
         self.controller.queue.add("")
 

@@ -15,7 +15,7 @@ NODE_PREFIX6 = 64
 """Bits of a node's share of the IPv6 pod addresses."""
 SERVICE_PREFIX6 = 108
 """Bits that a range of IPv6 Services has at least, as for kube-apiserver."""
-_PODS = {"IPv4": "10.244.0.0/16", "IPv6": "fd00:10:244::/48"}
+_PODS = {"IPv4": "10.244.0.0/14", "IPv6": "fd00:10:244::/48"}
 _SERVICES = {"IPv4": "10.96.0.0/16", "IPv6": "fd00:10:96::/112"}
 FAMILIES = ("IPv4", "IPv6", "IPv4,IPv6", "IPv6,IPv4")
 """IP families that a cluster's addresses can have, the primary one first."""
@@ -88,7 +88,7 @@ class ServerOptions:
     """Whether other servers may share the store; found out at the start."""
     snapshot_schedule_cron: str = ""
     snapshot_retention: int = 5
-    cluster_cidr: str = "10.244.0.0/16"
+    cluster_cidr: str = _PODS["IPv4"]
     """Pods' addresses: a CIDR, in dual-stack clusters a comma and one of the other family after it."""
     service_cidr: str = "10.96.0.0/16"
     """Services' addresses, likewise, the same family first."""

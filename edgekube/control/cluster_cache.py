@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1, storage_v1
 from edgekube.control.network_policy import PeerSlice
 from edgekube.control.object_cache import ObjectCache
+from edgekube.control.on_demand import EndpointSample, EndpointSubscription
 from edgekube.control.resource_claims import ClaimedDevices
 
 
@@ -32,6 +33,8 @@ class ClusterCache:
     runtime_classes: ObjectCache[node_v1.RuntimeClass] = field(default_factory=ObjectCache)
     services: ObjectCache[core_v1.Service] = field(default_factory=ObjectCache)
     endpoint_slices: ObjectCache[discovery_v1.EndpointSlice] = field(default_factory=ObjectCache)
+    endpoint_samples: ObjectCache[EndpointSample] = field(default_factory=ObjectCache)
+    endpoint_subscriptions: ObjectCache[EndpointSubscription] = field(default_factory=ObjectCache)
     policies: ObjectCache[networking_v1.NetworkPolicy] = field(default_factory=ObjectCache)
     """Those that select one of this node's pods."""
     namespaces: ObjectCache[core_v1.Namespace] = field(default_factory=ObjectCache)

@@ -34,14 +34,18 @@ class Index(Generic[T, V]):
         found = self._found.get(value)
         return tuple(found.values()) if found else ()
 
+    def count(self, value: V) -> int:
+        """Return how many objects have `value`."""
+        return len(self._found.get(value, ()))
+
     def _follow(self, old: T | None, new: T | None) -> None:
         before = tuple(self._values(old)) if old is not None else ()
         after = tuple(self._values(new)) if new is not None else ()
         if not (before or after):
             return
         key = key_of(new or old)  # type: ignore[arg-type] # one of them is there
-        for value in before:
-            if value not in after and (found := self._found.get(value)) is not None:
+        for value in () if before == after else set(before).difference(after):
+            if (found := self._found.get(value)) is not None:
                 found.pop(key, None)
                 if not found:
                     del self._found[value]

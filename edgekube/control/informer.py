@@ -18,10 +18,12 @@ from typing import Any, Generic, TypeVar
 
 from edgekube.api.errors import Expired, StatusError
 from edgekube.api.resource import Key, Object, Resource, key_of
+from edgekube.api.types import core_v1
 from edgekube.client.base import Unreachable
 from edgekube.client.typed import Client
 from edgekube.control.index import Index
 from edgekube.control.object_cache import ObjectCache
+from edgekube.control.shared_parts import share_parts
 from edgekube.lib.backoff import Backoff
 
 log = logging.getLogger(__name__)
@@ -30,6 +32,8 @@ T = TypeVar("T", bound=Object)
 V = TypeVar("V", bound=Hashable)
 PAGE_SIZE = 500
 """Objects a list call asks for at once."""
+NUMEROUS: tuple[object, ...] = (core_v1.Pod, core_v1.Node)
+MAX_SIBLINGS = 256
 HEALTHY_WATCH_SECONDS = 5.0
 """Seconds a watch must last to count as healthy; shorter ones back off, or they would make a hot loop."""
 
@@ -49,6 +53,32 @@ class Informer(ObjectCache[T], Generic[T]):
         self._backoff = Backoff[str](first=0.1, limit=30.0)
         self._seen = 0
         self._ahead: dict[Key, T] = {}
+        self._shares_parts = resource.type in NUMEROUS
+        self._siblings: dict[tuple[str, str], T] = {}
+        """The newest object of each generateName and phase."""
+
+    def set(self, obj: T) -> None:
+        """Store `obj`; in a large cache it shares what it can with its former self, or with a sibling."""
+        if self._shares_parts and len(self) >= PAGE_SIZE and self.synced.is_set():
+            old = self.get(key_of(obj))
+            if old is None or old.metadata.resource_version != obj.metadata.resource_version:
+                self._share(obj, old)
+        super().set(obj)
+
+    def _share(self, obj: Any, old: Any) -> None:
+        if obj.status.phase == "Pending":
+            return  # It is replaced soon.
+        if len(self._siblings) > MAX_SIBLINGS:
+            self._siblings.clear()
+        family = (obj.metadata.generate_name, obj.status.phase)
+        model = (
+            old
+            if old is not None and old.status.phase == obj.status.phase == "Running"
+            else self._siblings.get(family)
+        )
+        if model is not None:
+            share_parts(obj, model)
+        self._siblings[family] = obj
 
     async def run(self) -> None:
         """List and watch until cancelled."""
@@ -129,6 +159,8 @@ class Informer(ObjectCache[T], Generic[T]):
                 continue_=page.continue_,
             )
             items += page.items
+            for obj in page.items if self._shares_parts else ():
+                self._share(obj, None)
         self._seen = _number(page.resource_version)
         self._ahead = {
             k: o for k, o in self._ahead.items() if _number(o.metadata.resource_version) > self._seen

@@ -25,6 +25,9 @@ K = TypeVar("K", bound=Hashable)
 K_contra = TypeVar("K_contra", bound=Hashable, contravariant=True)
 T = TypeVar("T", bound=Object)
 
+MAX_PROMPT_OBJECTS, GATHER_SECONDS_PER_OBJECT, MAX_GATHER_SECONDS = 100, 0.0005, 1.0
+"""So a key takes about 1 % of a core however fast its objects change, up to 2,000 of them."""
+
 
 class TerminalError(EdgekubeError):
     """An error that retrying cannot mend until the object changes (controller-runtime: TerminalError)."""
@@ -49,16 +52,30 @@ class Controller(Generic[K]):
     backoff: Backoff[K] = field(default_factory=Backoff)
     _synced: list[asyncio.Event] = field(default_factory=list)
 
-    def watch(self, reader: Lister[T], keys: Callable[[T], Iterable[K]]) -> None:
-        """Queue `keys(object)` for the old and the new form of every object that changes."""
+    def watch(
+        self, reader: Lister[T], keys: Callable[[T], Iterable[K]], *, size: Callable[[K], int] | None = None
+    ) -> None:
+        """Queue `keys(object)` for the old and the new form of every object that changes; see `gather` for `size`."""
+        add = self.queue.add if size is None else lambda key: self.gather(key, size(key))
 
         def enqueue(old: T | None, new: T | None) -> None:
             for form in (old, new):
                 if form is not None:
                     for key in keys(form):
-                        self.queue.add(key)
+                        add(key)
 
         reader.subscribe(enqueue)
+        self.wait_for(reader)
+
+    def gather(self, key: K, size: int) -> None:
+        """Queue a key whose reconcile reads `size` objects: the more, the longer it waits for further changes."""
+        if size <= MAX_PROMPT_OBJECTS:
+            self.queue.add(key)
+        else:
+            self.queue.add_within(key, min(size * GATHER_SECONDS_PER_OBJECT, MAX_GATHER_SECONDS))
+
+    def wait_for(self, reader: Lister[T]) -> None:
+        """Reconcile nothing before a cache has synced."""
         self._synced.append(reader.synced)
 
     async def run(self) -> None:

@@ -22,16 +22,16 @@ _OPERATORS: dict[str, _Test] = {
 
 def matches(selector: meta_v1.LabelSelector | None, labels: Labels) -> bool:
     """Tell whether `labels` satisfy `selector`; an empty selector matches all, None nothing."""
-    if selector is None:
+    if selector is None or not has_labels(selector.match_labels, labels):
         return False
-    return has_labels(selector.match_labels, labels) and all(
+    return not selector.match_expressions or all(
         _OPERATORS[want.operator](labels, want.key, want.values) for want in selector.match_expressions
     )
 
 
 def has_labels(wanted: Labels, labels: Labels) -> bool:
     """Tell whether `labels` have every pair of `wanted`."""
-    return all(labels.get(key) == value for key, value in wanted.items())
+    return wanted.items() <= labels.items()
 
 
 def is_empty(selector: meta_v1.LabelSelector) -> bool:

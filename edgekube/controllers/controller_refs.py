@@ -9,7 +9,9 @@ import msgspec
 from edgekube.api.resource import Key, Object, key_of
 from edgekube.api.types import meta_v1
 from edgekube.control.events import InvolvedObject
+from edgekube.control.index import Index
 from edgekube.control.mirror_pods import is_mirror_pod
+from edgekube.control.object_cache import Lister
 from edgekube.control.selectors import matches
 from edgekube.control.writer import ObjectWriter
 
@@ -37,6 +39,12 @@ def owner_or_namespace(obj: Object) -> Iterable[str]:
     """Index by uid of the controller, or by namespace for objects without one; the two never collide."""
     reference = get_controller_of(obj)
     return [reference.uid if reference else obj.metadata.namespace]
+
+
+def count_owned(owners: Lister[Object], owned: Index[Any, str], key: Key) -> int:
+    """Return how many objects the owner of that key controls; `owned` is an index by `owner_or_namespace`."""
+    owner = owners.get(key)
+    return owned.count(owner.metadata.uid) if owner is not None else 0
 
 
 def owner_keys(obj: Object, kind: str) -> Iterable[Key]:

@@ -22,7 +22,7 @@ BURST = 500
 
 def creatable(missing: int, pods: Iterable[core_v1.Pod]) -> int:
     """Return how many of an owner's `missing` pods to create now; `pods` are those it has."""
-    unscheduled = sum(not pod.spec.node_name for pod in pods if is_active(pod))
+    unscheduled = sum(is_active(pod) for pod in pods if not pod.spec.node_name) if missing > 0 else 0
     return max(0, min(missing, BURST - unscheduled))
 
 

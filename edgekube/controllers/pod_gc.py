@@ -150,6 +150,12 @@ def build(context: ControllerContext) -> Controller[str]:
     """Return the controller."""
     logic = PodGcReconciler(context)
     controller = Controller("pod-gc", logic)
-    controller.watch(logic.pods, logic.keys_of_pod)
-    controller.watch(logic.nodes, lambda _: [ALL])
+
+    def node_changed(old: core_v1.Node | None, new: core_v1.Node | None) -> None:
+        if old is None or new is None or is_out_of_service(new):
+            controller.gather(ALL, len(logic.pods))
+
+    controller.watch(logic.pods, logic.keys_of_pod, size=lambda _key: len(logic.pods))
+    controller.wait_for(logic.nodes)
+    logic.nodes.subscribe(node_changed)
     return controller

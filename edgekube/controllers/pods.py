@@ -21,7 +21,7 @@ def ready_since(pod: core_v1.Pod, parse: ParseTime = parse_time) -> float | None
 
 def available_at(pod: core_v1.Pod, min_ready_seconds: int, *, parse: ParseTime) -> float | None:
     """Return when the pod has been ready for minReadySeconds (Unix seconds); None while it is not ready."""
-    since = ready_since(pod, parse if min_ready_seconds else parse_time)
+    since = ready_since(pod, parse if min_ready_seconds else lambda _time: 0.0)
     return None if since is None else since + min_ready_seconds if min_ready_seconds else 0.0
 
 

@@ -14,12 +14,14 @@ from edgekube.control.index import node_of
 from edgekube.control.informer import Informers
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.reconcile import Controller
-from edgekube.dashboards.plan import PLACE, is_cut_off, plan_board
+from edgekube.dashboards.plan import PLACE, is_cut_off, plan_board, with_usage
 from edgekube.dashboards.usage import StatsSample, read_sample
 from edgekube.lib.decoding import MalformedData
 
 GATHER_SECONDS = 1.0
 """Changes of a node's pods and statistics within this time cost one new Board."""
+BOARDS_PER_SECOND = 100
+"""In a large fleet changes of pods wait longer, so that a rollout makes no more than that."""
 
 
 def _place_of(node: core_v1.Node) -> Iterable[str]:
@@ -38,6 +40,8 @@ class BoardController:
         self._summaries: dict[str, bytes] = {}
         self._nodes, self._pods = informers.of(NODES), informers.of(PODS)
         self._pods_on, self._nodes_at = informers.index(PODS, node_of), informers.index(NODES, _place_of)
+        self._planned: set[str] = set()
+        """Boards that lack nothing but newer figures."""
         self._cut_off: set[str] = set()
         self._changed_places: set[str] = set()
         self._controller: Controller[str] = Controller(self.name, self)
@@ -85,6 +89,10 @@ class BoardController:
                     summary, self.samples.get(name), time=self._clock(), monotonic=now
                 )
         cut_off = node.metadata.labels.get(PLACE) in self._cut_off
+        if before is not None and name in self._planned and (sample := self.samples.get(name)):
+            self.boards.set(with_usage(before, node, sample=sample))
+            return
+        self._planned.add(name)
         board = plan_board(
             node, self._pods_on.of(name), sample=self.samples.get(name), before=before, cut_off=cut_off
         )
@@ -98,12 +106,15 @@ class BoardController:
             if is_cut_off(nodes) != (place in self._cut_off):
                 self._cut_off ^= {place}
                 for node in nodes:
+                    self._planned.discard(node.metadata.name)
                     self._controller.queue.add(node.metadata.name)
 
     def _node_changed(self, node: core_v1.Node) -> Iterable[str]:
         self._changed_places.update(_place_of(node))
+        self._planned.discard(node.metadata.name)
         return (node.metadata.name,)
 
     def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         for name in {pod.spec.node_name for pod in (old, new) if pod is not None} - {""}:
-            self._controller.queue.add_after(name, GATHER_SECONDS)
+            self._planned.discard(name)
+            self._controller.queue.add_after(name, max(GATHER_SECONDS, len(self._nodes) / BOARDS_PER_SECOND))

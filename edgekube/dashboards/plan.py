@@ -5,6 +5,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import get_args
 
+import msgspec
+
 from edgekube.api import quantity
 from edgekube.api.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, SERIAL_ANNOTATION
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
@@ -56,6 +58,13 @@ def plan_board(
         boot_id=_text(info.boot_id if info else ""), memory_bytes=memory, pods=len(active), workloads=_workloads(running),
         usage=usage_of(sample, cpus=cpus, memory=memory) if sample else None, problems=tuple(problems),
     )  # fmt: skip
+
+
+def with_usage(board: Board, node: core_v1.Node, *, sample: StatsSample) -> Board:
+    """Return a Board with newer figures."""
+    return msgspec.structs.replace(
+        board, usage=usage_of(sample, cpus=_capacity(node, "cpu"), memory=board.memory_bytes)
+    )
 
 
 def status_of(node: core_v1.Node) -> tuple[BoardStatus, str]:

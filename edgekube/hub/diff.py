@@ -3,12 +3,13 @@
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
+from edgekube.control.on_demand import SUBSCRIPTIONS_PATH
 from edgekube.hub.object_refs import CLAIMS, CONFIG_MAPS, PODS, SECRETS, VOLUMES, ObjectRef
 from edgekube.transport.wire import ObjectDelta
 
 MAX_MESSAGE_BYTES = 256 << 10
 """Bytes of objects in one message, unless one object alone is larger."""
-SEND_ORDER = {CONFIG_MAPS: 0, SECRETS: 1, CLAIMS: 2, VOLUMES: 3, PODS: 9}
+SEND_ORDER = {CONFIG_MAPS: 0, SECRETS: 1, CLAIMS: 2, VOLUMES: 3, SUBSCRIPTIONS_PATH: 6, PODS: 9}
 """What pods refer to goes first."""
 
 
@@ -39,9 +40,3 @@ def split_messages(deltas: Iterable[ObjectDelta]) -> Iterator[tuple[ObjectDelta,
         size += len(delta.raw)
     if batch:
         yield tuple(batch)
-
-
-def parse_object_ref(key: str) -> ObjectRef:
-    """Return the reference a digest's key stands for."""
-    path, namespace, name = key.rsplit("/", 2)
-    return ObjectRef(path, namespace, name)

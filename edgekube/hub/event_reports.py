@@ -41,7 +41,7 @@ class EventReportWriter:
         self._pending: dict[Key, _PendingReport] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
         self._created: OrderedDict[Key, None] = OrderedDict()
-        self.controller: Controller[Key] = Controller("hub-events", self, workers=2)
+        self.controller: Controller[Key] = Controller("hub-events", self, workers=8)
 
     def enqueue(self, node: str, seq: int, report: EventReport) -> None:
         """Queue an event."""

@@ -10,11 +10,11 @@ sent it can name, what a node said it says again.
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from edgekube.api.kinds.core_v1 import NODES, PODS
+from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.board.clock import SystemClock
@@ -27,7 +27,6 @@ from edgekube.hub.downlink import Downlink
 from edgekube.hub.event_reports import EventReportWriter
 from edgekube.hub.leases import NodeLeases
 from edgekube.hub.mark_written import PendingLimit
-from edgekube.hub.metrics import MetricsWriter
 from edgekube.hub.mirror_pods import MirrorPodWriter
 from edgekube.hub.node_clients import NodeClients
 from edgekube.hub.node_reports import RECONNECT_GRACE_SECONDS, NodeReportWriter
@@ -62,6 +61,7 @@ from edgekube.transport.wire import (
     StatsDelta,
     StatsReport,
     StatsWanted,
+    UsedServices,
     VolumeDeleted,
 )
 
@@ -69,8 +69,6 @@ log = logging.getLogger(__name__)
 
 LEASE_RENEW_SECONDS = 10.0
 """Seconds between two renewals of Leases, and looks at who is silent."""
-RENEWED_AT_ONCE = 100
-"""Leases renewed at once: one after the other, those of a thousand nodes take longer than they are good for."""
 LATE_SECONDS = 5.0
 """After a round that began so much later than it was due, nodes have RECONNECT_TIMEOUT_SECONDS again."""
 RECONNECT_TIMEOUT_SECONDS = 45.0
@@ -120,8 +118,9 @@ class Hub:
                 **({TIME_REQUEST: TimeHandler(system_clock).handle} if system_clock else {}),
             }
         )
-        self._summaries = _NodeSummaries(MetricsWriter(client, self._pod_labels, self._node_labels))
-        self._pod_cache = informers.of(PODS)
+        self.stats: dict[str, bytes] = {}
+        """The newest summary of each node (kubelet summary API shape, JSON)."""
+        self._summary_handlers: list[Callable[[str, bytes], None]] = []
         self._open_requests: set[tuple[str, str, int]] = set()
         self._request_places = PendingLimit(MAX_REQUESTS_PER_NODE)
         self._group: asyncio.TaskGroup | None = None
@@ -140,26 +139,19 @@ class Hub:
     def controllers(self) -> Sequence[Controller[Any]]:
         """The loops that work while the hub runs."""
         parts = (
-            self.downlink, self._pod_reports, self._node_reports, self._event_reports, self._volume_reports, self._mirror_pods, self._summaries,
+            self.downlink, self._pod_reports, self._node_reports, self._event_reports, self._volume_reports, self._mirror_pods,
         )  # fmt: skip
         return [part.controller for part in parts]
 
-    def _pod_labels(self, node: str, key: Key) -> Mapping[str, str] | None:
-        pod = self._pod_cache.get(key)
-        return pod.metadata.labels if pod is not None and pod.spec.node_name == node else None
-
-    def _node_labels(self, name: str) -> Mapping[str, str]:
-        node = self._nodes.get(Key("", name))
-        return node.metadata.labels if node is not None else {}
-
-    @property
-    def stats(self) -> Mapping[str, bytes]:
-        """The newest summary of each node (kubelet summary API shape, JSON)."""
-        return self._summaries.stats
-
     def on_summary(self, handler: Callable[[str, bytes], None]) -> None:
         """Call `handler(node, summary)` for each summary that arrives; it must not block."""
-        self._summaries.handlers.append(handler)
+        self._summary_handlers.append(handler)
+
+    def observe_summary(self, node: str, summary: bytes) -> None:
+        """Take a node's newest summary."""
+        self.stats[node] = summary
+        for handler in self._summary_handlers:
+            handler(node, summary)
 
     def is_connected(self, node: str) -> bool:
         """Tell whether a node has a connection."""
@@ -184,6 +176,7 @@ class Hub:
     def _register_handlers(self) -> None:
         on = self.uplink.register
         on(MessageKind.RESYNC, Resync, self._resync_requested)
+        on(MessageKind.USED_SERVICES, UsedServices, self._use_reported)
         on(MessageKind.ACK, Ack, self._ack_received)
         on(MessageKind.DISCONNECT, None, self._disconnect_received)
         on(MessageKind.REQUEST, Request, self._request_received)
@@ -217,12 +210,12 @@ class Hub:
             EventReport,
             lambda node, e, body: self._event_reports.enqueue(node, e.seq, body),
         )
-        on(MessageKind.STATS, StatsReport, lambda node, _e, body: self._summaries.enqueue(node, body.summary))
+        on(MessageKind.STATS, StatsReport, lambda node, _e, body: self.observe_summary(node, body.summary))
         on(MessageKind.STATS_DELTA, StatsDelta, self._stats_delta_received)
 
     def _stats_delta_received(self, node: str, _envelope: Envelope, body: StatsDelta) -> None:
         try:
-            self._summaries.enqueue(node, apply_delta(self.stats.get(node, b""), body))
+            self.observe_summary(node, apply_delta(self.stats.get(node, b""), body))
         except MalformedData:
             replies, request = (
                 self.sessions.get_or_create(node).pending_replies,
@@ -233,8 +226,13 @@ class Hub:
             self.downlink.controller.queue.add(node)
 
     def _resync_requested(self, node: str, _envelope: Envelope, body: Resync) -> None:
-        self.sessions.get_or_create(node).resync_digest = body.digest
+        self.sessions.get_or_create(node).resync = body
+        self.downlink.set_used(node, body.used)
         self.downlink.controller.queue.add(node)
+
+    def _use_reported(self, node: str, envelope: Envelope, body: UsedServices) -> None:
+        self.downlink.set_used(node, body)
+        self._mark_written(node, (envelope.seq,))
 
     def _ack_received(self, node: str, _envelope: Envelope, body: Ack) -> None:
         session = self.sessions.get_or_create(node)
@@ -273,11 +271,13 @@ class Hub:
         wanted = set(seqs)
         if session is not None and wanted:
             session.written_seqs |= wanted
-            self.downlink.controller.queue.add(node)
+            self.downlink.send_soon(node)
 
     def _node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
         if new is None and old is not None:
             self.sessions.remove(old.metadata.name)
+            self.stats.pop(old.metadata.name, None)
+            self.downlink.set_used(old.metadata.name, UsedServices(()))
         elif old is None and new is not None:
             self.downlink.controller.queue.add(new.metadata.name)
 
@@ -350,44 +350,17 @@ class Hub:
                     self._connection_lost(node, session)
                     continue
                 here.append((node, session))
-            for start in range(0, len(here), RENEWED_AT_ONCE):
-                async with asyncio.TaskGroup() as group:
-                    for node, session in here[start : start + RENEWED_AT_ONCE]:
-                        group.create_task(self._supervise(node, session, now), name=f"hub-lease-{node}")
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._leases.renew_some([node for node, _ in here]), name="hub-leases")
+                for node, session in here:
+                    session.ack_timeout = session.ack_timeout or ACK_TIMEOUT_SECONDS
+                    waiting = session.is_synced and session.last_ack < session.required_ack
+                    if waiting and now - session.sent_at >= session.ack_timeout:
+                        group.create_task(self._poke(node, session), name=f"hub-poke-{node}")
 
-    async def _supervise(self, node: str, session: NodeSession, now: float) -> None:
-        await self._leases.renew(node)
-        await self._check_acknowledgement(node, session, now)
-
-    async def _check_acknowledgement(self, node: str, session: NodeSession, now: float) -> None:
-        session.ack_timeout = session.ack_timeout or ACK_TIMEOUT_SECONDS
-        waiting = session.is_synced and session.last_ack < session.required_ack
-        if not waiting or now - session.sent_at < session.ack_timeout:
-            return
+    async def _poke(self, node: str, session: NodeSession) -> None:
         session.ack_timeout = min(2 * session.ack_timeout, MAX_ACK_TIMEOUT_SECONDS)
         try:
             await self.downlink.send_empty(node, session)
         except Disconnected:
             log.debug("%s not poked", node)
-
-
-class _NodeSummaries:
-    """The newest resource usage summary of each node."""
-
-    def __init__(self, writer: MetricsWriter) -> None:
-        self.stats: dict[str, bytes] = {}
-        self.handlers: list[Callable[[str, bytes], None]] = []
-        self._writer = writer
-        self.controller: Controller[str] = Controller("hub-stats", self)
-
-    def enqueue(self, node: str, summary: bytes) -> None:
-        """Remember a summary."""
-        self.stats[node] = summary
-        for handler in self.handlers:
-            handler(node, summary)
-        self.controller.queue.add(node)
-
-    async def reconcile(self, node: str) -> float | None:
-        """Show a node's newest summary as metrics."""
-        await self._writer.write(node, self.stats[node])
-        return None

@@ -1,7 +1,10 @@
 """Renews the Leases of connected nodes on their behalf, so that heartbeats cost no traffic."""
 
+import asyncio
 import logging
+import math
 import time
+from collections.abc import Sequence
 
 from edgekube.api.errors import AlreadyExists, NotFound, StatusError
 from edgekube.api.kinds import coordination_v1 as coordination
@@ -17,7 +20,9 @@ log = logging.getLogger(__name__)
 
 NAMESPACE = "kube-node-lease"
 LEASE_SECONDS = 40
-"""Seconds a Lease is good for (Kubernetes' default)."""
+"""Seconds a Lease is good for (Kubernetes' default), four rounds; longer where it is not renewed in each."""
+RENEWED_PER_ROUND = 50
+"""In larger fleets nodes take turns: who is there is known from connections, and Leases only show it."""
 
 
 class NodeLeases:
@@ -26,6 +31,15 @@ class NodeLeases:
     def __init__(self, clients: NodeClients, informers: Informers, *, clock: Clock = time.time) -> None:
         self._clients, self._clock = clients, clock
         self._nodes = informers.of(core.NODES)
+        self._round, self._rounds = 0, 1
+
+    async def renew_some(self, connected: Sequence[str]) -> None:
+        """Renew the Leases of those nodes whose turn it is."""
+        self._round, self._rounds = self._round + 1, math.ceil(len(self._nodes) / RENEWED_PER_ROUND) or 1
+        async with asyncio.TaskGroup() as group:
+            for name in connected:
+                if (hash(name) + self._round) % self._rounds == 0:
+                    group.create_task(self.renew(name), name=f"hub-lease-{name}")
 
     async def renew(self, name: str) -> None:
         """Renew a node's Lease, made at need; a failure is logged: the next renewal comes soon."""
@@ -34,7 +48,11 @@ class NodeLeases:
             return
         key, now = Key(NAMESPACE, name), format_micro_time(self._clock())
         try:
-            await self._clients(name).patch(coordination.LEASES, key, {"spec": {"renewTime": now}})
+            await self._clients(name).patch(
+                coordination.LEASES,
+                key,
+                {"spec": {"renewTime": now, "leaseDurationSeconds": LEASE_SECONDS * self._rounds}},
+            )
         except NotFound:
             await self._create(key, node, now)
         except (StatusError, Unreachable) as error:
@@ -47,7 +65,7 @@ class NodeLeases:
         lease = coordination_v1.Lease(
             metadata=meta_v1.ObjectMeta(name=key.name, namespace=key.namespace, owner_references=(owner,)),
             spec=coordination_v1.LeaseSpec(
-                holder_identity=key.name, lease_duration_seconds=LEASE_SECONDS, renew_time=now
+                holder_identity=key.name, lease_duration_seconds=LEASE_SECONDS * self._rounds, renew_time=now
             ),
         )
         try:

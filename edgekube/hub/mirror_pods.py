@@ -39,9 +39,9 @@ class MirrorPodWriter:
         self._pods, self._nodes = informers.of(core.PODS), informers.of(core.NODES)
         self._pending: dict[NodePodKey, _PendingPod] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
-        self.controller: Controller[NodePodKey] = Controller("hub-mirrors", self)
-        self.controller.watch(self._pods, lambda _pod: ())
-        self.controller.watch(self._nodes, lambda _node: ())
+        self.controller: Controller[NodePodKey] = Controller("hub-mirrors", self, workers=16)
+        self.controller.wait_for(self._pods)
+        self.controller.wait_for(self._nodes)
 
     def enqueue(self, node: str, seq: int, body: MirrorPod) -> None:
         """Queue a report; a malformed one is dropped."""

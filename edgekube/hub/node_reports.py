@@ -59,7 +59,7 @@ class NodeReportWriter:
         self._nodes = informers.of(core.NODES)
         self._writer = ObjectWriter(client, self._nodes)
         self._pending: dict[str, _PendingReport] = {}
-        self.controller: Controller[str] = Controller("hub-nodes", self, workers=2)
+        self.controller: Controller[str] = Controller("hub-nodes", self, workers=16)
         self.controller.watch(
             self._nodes,
             lambda node: [node.metadata.name] if self._needs_report(node) else (),

@@ -43,6 +43,15 @@ def _pod(pod: core_v1.Pod) -> core_v1.Pod:
     return replace(pod, status=core_v1.PodStatus(phase=phase, conditions=foreign))
 
 
+def is_same_to_node(old: core_v1.Pod, new: core_v1.Pod) -> bool:
+    """Tell whether a pod changed in nothing but what its node reported."""
+    return (
+        old.spec == new.spec
+        and replace(old.metadata, resource_version=new.metadata.resource_version) == new.metadata
+        and _pod(old).status == _pod(new).status
+    )
+
+
 def _node(node: core_v1.Node) -> core_v1.Node:
     """Return what nodes need: addresses, pod CIDRs, labels, and whether it is about to go; no heartbeats."""
     meta = node.metadata
@@ -124,7 +133,7 @@ class ViewVersions:
         now = f"{obj.metadata.uid}/{obj.metadata.resource_version}"
         known = self._known.get(ref)
         if known is None or known[0] != now:
-            known = self._known[ref] = (now, _version(ref.path, obj))
+            known = self._known[ref] = (now, content_version(ref.path, obj))
         return known[1]
 
     def forget(self, ref: ObjectRef) -> None:
@@ -146,7 +155,8 @@ def _sent(path: str, obj: Any) -> Any:
     return SENT_FIELDS[path](obj) if path in SENT_FIELDS else obj
 
 
-def _version(path: str, obj: Any) -> str:
+def content_version(path: str, obj: Any) -> str:
+    """Return a hash of what matters to nodes of an object."""
     shown = _sent(path, obj)
     if path in VERSIONED_FIELDS:
         shown = VERSIONED_FIELDS[path](shown)

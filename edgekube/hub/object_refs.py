@@ -5,7 +5,6 @@ from typing import NamedTuple
 
 from edgekube.api.resource import AnyResource
 from edgekube.api.types import core_v1
-from edgekube.control.network_policy import PEER_SLICES_PATH
 from edgekube.control.persistent_volumes import pod_claims
 from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, pod_resource_claims
 
@@ -13,10 +12,7 @@ CONFIG_MAPS, SECRETS, PODS = "v1/configmaps", "v1/secrets", "v1/pods"
 CLAIMS, VOLUMES = "v1/persistentvolumeclaims", "v1/persistentvolumes"
 POLICIES, NAMESPACES = "networking.k8s.io/v1/networkpolicies", "v1/namespaces"
 ATTACHMENTS = "storage.k8s.io/v1/volumeattachments"
-PER_NODE = frozenset(
-    {ATTACHMENTS, CONFIG_MAPS, SECRETS, PODS, CLAIMS, VOLUMES, POLICIES, NAMESPACES, PEER_SLICES_PATH, RESOURCE_CLAIMS_PATH}
-)  # fmt: skip
-"""Paths that go to single nodes; the others are for all."""
+SLICES = "discovery.k8s.io/v1/endpointslices"
 
 
 class ObjectRef(NamedTuple):

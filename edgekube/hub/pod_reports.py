@@ -17,7 +17,7 @@ from edgekube.hub.node_view import KUBELET_CONDITIONS, to_json_tree
 from edgekube.lib.decoding import decode_json
 from edgekube.transport.wire import PodStatusReport, PodTerminated
 
-WORKERS = 8
+WORKERS = 64
 MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 MAX_PENDING_PER_NODE = 2000
 """Pods of one node with something unwritten; more wait for the node to repeat them."""
@@ -53,7 +53,7 @@ class PodReportWriter:
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[PodKey] = Controller("hub-pods", self, workers=WORKERS)
         # A report may come before our own cache is full.
-        self.controller.watch(self._pods, lambda _pod: ())
+        self.controller.wait_for(self._pods)
 
     def enqueue(self, node: str, seq: int, body: PodStatusReport | PodTerminated) -> None:
         """Queue a report."""

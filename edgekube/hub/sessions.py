@@ -8,7 +8,7 @@ from edgekube.hub.duplicates import DuplicateDetector
 from edgekube.hub.flap_damping import FlapDamper
 from edgekube.hub.object_refs import ObjectRef
 from edgekube.transport.sequence import SequenceReceiver, SequenceSender
-from edgekube.transport.wire import MessageKind
+from edgekube.transport.wire import MessageKind, Resync
 
 
 class NodeConnectivity(Enum):
@@ -36,8 +36,8 @@ class NodeSession:
     """Whether `known` is what it has; else nothing is sent until it asks for a resync."""
     known_versions: Mapping[ObjectRef, str] = field(default_factory=dict)
     """Versions of the objects it got from its own topic."""
-    resync_digest: Mapping[str, str] | None = None
-    """The digest of a resync that is not answered yet."""
+    resync: Resync | None = None
+    """A resync that is not answered yet."""
     pending_replies: list[tuple[MessageKind, object]] = field(default_factory=list)
     written_seqs: set[int] = field(default_factory=set)
     """Numbers of its messages that are written and not confirmed yet."""
@@ -76,7 +76,7 @@ class NodeSessions:
         session = self._sessions.get(node)
         if session is not None:
             session.connectivity, session.is_synced = NodeConnectivity.LOST, False
-            session.resync_digest, session.pending_replies = None, []
+            session.resync, session.pending_replies = None, []
 
     def is_connected(self, node: str) -> bool:
         """Tell whether a node has a connection."""
@@ -91,5 +91,5 @@ class NodeSessions:
         for session in self._sessions.values():
             session.sender = SequenceSender(self.epoch)
             session.is_synced = session.has_reported = False
-            session.resync_digest = None
+            session.resync = None
             session.last_ack = session.required_ack = 0

@@ -11,7 +11,7 @@ from edgekube.lib.rate_limit import TokenBucket
 from edgekube.transport.base import Message
 from edgekube.transport.sequence import MalformedMessage, ReceiveResult, decode, decode_body
 from edgekube.transport.topics import node_of
-from edgekube.transport.wire import DuplicateAgent, Envelope, MessageKind
+from edgekube.transport.wire import Bundle, DuplicateAgent, Envelope, MessageKind
 
 MAX_REPORT_BYTES = 4 << 20
 """Bytes that a node's message may have after decompression."""
@@ -53,7 +53,19 @@ class Uplink:
             envelope = self._decode_within_budget(node, message.payload)
             if envelope is None:
                 return
-            row = self._handlers.get(envelope.kind)
+            is_bundle = envelope.kind == MessageKind.BUNDLE
+            envelopes = decode_body(envelope, Bundle).messages if is_bundle else (envelope,)
+        except MalformedMessage:
+            self.malformed += 1
+            return
+        for each in envelopes:
+            self._budgets[node].charge(RESYNC_KIB if each.kind == MessageKind.RESYNC else int(is_bundle))
+            if each.epoch == envelope.epoch:
+                self._dispatch(node, each)
+
+    def _dispatch(self, node: str, envelope: Envelope) -> None:
+        row = self._handlers.get(envelope.kind)
+        try:
             body = decode_body(envelope, row[0]) if row is not None and row[0] is not None else None
         except MalformedMessage:
             self.malformed += 1
@@ -99,5 +111,5 @@ class Uplink:
             # Each byte may have been inflated to 1 KiB.
             budget.charge(min(len(payload), MAX_REPORT_BYTES >> 10))
             raise
-        budget.charge(len(envelope.body) / 1024 + (RESYNC_KIB if envelope.kind == MessageKind.RESYNC else 0))
+        budget.charge(len(envelope.body) / 1024)
         return envelope

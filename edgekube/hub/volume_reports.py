@@ -35,7 +35,7 @@ class VolumeReportWriter:
         self._pending: dict[tuple[str, str], _PendingReport] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[tuple[str, str]] = Controller("hub-volumes", self)
-        self.controller.watch(self._volumes, lambda _volume: ())
+        self.controller.wait_for(self._volumes)
 
     def enqueue(self, node: str, seq: int, body: VolumeDeleted) -> None:
         """Queue a report."""

@@ -5,7 +5,7 @@ PodNetwork makes pods' network namespaces, PeerRoutes the routes to other nodes'
 packet rules that load-balance connections to Services, HostAddresses watches the node's own addresses.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, Protocol
@@ -198,6 +198,8 @@ class ForwardingRule:
     """Only while the frontend's address is this node's own: connections to another machine's are left alone."""
     loopback: bool = False
     """Of a frontend at ANY_IPV4: it also listens on 127.0.0.0/8, for the node itself."""
+    watched: bool = False
+    """New connections are reported (`ServiceRules.watch`), whatever becomes of them."""
 
     @property
     def all_backends(self) -> tuple[Backend, ...]:
@@ -225,6 +227,10 @@ class ServiceRules(Protocol):
 
     async def intact(self) -> bool:
         """Tell cheaply whether what was programmed is still there (another program may flush all rules)."""
+        ...
+
+    async def watch(self, connecting: Callable[[Frontend], None]) -> None:
+        """Call `connecting` with the destination of connections to `watched` rules; before `replace`. Raises NetworkError."""
         ...
 
     async def conntrack_usage(self) -> ConntrackUsage:

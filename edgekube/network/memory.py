@@ -2,7 +2,7 @@
 
 import asyncio
 import random
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from ipaddress import IPv4Network, ip_address, ip_network
 
 from edgekube.network.base import (
@@ -124,6 +124,7 @@ class MemoryServiceRules:
         self.transactions = 0
         """How many atomic steps were made."""
         self.tracked = ConntrackUsage(0, 65536)
+        self._connecting: Callable[[Frontend], None] = lambda _frontend: None
         self._turns: dict[Frontend, int] = {}
         self._kept: dict[tuple[Frontend, str], tuple[Backend, float]] = {}
         self._intact = False
@@ -152,6 +153,10 @@ class MemoryServiceRules:
         """Tell whether nobody flushed."""
         return self._intact
 
+    async def watch(self, connecting: Callable[[Frontend], None]) -> None:
+        """Have `connect` report to `connecting`."""
+        self._connecting = connecting
+
     async def conntrack_usage(self) -> ConntrackUsage:
         """Return what `tracked` was set to."""
         return self.tracked
@@ -172,6 +177,8 @@ class MemoryServiceRules:
         KeyError: there is no such frontend. TimeoutError: the packets are dropped.
         """
         rule, address = self.rules[frontend], ip_address(client)
+        if rule.watched:
+            self._connecting(frontend)
         if rule.source_ranges and not any(address in ip_network(cidr) for cidr in rule.source_ranges):
             raise TimeoutError(f"{client} is not let in")
         backends = (

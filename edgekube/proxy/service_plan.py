@@ -5,11 +5,10 @@ from dataclasses import dataclass, field, replace
 from ipaddress import collapse_addresses
 
 from edgekube.api.resource import Key
-from edgekube.api.types import core_v1, discovery_v1
+from edgekube.api.types import core_v1
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
 from edgekube.proxy.endpoints import FAMILIES, IPFamily, PortEndpoints, Slices, select_endpoints
 
-SERVICE_NAME = "kubernetes.io/service-name"
 ANNOUNCED_BY = "edgekube.io/announced-by"
 """Annotation of a Service: the node that answers for its load balancer's addresses on the LAN."""
 BALANCE = "edgekube.io/balance"
@@ -34,12 +33,6 @@ class NodeContext:
     """The node's topology.kubernetes.io/zone."""
     nodes: frozenset[str] = field(default=frozenset())
     """Addresses that nodes of the cluster say they have."""
-
-
-def service_key(item: discovery_v1.EndpointSlice) -> Key | None:
-    """Return the key of the Service that a slice belongs to."""
-    name = item.metadata.labels.get(SERVICE_NAME)
-    return Key(item.metadata.namespace, name) if name else None
 
 
 def plan_service(
@@ -191,6 +184,14 @@ class DesiredRules:
         """Return the desired rule of a frontend."""
         claims = self._claims.get(frontend)
         return self._services[claims[0]][frontend] if claims else None
+
+    def owner_of(self, destination: Frontend) -> Key | None:
+        """Return the Service that a connection goes to: by that address, or else by a node port."""
+        family = IPFamily.IPV6 if ":" in destination.address else IPFamily.IPV4
+        claims = self._claims.get(destination) or self._claims.get(
+            destination._replace(address=family.any_address)
+        )
+        return claims[0] if claims else None
 
     def all(self) -> dict[Frontend, ForwardingRule]:
         """Return all desired rules."""

@@ -12,6 +12,7 @@ from dataclasses import replace
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.control.cluster_cache import ClusterCache
+from edgekube.control.on_demand import service_key
 from edgekube.control.reconcile import Controller
 from edgekube.network.base import ForwardingRule, Frontend, NetworkError, PodNetwork, ServiceRules
 from edgekube.network.sysctl import has_ipv6
@@ -26,8 +27,8 @@ from edgekube.proxy.service_plan import (
     plan_change,
     plan_dns,
     plan_service,
-    service_key,
 )
+from edgekube.proxy.service_usage import ServiceUsage
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ class ServiceProxy:
     At `health_port` the proxy tells how it is; 0: nowhere. `guard` knows which ports are reserved.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - all that the composition root gives it
         self,
         cache: ClusterCache,
         rules: ServiceRules,
@@ -59,9 +60,10 @@ class ServiceProxy:
         check: float = 30.0,
         health_port: int = 0,
         guard: PortGuard | None = None,
+        usage: ServiceUsage | None = None,
     ) -> None:
         self._cache = cache
-        self._rules = rules
+        self._rules, self._usage = rules, usage
         self._here = NodeContext(node_name, frozenset(own_addresses))
         self._guard = guard or PortGuard(node_name)
         self._gather = gather
@@ -94,6 +96,8 @@ class ServiceProxy:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.health.run(), name="health-checks")
             group.create_task(self._follow(), name="service-rules")
+            if self._usage is not None:
+                group.create_task(self._usage.run(), name="service-usage")
 
     async def open_network(self) -> PodNetwork:
         """Return the pod network, through which the proxy learns of pods' addresses."""
@@ -101,7 +105,24 @@ class ServiceProxy:
             raise NetworkError("no pod network was given")
         return NotifyingPodNetwork(await self._network(), self._look_at_pods)
 
+    async def _watch_connections(self, usage: ServiceUsage) -> None:
+        def connecting(destination: Frontend) -> None:
+            if (service := self._desired.owner_of(destination)) is not None:
+                usage.use(service)
+
+        usage.handlers.append(self._touch)
+        try:
+            await self._rules.watch(connecting)
+        except NetworkError as error:
+            log.warning(
+                "this node gets the endpoints of all Services, used or not: the kernel cannot log packets (%s)",
+                error,
+            )
+            usage.use_all()
+
     async def _follow(self) -> None:
+        if self._usage is not None:
+            await self._watch_connections(self._usage)
         # Pods too: the first batch replaces what another process left, their hostPorts among it.
         for copy in (self._cache.services, self._cache.endpoint_slices, self._cache.pods):
             await copy.synced.wait()
@@ -207,6 +228,8 @@ class ServiceProxy:
             self._looked = now
         if not self._dirty:
             self.own.written()
+            if self._usage is not None:
+                self._usage.rules_written()
         return self._check
 
     def _plan(self) -> set[Frontend]:
@@ -224,7 +247,9 @@ class ServiceProxy:
     def _plan_service(self, key: Key) -> set[Frontend]:
         service = self._cache.services.get(key)
         slices = tuple(self._slices.get(key, {}).values())
-        rules = plan_service(service, slices, self._here) if service is not None else {}
+        rules: Rules = plan_service(service, slices, self._here) if service is not None else {}
+        if self._usage is not None:
+            rules = self._usage.adjust(key, rules)
         health = plan_health_check(service, slices, self._here.node_name) if service else None
         self.health.put(key, health)
         return self._desired.put(key, self._guard.admit(key, rules, service))

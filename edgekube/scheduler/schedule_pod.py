@@ -82,7 +82,7 @@ def _find_feasible_nodes(
 ) -> _FeasibleNodes:  # fmt: skip
     """Evaluate nodes until enough are feasible; `rest` are the filters that are not cached."""
     found, nodes, total = _FeasibleNodes(), snapshot.nodes, len(snapshot.nodes)
-    feasible, enough, nominated = found.feasible, _num_feasible_nodes_to_find(total), snapshot.nominated
+    feasible, enough, nominated = found.feasible, _num_feasible_nodes_to_find(total, pod), snapshot.nominated
     known = evaluator.evaluations
     for number in range(start, start + total):
         node = nodes[number % total]
@@ -208,9 +208,10 @@ def _add_scores(totals: list[float], measures: Sequence[float], row: ScorePlugin
         totals[number] += (measure - low) * scale
 
 
-def _num_feasible_nodes_to_find(total: int) -> int:
-    if total <= MIN_FEASIBLE_NODES:
-        return total
+def _num_feasible_nodes_to_find(total: int, pod: PodInfo) -> int:
+    """As kube-scheduler does; for a pod without preferences the best of the least number is as good."""
+    if total <= MIN_FEASIBLE_NODES or not (pod.pod.spec.affinity or pod.pod.spec.topology_spread_constraints):
+        return min(total, MIN_FEASIBLE_NODES)
     return max(MIN_FEASIBLE_NODES, total * max(50 - total // 125, 5) // 100)
 
 

@@ -1,11 +1,13 @@
 """
-aiomqtt's client, without three faults.
+aiomqtt's client, without four faults.
 
 At a connection's end a closed socket is watched, and an error stays unread. And whoever may publish can end or stall
 the subscribers by a message's properties, which mosquitto passes on: paho raises for some, and takes quadratic time.
+And it reads one message in each turn of the event loop: a busy hub falls behind until the broker drops it.
 """
 
 import socket
+import time
 from types import TracebackType
 from typing import Any, Self
 
@@ -15,10 +17,20 @@ from paho.mqtt.enums import MQTTErrorCode
 from paho.mqtt.properties import VariableByteIntegers
 
 _QOS_BITS = 0b110
+READ_SECONDS = 0.02
+"""CPU time for which messages are read in one turn."""
 
 
 class _PropertylessClient(PahoClient):
-    """Drops the properties of messages unread; nothing here uses them."""
+    """Reads what has arrived, and drops the properties of messages unread; nothing here uses them."""
+
+    def loop_read(self, max_packets: int = 1) -> MQTTErrorCode:  # noqa: ARG002 - paho ignores it, too
+        until, result = time.thread_time() + READ_SECONDS, MQTTErrorCode.MQTT_ERR_SUCCESS
+        while (
+            result == MQTTErrorCode.MQTT_ERR_SUCCESS and self._sock is not None and time.thread_time() < until
+        ):
+            result = self._packet_read()
+        return self._loop_rc_handle(result) if result > 0 else MQTTErrorCode.MQTT_ERR_SUCCESS
 
     def _handle_publish(self) -> MQTTErrorCode:
         # Topic, packet identifier, properties, payload (MQTT 5.0, section 3.3.2).

@@ -57,6 +57,11 @@ class SequenceSender:
         self.seq += 1
         return encode(self.epoch, self.seq, kind, body)
 
+    def wrap(self, kind: int, raw: bytes) -> Envelope:
+        """Return the next message of the sequence, around a body that is encoded already."""
+        self.seq += 1
+        return Envelope(VERSION, self.epoch, self.seq, kind, raw)
+
 
 @dataclass(slots=True)
 class SequenceReceiver:
@@ -102,10 +107,12 @@ class SequenceReceiver:
 def encode(epoch: str, seq: int, kind: MessageKind, body: object = None) -> bytes:
     """Return one message; `body` is a wire Struct, or None for an empty one."""
     raw = b"" if body is None else msgspec.msgpack.encode(body)
-    number = int(kind)
-    if len(raw) > COMPRESSION_THRESHOLD_BYTES:
-        raw, number = zlib.compress(raw, 6), -number
-    return msgspec.msgpack.encode(Envelope(VERSION, epoch, seq, number, raw))
+    return msgspec.msgpack.encode(Envelope(VERSION, epoch, seq, *compress(kind, raw)))
+
+
+def compress(kind: int, raw: bytes) -> tuple[int, bytes]:
+    """Return kind and body as they travel."""
+    return (-kind, zlib.compress(raw, 6)) if len(raw) > COMPRESSION_THRESHOLD_BYTES else (int(kind), raw)
 
 
 def decode(payload: bytes, *, limit: int = MAX_BODY_BYTES) -> Envelope:

@@ -12,6 +12,8 @@ from typing import Annotated
 import msgspec
 
 VERSION = 1
+MAX_USED_SERVICES, MAX_BUNDLED = 1024, 64
+_Label = Annotated[str, msgspec.Meta(max_length=63)]
 
 
 class MessageKind(IntEnum):
@@ -50,6 +52,10 @@ class MessageKind(IntEnum):
     """hub → node: that one is not known here; send a whole one."""
     DUPLICATE_AGENT = 30
     """hub → node: two agents run with this node's key; the one of that epoch is refused."""
+    USED_SERVICES = 40
+    """node → hub: send me the endpoints of these Services, too."""
+    BUNDLE = 41
+    """node → hub: several messages as one."""
 
 
 class DuplicateAgent(msgspec.Struct, array_like=True, frozen=True):
@@ -95,12 +101,33 @@ class SnapshotEnd(msgspec.Struct, array_like=True, frozen=True):
     """Body of SNAPSHOT_END: everything the node should have, `{path/namespace/name: version}`."""
 
     digest: dict[str, str]
+    equal_buckets: bytes = b""
+    """Numbers of the buckets (`transport.digest`) whose objects are right as they are, and not in `digest`."""
+    broadcast_seq: int | None = None
+    """The last broadcast that it covers. None: from a hub that knows neither USED_SERVICES nor BUNDLE."""
+
+
+class UsedServices(msgspec.Struct, array_like=True, frozen=True):
+    """Body of USED_SERVICES: namespaces and names; None: all."""
+
+    services: (
+        Annotated[tuple[tuple[_Label, _Label], ...], msgspec.Meta(max_length=MAX_USED_SERVICES)] | None
+    ) = None
 
 
 class Resync(msgspec.Struct, array_like=True, frozen=True):
     """Body of RESYNC: everything the node has, `{path/namespace/name: version}`."""
 
     digest: dict[str, str]
+    checksums: bytes = b""
+    """Of its buckets (`transport.digest`), whose objects are not in `digest` then."""
+    used: UsedServices = UsedServices()
+
+
+class Bundle(msgspec.Struct, array_like=True, frozen=True):
+    """Body of BUNDLE, which has no number of its own: messages that are neither compressed nor bundles."""
+
+    messages: Annotated[tuple[Envelope, ...], msgspec.Meta(max_length=MAX_BUNDLED)]
 
 
 class PodStatusReport(msgspec.Struct, array_like=True, frozen=True):

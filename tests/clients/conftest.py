@@ -22,9 +22,9 @@ def _others_leftovers():
 
 
 @pytest.fixture
-async def cluster(schemas, tmp_path):
+async def cluster(schemas, tmp_path, summaries):
     """The API over HTTPS, without controllers."""
-    async with serving(schemas, tmp_path) as found:
+    async with serving(schemas, tmp_path, summaries=summaries.get) as found:
         yield found
 
 

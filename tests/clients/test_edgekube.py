@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 import sys
+from contextlib import suppress
 from importlib.metadata import distribution, packages_distributions
 from pathlib import Path
 
@@ -14,6 +15,8 @@ from packaging.utils import canonicalize_name
 
 from clients.cluster import add_node, serving
 from clients.node import connected, start_pod
+from edgekube.api.errors import AlreadyExists, MethodNotAllowed
+from edgekube.api.kinds.core_v1 import PODS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.metrics_v1beta1 import NODE_METRICS, POD_METRICS
 
 PROGRAM = Path(__file__).with_name("elsewhere.py")
@@ -188,21 +191,26 @@ top pods -n nowhere
 """
 
 
-def usage(cpu, memory):
-    return {"usage": {"cpu": cpu, "memory": memory}}
+def usage(nano_cores, mebibytes):
+    cpu = {"time": "2026-01-01T00:00:00Z", "usageNanoCores": nano_cores}
+    return {"cpu": cpu, "memory": {"workingSetBytes": mebibytes << 20}}
 
 
-async def test_top_is_kubectls(cluster):
-    about = {"timestamp": "2026-01-01T00:00:00Z", "window": "10s"}
+async def test_top_is_kubectls(cluster, summaries):
     for name in ("pi-1", "pi-2"):
         await add_node(cluster.client, name)
-    labels = {"kubernetes.io/hostname": "pi-1"}
-    node = {"metadata": {"name": "pi-1", "labels": labels}, **usage("1234567890n", "1048576Ki"), **about}
-    await cluster.client.create(NODE_METRICS, node)
-    for name, space, cpu in (("a", "default", "1m"), ("b", "default", "20m"), ("c", "kube-system", "10m")):
+    pods, spec = [], {"nodeName": "pi-1", "containers": [{"name": "one", "image": "x"}]}
+    for name, space, cpu in (("a", "default", 1), ("b", "default", 20), ("c", "kube-system", 10)):
         meta = {"name": name, "namespace": space, "labels": {"app": "web"}}
-        containers = [{"name": "one", **usage(cpu, "5Mi")}, {"name": "two", **usage("0", "7Mi")}]
-        await cluster.client.create(POD_METRICS, {"metadata": meta, "containers": containers, **about})
+        with suppress(AlreadyExists):
+            await cluster.client.create(SERVICE_ACCOUNTS, {"metadata": meta | {"name": "default"}})
+        await cluster.client.create(PODS, {"metadata": meta, "spec": spec})
+        containers = [{"name": "one", **usage(cpu * 10**6, 5)}, {"name": "two", **usage(0, 7)}]
+        pods.append({"podRef": meta, "containers": containers, **usage(0, 0)})
+    summaries["pi-1"] = json.dumps({"node": usage(1234567890, 1024), "pods": pods}).encode()
+    assert len((await cluster.client.list(POD_METRICS, labels="app=web")).items) == 3
+    with pytest.raises(MethodNotAllowed):
+        await cluster.client.create(NODE_METRICS, {"metadata": {"name": "pi-2"}})
     assert await differences(cluster, TOP) == ""
 
 

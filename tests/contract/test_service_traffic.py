@@ -1,5 +1,6 @@
 """Traffic policies, source ranges and choice by chance: what a Forwarding says, with real packets and in memory."""
 
+import asyncio
 import os
 import re
 import select
@@ -527,3 +528,21 @@ async def test_another_address_costs_two_messages_however_many_services_there_ar
         assert len(names(each_node.ask(WEB, pod=1, times=6))) == count
         each_node.nft("add", "table", "ip", f"somebody{count}")
         assert await each_node.rules.intact()
+
+
+@pytest.mark.root
+async def test_connections_to_watched_frontends_are_reported_and_go_on(each_node):
+    reported, rule = asyncio.Queue(), ForwardingRule("a/web", each_node.backends(0), watched=True)
+    names_port = WEB._replace(transport=UDP, port=53)
+    await each_node.rules.watch(reported.put_nowait)
+    await each_node.rules.replace({WEB: rule, names_port: rule, PORT: rule})
+    await each_node.rules.change({WEB: replace(rule, watched=False)}, [])
+    with each_node.outsider() as lan:
+        answers = [
+            *each_node.ask(WEB, pod=1), *each_node.ask(names_port, pod=1), *each_node.ask(PORT, where=lan, address="10.50.0.1"),
+        ]  # fmt: skip
+    assert names(answers) == {"pod-0": 3}
+    for frontend in (names_port, PORT._replace(address="10.50.0.1")):
+        assert await asyncio.wait_for(reported.get(), 10) == each_node.dialect.front(frontend)
+    each_node.nft("add", "table", "ip", "other")
+    assert await each_node.rules.intact()

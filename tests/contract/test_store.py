@@ -299,7 +299,7 @@ async def test_concurrent_writers_are_told_in_order(store):
     async def write(index):
         record = None
         for step in range(5):
-            durability = list(Durability)[(index + step) % 3]
+            durability = list(Durability)[(index + step) % len(Durability)]
             expected = record.revision if record else 0
             record = await store.put(
                 f"/a/{index % 4}/{index}", b"%d" % step, expected=expected, durability=durability

@@ -1,5 +1,7 @@
 """HorizontalPodAutoscaler: the arithmetic as tables and properties, and the loop against the real API server."""
 
+import json
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -8,7 +10,6 @@ from hypothesis import strategies as st
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import autoscaling_v2 as autoscaling
 from edgekube.api.kinds import core_v1 as core
-from edgekube.api.kinds.metrics_v1beta1 import POD_METRICS
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.api.types import autoscaling_v2 as v2
@@ -216,7 +217,7 @@ def test_it_stays_within_bounds_and_pace(make_any, looks, low, high):
         assert len(kinds) == len(set(kinds))
 
 
-async def test_the_loop_scales_a_deployment(world):
+async def test_the_loop_scales_a_deployment(world, summaries):
     await world.node("n1")
     resources = core_v1.ResourceRequirements(requests={"cpu": "100m"})
     labels = {"app": "hot"}
@@ -236,11 +237,15 @@ async def test_the_loop_scales_a_deployment(world):
     conditions = [{"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-01T00:00:10Z"}]
     patch = {"status": {**started, "conditions": conditions}}
     await world.client.patch(core.PODS, Key("default", found.metadata.name), patch, subresource="status")
-    usage = [{"name": "web", "usage": {"cpu": "250m", "memory": "1Mi"}}]
-    await world.client.create(POD_METRICS, {
-        "apiVersion": "metrics.k8s.io/v1beta1", "kind": "PodMetrics", "timestamp": format_time(NOW), "window": "15s",
-        "metadata": {"name": found.metadata.name, "namespace": "default"}, "containers": usage,
-    })  # fmt: skip
+    usage = {
+        "cpu": {"time": format_time(NOW), "usageNanoCores": 250_000_000},
+        "memory": {"workingSetBytes": 1},
+    }
+    measured = {
+        "podRef": {"name": found.metadata.name, "namespace": "default"},
+        "containers": [{"name": "web", **usage}],
+    }
+    summaries[found.spec.node_name] = json.dumps({"node": usage, "pods": [measured | usage]}).encode()
     metric = v2.MetricSpec(
         type="Resource",
         resource=v2.ResourceMetricSource(name="cpu", target=v2.MetricTarget(type="Utilization", average_utilization=100)),

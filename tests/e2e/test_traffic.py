@@ -1,6 +1,7 @@
 """Requests that never stop while what answers them changes: not one may fail."""
 
 import contextlib
+import json
 
 import pytest
 
@@ -114,6 +115,31 @@ def roll_out(cluster, *words, replicas=3):
 
 def pods(cluster):
     return cluster.kubectl("get", "pods", "-l", "app=web", "-o", "name").split()
+
+
+def test_a_service_on_demand_answers_its_first_connection_by_address_and_by_node_port(cluster):
+    lab, address = cluster.lab, cluster.json("get", "pods", "-l", "app=web")["items"][0]["status"]["podIP"]
+    unready = [{"addresses": [f"10.244.200.{n}"], "conditions": {"ready": False}} for n in range(1, 20)]
+    endpoints = {
+        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+        "metadata": {"name": "large", "labels": {"kubernetes.io/service-name": "large"}},
+        "ports": [{"name": "80", "port": 8080}], "endpoints": [*unready, {"addresses": [address]}],
+    }  # fmt: skip
+    cluster.kubectl("create", "-f", "-", stdin=json.dumps(endpoints))
+    cluster.kubectl("create", "service", "nodeport", "large", "--tcp=80")
+    spec = cluster.json("get", "service", "large")["spec"]
+    ways = {
+        "node2": (Place(lab, "node2"), f"http://{spec['clusterIP']}/"),
+        "node3": (Place(lab, "client1"), f"http://{lab.address('node3')}:{spec['ports'][0]['nodePort']}/"),
+    }
+
+    def is_held(node):
+        return "default/large:80: none" in lab.run(node, ["nft", "list", "table", "ip", "edgekube"]).stdout
+
+    for node, (place, url) in ways.items():
+        eventually(lambda node=node: is_held(node), f"{node} has the Service, and no endpoints")
+        assert not any(word.startswith("error") for word in place.ask("spread", url, 1))
+    assert is_held("node1")
 
 
 def test_a_rolling_update_fails_no_request(cluster, sources):

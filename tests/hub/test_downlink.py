@@ -260,3 +260,32 @@ async def test_every_node_gets_the_dns_config(world):
         await until(lambda: all(link.cache.config_maps.get(key) for link in links))
         await world.client.delete(core.CONFIG_MAPS, key)
         await until(lambda: not any(link.cache.config_maps.get(key) for link in links))
+
+
+async def test_the_first_hello_after_a_resync_is_no_reason_for_another(world, caplog):
+    caplog.set_level("INFO")
+    await world.client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name="n1")))
+    async with world.hub_running() as hub:
+        await until(lambda: world.kinds(TOPICS.broadcast))
+        async with world.node_running() as link:
+            await until(lambda: world.settled("n1"))
+            await hub.downlink.broadcast_hello()
+            await world.pod("a")
+            await until(lambda: len(link.cache.pods))
+    assert "requesting a resync" not in caplog.text
+
+
+async def test_a_resync_in_a_large_cluster_names_only_what_differs(world, monkeypatch):
+    monkeypatch.setattr("edgekube.transport.digest.MAX_NAMED", 10)
+    for number in range(2, 60):
+        await world.client.create(core.NODES, core_v1.Node(metadata=meta_v1.ObjectMeta(name=f"n{number}")))
+    async with world.hub_running(), world.node_running():
+        await until(lambda: world.settled("n1"))
+    await world.client.delete(core.NODES, Key("", "n2"))
+    await world.client.patch(core.NODES, Key("", "n3"), {"metadata": {"labels": {"x": "1"}}})
+    world.said.clear()
+    async with world.hub_running("hub-2"), world.node_running() as link:
+        await until(lambda: world.settled("n1"))
+        assert len(link.cache.nodes) == 58
+        assert link.cache.nodes.get(Key("", "n3")).metadata.labels == {"x": "1"}
+        assert max(envelope.body.count(b"v1/nodes") for _, _, envelope in world.said) <= 3

@@ -8,9 +8,8 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.metrics_v1beta1 import NODE_METRICS, POD_METRICS
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
+from edgekube.apiserver.kubelet.resource_metrics import metrics_of
 from edgekube.control.reporter import NodeEvent
-from edgekube.hub.metrics import metrics_from_summary
-from edgekube.hub.node_clients import REFUSALS
 from edgekube.hub.sessions import NodeSessions
 from edgekube.hub.uplink import Uplink
 from edgekube.transport.base import Message
@@ -96,7 +95,7 @@ async def test_events_are_of_the_node_and_its_own_pods(shop, monkeypatch):
         assert sorted(found) == ["n1", "own"]
 
 
-async def test_usage_of_other_nodes_pods_is_not_taken(shop):
+async def test_usage_of_other_nodes_pods_is_not_taken(shop, summaries):
     """An autoscaler would follow it."""
     await shop.client.create(core.NODES, node_object())
     await shop.pod("own")
@@ -110,6 +109,7 @@ async def test_usage_of_other_nodes_pods_is_not_taken(shop):
     ]
     async with shop.hub_running(), shop.node_running() as link:
         await until(lambda: link.cache.pods.get(Key("default", "own")))
+        shop.hub.on_summary(summaries.__setitem__)
         link.stats(msgspec.json.encode({"node": usage, "pods": pods}))
 
         async def names():
@@ -130,8 +130,7 @@ def test_usage_that_no_client_could_read_is_not_shown(lie):
         "cpu": {"time": "2026-01-01T00:00:00Z", "usageNanoCores": 1, **lie},
         "memory": {"workingSetBytes": 1},
     }
-    with pytest.raises(REFUSALS):
-        list(metrics_from_summary("n1", {}, {"node": usage}, lambda *_: None))
+    assert not list(metrics_of(NODE_METRICS, msgspec.json.encode({"node": usage}), entries=[None]))
 
 
 async def listed(world, resource):

@@ -289,7 +289,7 @@ def test_pods_of_one_owner_are_spread(make):
 def test_only_some_of_very_many_nodes_are_looked_at(make):
     cache = make.cache(*(make.node(f"n{number:03}") for number in range(300)))
     found = schedule_pod(make.info(), cache.snapshot(), PLUGINS, start=290)
-    assert found.evaluated_nodes == 144
+    assert found.evaluated_nodes == 100
 
 
 def test_built_in_rows_are_installed():

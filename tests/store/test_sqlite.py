@@ -377,3 +377,21 @@ async def test_kill_loses_nothing_acknowledged(path):
             assert await store.revision() <= max(revisions) + 2 * REVISION_BLOCK
         finally:
             await store.close()
+
+
+@pytest.mark.parametrize("seconds", [0.01, 3600])
+async def test_deferred_writes_reach_the_file_in_time_or_at_the_end(tmp_path, monkeypatch, seconds):
+    monkeypatch.setattr("edgekube.store.sqlite.writer.DEFER_SECONDS", seconds)
+    store = SqliteStore(tmp_path / "state.db")
+    gone = await store.put("/gone", b"x", expected=0, durability=Durability.DEFERRED)
+    await store.delete("/gone", expected=gone.revision)
+    record = await store.put("/a", b"old", expected=0)
+    commits = store.counters.commits
+    record = await store.put("/a", b"new", expected=record.revision, durability=Durability.DEFERRED)
+    async with asyncio.timeout(20):
+        while store.counters.commits != commits + (seconds < 1):
+            await asyncio.sleep(0.01)
+    await store.close()
+    store = SqliteStore(tmp_path / "state.db")
+    assert list((await store.list("/")).records) == [record]
+    await store.close()

@@ -27,7 +27,7 @@ async def write(store, index, durability):
 async def main():
     store = SqliteStore(Path(sys.argv[1]))
     async with asyncio.TaskGroup() as group:
-        for index, durability in enumerate(list(Durability) * 4):
+        for index, durability in enumerate([Durability.DURABLE, Durability.SOFT, Durability.VOLATILE] * 4):
             group.create_task(write(store, index, durability))
 
 

@@ -1,17 +1,24 @@
 """
 Rows of the metrics.k8s.io group: current usage of nodes and pods.
 
-Kept like any other object, in memory only: lists, selectors and RBAC come for free.
+None is stored: they are made from nodes' summaries when somebody reads them.
 """
 
 from edgekube.api.resource import Durability, Resource, Scope
 
 NODE_METRICS = Resource(
     "metrics.k8s.io", "v1beta1", "NodeMetrics", "nodes", dict, scope=Scope.CLUSTER, singular="",
-    durability=Durability.VOLATILE,
+    verbs=("get", "list"), durability=Durability.VOLATILE,
 )  # fmt: skip
 POD_METRICS = Resource(
-    "metrics.k8s.io", "v1beta1", "PodMetrics", "pods", dict, singular="", durability=Durability.VOLATILE
+    "metrics.k8s.io",
+    "v1beta1",
+    "PodMetrics",
+    "pods",
+    dict,
+    singular="",
+    verbs=("get", "list"),
+    durability=Durability.VOLATILE,
 )
 
 RESOURCES = (NODE_METRICS, POD_METRICS)

@@ -80,17 +80,24 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
     paths = [path for first, _, second in places.values() for path in (first, second) if path != [""]]
     decoder = msgspec.json.Decoder(_partial(tuple(tuple(path) for path in paths if path[0] != "metadata")))
 
+    shared = lru_cache(256)(str)
+    """Most values are those of many other objects."""
+    last_labels: Mapping[str, str] = {}
+
     def decode(record: Record) -> CacheEntry:
+        nonlocal last_labels
         head = decoder.decode(record.value)
         meta = head.metadata
-        fields = {"metadata.name": meta.name, "metadata.namespace": meta.namespace}
+        fields = {"metadata.name": meta.name, "metadata.namespace": shared(meta.namespace)}
         for label, (path, absent, instead) in places.items():
-            fields[label] = _text(head, path) or absent or _text(head, instead)
+            fields[label] = shared(_text(head, path) or absent or _text(head, instead))
+        if (meta.labels or {}) != last_labels:
+            last_labels = meta.labels or {}
         return CacheEntry(
-            namespace=meta.namespace,
+            namespace=fields["metadata.namespace"],
             name=meta.name,
             uid=meta.uid,
-            labels=meta.labels or {},
+            labels=last_labels,
             fields=fields,
             revision=record.revision,
             created=record.create_revision,

@@ -28,6 +28,12 @@ class CacheSnapshot:
         """Return the object's entry at that revision."""
         return self._past[path] if path in self._past else self._now.get(path)
 
+    def count(self, paths: Sequence[str]) -> int:
+        """Return how many of some objects, present or changed, existed at that revision."""
+        return len(paths) - len(
+            {path for path, entry in self._past.items() if entry is None}.intersection(paths)
+        )
+
 
 def select_page(
     forms: CacheSnapshot, paths: Sequence[str], chosen: WatchFilter, *, limit: int, revision: int
@@ -40,7 +46,7 @@ def select_page(
         if entry is None or not (everything or chosen.matches(entry)):
             continue
         if limit and len(found) == limit:
-            remaining = sum(forms.get(other) is not None for other in paths[index:]) if everything else None
+            remaining = forms.count(paths[index:]) if everything else None
             return ListPage(found, revision, found[-1].path, remaining)
         found.append(entry)
     return ListPage(found, revision)

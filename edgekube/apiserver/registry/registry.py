@@ -13,7 +13,7 @@ import msgspec
 
 from edgekube.api import defaults, validation, warnings
 from edgekube.api.errors import BadRequest, Cause, NotFound, StatusError
-from edgekube.api.resource import Key
+from edgekube.api.resource import Durability, Key
 from edgekube.api.schema import Normalised
 from edgekube.apiserver.admission.base import AdmissionChain, Attributes
 from edgekube.apiserver.authn.user import User
@@ -23,6 +23,7 @@ from edgekube.apiserver.field_manager import FieldManager
 from edgekube.apiserver.registry import deletion, errors, metadata
 from edgekube.apiserver.registry.conflict_retry import ConflictRetry
 from edgekube.apiserver.registry.deletion import DeleteOptions
+from edgekube.apiserver.registry.derived_writes import may_be_deferred
 from edgekube.apiserver.registry.metadata import timestamp
 from edgekube.apiserver.registry.object_limits import check_object
 from edgekube.apiserver.registry.storage import ObjectStorage, StoredObject
@@ -257,6 +258,8 @@ class Registry:
             removed = await self.storage.remove(row, key, expected=stored.revision)
             return WriteResult(with_revision(value, removed), gone=True)
         durability = part.durability(row, new, old)
+        if may_be_deferred(action.user.name, (row.group_resource, action.target.subresource), new=new):
+            durability = Durability.DEFERRED
         written = await self.storage.write(row, key, value, expected=stored.revision, durability=durability)
         return WriteResult(written.body)
 

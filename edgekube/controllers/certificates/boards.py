@@ -220,7 +220,7 @@ def build(context: ControllerContext) -> Controller[Key]:
     logic = BoardRequests(context)
     controller = Controller("board-requests", logic)
     controller.watch(logic.requests, lambda request: [key_of(request)])
-    controller.watch(logic.nodes, lambda _node: ())
+    controller.wait_for(logic.nodes)
 
     def node_changed(old: core_v1.Node | None, new: core_v1.Node | None) -> None:
         for key in logic.concerned(old, new):

@@ -167,7 +167,7 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller = Controller("service", logic)
     controller.watch(logic.services, logic.keys)
     controller.watch(logic.slices, _service_of)
-    controller.watch(logic.nodes, logic.every_key)
+    controller.watch(logic.nodes, logic.every_key, size=lambda _key: len(logic.nodes))
     controller.watch(logic.config.maps, logic.every_key)
     return controller
 

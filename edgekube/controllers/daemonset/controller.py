@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 import msgspec
 
@@ -17,6 +18,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
     claim_objects,
+    count_owned,
     get_controller_of,
     owner_keys,
     owner_or_namespace,
@@ -153,7 +155,8 @@ def build(context: ControllerContext) -> Controller[Key]:
     logic = DaemonSetReconciler(context)
     controller = Controller("daemonset", logic, workers=WORKERS)
     controller.watch(logic.sets, lambda found: [key_of(found)])
-    controller.watch(logic.pods, logic.keys_of_pod)
-    controller.watch(logic.nodes, lambda _node: logic.all_keys())
+    owned = context.informers.index(core.PODS, owner_or_namespace)
+    controller.watch(logic.pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
+    controller.watch(logic.nodes, lambda _node: logic.all_keys(), size=lambda _key: len(logic.nodes))
     controller.watch(logic.revisions.reader, lambda revision: owner_keys(revision, KIND))
     return controller

@@ -135,5 +135,5 @@ def build(context: ControllerContext) -> Controller[Key]:
         logic.claims,
         lambda claim: [Key(claim.metadata.namespace, each.name) for each in claim.metadata.owner_references],
     )
-    controller.watch(logic.templates, lambda _template: ())
+    controller.wait_for(logic.templates)
     return controller

@@ -94,5 +94,6 @@ def build(context: ControllerContext) -> Controller[Key]:
     logic = DisruptionReconciler(context)
     controller = Controller("disruption", logic)
     controller.watch(logic.budgets, lambda budget: [key_of(budget)])
-    controller.watch(logic.pods, logic.of_pod)
+    pods_in = context.informers.index(core.PODS, namespace_of)
+    controller.watch(logic.pods, logic.of_pod, size=lambda key: pods_in.count(key.namespace))
     return controller

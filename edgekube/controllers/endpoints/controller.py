@@ -1,6 +1,7 @@
 """EndpointSlice controller; it also writes the older Endpoints objects (pkg/controller/endpointslice, endpoint)."""
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Sequence
 
 import msgspec
 
@@ -9,9 +10,8 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
-from edgekube.control.index import Index, namespace_of
+from edgekube.control.index import Index
 from edgekube.control.reconcile import Controller
-from edgekube.control.selectors import has_labels
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.endpoints import topology_hints
@@ -20,14 +20,19 @@ from edgekube.controllers.endpoints.plan import (
     ENDPOINTS_MANAGER,
     MANAGED_BY,
     MANAGER,
+    MAX_ENDPOINTS,
+    MAX_ENDPOINTS_PER_SLICE,
     SERVICE_NAME,
     Plan,
     endpoints_object,
     plan,
 )  # fmt: skip
-from edgekube.controllers.endpoints.pod_endpoints import ZONE, pod_endpoints, unreachable_nodes
+from edgekube.controllers.endpoints.pod_endpoints import PodEndpoint
+from edgekube.controllers.endpoints.selected_pods import SelectedPods
 
 WORKERS = 2
+MIRRORED_PER_SECOND = 100
+"""An Endpoints object is written whole: one of 1,000 addresses every 10 s at most."""
 
 
 class EndpointSliceReconciler:
@@ -41,21 +46,10 @@ class EndpointSliceReconciler:
         self.endpoints = context.informers.of(core.ENDPOINTS)
         self._slice_writer = ObjectWriter(context.client, self.slices)
         self._endpoints_writer = ObjectWriter(context.client, self.endpoints)
-        self._pods_in = context.informers.index(core.PODS, namespace_of)
-        self._services_in = Index(self.services, namespace_of)
+        self.selected = SelectedPods(context.informers)
+        self._tick = context.tick
+        self._mirror_due: dict[Key, float] = {}
         self._slices_of = Index(self.slices, _service_of)
-
-    def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
-        """Return the keys of the Services that select a pod."""
-        if not pod.spec.node_name:
-            return
-        for service in self._services_in.of(pod.metadata.namespace):
-            if service.spec.selector and has_labels(service.spec.selector, pod.metadata.labels):
-                yield key_of(service)
-
-    def every_key(self, _: object) -> Iterable[Key]:
-        """Return the keys of all Services, to reconcile when a node changes."""
-        return [key_of(service) for service in self.services]
 
     async def reconcile(self, key: Key) -> float | None:
         """Update the slices of one Service."""
@@ -71,23 +65,19 @@ class EndpointSliceReconciler:
                 await self._slice_writer.delete(piece)
             return None
         families = service.spec.ip_families or ("IPv4",)
-        pods = self._pods_in.of(key.namespace)
-        nodes = {node.metadata.name: node for node in self.nodes}
-        silent = unreachable_nodes(nodes.values())
+        again = None
         for number, family in enumerate(families):
-            found = pod_endpoints(service, pods, nodes, family, unreachable=silent)
+            found = self.selected.endpoints(service, family)
             if topology_hints.is_topology_aware(service):
-                found = topology_hints.add_topology_hints(
-                    found, topology_hints.zone_cpu_ratios(nodes.values())
-                )
+                found = topology_hints.add_topology_hints(found, topology_hints.zone_cpu_ratios(self.nodes))
             mine = [s for s in existing if s.address_type == family and not s.metadata.deletion_timestamp]
             await self._write(plan(service, found, mine, family))
             if number == 0:
-                await self._mirror(endpoints_object(service, found, self.endpoints.get(key)))
+                again = await self._mirror_when_due(service, found)
         for piece in existing:
             if piece.address_type not in families:
                 await self._slice_writer.delete(piece)
-        return None
+        return again
 
     async def _write(self, decided: Plan) -> None:
         for piece in decided.create:
@@ -96,6 +86,17 @@ class EndpointSliceReconciler:
             await self._slice_writer.update(piece)
         for piece in decided.delete:
             await self._slice_writer.delete(piece)
+
+    async def _mirror_when_due(self, service: core_v1.Service, found: Sequence[PodEndpoint]) -> float | None:
+        """Write the Endpoints object, or return the seconds until that is due."""
+        key, is_large = key_of(service), len(found) > MAX_ENDPOINTS_PER_SLICE
+        if is_large and (wait := self._mirror_due.get(key, -math.inf) - self._tick()) > 0:
+            return wait
+        before = self.endpoints.get(key)
+        await self._mirror(endpoints_object(service, found, before))
+        if is_large and self.endpoints.get(key) is not before:
+            self._mirror_due[key] = self._tick() + min(len(found), MAX_ENDPOINTS) / MIRRORED_PER_SECOND
+        return None
 
     async def _mirror(self, desired: core_v1.Endpoints) -> None:
         existing = self.endpoints.get(key_of(desired))
@@ -111,6 +112,7 @@ class EndpointSliceReconciler:
 
     async def _forget(self, key: Key) -> None:
         """Delete the Endpoints of a deleted Service; garbage collection deletes its slices."""
+        self._mirror_due.pop(key, None)
         left = self.endpoints.get(key)
         if left is not None and left.metadata.labels.get(ENDPOINTS_MANAGED_BY) == ENDPOINTS_MANAGER:
             await self._endpoints_writer.delete(left)
@@ -121,30 +123,20 @@ def _service_of(piece: discovery_v1.EndpointSlice) -> Sequence[Key]:
     return [Key(piece.metadata.namespace, name)] if name else []
 
 
-def _node_state(node: core_v1.Node | None) -> tuple[bool, str, float]:
-    """Return what endpoints depend on: whether the node is unreachable, its zone, and its allocatable CPU."""
-    if node is None:
-        return False, "", 0
-    silent = any(c.type == "Ready" and c.status == "Unknown" for c in node.status.conditions)
-    amount = topology_hints.allocatable_millicores(node) if topology_hints.is_worker(node) else 0
-    return silent, node.metadata.labels.get(ZONE, ""), amount
-
-
 def build(context: ControllerContext) -> Controller[Key]:
     """Return the controller."""
     logic = EndpointSliceReconciler(context)
     controller = Controller("endpointslice", logic, workers=WORKERS)
     controller.watch(logic.services, lambda service: [key_of(service)])
-    controller.watch(logic.pods, logic.keys_of_pod)
-    controller.watch(logic.slices, _service_of)
-    controller.watch(logic.endpoints, lambda endpoints: [key_of(endpoints)])
-    controller.watch(logic.nodes, lambda _node: ())
+    selected = logic.selected
+    controller.watch(logic.pods, selected.services_of, size=selected.count)
+    controller.watch(logic.slices, _service_of, size=selected.count)
+    controller.watch(logic.endpoints, lambda endpoints: [key_of(endpoints)], size=selected.count)
+    controller.wait_for(logic.nodes)
 
     def node_changed(old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        # Heartbeats must not reconcile every Service.
-        if _node_state(old) != _node_state(new):
-            for key in logic.every_key(None):
-                controller.queue.add(key)
+        for key in selected.node_changed(old, new):
+            controller.gather(key, selected.count(key))
 
     logic.nodes.subscribe(node_changed)
     return controller

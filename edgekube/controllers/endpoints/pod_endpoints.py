@@ -1,6 +1,6 @@
 """Endpoints of a Service: the selected pods with their addresses, ports and conditions."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from edgekube.api.types import core_v1, discovery_v1
@@ -21,25 +21,9 @@ class PodEndpoint:
     ports: Ports
 
 
-def unreachable_nodes(nodes: Iterable[core_v1.Node]) -> frozenset[str]:
-    """
-    Return the nodes whose Ready condition is Unknown; none if that is true of all.
-
-    If all nodes are silent, the server is cut off rather than the nodes dead: their endpoints stay as they
-    are.
-    """
-    every = list(nodes)
-    silent = frozenset(
-        node.metadata.name
-        for node in every
-        if any(c.type == "Ready" and c.status == "Unknown" for c in node.status.conditions)
-    )
-    return frozenset() if len(silent) == len(every) else silent
-
-
 def pod_endpoints(
     service: core_v1.Service, pods: Iterable[core_v1.Pod], nodes: Mapping[str, core_v1.Node], family: str,
-    *, unreachable: frozenset[str] = frozenset(),
+    *, unreachable: Container[str] = frozenset(),
 ) -> Sequence[PodEndpoint]:  # fmt: skip
     """Return the endpoints with an address of `family` (IPv4 or IPv6), sorted by address."""
     found = []

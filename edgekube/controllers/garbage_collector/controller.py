@@ -214,8 +214,9 @@ class GarbageCollector:
         self.graph.set(item)
         if item.foreground or item.orphaning:
             self._loop.queue.add(item.uid)
-        if item.owners and (
-            before is None or before.owners != item.owners or before.deleting != item.deleting
+        owners = item.meta.owner_references
+        if owners and (
+            before is None or before.meta.owner_references != owners or before.deleting != item.deleting
         ):
             self._loop.queue.add(item.uid)
         if before is not None:

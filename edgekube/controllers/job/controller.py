@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
+from functools import partial
 
 import msgspec
 
@@ -17,6 +18,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
     claim_objects,
+    count_owned,
     get_controller_of,
     owner_keys,
     owner_or_namespace,
@@ -144,5 +146,6 @@ def build(context: ControllerContext) -> Controller[Key]:
     logic = JobReconciler(context)
     controller = Controller("job", logic, workers=WORKERS)
     controller.watch(logic.jobs, lambda job: [key_of(job)])
-    controller.watch(logic.pods, logic.keys_of_pod)
+    owned = context.informers.index(core.PODS, owner_or_namespace)
+    controller.watch(logic.pods, logic.keys_of_pod, size=partial(count_owned, logic.jobs, owned))
     return controller

@@ -1,6 +1,7 @@
 """Node IPAM controller: assigns each node its pod CIDRs (pkg/controller/nodeipam)."""
 
 from collections.abc import Iterable
+from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Any
 
@@ -16,20 +17,19 @@ Network = IPv4Network | IPv6Network
 
 def allocate_cidr(cluster: Network, prefix: int, used: Iterable[str]) -> str | None:
     """Return the first subnet of `cluster` that overlaps none of `used`; None if there is none left."""
-    taken = [ip_network(text) for text in used]
-    base, step = int(cluster.network_address), 1 << (cluster.max_prefixlen - prefix)
-    count = 1 << (prefix - cluster.prefixlen)
-    blocked: set[int] = set()
-    for network in taken:
-        if network.version != cluster.version:
-            continue
-        first = (int(network.network_address) - base) // step
-        last = (int(network.broadcast_address) - base) // step
-        blocked.update(range(max(first, 0), min(last, count - 1) + 1))
-    for number in range(count):
-        if number not in blocked:
-            return str(type(cluster)((base + number * step, prefix)))
-    return None
+    first, step = int(cluster.network_address), 1 << (cluster.max_prefixlen - prefix)
+    version = cluster.version
+    for family, start, end in sorted(map(_span, used)):
+        if family == version and start < first + step and end >= first:
+            first = (end // step + 1) * step
+    return str(type(cluster)((first, prefix))) if first + step - 1 <= int(cluster.broadcast_address) else None
+
+
+@lru_cache(maxsize=1 << 15)
+def _span(cidr: str) -> tuple[int, int, int]:
+    """Return IP version, first and last address."""
+    network = ip_network(cidr)
+    return network.version, int(network.network_address), int(network.broadcast_address)
 
 
 def pod_cidrs(node: core_v1.Node) -> Iterable[str]:
@@ -76,5 +76,5 @@ def build(context: ControllerContext) -> Controller[Key]:
     """Return the controller."""
     logic = NodeIpamReconciler(context)
     controller = Controller("node-ipam", logic)
-    controller.watch(logic.nodes, lambda node: [key_of(node)])
+    controller.watch(logic.nodes, lambda node: () if node.spec.pod_cidr else [key_of(node)])
     return controller

@@ -1,5 +1,6 @@
 """Node lifecycle controller: marks nodes whose Lease expired. It has one key, since evictions depend on all nodes."""
 
+import asyncio
 import math
 from collections.abc import Sequence
 
@@ -16,6 +17,7 @@ from edgekube.controllers.nodes.health import Heartbeat, is_node_ready, plan, up
 
 NAMESPACE = "kube-node-lease"
 ALL = "all"
+WRITTEN_AT_ONCE = 64
 LATE_SECONDS = 5.0
 """A look that comes so much later than it was due says nothing of the nodes: this server was busy or stood still."""
 
@@ -37,6 +39,9 @@ class NodeLifecycleReconciler:
         self._disrupted = False
         self._lost: set[str] = set()
         self._known: dict[str, core_v1.Node] = {}
+        self._connected: set[str] = set()
+        self._settled: set[tuple[str, str, bool, bool]] = set()
+        """Name, resourceVersion, lost and disrupted of nodes that needed no more writes."""
         self._due = math.inf
         """When the next look was to be (monotonic seconds)."""
 
@@ -75,8 +80,7 @@ class NodeLifecycleReconciler:
             self._heartbeats = {name: Heartbeat(sign.renewed, now) for name, sign in self._heartbeats.items()}
             lost = set()
         self._disrupted, self._lost = disrupted, lost
-        for node in nodes:
-            await self._write(node, self._clock(), lost=node.metadata.name in lost, evict=not disrupted)
+        await self._write_changed(nodes)
         waits = [
             self._heartbeats[n.metadata.name].observed_at + self._grace - now
             for n in nodes
@@ -89,8 +93,10 @@ class NodeLifecycleReconciler:
     def _forgive(self, now: float) -> None:
         """Let connected nodes count as heard of just now; all nodes, when this look came late."""
         late = now - self._due > LATE_SECONDS
+        # Who was connected at the last look may have been so until now.
+        before, self._connected = self._connected, set(filter(self._is_connected, self._heartbeats))
         for name, sign in self._heartbeats.items():
-            if late or self._is_connected(name):
+            if late or name in before or name in self._connected:
                 self._heartbeats[name] = Heartbeat(sign.renewed, now)
 
     def _register(self, nodes: Sequence[core_v1.Node]) -> None:
@@ -104,10 +110,38 @@ class NodeLifecycleReconciler:
             self._events.normal(self._known[name], "RemovingNode", text)
         for name in found.keys() & self._known.keys():
             # Whoever wrote it: the hub does when a node's connection is lost, long before its Lease ends.
-            if is_node_ready(self._known[name]) and not is_node_ready(found[name]):
+            if (
+                self._known[name] is not found[name]
+                and is_node_ready(self._known[name])
+                and not is_node_ready(found[name])
+            ):
                 text = f"Node {name} status is now: NodeNotReady"
                 self._events.normal(found[name], "NodeNotReady", text)
         self._known = found
+
+    async def _write_changed(self, nodes: Sequence[core_v1.Node]) -> None:
+        """Write side by side, so that a site's nodes share commits; one that fails holds up no other."""
+        states = {
+            (
+                node.metadata.name,
+                node.metadata.resource_version,
+                node.metadata.name in self._lost,
+                self._disrupted,
+            ): node
+            for node in nodes
+        }
+        changed, errors = [node for state, node in states.items() if state not in self._settled], []
+        for start in range(0, len(changed), WRITTEN_AT_ONCE):
+            writes = (
+                self._write(
+                    node, self._clock(), lost=node.metadata.name in self._lost, evict=not self._disrupted
+                )
+                for node in changed[start : start + WRITTEN_AT_ONCE]
+            )
+            errors += [error for error in await asyncio.gather(*writes, return_exceptions=True) if error]
+        if errors:
+            raise errors[0]
+        self._settled = set(states)
 
     async def _write(self, node: core_v1.Node, now: float, *, lost: bool, evict: bool) -> None:
         decided = plan(node, now, lost=lost, evict=evict)
@@ -132,7 +166,7 @@ def build(context: ControllerContext) -> Controller[str]:
         if new is not None and logic.observe_lease(new):
             controller.queue.add(ALL)
 
-    controller.watch(logic.nodes, lambda _: [ALL])
-    controller.watch(logic.leases, lambda _: ())
+    controller.watch(logic.nodes, lambda _: [ALL], size=lambda _key: len(logic.nodes))
+    controller.wait_for(logic.leases)
     logic.leases.subscribe(lease_changed)
     return controller

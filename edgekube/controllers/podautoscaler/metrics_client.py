@@ -159,7 +159,7 @@ class MetricsClient:
     async def _usage(
         self, subject: ScaleTarget, resource: str, container: str, desired: v2.MetricTarget
     ) -> ReplicaProposal:
-        listing = await self._client.list(POD_METRICS, namespace=subject.namespace)
+        listing = await self._client.list(POD_METRICS, namespace=subject.namespace, labels=subject.selector)
         names = {pod.metadata.name for pod in subject.pods}
         samples = {
             item["metadata"]["name"]: _sample(item, resource)

@@ -7,6 +7,7 @@ A ReplicationController is a ReplicaSet whose selector is a plain map: `ReplicaS
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Generic, TypeVar
 
 import msgspec
@@ -23,6 +24,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
     claim_objects,
+    count_owned,
     get_controller_of,
     owner_keys,
     owner_or_namespace,
@@ -105,7 +107,7 @@ class ReplicaSetReconciler(Generic[T]):
     def _related(self, owner: apps_v1.ReplicaSet) -> Iterable[core_v1.Pod]:
         reference = get_controller_of(owner)
         family = self._families.of(reference.uid) if reference else (owner,)
-        return [pod for member in family for pod in self._by_owner.of(member.metadata.uid)]
+        return (pod for member in family for pod in self._by_owner.of(member.metadata.uid))
 
     async def _manage(self, owner: apps_v1.ReplicaSet, decided: Plan) -> None:
         await create_in_batches([owner] * decided.create, self._create)
@@ -159,7 +161,8 @@ def _loop(context: ControllerContext, form: ReplicaSetAdapter[T]) -> Controller[
     logic = ReplicaSetReconciler(context, form)
     controller = Controller(form.kind.lower(), logic, workers=WORKERS)
     controller.watch(logic.sets, lambda rs: [key_of(rs)])
-    controller.watch(logic.pods, logic.keys_of_pod)
+    owned = context.informers.index(core.PODS, owner_or_namespace)
+    controller.watch(logic.pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
     return controller
 
 

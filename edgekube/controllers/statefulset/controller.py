@@ -1,6 +1,7 @@
 """StatefulSet controller (pkg/controller/statefulset)."""
 
 from collections.abc import Coroutine, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -17,6 +18,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
     claim_objects,
+    count_owned,
     get_controller_of,
     owner_keys,
     owner_or_namespace,
@@ -210,7 +212,8 @@ def build(context: ControllerContext) -> Controller[Key]:
     logic = StatefulSetReconciler(context)
     controller = Controller("statefulset", logic, workers=WORKERS)
     controller.watch(logic.sets, lambda found: [key_of(found)])
-    controller.watch(logic.pods, logic.keys_of_pod)
+    owned = context.informers.index(core.PODS, owner_or_namespace)
+    controller.watch(logic.pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
     controller.watch(logic.revisions.reader, lambda revision: owner_keys(revision, KIND))
     controller.watch(logic.claims, logic.keys_of_claim)
     return controller

@@ -16,6 +16,7 @@ from edgekube.network.base import ANY_ADDRESSES, ForwardingRule, Frontend, Trans
 from edgekube.network.nftables import expressions as nft
 from edgekube.network.nftables.endpoint_map import add_endpoint_map
 from edgekube.network.nftables.families import IPV4_FAMILY, IPV6_FAMILY, AddressFamily
+from edgekube.network.nftables.packet_log import log_statement
 from edgekube.network.nftables.service_chains import MASQUERADE_MARK, chain_of, has_chain
 from edgekube.network.nftables.transaction import (
     FORWARD,
@@ -38,6 +39,8 @@ SERVICES, OWN_ADDRESSES, NODE_PORTS, LOOPBACK_PORTS, REFUSED, REFUSED_PORTS, HAI
     "refused-node-ports",
     "hairpin",
 )
+WATCHED, WATCHED_PORTS = "watched", "watched-node-ports"
+"""Sets of the frontends whose next connection the agent wants to hear of."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,11 +71,13 @@ class ClusterCidrs:
         )
 
 
-def write_base_rules(change: Transaction, part: FamilyCidrs, *, sockets: bool = True) -> None:
+def write_base_rules(
+    change: Transaction, part: FamilyCidrs, *, sockets: bool = True, logs: bool = False
+) -> None:
     """
     Write the base chains and maps, which do not depend on Services, into an empty table.
 
-    `sockets`: the kernel can look for listening ones (see `write_socket_probe`).
+    `sockets`: the kernel can look for listening ones (see `write_socket_probe`); `logs`: somebody reads its packet log.
     """
     place = [part.family.field, PROTOCOL, PORT]
     change.add_verdict_map(SERVICES, place)
@@ -81,6 +86,8 @@ def write_base_rules(change: Transaction, part: FamilyCidrs, *, sockets: bool = 
     change.add_verdict_map(LOOPBACK_PORTS, place[1:])
     change.add_set(REFUSED, place)
     change.add_set(REFUSED_PORTS, place[1:])
+    change.add_set(WATCHED, place)
+    change.add_set(WATCHED_PORTS, place[1:])
     change.add_set(HAIRPIN, place[:1] * 2)
     add_endpoint_map(change, part.family)
     change.add_chain("dispatch")
@@ -98,6 +105,10 @@ def write_base_rules(change: Transaction, part: FamilyCidrs, *, sockets: bool = 
             else ()
         )
         _write_listening(change, *no_service)
+    if logs:
+        change.add_rule("dispatch", _service(part.family), nft.lookup(WATCHED), log_statement())
+        port = (_place(nft.FIRST), nft.lookup(WATCHED_PORTS), nft.match_local_destination())
+        change.add_rule("dispatch", *port, log_statement())
     _write_dispatch(change, part.family)
     _write_postrouting(change, part)
     _write_refusals(change, part)
@@ -123,6 +134,14 @@ def write_socket_probe(change: Transaction) -> None:
     change.start_afresh()
     change.add_chain("prerouting", hook=Hook("nat", PREROUTING, -100))
     _write_listening(change)
+    change.delete_table()
+
+
+def write_log_probe(change: Transaction) -> None:
+    """Write what a kernel refuses that cannot log packets (module nft_log), and take it away."""
+    change.start_afresh()
+    change.add_chain("dispatch")
+    change.add_rule("dispatch", log_statement())
     change.delete_table()
 
 
@@ -202,6 +221,8 @@ def elements(rules: Mapping[Frontend, ForwardingRule], family: AddressFamily) ->
             if forwarding.own_address:
                 # Without backends there is nothing to refuse: nothing listens at that port, or a program does.
                 names = (OWN_ADDRESSES, "")
+        if forwarding.watched:
+            held[WATCHED_PORTS if frontend.is_node_port else WATCHED, place] = ""
         if has_chain(forwarding):
             held[names[0], place] = chain_of(frontend)
             if forwarding.loopback and frontend.is_node_port:

@@ -1,7 +1,7 @@
 """ServiceRules in the kernel: table `edgekube` of family ip, and of ip6 if need be; no subprocess."""
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import TypeVar
 
@@ -9,6 +9,7 @@ from edgekube.network.base import ConntrackUsage, ForwardingRule, Frontend, Netw
 from edgekube.network.netlink import NetlinkError
 from edgekube.network.nftables import service_layout
 from edgekube.network.nftables.conntrack import SYSCTLS, conntrack_usage, delete_stale_flows
+from edgekube.network.nftables.packet_log import PacketLog, open_log
 from edgekube.network.nftables.service_table import ServiceTable
 from edgekube.network.nftables.table import KernelTable, TableSize
 from edgekube.network.nftables.transaction import IPV4, IPV6, Transaction
@@ -39,6 +40,7 @@ class NftablesServiceRules:
         """Why the kernel has no table of IPv6."""
         self._sockets: bool | None = None
         """Whether the kernel can look for listening sockets; None: not known yet."""
+        self._log: PacketLog | None = None
         self._swept = False
         """Whether it is known that none was left by another process."""
 
@@ -58,6 +60,13 @@ class NftablesServiceRules:
         """
         return await self.kernel.do(lambda: bool(self._tables) and self.kernel.holds(self._count))
 
+    async def watch(self, connecting: Callable[[Frontend], None]) -> None:
+        """Read the kernel's packet log; raises NetworkError without the modules nft_log and nfnetlink_log."""
+        probe = Transaction(f"{self.kernel.table}-probe")
+        service_layout.write_log_probe(probe)
+        await self.kernel.do(lambda: self.kernel.commit(probe))
+        self._log = PacketLog(await self.kernel.do(open_log), connecting)
+
     async def conntrack_usage(self) -> ConntrackUsage:
         """Return how full the kernel's table of connections is."""
         return await self.kernel.do(lambda: conntrack_usage(self._settings))
@@ -68,6 +77,9 @@ class NftablesServiceRules:
 
     def close(self) -> None:
         """Let the socket and the thread go; the rules stay in the kernel."""
+        if self._log is not None:
+            self._log.close()
+            self._log = None
         self.kernel.close()
 
     def _replace(self, rules: dict[Frontend, ForwardingRule]) -> None:
@@ -129,7 +141,9 @@ class NftablesServiceRules:
                     error,
                 )
                 self._sockets = False
-        return ServiceTable(self._parts[number], self.kernel.table, sockets=self._sockets)
+        return ServiceTable(
+            self._parts[number], self.kernel.table, sockets=self._sockets, logs=self._log is not None
+        )
 
     def _known(self, frontend: Frontend) -> ForwardingRule | None:
         return next(

@@ -17,9 +17,11 @@ Rules = Mapping[Frontend, ForwardingRule]
 class ServiceTable:
     """Knows what was programmed: get a transaction, commit it, then call `settle`."""
 
-    def __init__(self, part: service_layout.FamilyCidrs, name: str, *, sockets: bool = True) -> None:
+    def __init__(
+        self, part: service_layout.FamilyCidrs, name: str, *, sockets: bool = True, logs: bool = False
+    ) -> None:
         self.rules: dict[Frontend, ForwardingRule] = {}
-        self._part, self._name, self._sockets = part, name, sockets
+        self._part, self._name, self._sockets, self._logs = part, name, sockets, logs
         self._frontends = ServiceChains(part.family, part.cluster_cidr)
         self._hairpins: Counter[str] = Counter()
         """This node's pods behind services, and how often."""
@@ -32,7 +34,7 @@ class ServiceTable:
         change = self._transaction()
         change.start_afresh("edgekube: services")
         before = len(change.steps)
-        service_layout.write_base_rules(change, self._part, sockets=self._sockets)
+        service_layout.write_base_rules(change, self._part, sockets=self._sockets, logs=self._logs)
         self._frame = sum(step.is_rule for step in change.steps[before:])
         self._write(change, rules, ())
         return change
@@ -70,6 +72,8 @@ class ServiceTable:
             service_layout.LOOPBACK_PORTS,
             service_layout.REFUSED,
             service_layout.REFUSED_PORTS,
+            service_layout.WATCHED,
+            service_layout.WATCHED_PORTS,
         )
         own = {service_layout.HAIRPIN: len(self._hairpins), ENDPOINTS: self._frontends.endpoints.count}
         return rules, {name: held[name] for name in names} | own

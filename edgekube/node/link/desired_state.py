@@ -10,8 +10,10 @@ from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1, st
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.network_policy import PEER_SLICES_PATH, PeerSlice
 from edgekube.control.object_cache import ObjectCache
+from edgekube.control.on_demand import SAMPLES_PATH, SUBSCRIPTIONS_PATH, EndpointSample, EndpointSubscription
 from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
 from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.transport.digest import bucket_of
 from edgekube.transport.wire import ObjectDelta
 
 log = logging.getLogger(__name__)
@@ -28,6 +30,8 @@ KINDS: dict[str, tuple[str, type[Any]]] = {
     "node.k8s.io/v1/runtimeclasses": ("runtime_classes", node_v1.RuntimeClass),
     "v1/services": ("services", core_v1.Service),
     "discovery.k8s.io/v1/endpointslices": ("endpoint_slices", discovery_v1.EndpointSlice),
+    SUBSCRIPTIONS_PATH: ("endpoint_subscriptions", EndpointSubscription),
+    SAMPLES_PATH: ("endpoint_samples", EndpointSample),
     "v1/namespaces": ("namespaces", core_v1.Namespace),
     PEER_SLICES_PATH: ("peer_slices", PeerSlice),
     "networking.k8s.io/v1/networkpolicies": ("policies", networking_v1.NetworkPolicy),
@@ -61,9 +65,10 @@ class DesiredState:
         """Tell whether objects of a complete digest are missing here."""
         return any(self.digest.get(key) != version for key, version in digest.items())
 
-    def surplus(self, digest: dict[str, str]) -> tuple[ObjectDelta, ...]:
-        """Return deletions of the objects that a complete digest lacks."""
-        return tuple(_removal(key) for key in self.digest if key not in digest)
+    def surplus(self, digest: dict[str, str], equal_buckets: bytes = b"") -> tuple[ObjectDelta, ...]:
+        """Return deletions of the objects that a complete digest lacks, but for those of the buckets it leaves out."""
+        kept = set(equal_buckets)
+        return tuple(_removal(key) for key in self.digest if key not in digest and bucket_of(key) not in kept)
 
     def is_synced(self) -> None:
         """Tell the cache's readers that it is complete."""

@@ -5,12 +5,14 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
 from edgekube.node.link.desired_state import DesiredState
 from edgekube.node.link.desired_state_file import DesiredStateFile, Record
 from edgekube.transport.base import Message, Transport
 from edgekube.transport.sequence import MessageDispatcher, ReceiveResult, SequenceReceiver
 from edgekube.transport.topics import Topics
-from edgekube.transport.wire import Ack, MessageKind, ObjectDelta, Objects, SnapshotEnd
+from edgekube.transport.wire import Ack, Envelope, MessageKind, ObjectDelta, Objects, SnapshotEnd
 
 log = logging.getLogger(__name__)
 
@@ -38,11 +40,9 @@ class Inbound:
         self._disk = DesiredStateFile(directory)
         self._unsaved: list[Record] = []
         self._dirty = asyncio.Event()
-        self._owed = False
+        self._owed = self.hub_takes_bundles = False
         self.switch.register(MessageKind.OBJECTS, Objects, lambda _e, body: self._take(body.deltas))
-        self.switch.register(
-            MessageKind.SNAPSHOT_END, SnapshotEnd, lambda _e, body: self._compare(body.digest)
-        )
+        self.switch.register(MessageKind.SNAPSHOT_END, SnapshotEnd, self._compare)
         stored = self._disk.load()
         self.desired.apply(stored.deltas)
         self._complete = stored.complete
@@ -87,7 +87,7 @@ class Inbound:
         # what came before. Unless it is a hub that says hello: it may not have heard us ask.
         anew = verdict is ReceiveResult.NEW_EPOCH and (envelope.kind == MessageKind.HELLO or not first)
         # Remembered across connections: a node that was away missed the new hub's hello.
-        if anew or self._hub_epoch not in {"", envelope.epoch}:
+        if self._hub_epoch != envelope.epoch and (anew or self._hub_epoch):
             self._hub_changed()
         self._hub_epoch = envelope.epoch
         if anew or verdict is ReceiveResult.GAP:
@@ -102,10 +102,20 @@ class Inbound:
     def _take(self, deltas: tuple[ObjectDelta, ...]) -> None:
         self._store(Record(self.desired.apply(deltas)))
 
-    def _compare(self, digest: dict[str, str]) -> None:
+    def _compare(self, envelope: Envelope, end: SnapshotEnd) -> None:
         """Take the hub's list of everything: drop what is not on it, ask again for what is missing here."""
-        removed = self.desired.apply(self.desired.surplus(digest))
-        if self.desired.missing(digest):
+        took_bundles, self.hub_takes_bundles = self.hub_takes_bundles, end.broadcast_seq is not None
+        if took_bundles and not self.hub_takes_bundles:
+            self._hub_changed()
+        if end.broadcast_seq is not None:
+            if self._broadcast.epoch == envelope.epoch and self._broadcast.seq > end.broadcast_seq:
+                log.info("requesting a resync: a broadcast has overtaken the answer")
+                self._want()
+                return
+            # So the next broadcast is no new hub's, and shows whether one was lost.
+            self._broadcast.receive(msgspec.structs.replace(envelope, seq=end.broadcast_seq))
+        removed = self.desired.apply(self.desired.surplus(end.digest, end.equal_buckets))
+        if self.desired.missing(end.digest):
             self._store(Record(removed))
             log.info("requesting a resync: objects are missing")
             self._want()

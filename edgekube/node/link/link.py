@@ -10,7 +10,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection, Hashable, Iterable
 from pathlib import Path
 
 import msgspec
@@ -26,15 +26,19 @@ from edgekube.node.link.outbox import Outbox
 from edgekube.node.link.requests import Requests, UnknownSubject
 from edgekube.node.link.tokens import Tokens
 from edgekube.transport.base import ConnectionState, Disconnected, Message, StreamHandler, Transport
-from edgekube.transport.sequence import MessageDispatcher, SequenceSender
+from edgekube.transport.digest import shorten
+from edgekube.transport.sequence import MessageDispatcher, SequenceSender, encode
 from edgekube.transport.stats_delta import encode_delta
 from edgekube.transport.streams import StreamServer
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
+    MAX_BUNDLED,
+    MAX_USED_SERVICES,
     POD_LEASE_REQUEST,
     TIME_REQUEST,
     Ack,
+    Bundle,
     DuplicateAgent,
     MessageKind,
     MirrorPod,
@@ -47,6 +51,7 @@ from edgekube.transport.wire import (
     ServerTime,
     StatsReport,
     StatsWanted,
+    UsedServices,
     VolumeDeleted,
     Written,
 )
@@ -58,8 +63,8 @@ ASK_AGAIN = 5.0
 ASK_LIMIT = 60.0
 ASK_PAUSE = 0.5
 """Seconds between two resyncs, whatever happens."""
-BATCH = 64
-"""Reports under way at once."""
+MAX_BUNDLED_BYTES = 16 << 10
+"""A larger report travels alone."""
 GOODBYE_TIMEOUT = 2.0
 
 Clock = Callable[[], float]
@@ -103,7 +108,7 @@ class NodeLink:
         self.switch.register(
             MessageKind.STATS_WANTED, StatsWanted, lambda _e, _body: self._send_whole_stats()
         )
-        self._sent_summary = b""
+        self._sent_summary, self._used = b"", UsedServices()
         self.refused = asyncio.Event()
         """Set when the hub says that another agent runs with this key, and was there first."""
         self.cache.pods.subscribe(self._pod_changed)
@@ -189,6 +194,15 @@ class NodeLink:
         """Report resource usage; an older report that was not sent yet is forgotten."""
         self._put("stats", MessageKind.STATS, StatsReport(summary), kept=True, confirmed=False)
 
+    def used_services(self, services: Collection[Key] | None) -> None:
+        """Report the Services whose endpoints this node needs; None: all."""
+        is_listed = services is not None and len(services) <= MAX_USED_SERVICES
+        self._used = UsedServices(tuple(sorted(services or ())) if is_listed else None)
+        if self._inbound.hub_takes_bundles:
+            self._put("services", MessageKind.USED_SERVICES, self._used)
+        elif self._asking:
+            self._want()
+
     async def service_account_token(
         self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
     ) -> tuple[str, str]:
@@ -239,9 +253,9 @@ class NodeLink:
         while True:
             await self._up.wait()
             self._told.clear()
-            slots = self._outbox.due(loop.time())[:BATCH]
+            slots = self._outbox.due(loop.time())[:MAX_BUNDLED]
             if slots:
-                await asyncio.gather(*(self._send(slot) for slot in slots))
+                await asyncio.gather(*map(self._send, self._encode(slots)))
                 continue
             try:
                 async with asyncio.timeout_at(self._outbox.next_due()):
@@ -249,12 +263,22 @@ class NodeLink:
             except TimeoutError:
                 continue
 
-    async def _send(self, slot: Hashable) -> None:
-        item = self._outbox.get(slot)
-        if item is None or item.done:
-            return
-        payload = self._sender.encode(*self._shortened(item.kind, item.body))
-        self._outbox.sent(slot, self._sender.seq, asyncio.get_running_loop().time())
+    def _encode(self, slots: Iterable[Hashable]) -> list[bytes]:
+        """Return the messages that tell these slots; one for all costs fewer bytes, and the hub less time."""
+        sender, messages = self._sender, []
+        for slot in slots:
+            if item := self._outbox.get(slot):
+                kind, body = self._shortened(item.kind, item.body)
+                messages.append(sender.wrap(kind, msgspec.msgpack.encode(body)))
+                self._outbox.sent(slot, sender.seq, asyncio.get_running_loop().time())
+        are_small = all(len(each.body) <= MAX_BUNDLED_BYTES for each in messages)
+        if len(messages) > 1 and are_small and self._inbound.hub_takes_bundles:
+            return [encode(sender.epoch, sender.seq, MessageKind.BUNDLE, Bundle(tuple(messages)))]
+        return [
+            encode(each.epoch, each.seq, MessageKind(each.kind), msgspec.Raw(each.body)) for each in messages
+        ]
+
+    async def _send(self, payload: bytes) -> None:
         try:
             await self._transport.publish(Message(self._topics.from_node(self._node), payload))
         except Disconnected as error:
@@ -331,11 +355,9 @@ class NodeLink:
                 await self._ask.wait()
                 continue
             self._unasked = False
-            payload = self._sender.encode(MessageKind.RESYNC, Resync(dict(self._inbound.desired.digest)))
-            try:
-                await self._transport.publish(Message(self._topics.from_node(self._node), payload))
-            except Disconnected as error:
-                log.debug("resync not asked for: %s", error)
+            asked = Resync(*shorten(self._inbound.desired.digest), self._used)
+            # In a task, as reports are: it must not overtake those that have their numbers already.
+            await asyncio.gather(self._send(self._sender.encode(MessageKind.RESYNC, asked)))
             await asyncio.sleep(ASK_PAUSE)
             try:
                 async with asyncio.timeout(delay):

@@ -31,6 +31,7 @@ from edgekube.proxy.dns.message import (
 from edgekube.proxy.dns.message import Record as DnsRecord
 from edgekube.proxy.dns.upstreams import Upstreams, parse_server_address
 from edgekube.proxy.dns.zone import Alias, Zone
+from edgekube.proxy.service_usage import ServiceUsage
 
 log = logging.getLogger(__name__)
 
@@ -62,6 +63,7 @@ class DnsServer:
         domain: str = "cluster.local",
         upstreams: Sequence[str] = (),
         port: int = 53,
+        usage: ServiceUsage | None = None,
     ) -> None:
         """Upstream servers are `address` or `address:port`, of IPv6 `[address]:port`; never one of our own."""
         self._cache = cache
@@ -71,6 +73,9 @@ class DnsServer:
         servers = [parse_server_address(text) for text in upstreams]
         self._upstreams = Upstreams(servers, {(own, port) for own in addresses})
         self._answers: dict[bytes, bytes] = {}
+        self._usage = usage
+        if usage is not None:
+            usage.handlers.append(lambda _service: self._answers.clear())
         self._changes = -1
         self._turn = 0
         self._subscribed = False
@@ -160,10 +165,17 @@ class DnsServer:
         _send(listener, await self._elsewhere(data, query, alias, tcp=False), client)
 
     def _local(self, query: Query) -> Answer | Alias | None:
-        """Return what this server knows itself; None or an Alias need the upstream servers."""
+        """Return what this server knows itself; None or an Alias need the upstream servers, or the hub."""
         refusal = self._refusal(query)
         if refusal is not None:
             return Answer(refusal, authoritative=False)
+        if self._usage is not None and (service := self._zone.service_of(query.name)) is not None:
+            self._usage.use(service)
+            if not self._usage.is_ready(service):
+                return None
+        return self._from_zone(query)
+
+    def _from_zone(self, query: Query) -> Answer | Alias | None:
         answer = self._zone.answer(query.name, query.type)
         if isinstance(answer, Alias):
             if self._zone.owns(answer.target):
@@ -212,6 +224,13 @@ class DnsServer:
     async def _elsewhere(self, data: bytes, query: Query, alias: Alias | None, *, tcp: bool) -> bytes:
         """Ask the upstream servers; what they say of an alias's target is joined to it."""
         limit = _LARGEST_STREAM if tcp else query.size
+        if alias is None and self._usage is not None and self._zone.owns(query.name):
+            if (service := self._zone.service_of(query.name)) is not None:
+                await self._usage.wait_ready(service)
+            own = self._from_zone(query)
+            return self._build(
+                query, own if isinstance(own, Answer) else Answer(ResponseCode.SERVFAIL), limit=limit
+            )
         if alias is None:
             answer = await self._upstreams.of(query.name).ask(data, tcp=tcp)
             return answer or self._build(

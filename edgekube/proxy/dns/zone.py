@@ -12,9 +12,9 @@ from ipaddress import AddressValueError, IPv4Address, IPv6Address, ip_address
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
+from edgekube.control.on_demand import service_key
 from edgekube.proxy.dns.message import Answer, Name, Record, ResponseCode, Type, pack_name
 from edgekube.proxy.endpoints import is_ready
-from edgekube.proxy.service_plan import service_key
 
 TTL = 5
 """Seconds; what CoreDNS has for cluster names."""
@@ -76,6 +76,21 @@ class Zone:
     def owns(self, name: Name) -> bool:
         """Tell whether the name is under the cluster's domain."""
         return name[-len(self.domain) :] == self.domain
+
+    def service_of(self, name: Name) -> Key | None:
+        """Return the Service that a name belongs to; for an ExternalName the one it stands for."""
+        key = self._named_service(name)
+        service = self._services.get(key) if key else None
+        alias = _alias(service, name) if service and service.spec.type == "ExternalName" else None
+        return self._named_service(alias.target) if alias else key
+
+    def _named_service(self, name: Name) -> Key | None:
+        labels = name[: -len(self.domain)]
+        return (
+            Key(labels[-2], labels[-3])
+            if len(labels) > 2 and labels[-1] == "svc" and self.owns(name)
+            else None
+        )
 
     def answer(self, name: Name, kind: int) -> Answer | Alias | None:
         """Return what the cluster says of a name; None: nothing, ask somebody else."""

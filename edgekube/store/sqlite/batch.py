@@ -40,6 +40,8 @@ class WriteBatch(msgspec.Struct):
     """Rows to store; None to delete."""
     memory: dict[str, Record | None] = msgspec.field(default_factory=dict)
     """Volatile values to keep; None to forget."""
+    deferred: list[str] = msgspec.field(default_factory=list)
+    """Keys of those that are to become rows later."""
     synced: bool = False
     """Whether the commit must be on flash before the answers go out."""
 
@@ -91,8 +93,10 @@ def _change(write: PendingWrite, current: Record | None, revision: int) -> Store
 
 
 def _put(batch: WriteBatch, write: PendingWrite, record: Record) -> None:
-    if write.durability is Durability.VOLATILE:
+    if write.durability in {Durability.VOLATILE, Durability.DEFERRED}:
         batch.memory[write.key] = record
+        if write.durability is Durability.DEFERRED:
+            batch.deferred.append(write.key)
         return
     batch.disk[write.key] = record
     batch.memory[write.key] = None

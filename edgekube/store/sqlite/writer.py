@@ -9,13 +9,14 @@ waiting on purpose. How sure a commit is depends on what is in it:
   kernel has it, so killing the process loses nothing. The next durable commit syncs the same log,
   or this thread does after `flush` seconds. A power cut loses at most the unsynced end of the log:
   SQLite drops it as a whole (WAL frames are chained by checksum), so what survives is a state that was;
-* VOLATILE only: no commit at all.
+* VOLATILE or DEFERRED only: no commit at all. The newest values of the latter get one every DEFER_SECONDS.
 
 Revisions are given away only below a mark that is on flash already, and reading a file begins
 above its mark: so no crash makes a revision happen twice, not even those of lost or volatile writes.
 """
 
 import logging
+import math
 import os
 import queue
 import sqlite3
@@ -38,6 +39,7 @@ MAX_BATCH = 512
 """Writes in one commit at most."""
 FLUSH_SECONDS = 2.0
 """Seconds that a soft write may stay unsynced."""
+DEFER_SECONDS = 60.0
 
 
 FAILURES = (sqlite3.Error, OSError, ValueError, OverflowError, MemoryError)
@@ -95,6 +97,8 @@ class WriterThread(threading.Thread):
         self.revision = self._reserved + 1
         """The newest revision; at the start one that nobody had before."""
         self._unsynced_since = 0.0
+        self._deferred: set[str] = set()
+        self._deferred_until = math.inf
         self._synchronous = True
 
     def submit(self, item: list[PendingWrite] | WriterTask) -> None:
@@ -132,11 +136,9 @@ class WriterThread(threading.Thread):
         try:
             if not wait:
                 return self._queue.get_nowait()
-            if not self._unsynced_since:
-                return self._queue.get()
-            return self._queue.get(
-                timeout=max(self._unsynced_since + self._flush_after - time.monotonic(), 0.001)
-            )
+            flush_at = self._unsynced_since + self._flush_after if self._unsynced_since else math.inf
+            wait_seconds = max(min(flush_at, self._deferred_until) - time.monotonic(), 0.001)
+            return self._queue.get(timeout=None if math.isinf(wait_seconds) else wait_seconds)
         except queue.Empty:
             return None
 
@@ -217,6 +219,9 @@ class WriterThread(threading.Thread):
 
     def _remember(self, batch: WriteBatch) -> None:
         self.counters.writes += len(batch.changes())
+        if batch.deferred:
+            self._deferred.update(batch.deferred)
+            self._deferred_until = min(self._deferred_until, time.monotonic() + DEFER_SECONDS)
         for key, record in batch.memory.items():
             if record is None:
                 self.volatile.pop(key, None)
@@ -230,7 +235,20 @@ class WriterThread(threading.Thread):
         except sqlite3.Error:
             log.exception("rolling back failed")
 
+    def _write_deferred(self) -> None:
+        waiting = {key: self.volatile.get(key) for key in self._deferred if key in self.volatile}
+        try:
+            self._write(WriteBatch(self.revision, disk=waiting, memory=dict.fromkeys(waiting)))
+        except FAILURES as error:
+            self._rollback()
+            log.warning("%s; trying again in %g s", _unavailable(error), DEFER_SECONDS)
+            self._deferred_until = time.monotonic() + DEFER_SECONDS
+        else:
+            self._deferred, self._deferred_until = set(), math.inf
+
     def _flush_if_due(self) -> None:
+        if time.monotonic() >= self._deferred_until:
+            self._write_deferred()
         if self._unsynced_since and time.monotonic() >= self._unsynced_since + self._flush_after:
             self._flush()
 
@@ -250,6 +268,7 @@ class WriterThread(threading.Thread):
             self._unsynced_since = 0.0
 
     def _close(self) -> None:
+        self._write_deferred()
         if self._unsynced_since:
             self._flush()
         try:
