@@ -32,6 +32,7 @@ async def apply(context: RequestContext, *, part: SubresourceStrategy = WHOLE_OB
         raise errors.conflict(
             context.target.row, context.target.name, "uid mismatch: the object is not there"
         )
+    context.authorize_creation()
     return answer(await context.services.registry.create(action, await update({})))
 
 

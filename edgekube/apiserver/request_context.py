@@ -11,7 +11,7 @@ from edgekube.apiserver import write_options
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.authn.authenticator import AuthenticatorChain
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokens
-from edgekube.apiserver.authz import AuthorizerChain
+from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
 from edgekube.apiserver.codec import Codec, check_kind, decode
 from edgekube.apiserver.list_watch import ListWatch
 from edgekube.apiserver.negotiation import MediaType
@@ -95,6 +95,15 @@ class RequestContext(msgspec.Struct):
             warnings=self.warnings,
             audit_annotations=self.request.audit_annotations,
         )
+
+    def authorize_creation(self) -> None:
+        """Raise Forbidden unless the user may create the object that an update or apply has not found."""
+        target = self.target
+        row = self.view.row if self.view else target.row
+        access = AccessRequest(
+            verb="create", group=row.group, plural=row.plural, namespace=target.namespace, name=target.name
+        )
+        self.services.authorization.require(self.request.user, access)
 
     async def review(
         self, asked: Tree, kind: tuple[str, str], *, verb: str = "create", old: Tree | None = None,

@@ -54,7 +54,11 @@ async def create(context: RequestContext) -> Response:
 
 async def update(context: RequestContext, *, part: SubresourceStrategy = WHOLE_OBJECT) -> Response:
     """Replace an object, or a part of it."""
-    return answer(await context.services.registry.update(context.action(), context.tree(), part=part))
+    return answer(
+        await context.services.registry.update(
+            context.action(), context.tree(), part=part, before_create=context.authorize_creation
+        )
+    )
 
 
 async def patch_(context: RequestContext, *, part: SubresourceStrategy = WHOLE_OBJECT) -> Response:

@@ -394,3 +394,34 @@ async def test_it_wears_out_neither_cards_nor_links_of_other_boards(api, placed)
         )
     await api.patch("/api/v1/nodes/one/status", {"status": {"capacity": {"cpu": "4"}}}, user=ONE)
     await api.patch("/api/v1/nodes/two", {"metadata": {"labels": {"a": "b"}}}, user=TWO)
+
+
+async def test_a_request_under_way_does_not_make_its_deleted_node_again(api, placed):
+    """Its pods, and so their tokens, would stay."""
+    await api.delete("/api/v1/nodes/one")
+    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "one"}}
+    await api.post("/api/v1/nodes", node, code=403, user=ONE)
+    await api.patch("/api/v1/nodes/one?fieldManager=x", node, kind="apply-patch+yaml", code=403, user=ONE)
+
+
+async def test_nor_does_anybody_else_create_by_the_right_to_change(api):
+    rbac, joe = "/apis/rbac.authorization.k8s.io/v1/namespaces/default", User("joe")
+    named = {"metadata": {"name": "r"}}
+    await api.post(
+        f"{rbac}/roles",
+        {**named, "rules": [{"apiGroups": [""], "resources": ["endpoints"], "verbs": ["update", "patch"]}]},
+    )
+    await api.post(
+        f"{rbac}/rolebindings",
+        {
+            **named,
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "r"},
+            "subjects": [{"kind": "User", "name": "joe"}],
+        },
+    )
+    await api.get(f"{rbac}/rolebindings")
+    path, body = f"{CORE}/endpoints/r?fieldManager=x", {"apiVersion": "v1", "kind": "Endpoints", **named}
+    for code in (403, 200):
+        await api.put(path, body, code=code, user=joe)
+        await api.patch(path, body, kind="apply-patch+yaml", code=code, user=joe)
+        await api.send("PUT", path, body)

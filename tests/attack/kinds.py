@@ -147,6 +147,12 @@ KINDS = (
         "apiserver/test_node_logs.py",
         "apiserver/test_proxy.py::test_a_backend_sends_nobody_elsewhere_with_their_credentials",
     ),
+    (
+        BOARD,
+        "creates by the right to change",
+        "apiserver/test_node.py::test_a_request_under_way_does_not_make_its_deleted_node_again",
+        "apiserver/test_node.py::test_nor_does_anybody_else_create_by_the_right_to_change",
+    ),
     (BOARD, "keeps watching when its rights are gone", "apiserver/test_reauthorization.py"),
     (
         BOARD,

@@ -150,7 +150,12 @@ class Registry:
         raise errors.already_exists(row, fields["name"])
 
     async def update(
-        self, action: WriteRequest, tree: Tree, *, part: SubresourceStrategy = WHOLE_OBJECT
+        self,
+        action: WriteRequest,
+        tree: Tree,
+        *,
+        part: SubresourceStrategy = WHOLE_OBJECT,
+        before_create: Callable[[], None] = lambda: None,
     ) -> WriteResult:
         """Replace an object; without resourceVersion unconditionally. Raises Conflict, NotFound, Invalid."""
         target = action.target
@@ -160,6 +165,7 @@ class Registry:
             raise errors.wrong_name(sent, target.name)
         creates = part is WHOLE_OBJECT and strategy_of(target.row).allow_create_on_update
         if creates and await self.storage.read(target.row, target.key) is None:
+            before_create()
             _fields(tree)["name"] = target.name
             return await self.create(action, tree)
         return await self.guaranteed_update(action, tree, part=part)
