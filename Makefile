@@ -92,12 +92,14 @@ boards: $(VENV)/test.stamp
 boards-all:
 	$(MAKE) boards ALLOW=all BOARD_TESTS=tests/boards/on_updates.py
 
-# Three servers: the store on three etcd members, a cluster's life, ROUNDS faults (20 s each) with a checked history, figures.
+# Three servers: the store on three etcd members, a cluster's life, ROUNDS faults (20 s each) with a checked history,
+# an upgrade from the commit PREVIOUS, figures.
 ROUNDS ?= 10
 .PHONY: masters
 masters: $(VENV)/test.stamp
 	ETCD_MEMBERS=3 $(BIN)/pytest tests/contract/test_store.py -k etcd
 	ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/masters/on_*.py tests/masters/through_life.py tests/masters/under_faults.py
+	PREVIOUS=$(PREVIOUS) $(BIN)/pytest -s tests/masters/across_versions.py
 	PYTHONPATH=tests $(BIN)/python -m masters.figures
 
 # Second adapters: Docker under the runtime's contract suite, libcloud against moto's server.

@@ -23,6 +23,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 from edgekube.lib import tcp_keepalive
+from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.tls import ignore_dates
 from edgekube.transport.base import (
@@ -32,6 +33,7 @@ from edgekube.transport.base import (
     QoS,
     TransportError,
 )  # fmt: skip
+from edgekube.transport.broker_watch import Address, BrokerWatch
 from edgekube.transport.delivery import MessageDelivery
 from edgekube.transport.mqtt_client import MqttClient
 from edgekube.transport.options import TransportOptions
@@ -72,7 +74,7 @@ class MqttTransport:
         self.keep_alive_seconds = options.keep_alive_seconds
         """Of the next connection."""
         self._is_metered = False
-        self._addresses = [_parse_broker_url(url) for url in options.brokers]
+        self._addresses = list(dict.fromkeys(map(_parse_broker_url, options.brokers)))
         self._filters: dict[str, list[Handler]] = {}
         self._state_handlers: list[Callable[[ConnectionState], None]] = []
         self._client: aiomqtt.Client | None = None
@@ -86,17 +88,21 @@ class MqttTransport:
         """Why the last connection failed or ended."""
         self._jitter = jitter
         self._delivery = MessageDelivery()
+        self._watch = BrokerWatch()
 
     async def run(self) -> None:
         """Connect to one broker after the other, deliver, reconnect with back-off; until cancelled."""
         loop = asyncio.get_running_loop()
+        address = self._addresses[0]
         for tried in count(1):
-            address = self._addresses[(tried - 1) % len(self._addresses)]
             started = loop.time()
             _raise_if_cancelled()
             self._reconnect_requested.clear()
             try:
-                await self._connect(*address)
+                if better := await self._connect(address):
+                    log.info("broker %s:%d is silent; turning to %s:%d", *address[1:], *better[1:])
+                    address = better
+                    continue
             except (aiomqtt.MqttError, OSError) as error:
                 if str(error) != self.last_error:
                     log.info("broker %s:%d: %s", address[1], address[2], error)
@@ -108,6 +114,8 @@ class MqttTransport:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(delay * (0.5 + self._jitter())):
                         await self._reconnect_requested.wait()
+            known = self._addresses
+            address = known[(known.index(address) + 1) % len(known) if address in known else 0]
 
     async def publish(self, message: Message, *, qos: QoS = QoS.AT_LEAST_ONCE) -> None:
         """Send; returns when the broker has it (AT_LEAST_ONCE). Raises Disconnected."""
@@ -117,6 +125,8 @@ class MqttTransport:
         if len(message.payload) > MAX_PACKET_BYTES:
             # The broker would close the connection, each time that it is sent again.
             raise Disconnected(f"{message.topic}: {len(message.payload)} bytes are too many for one message")
+        if len(self._addresses) > 1 and not self._is_metered:
+            self._watch.note_sent()
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS) as patience:
                 self._publish_timeouts.add(patience)
@@ -132,6 +142,8 @@ class MqttTransport:
                     self._publish_timeouts.discard(patience)
         except (aiomqtt.MqttError, ValueError, OSError, TimeoutError) as error:
             raise Disconnected(f"{message.topic}: {error}") from error
+        if qos is QoS.AT_LEAST_ONCE:
+            self._watch.note_heard()
 
     def subscribe(self, topic_filter: str, handler: Handler) -> None:
         """Call `handler` for matching messages, now and after every reconnect."""
@@ -144,7 +156,7 @@ class MqttTransport:
 
     def set_brokers(self, brokers: Sequence[str]) -> None:
         """Use these brokers from the next connection on; raises InvalidBrokerUrl."""
-        self._addresses = [_parse_broker_url(url) for url in brokers]
+        self._addresses = list(dict.fromkeys(map(_parse_broker_url, brokers)))
         self._backoff.forget("connect")
 
     def set_metered(self, *, metered: bool) -> None:
@@ -157,8 +169,8 @@ class MqttTransport:
         """Connect anew at once."""
         self._reconnect_requested.set()
 
-    async def _connect(self, scheme: str, host: str, port: int) -> None:
-        client = self._create_client(scheme, host, port)
+    async def _connect(self, address: Address) -> Address | None:
+        client = self._create_client(*address)
         async with client:
             made: set[str] = set()
             await self._subscribe(client, made)
@@ -167,7 +179,7 @@ class MqttTransport:
             self._notify_state(ConnectionState.CONNECTED)
             keeper = asyncio.create_task(self._subscribe_new_filters(client, made), name="mqtt-filters")
             try:
-                await self._wait_closed(client)
+                return await self._wait_closed(client, address)
             finally:
                 keeper.cancel()
                 self._client = None
@@ -182,25 +194,23 @@ class MqttTransport:
             if not patience.expired():
                 patience.reschedule(now)
 
-    async def _wait_closed(self, client: aiomqtt.Client) -> None:
-        """Wait until the connection is lost, which raises, or not wanted any more."""
+    async def _wait_closed(self, client: aiomqtt.Client, address: Address) -> Address | None:
+        """Wait until the connection is lost, which raises, or not wanted any more; return the broker to turn to."""
 
         async def lost() -> None:
             async for _ in client.messages:  # Nothing is ever queued: this waits for the end.
                 pass
 
-        tasks = {
-            asyncio.create_task(lost(), name="mqtt-lost"),
-            asyncio.create_task(self._reconnect_requested.wait()),
-        }
-        try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                task.result()
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        async def unwanted() -> None:
+            await self._reconnect_requested.wait()
+
+        async def ping() -> None:
+            # paho keeps PINGREQ to itself; this is answered, too, and changes nothing.
+            await client.unsubscribe("-", timeout=math.inf)
+
+        return await race(
+            lost(), unwanted(), self._watch.better_broker(address, lambda: self._addresses, ping=ping)
+        )
 
     def _create_client(self, scheme: str, host: str, port: int) -> aiomqtt.Client:
         dispatch = self._dispatch
@@ -267,6 +277,7 @@ class MqttTransport:
             return  # The connection is broken: then the broker does.
 
     def _dispatch(self, incoming: aiomqtt.Message) -> None:
+        self._watch.note_heard()
         topic, payload = incoming.topic.value, incoming.payload
         message = Message(topic, payload if isinstance(payload, bytes) else b"", retain=incoming.retain)
         for topic_filter, handlers in tuple(self._filters.items()):

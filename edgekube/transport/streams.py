@@ -24,6 +24,7 @@ from edgekube.transport.topics import Topics, node_of, stream_of
 
 OPEN_TIMEOUT_SECONDS = 10.0
 """Seconds a node has to accept a stream."""
+REOPEN_SECONDS = 1.0
 HANDLER_GRACE_SECONDS = 5.0
 """Seconds a handler has to return after the other side ended the stream; then it is cancelled."""
 MAX_RESETS = 256
@@ -116,10 +117,17 @@ class NodeStreamGateway(_StreamMultiplexer):
         if not self._is_connected(node):
             raise ServiceUnavailable(f"node {node} is not connected")
         stream = self._prefix + secrets.token_hex(8)
-        line = self._add_stream((node, stream), self._topics.stream_to_node(node, stream))
+        topic = self._topics.stream_to_node(node, stream)
+        line = self._add_stream((node, stream), topic)
         try:
-            await line.send_frame(FrameType.OPEN, data=msgspec.msgpack.encode(request))
+            await line.send_frame(FrameType.OPEN, data=(raw := msgspec.msgpack.encode(request)))
             async with asyncio.timeout(self._open_timeout):
+                # The node may be between two brokers. Only a log is asked for again: a command could run twice.
+                while (
+                    request.kind == "log"
+                    and not (await asyncio.wait((line.accepted,), timeout=REOPEN_SECONDS))[0]
+                ):
+                    await self._send(topic, msgspec.msgpack.encode(Frame(1, FrameType.OPEN, 0, raw)))
                 await asyncio.shield(line.accepted)
         except StreamClosed as error:
             raise ServiceUnavailable(f"node {node}: {error.reason}") from error

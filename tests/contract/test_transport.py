@@ -1,12 +1,14 @@
 """What every transport must do; the MQTT one runs against a real mosquitto with TLS and ACLs."""
 
 import asyncio
+import copy
 import gc
 import os
+import shutil
 import signal
 import threading
 import time
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from types import MappingProxyType
@@ -447,3 +449,26 @@ async def test_the_kernel_probes_both_ends_of_an_idle_connection(tmp_path):
                 await asyncio.sleep(0.02)
     finally:
         await lab.kill_broker()
+
+
+async def test_a_frozen_broker_is_left_for_one_that_answers(tmp_path, monkeypatch):
+    monkeypatch.setattr("edgekube.transport.broker_watch.PATIENCE_SECONDS", 0.05)
+    first = MqttLab(tmp_path)
+    second = copy.copy(first)
+    second.folder, second.port = shutil.copytree(tmp_path, tmp_path / "second"), free_port()
+    async with AsyncExitStack() as stack:
+        for lab in (first, second):
+            await lab.start_broker()
+            stack.push_async_callback(lab.kill_broker)
+        node = first.open("n1", brokers=tuple(f"mqtts://127.0.0.1:{lab.port}" for lab in (first, second)))
+        await stack.enter_async_context(running(node))
+        states = asyncio.Queue()
+        node.on_connection_change(states.put_nowait)
+        os.kill(first.broker.pid, signal.SIGSTOP)
+        stack.callback(os.kill, first.broker.pid, signal.SIGCONT)
+        await node.publish(Message("ek/c/n/n1/up", b""), qos=QoS.AT_MOST_ONCE)
+        async with asyncio.timeout(WAIT):
+            assert [await states.get(), await states.get()] == [
+                ConnectionState.DISCONNECTED,
+                ConnectionState.CONNECTED,
+            ]

@@ -54,7 +54,7 @@ def one_round(workload, kind, victim, seconds):
     breaks = sum(each > began for each in workload.log_breaks)
     print(
         f"{time.strftime('%T')} ({began:.0f}) {victim} {kind}, {leader} led: takeover {f'{takeover:.1f} s' if takeover else 'none'}, "
-        f"logs -f broke {breaks}x, all well after {time.monotonic() - began:.0f} s",
+        f"logs -f broke {breaks}x and paused {silence([each for each in workload.log_lines if each > began - 1] + [time.monotonic()])[0]:.1f} s, all well after {time.monotonic() - began:.0f} s",
         flush=True,
     )
     return takeover, breaks
@@ -91,7 +91,7 @@ def test_every_promise_is_kept(masters):
         f"{len(history.revisions)} writes, {len(history.reads)} reads, {sum(len(each.revisions) for each in history.watches)} "
         f"events in {len(history.watches)} watches, {len(history.reigns['the operator'])} renewals of the operator's Lease"
     )
-    for client, times in {**history.answers, "logs -f": workload.log_lines}.items():
+    for client, times in history.answers.items():
         print(f"longest silence, {client}: {silence(times)[0]:.1f} s")
     assert history.increments and all(history.reigns.values()) and len(history.reigns) == 2
     assert not violations(history), "\n".join(violations(history))

@@ -26,7 +26,7 @@ def revision_of(obj):
 class Workload:
     def __init__(self, masters):
         self.masters, self.history = masters, History()
-        self.log_breaks, self.log_lines = [], []
+        self.log_breaks, self.log_lines = [], self.history.answers["logs -f"]
         self._writers_end, self._end = threading.Event(), threading.Event()
 
     @contextlib.contextmanager

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from edgekube.api.errors import Timeout
 from edgekube.lib.aio import drop
 from edgekube.transport.base import STDIN, Message, StreamClosed, StreamRequest
 from edgekube.transport.memory import MemoryBroker, MemoryTransport
@@ -75,3 +76,22 @@ async def test_a_gateway_leaves_the_streams_of_another_alone(start):
     brokers["b"].stop()
     with pytest.raises(StreamClosed):
         await stream.receive()
+
+
+@pytest.mark.looptime
+async def test_a_log_reaches_a_node_that_was_between_brokers_and_no_command_is_repeated(start):
+    async def tell(request, stream):
+        await stream.send(STDIN, request.kind.encode())
+
+    brokers = {"a": MemoryBroker()}
+    transport, node = over(brokers, "x"), MemoryTransport(brokers["a"], client_id="n")
+    start(gateway := NodeStreamGateway(transport, TOPICS), transport)
+    await asyncio.sleep(1)
+    log, command = (
+        asyncio.create_task(gateway.open("n", StreamRequest(kind=kind))) for kind in ("log", "exec")
+    )
+    await asyncio.sleep(3)
+    start(StreamServer(node, TOPICS, "n", tell), node)
+    assert await (await log).receive() == (STDIN, b"log")
+    with pytest.raises(Timeout):
+        await command

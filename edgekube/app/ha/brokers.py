@@ -54,7 +54,9 @@ class BrokerLinks:
         async def follow() -> None:
             while True:
                 known, alive = election.known, election.alive
-                transport.set_brokers(list(map(self.url_of, known)), alive=list(map(self.url_of, alive)))
+                # A server without a lease is about to stop its broker: a stream through it would break again.
+                used = alive if transport is self._streams else known
+                transport.set_brokers(list(map(self.url_of, used)), alive=list(map(self.url_of, alive)))
                 await election.changed.until_changed(lambda: (election.known, election.alive), (known, alive))
 
         await race(transport.run(), follow())

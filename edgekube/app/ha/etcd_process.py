@@ -22,6 +22,8 @@ log = logging.getLogger(__name__)
 KEPT_LINES = 3
 CALM_SECONDS, RESTART_SECONDS = 30.0, 5.0
 """A member that soon exits again, as on a full disk, stays away for longer than a lease: its server must not lead."""
+WAL_BYTES = 64_000_000
+"""What etcd reserves for its log after each start; without it, it runs just long enough to renew a lease."""
 REMOVED = (b"permanently removed from the cluster", b"data-dir used by this member must be removed")
 
 
@@ -124,5 +126,5 @@ async def supervise(options: EtcdOptions) -> None:
             await run_once(options)
         except EtcdFailed as error:
             log.error("%s", error)  # noqa: TRY400 - no fault of this program
-        if now() - started < CALM_SECONDS:
+        if now() - started < CALM_SECONDS or shutil.disk_usage(options.directory.parent).free < WAL_BYTES:
             await asyncio.sleep(RESTART_SECONDS)

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
@@ -23,7 +24,7 @@ from edgekube.app.ha.shared_keys import SharedSecretsEncryption
 from edgekube.app.ha.state import MembershipError, MemberState, Phase, has_etcd_data, save_state
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
-from edgekube.lib.aio import keep_running, race
+from edgekube.lib.aio import Signal, keep_running, race
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import EtcdStore
 from edgekube.store.etcd.election import Election, ServerIdentity
@@ -36,6 +37,8 @@ log = logging.getLogger(__name__)
 RETRY_SECONDS = 0.2
 ISOLATION_SECONDS = 7.0
 """Without a leader, longer than a takeover, after which a server sends its watchers and boards to the others."""
+NO_LEASE_SECONDS = 2.0
+"""The same without a lease in etcd; a server that merely stood still has a new one sooner."""
 ISOLATED_READ_SECONDS = 1.0
 GENERATION_SECONDS = 5.0
 REMINDER_SECONDS = 60.0
@@ -180,28 +183,25 @@ class Replica:
             await election.changed.until_changed(lambda: election.known, known)
 
     async def _serve_while_led(self) -> None:
-        """Run the broker, except while no leader is in reach: its boards would be heard by nobody."""
-        store = self._store
+        """Run the broker, except without a leader (nobody would hear its boards) or etcd (it would miss removals)."""
+        store, election = self._store, self._election
         while True:
-            await race(self._plane.run_broker(), self._until_isolated())
-            log.error("no leader for %.0f s. %s", ISOLATION_SECONDS, self._advice)
+            await race(
+                self._plane.run_broker(),
+                _until_false(store.changed, lambda: store.has_leader, seconds=ISOLATION_SECONDS),
+                _until_false(election.changed, lambda: election.has_lease, seconds=NO_LEASE_SECONDS),
+            )
+            log.error("no leader or no etcd in reach: boards are sent to other servers. %s", self._advice)
             self._is_isolated = True
-            while not store.has_leader:
+            while not (store.has_leader and election.has_lease):
                 self._plane.api.http.end_watches()
+                await election.changed.until(lambda: election.has_lease)
                 await race(store.changed.until(lambda: store.has_leader), asyncio.sleep(ISOLATION_SECONDS))
             log.info("the leader is in reach again")
             self._is_isolated = False
 
-    async def _until_isolated(self) -> None:
-        store = self._store
-        with suppress(TimeoutError):
-            while True:
-                await store.changed.until(lambda: not store.has_leader)
-                async with asyncio.timeout(ISOLATION_SECONDS):
-                    await store.changed.until(lambda: store.has_leader)
-
     async def _end_stale_watches(self) -> None:
-        """Without its etcd a server hears of no changes; its broker stays of use while the leader is in reach."""
+        """Without its etcd a server hears of no changes."""
         while True:
             await self._election.changed.until(lambda: not self._election.has_lease)
             self._plane.api.http.end_watches()
@@ -216,3 +216,12 @@ class Replica:
                 raise MembershipError(
                     "the cluster was reset or restored on another server; this one joins it at its next start"
                 )
+
+
+async def _until_false(changed: Signal, condition: Callable[[], bool], *, seconds: float) -> None:
+    """Return when `condition` has been false for so long."""
+    with suppress(TimeoutError):
+        while True:
+            await changed.until(lambda: not condition())
+            async with asyncio.timeout(seconds):
+                await changed.until(condition)

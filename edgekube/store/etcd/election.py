@@ -139,13 +139,19 @@ class Election:
 
     async def _renew(self, lease: _Lease) -> None:
         """Renew the lease; raises StoreUnavailable when it may have ended."""
-        while (left := lease.valid_until - (asked := time.monotonic())) > 0:
-            with suppress(TimeoutError, StoreUnavailable):
-                async with asyncio.timeout(left):
-                    answer = await self._store.client.call("Lease/LeaseKeepAlive", write_number(1, lease.id))
-                lease.valid_until = asked + min(answer.number(3), self._seconds)
-            await asyncio.sleep(min(asked + RENEW_SECONDS, lease.valid_until) - time.monotonic())
-        raise StoreUnavailable(f"it was not renewed within {self._seconds} s")
+        # Each try by itself: one that went to a dying leader of etcd is never answered, and must not hold up the next.
+        async with asyncio.TaskGroup() as group:
+            while (left := lease.valid_until - time.monotonic()) > 0:
+                group.create_task(self._keep_alive(lease))
+                await asyncio.sleep(min(RENEW_SECONDS, left))
+            raise StoreUnavailable(f"it was not renewed within {self._seconds} s")
+
+    async def _keep_alive(self, lease: _Lease) -> None:
+        asked = time.monotonic()
+        with suppress(StoreUnavailable):
+            answer = await self._store.client.call_once("Lease/LeaseKeepAlive", write_number(1, lease.id))
+            seconds = min(answer.number(3), self._seconds)
+            lease.valid_until = max(lease.valid_until, asked + seconds) if seconds > 0 else 0
 
     async def _stand(self, lease: _Lease, lead: Lead) -> None:
         await self.remember(self.identity)
