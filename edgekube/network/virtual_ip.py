@@ -6,8 +6,11 @@ It is on the loopback interface, so that nothing takes it for the machine's own,
 """
 
 import asyncio
+import os
+import socket
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
+from pathlib import Path
 
 from edgekube.network.address_claims import ANNOUNCEMENTS, AddressClaims, OutgoingPacket, PacketKind
 from edgekube.network.neighbour_socket import dual_stack_socket
@@ -51,7 +54,24 @@ async def hold(address: str, is_entitled: Callable[[], bool]) -> None:
                     lan.send(OutgoingPacket(PacketKind.ANNOUNCE, address))
                 await asyncio.sleep(RENEW_SECONDS)
         finally:
+            _end_connections(address)
             await kernel.remove_address(LOOPBACK_INDEX, address)
+
+
+def _end_connections(address: str) -> None:
+    """End this process's connections at the address while it can still be said: clients would wait for their time-outs."""
+    for entry in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):
+            if str(entry.readlink()).startswith("socket:"):
+                with socket.socket(fileno=os.dup(int(entry.name))) as sock:
+                    is_ip = sock.family in {socket.AF_INET, socket.AF_INET6}
+                    # getpeername raises for a listener, which stays.
+                    if (
+                        is_ip
+                        and sock.getsockname()[0].removeprefix("::ffff:") == address
+                        and sock.getpeername()
+                    ):
+                        sock.shutdown(socket.SHUT_RDWR)
 
 
 async def _renew(kernel: Rtnetlink, address: str) -> None:

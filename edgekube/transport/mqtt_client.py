@@ -1,9 +1,10 @@
 """
-aiomqtt's client, without four faults.
+aiomqtt's client, without five faults.
 
 At a connection's end a closed socket is watched, and an error stays unread. And whoever may publish can end or stall
 the subscribers by a message's properties, which mosquitto passes on: paho raises for some, and takes quadratic time.
 And it reads one message in each turn of the event loop: a busy hub falls behind until the broker drops it.
+uvloop stops watching a socket that was reset after one more read, which may get a message and not the error.
 """
 
 import socket
@@ -19,6 +20,7 @@ from paho.mqtt.properties import VariableByteIntegers
 _QOS_BITS = 0b110
 READ_SECONDS = 0.02
 """CPU time for which messages are read in one turn."""
+_TCP_CLOSE = b"\x07"
 
 
 class _PropertylessClient(PahoClient):
@@ -40,6 +42,16 @@ class _PropertylessClient(PahoClient):
             length, digits = VariableByteIntegers.decode(packet[start : start + 4])  # type: ignore[no-untyped-call]  # paho has no types here
             packet[start : start + digits + length] = b"\0"
         return super()._handle_publish()
+
+    def loop_misc(self) -> MQTTErrorCode:
+        """Notice a reset connection, too; called every second."""
+        sock = self._sock
+        if (
+            isinstance(sock, socket.socket)
+            and sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == _TCP_CLOSE
+        ):
+            return self._loop_rc_handle(MQTTErrorCode.MQTT_ERR_CONN_LOST)
+        return super().loop_misc()
 
 
 class MqttClient(aiomqtt.Client):
@@ -70,7 +82,10 @@ class MqttClient(aiomqtt.Client):
 
         def register() -> None:
             if client.socket() is sock:
-                self._loop.add_writer(sock.fileno(), self._flush, client)
+                try:
+                    self._loop.add_writer(sock.fileno(), self._flush, client)
+                except RuntimeError:  # uvloop has given the socket up.
+                    self._flush(client)
 
         self._loop.call_soon_threadsafe(register)
 

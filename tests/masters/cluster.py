@@ -116,6 +116,11 @@ class Masters:
                     found.append(name)
         return found
 
+    def brokers_of(self, node):
+        """Return the masters to whose brokers a node is connected."""
+        peers = self.lab.run(node, ["ss", "-Htn", "state", "established"]).stdout
+        return [name for name in self.names if f"{self.lab.address(name)}:8883" in peers]
+
     def leader(self):
         return eventually(self.holders, "a master has the virtual IP")[0]
 

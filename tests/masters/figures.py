@@ -17,7 +17,7 @@ from e2e.harness import running_lab
 from masters.cluster import Masters
 from masters.workload import MAPS
 
-REQUESTS = 480
+REQUESTS = 1600
 
 
 def cpu(processes):

@@ -1,7 +1,8 @@
 """
 Three masters fail in turn while clients work: ROUNDS faults, at instants drawn from SEED; FAULTS=a,b chooses kinds.
 
-The first pass through the kinds hits the leader, the next a follower, and so on. FAULT_SECONDS makes each last longer.
+The first pass through the kinds hits the leader, the next a follower (that with the followed pod's board, if any), and so on.
+FAULT_SECONDS makes each last longer.
 """
 
 import contextlib
@@ -41,9 +42,10 @@ def ready_conditions(masters):
 
 def one_round(workload, kind, victim, seconds):
     """Return the seconds until another master had the virtual IP (None: it stayed), and how often the log broke."""
-    masters, began = workload.masters, time.monotonic()
-    leader = masters.leader()
+    masters = workload.masters
+    before, leader, brokers = time.monotonic(), masters.leader(), masters.brokers_of("node1")
     with FAULTS[kind](masters, victim):
+        began = time.monotonic()
         time.sleep(seconds)
     masters.wait_healthy()
     masters.wait_logs()
@@ -51,10 +53,10 @@ def one_round(workload, kind, victim, seconds):
     takeover = next(
         (each.began - began for each in reigns if each.began > began and each.who != leader), None
     )
-    breaks = sum(each > began for each in workload.log_breaks)
+    breaks = sum(each > before for each in workload.log_breaks)
     print(
-        f"{time.strftime('%T')} ({began:.0f}) {victim} {kind}, {leader} led: takeover {f'{takeover:.1f} s' if takeover else 'none'}, "
-        f"logs -f broke {breaks}x and paused {silence([each for each in workload.log_lines if each > began - 1] + [time.monotonic()])[0]:.1f} s, all well after {time.monotonic() - began:.0f} s",
+        f"{time.strftime('%T')} ({began:.0f}) {victim} {kind}, {leader} led, board at {'+'.join(brokers)}: takeover {f'{takeover:.1f} s' if takeover else 'none'}, "
+        f"logs -f broke {breaks}x and paused {silence([each for each in workload.log_lines if each > before - 1] + [time.monotonic()])[0]:.1f} s, all well after {time.monotonic() - began:.0f} s",
         flush=True,
     )
     return takeover, breaks
@@ -69,7 +71,9 @@ def test_every_promise_is_kept(masters):
         for number in range(int(os.environ.get("ROUNDS", "10"))):
             time.sleep(chance.uniform(1, 3))
             turn, kind, leader = number // len(kinds), kinds[number % len(kinds)], masters.leader()
-            victim = chance.choice([name for name in masters.names if name != leader]) if turn % 2 else leader
+            followers = [name for name in masters.names if name != leader]
+            used = [name for name in masters.brokers_of("node1") if name in followers]
+            victim = chance.choice(used or followers) if turn % 2 else leader
             # Longer than clients may wait: none of them is saved by the fault's end.
             rounds.append(
                 (
@@ -85,7 +89,7 @@ def test_every_promise_is_kept(masters):
     history = workload.history
     if takeovers := [seconds for kind, seconds, _ in rounds if seconds and kind != "stopped"]:
         print(
-            f"{len(takeovers)} takeovers: median {statistics.median(takeovers):.1f} s, longest {max(takeovers):.1f} s"
+            f"{len(takeovers)} takeovers: p50 {statistics.median(takeovers):.1f} s, p99 (the longest) {max(takeovers):.1f} s"
         )
     print(
         f"{len(history.revisions)} writes, {len(history.reads)} reads, {sum(len(each.revisions) for each in history.watches)} "
@@ -95,6 +99,7 @@ def test_every_promise_is_kept(masters):
         print(f"longest silence, {client}: {silence(times)[0]:.1f} s")
     assert history.increments and all(history.reigns.values()) and len(history.reigns) == 2
     assert not violations(history), "\n".join(violations(history))
+    assert [each for each in rounds if each[1] and each[1] > (2 if each[0] == "stopped" else 5)] == []
     assert ready_conditions(masters) == ready
     assert masters.containers() == masters.first_containers
     assert [each for each in rounds if each[2] > 1] == []
