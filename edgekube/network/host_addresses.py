@@ -12,7 +12,8 @@ from typing import Self
 from pyroute2.netlink import rtnl
 
 from edgekube.network.base import NodeAddress
-from edgekube.network.rtnetlink import PROTOCOL, Message, Rtnetlink, RtnetlinkEvents
+from edgekube.network.rtnetlink import PROTOCOL, Rtnetlink
+from edgekube.network.rtnetlink_socket import Message, RtnetlinkEvents
 
 _GROUPS = (
     rtnl.RTMGRP_LINK

@@ -17,24 +17,21 @@ from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from typing import TypeVar
 
-from edgekube.network import netns, pod_interfaces, route_programming, sysctl
+from edgekube.network import netns, network_sysctls, pod_interfaces, route_programming
 from edgekube.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, Peer, TrafficCounters
 from edgekube.network.config import NodeNetworkConfig
 from edgekube.network.ipam import PodAddressAllocator
 from edgekube.network.netlink import NetlinkError
 from edgekube.network.peer_routes import gateway_of, plan_routes, pod_address6
-from edgekube.network.rtnetlink import Rtnetlink, open_socket
+from edgekube.network.pod_rules import PodRules
+from edgekube.network.rtnetlink import Rtnetlink
+from edgekube.network.rtnetlink_socket import open_socket
 from edgekube.network.shaping import limit_rate
 from edgekube.network.vxlan import DEVICE
 
 T = TypeVar("T")
 
 _UID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
-_POD_SYSCTLS = {
-    # What other runtimes give a pod: any user may listen on port 80 and send pings.
-    "net.ipv4.ip_unprivileged_port_start": "0",
-    "net.ipv4.ping_group_range": "0 2147483647",
-}
 
 
 class LinuxPodNetwork:
@@ -60,8 +57,7 @@ class LinuxPodNetwork:
         self._lock = asyncio.Lock()
         self._running: set[asyncio.Task[object]] = set()
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="network")
-        self._tunnel_nodes: frozenset[str] = frozenset()
-        """Whose VXLAN packets are let in."""
+        self._rules = PodRules()
 
     @property
     def pod_cidrs(self) -> tuple[str, str]:
@@ -183,7 +179,7 @@ class LinuxPodNetwork:
 
     async def _prepare(self, kernel: Rtnetlink) -> None:
         config = self._config
-        await self._in_thread(lambda: _enable_forwarding(ipv6=bool(config.pod_cidr6)))
+        await self._in_thread(lambda: network_sysctls.enable_forwarding(ipv6=bool(config.pod_cidr6)))
         await kernel.set_link(pod_interfaces.LOOPBACK_INDEX)
         index = await pod_interfaces.ensure_gateway_interface(kernel)
         for address in (*config.gateways, *config.addresses):
@@ -230,30 +226,10 @@ class LinuxPodNetwork:
 
     def _masquerade(self, *, afresh: bool = False, loopback: bool = False) -> None:
         """Ensure the masquerading rules, or write them `afresh` (blocking)."""
-        from edgekube.network.nftables.pod_masquerade import ensure, program  # noqa: PLC0415 - only a prepared node needs it
-
-        config = self._config
-        if config.pod_cidr:
-            loopback = loopback or any(
-                pod_interfaces.allows_loopback_routing(item.interface) for item in self._list()
-            )
-            cidrs = (config.pod_cidr, config.cluster_cidr, config.service_cidr)
-            (program if afresh else ensure)(*cidrs, loopback=loopback)
-        if config.pod_cidr6:
-            from edgekube.network.nftables import pod_masquerade6  # noqa: PLC0415 - and only in a dual-stack cluster
-
-            (pod_masquerade6.program if afresh else pod_masquerade6.ensure)(
-                config.pod_cidr6, config.cluster_cidr6, config.service_cidr6
-            )
-
-        self._filter_tunnels(self._tunnel_nodes)
-
-    def _filter_tunnels(self, nodes: frozenset[str]) -> None:
-        """Let only these addresses send by VXLAN (blocking); no filter without any."""
-        from edgekube.network.nftables import tunnel_filter  # noqa: PLC0415 - see _masquerade
-
-        (tunnel_filter.ensure if nodes == self._tunnel_nodes else tunnel_filter.program)(nodes)
-        self._tunnel_nodes = nodes
+        loopback = loopback or any(
+            pod_interfaces.allows_loopback_routing(item.interface) for item in self._list()
+        )
+        self._rules.ensure(self._config, afresh=afresh, loopback=loopback)
 
     def _open_loopback(self, interface: str) -> None:
         # First what keeps the pod from the node's own servers there.
@@ -267,7 +243,7 @@ class LinuxPodNetwork:
         name, path, gateways = attachment.interface, Path(attachment.netns), self._config.gateways
         async with Rtnetlink(opened) as pod:
             inner = await pod_interfaces.ensure_eth0(kernel, pod, name, netns=path, mtu=self._mtu)
-            await self._in_thread(lambda: self._write_sysctls(attachment, sysctls))
+            await self._in_thread(lambda: network_sysctls.configure_pod(attachment, sysctls))
             await pod_interfaces.configure_eth0(
                 pod, inner, attachment.addresses, gateways, rate=bandwidth.egress
             )
@@ -290,24 +266,6 @@ class LinuxPodNetwork:
         attachment = self._attachment(uid, self._addresses.allocate(uid))
         netns.create(Path(attachment.netns))
         return attachment, netns.run_inside(Path(attachment.netns), open_socket)
-
-    def _write_sysctls(self, attachment: Attachment, sysctls: Mapping[str, str]) -> None:
-        """Set sysctls of both ends of the pod's veth pair (blocking)."""
-        six = any(":" in address for address in attachment.addresses)
-        wanted = _POD_SYSCTLS | {name: value for name, value in sysctls.items() if sysctl.is_network(name)}
-
-        def inside() -> None:
-            if six:
-                pod_interfaces.enable_ipv6_without_dad("eth0")
-            for name, value in wanted.items():
-                sysctl.write(sysctl.path_of(name), value)
-
-        netns.run_inside(Path(attachment.netns), inside)
-        if self._config.pod_cidr6:
-            pod_interfaces.enable_ipv6_without_dad(attachment.interface)
-        pod_interfaces.distrust(attachment.interface)
-        # Packets with another source address than the pod's are forged, perhaps to pass for a policy's peer.
-        sysctl.write(f"net/ipv4/conf/{attachment.interface}/rp_filter", "1", missing_ok=True)
 
     async def _detach(self, kernel: Rtnetlink, uid: str) -> None:
         address = self._addresses.get(uid)
@@ -335,10 +293,13 @@ class LinuxPodNetwork:
             pod_cidr=config.pod_cidr or config.pod_cidr6, pod_cidr6=config.pod_cidr6 if config.pod_cidr else "",
         )  # fmt: skip
         problems = await route_programming.program_routes(
-            kernel, plan, own=config.gateways, device_added=lambda: self._in_thread(_relax_device)
+            kernel,
+            plan,
+            own=config.gateways,
+            device_added=lambda: self._in_thread(network_sysctls.configure_vxlan),
         )
         nodes = frozenset(peer.address for peer in peers.values()) if plan.device else frozenset[str]()
-        await self._in_thread(lambda: self._filter_tunnels(nodes))
+        await self._in_thread(lambda: self._rules.filter_vxlan(nodes))
         self._mtu = config.mtu or plan.pod_mtu or self._mtu
         await self._resize(kernel)
         lost = [
@@ -376,17 +337,7 @@ class LinuxPodNetwork:
                 await kernel.remove_link(link.name)
         for route in await kernel.routes():
             await kernel.remove_route(route.target)
-        await self._in_thread(self._clear_masquerading)
-
-    def _clear_masquerading(self) -> None:
-        from edgekube.network.nftables.pod_masquerade import clear  # noqa: PLC0415 - see _masquerade
-
-        self._filter_tunnels(frozenset())
-        clear()
-        if self._config.pod_cidr6:
-            from edgekube.network.nftables import pod_masquerade6  # noqa: PLC0415 - see _masquerade
-
-            pod_masquerade6.clear()
+        await self._in_thread(lambda: self._rules.clear(self._config))
 
     def _attachment(self, uid: str, number: str) -> Attachment:
         config = self._config
@@ -401,37 +352,13 @@ class LinuxPodNetwork:
         return self._netns_dir / f"{self._prefix}{uid}"
 
 
-def _enable_forwarding(*, ipv6: bool) -> None:
-    """Let the node route packets (blocking)."""
-    sysctl.write("net/ipv4/ip_forward", "1")
-    # A redirect would use up the peer's ICMP allowance, so that rejects went silent.
-    for interface in sysctl.children("net/ipv4/conf"):
-        # Interfaces come and go meanwhile.
-        sysctl.write(f"net/ipv4/conf/{interface}/send_redirects", "0", missing_ok=True)
-    if not ipv6:
-        return
-    for interface in sysctl.children("net/ipv6/conf"):
-        # 1 means: accept router advertisements only while not forwarding (ip-sysctl, accept_ra).
-        path = f"net/ipv6/conf/{interface}/accept_ra"
-        if sysctl.read(path) == "1":
-            sysctl.write(path, "2", missing_ok=True)
-    sysctl.write("net/ipv6/conf/all/forwarding", "1")
-
-
-def _relax_device() -> None:
-    # VXLAN packets come from whoever sends them.
-    pod_interfaces.distrust(DEVICE)
-    # Replies may take another way for a moment, until the far end has its routes (rp_filter 2: loose).
-    sysctl.write(f"net/ipv4/conf/{DEVICE}/rp_filter", "2", missing_ok=True)
-
-
 def _allocator(config: NodeNetworkConfig, file: Path) -> PodAddressAllocator:
     return PodAddressAllocator(config.numbers, file, reserved=frozenset({gateway_of(config.numbers)}))
 
 
 def _delete_flows(address: str) -> None:
     """Delete a former pod's conntrack entries, if the kernel can: the next pod with that address must not get them."""
-    from edgekube.network.nftables.conntrack import delete_pod_flows  # noqa: PLC0415 - see _masquerade
+    from edgekube.network.nftables.conntrack import delete_pod_flows  # noqa: PLC0415 - not needed before a pod ends
 
     with contextlib.suppress(NetlinkError):  # A kernel without flow tracking lists none.
         delete_pod_flows(address)

@@ -19,7 +19,7 @@ from edgekube.network.announce import NeighbourSocket
 from edgekube.network.arp import Arp
 from edgekube.network.ndp import Ndp
 from edgekube.network.neighbour import NeighbourMessage, NeighbourProtocol
-from edgekube.network.rtnetlink import Message, RtnetlinkEvents
+from edgekube.network.rtnetlink_socket import Message, RtnetlinkEvents
 from edgekube.network.socket_filter import attach_filter
 
 log = logging.getLogger(__name__)

@@ -4,33 +4,24 @@ Interfaces, addresses, routes and neighbours of a network namespace (rtnetlink(7
 Only what runs on a node or a server imports this module: pyroute2 costs 7 MiB.
 """
 
-import asyncio
 import errno
-import logging
 import socket
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Self
 
-from pyroute2 import AsyncIPRoute
 from pyroute2.netlink import NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST
-from pyroute2.netlink.core import CoreDatagramProtocol
 from pyroute2.netlink.exceptions import NetlinkError as Refused
 
 from edgekube.network.base import TrafficCounters
 from edgekube.network.netlink import NetlinkError
-
-log = logging.getLogger(__name__)
+from edgekube.network.rtnetlink_socket import Message, connect, open_socket
 
 PROTOCOL = 69
 """Marks the routes that are ours (rtm_protocol; unassigned in /etc/iproute2/rt_protos)."""
 MAIN_TABLE = 254
 
-Message = Any
-"""A message of pyroute2: a mapping of header fields, with attributes by `get_attr`."""
-
-_SOL_NETLINK, _EXT_ACK = 270, 11
 _UP, _LOOPBACK = 1, 8
 _ONLINK = 4
 """The gateway is behind the interface, whatever its addresses say (RTNH_F_ONLINK)."""
@@ -38,8 +29,6 @@ _CLONED = 0x200
 _NODAD, _FLEETING = 0x02, 0x01 | 0x08 | 0x20 | 0x40
 """IFA_F_NODAD; and temporary (RFC 8981), not unique, deprecated or not yet checked addresses."""
 _SCOPE_GLOBAL, _SCOPE_LINK, _SCOPE_NOWHERE = 0, 253, 255
-_LARGEST_READ = 1 << 16
-"""Bytes; the kernel puts at most 32 KiB into one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,20 +62,6 @@ class Address:
     index: int
     address: str
     prefix: int
-
-
-def open_socket(groups: int = 0) -> socket.socket:
-    """Open an rtnetlink socket in the calling thread's namespace, subscribed to multicast groups (RTMGRP_…)."""
-    kind = socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-    made = socket.socket(socket.AF_NETLINK, kind, socket.NETLINK_ROUTE)
-    try:
-        # Without it the kernel's explanations are missing from errors.
-        made.setsockopt(_SOL_NETLINK, _EXT_ACK, 1)
-        made.bind((0, groups))
-    except OSError:
-        made.close()
-        raise
-    return made
 
 
 class Rtnetlink:
@@ -279,85 +254,6 @@ class Rtnetlink:
                 and not message["flags"] & _CLONED
             ):
                 yield message
-
-
-class RtnetlinkEvents:
-    """Calls `handle` with every notification of some multicast groups; with None when some were lost."""
-
-    def __init__(self, groups: int, handle: Callable[[Message | None], None]) -> None:
-        self._handle = handle
-        self._socket = open_socket(groups)
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        """Begin to read; the socket is subscribed since it was made."""
-        if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._read(), name="rtnetlink-events")
-
-    def close(self) -> None:
-        """Stop reading."""
-        if self._task is not None:
-            self._task.cancel()
-        self._socket.close()
-
-    async def _read(self) -> None:
-        while True:
-            # After an error pyroute2 gives up its socket, while the kernel's is as good as before.
-            connection = await connect(self._socket.dup())
-            try:
-                while True:
-                    async for message in connection.get():
-                        self._handle(message)
-            except (OSError, Refused) as error:
-                log.debug("notifications were lost: %s", error)
-                self._handle(None)
-            finally:
-                connection.close()
-
-
-class _Connection(AsyncIPRoute):  # type: ignore[misc]  # pyroute2 has no types
-    """AsyncIPRoute in any event loop: uvloop, which the server runs in, makes datagram endpoints of IP sockets only."""
-
-    async def setup_endpoint(self) -> None:
-        """Begin to read the socket."""
-        if getattr(self.local, "transport", None) is None:
-            self.local.protocol = CoreDatagramProtocol(None, self.enqueue, self._error_event, self.status)
-            self.local.transport = _Reader(self.event_loop, self.socket, self.local.protocol)
-
-
-class _Reader:
-    """What pyroute2 needs of an asyncio transport."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, opened: socket.socket, protocol: Any) -> None:
-        self._loop, self._socket, self._protocol = loop, opened, protocol
-        loop.add_reader(opened.fileno(), self._read)
-
-    def _read(self) -> None:
-        try:
-            data = self._socket.recv(_LARGEST_READ)
-        except BlockingIOError:
-            return
-        except OSError as error:
-            self._protocol.error_received(error)
-        else:
-            self._protocol.datagram_received(data, None)
-
-    def abort(self) -> None:
-        """Close the socket."""
-        if self._socket.fileno() >= 0:
-            if not self._loop.is_closed():
-                self._loop.remove_reader(self._socket.fileno())
-            self._socket.close()
-
-    def close(self) -> None:
-        """Nothing to flush."""
-
-
-async def connect(opened: socket.socket) -> Any:
-    """Return pyroute2's AsyncIPRoute over an open socket, which it closes in the end."""
-    connection = _Connection(use_socket=opened)
-    await connection.setup_endpoint()
-    return connection
 
 
 def size_of(address: str) -> int:

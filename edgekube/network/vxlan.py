@@ -10,7 +10,8 @@ import socket
 from dataclasses import dataclass
 
 from edgekube.network.netlink import NetlinkError
-from edgekube.network.rtnetlink import Message, Rtnetlink, ignoring
+from edgekube.network.rtnetlink import Rtnetlink, ignoring
+from edgekube.network.rtnetlink_socket import Message
 
 DEVICE = "ekvx"
 VNI = 69
