@@ -11,7 +11,7 @@ JOBS    ?= $(shell echo $$((2 * $$(nproc))))
 unexport PYTHONDONTWRITEBYTECODE
 
 RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv
-TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients nftables procps e2fsprogs mount haproxy docker-registry etcd-server
+TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go nftables procps e2fsprogs mount haproxy docker-registry etcd-server
 # For the booted machines of tests/fleet.
 FLEET_PACKAGES := mmdebstrap systemd-container openssh-client dpkg-dev
 
@@ -68,6 +68,12 @@ ansible-lint: $(VENV)/test.stamp
 hardware: $(VENV)/test.stamp
 	VM_MEMORY=1024 $(BIN)/python tests/board/on_kernel.py
 
+# Two sites with the same addresses behind NAT, a Service over both: by wireguard-go, then by a kernel's WireGuard.
+.PHONY: sites
+sites: $(VENV)/test.stamp
+	$(BIN)/pytest --capture=no --verbose tests/e2e/test_sites.py tests/e2e/sites_under_faults.py
+	VM_MEMORY=2048 tools/vm '$(BIN)/pytest --capture=no --verbose tests/network/test_tunnel.py tests/e2e/test_sites.py'
+
 # Ten applications as they are written for k3s; then a NAS (NFS, SMB, iSCSI) in a virtual machine.
 .PHONY: homelab
 homelab: $(VENV)/test.stamp
@@ -115,7 +121,7 @@ $(VENV)/docker/usr:
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day homelab dashboards boards services hardware conformance bench SKIP=none ROUNDS=50
+	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day homelab sites dashboards boards services hardware conformance bench SKIP=none ROUNDS=50
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import gc
+import hmac
 import logging
 import os
 import signal
@@ -17,6 +18,7 @@ from edgekube.app.child_process import keep_module_running
 from edgekube.app.joining import ServerSearch, ensure_member, leave_if_copied, stop_when_refused
 from edgekube.app.membership import ClusterFacts, Membership
 from edgekube.app.node_network import NetworkOptions, NodeNetwork, current_node_ips
+from edgekube.app.node_sites import AgentParts
 from edgekube.app.options import AgentOptions, in_url
 from edgekube.app.paths import AgentPaths, close_to_others
 from edgekube.app.removal import RemovalNotice
@@ -152,7 +154,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         link.cache, rules, name, network=policies.open_network, own_addresses=own, health_port=proxy_health.PORT,
         guard=guard, usage=usage,
     )  # fmt: skip
-    config = _kubelet(options, facts, name, network.node_ips)
+    config = network.announce(_kubelet(options, facts, name, network.node_ips))
     kubelet = Kubelet(
         cache=link.cache, reporter=link, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=images),
         config=config,
@@ -193,7 +195,10 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         group.create_task(_watch_hardware(options, kubelet), name="hardware")
         group.create_task(network.follow_address(kubelet, transport), name="address")
         await network.open()
-        group.create_task(network.follow_nodes(kubelet), name="routes")
+        group.create_task(
+            network.follow_nodes(kubelet, AgentParts(link=link, transport=transport, proxy=proxy)),
+            name="routes",
+        )
         group.create_task(proxy.run(), name="proxy")
         group.create_task(diagnosis.run(), name="diagnosis")
         group.create_task(policies.run(), name="policies")
@@ -276,7 +281,8 @@ def _transport(options: AgentOptions, facts: ClusterFacts, name: str, paths: Age
 
 def _network(options: AgentOptions, paths: AgentPaths) -> NetworkOptions:
     node = AddressPreference(options.node_ip, options.node_interface)
-    return NetworkOptions(directory=paths.network, mode=options.network, node=node)
+    probe_key = hmac.digest(paths.key.read_bytes(), b"neighbour probes", "sha256")[:16].hex()
+    return NetworkOptions(directory=paths.network, mode=options.network, node=node, probe_key=probe_key)
 
 
 def _kubelet(

@@ -18,6 +18,7 @@ from edgekube.app.server_config import (
     scheduler_profiles,
 )
 from edgekube.app.signing import board_renewer
+from edgekube.app.tunnel_relay import RelayProcess
 from edgekube.board.clock import LinuxClock
 from edgekube.client.typed import Client
 from edgekube.control import queue_metrics
@@ -46,6 +47,8 @@ class Leader:
             clients=lambda node: Client(api.local(node_user(node)), field_manager="kubelet"), sign_certificate=board_renewer(secret.authorities),
             downward=downward, system_clock=LinuxClock(),
         )  # fmt: skip
+        relay = RelayProcess(options.broker_port)
+        hub.serve_tunnels(relay)
         self._scheduler = Scheduler(
             component_client(api, "system:kube-scheduler"), informers, profiles=scheduler_profiles(options)
         )
@@ -62,7 +65,7 @@ class Leader:
         self._health = LeaderTasks(informers)
         self.dashboards = Dashboards(api, informers, options=options)
         hub.on_summary(self.dashboards.controller.observe_summary)
-        self.parts: list[Runnable] = [*controllers, self._scheduler, hub, self.dashboards, informers]
+        self.parts: list[Runnable] = [*controllers, self._scheduler, hub, relay, self.dashboards, informers]
 
     async def run(self) -> None:
         """Run all parts until cancelled."""

@@ -2,12 +2,14 @@
 
 import asyncio
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from pathlib import Path
 
+from edgekube.api.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.resource import Key
 from edgekube.app.membership import ClusterFacts
+from edgekube.app.node_sites import AgentParts, SiteRoutes
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.network.base import NetworkError
 from edgekube.network.config import NodeNetworkConfig
@@ -15,6 +17,7 @@ from edgekube.network.host_addresses import LinuxHostAddresses
 from edgekube.network.linux import LinuxPodNetwork
 from edgekube.network.peer_routes import RoutingMode
 from edgekube.network.sysctl import has_ipv6
+from edgekube.node.config import KubeletConfig
 from edgekube.node.kubelet import Kubelet
 from edgekube.node.node_address import (
     AddressPreference,
@@ -41,6 +44,8 @@ class NetworkOptions:
     mode: str = ""
     """`auto`, `routes` or `vxlan`; "": as the cluster has it."""
     node: AddressPreference
+    probe_key: str = ""
+    """Signs the probes for neighbours."""
 
 
 class NodeNetwork:
@@ -58,8 +63,17 @@ class NodeNetwork:
         cache.nodes.subscribe(lambda _old, _new: self._changed.set())
         self._network: LinuxPodNetwork | None = None
         self._routes: NodeRoutes | None = None
+        self._sites: SiteRoutes | None = None
+        self._probes = (preference.mode or facts.network) == RoutingMode.AUTO
         self.node_ips = node_ips
         """The node's address when the agent started, and that of the other IP family in dual-stack clusters."""
+
+    def announce(self, config: KubeletConfig) -> KubeletConfig:
+        """Return `config` with what other nodes need to probe this one."""
+        if not self._probes:
+            return config
+        key = {PROBE_KEY_ANNOTATION: self._preference.probe_key}
+        return replace(config, labels={**config.labels, PROBES_LABEL: "true"}, annotations=key)
 
     async def open(self) -> LinuxPodNetwork:
         """Return the network; waits for the CIDR. Raises NetworkError; the next call tries again."""
@@ -103,16 +117,29 @@ class NodeNetwork:
         if self._routes is not None:
             self._routes.rules_changed()
 
-    async def follow_nodes(self, kubelet: Kubelet) -> None:
+    async def follow_nodes(self, kubelet: Kubelet, parts: AgentParts) -> None:
         """Keep the ways to other nodes' pods until cancelled."""
         network = await self.open()
         async with LinuxHostAddresses() as host, asyncio.TaskGroup() as group:
+            if self._probes:
+                self._sites = SiteRoutes(
+                    network, parts, name=self._name, probe_key=self._preference.probe_key, resync=self._resync
+                )
+                group.create_task(self._sites.run(), name="sites")
             routes = NodeRoutes(
-                self._cache, network, self._name, host=host, on_conflict=kubelet.set_network_problem
+                self._cache,
+                self._sites or network,
+                self._name,
+                host=host,
+                on_conflict=kubelet.set_network_problem,
             )
             self._routes = routes
             group.create_task(routes.run(), name="routes")
             group.create_task(self._follow_cidr(network), name="pod-cidr")
+
+    def _resync(self) -> None:
+        if self._routes is not None:
+            self._routes.resync()
 
     async def _follow_cidr(self, network: LinuxPodNetwork) -> None:
         """Take up another pod CIDR: the Node object was deleted and made again."""
@@ -125,6 +152,7 @@ class NodeNetwork:
                 log.warning("pod CIDR %s: %s", said, error)
                 await asyncio.sleep(_RETRY)
                 continue
+            self._resync()
             log.warning(
                 "pods get addresses from %s now; those that run keep theirs until they are deleted", said
             )

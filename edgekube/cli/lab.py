@@ -31,6 +31,13 @@ def add(parser: argparse.ArgumentParser) -> None:
     up.add_argument("--nodes", type=int, default=3)
     up.add_argument("--masters", type=int, default=1, help="three go on when any one is lost; needs etcd")
     up.add_argument("--lan", type=int, default=1, metavar="NUMBER", help="of LANs, joined by a router")
+    up.add_argument(
+        "--sites",
+        type=int,
+        default=0,
+        metavar="NUMBER",
+        help="put the nodes on so many LANs behind NAT, all with the same addresses; needs nftables",
+    )
     up.add_argument("--port", type=port_number, default=16443, help="of the API on 127.0.0.1")
     add_network(up)
     up.add_argument(
@@ -151,7 +158,7 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
     images = (*sorted((directory / "images").glob("*.tar")), *(image.absolute() for image in options.image))
     lab = Lab(
         LabOptions(
-            directory=directory, name=options.name or NAME, nodes=options.nodes, masters=options.masters, lans=options.lan, port=options.port,
+            directory=directory, name=options.name or NAME, nodes=options.nodes, masters=options.masters, lans=options.lan, sites=options.sites, port=options.port,
             network=options.network, families=options.families, images=images,
         )
     )  # fmt: skip

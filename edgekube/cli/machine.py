@@ -25,7 +25,7 @@ def add_network(parser: argparse.ArgumentParser, *, remembered: bool = False) ->
     )  # fmt: skip
     parser.add_argument(
         "--network", choices=NETWORKS, default=None if remembered else NETWORKS[0],
-        help="how pods reach other nodes' pods; auto: routes on a shared LAN, else VXLAN",
+        help="how pods reach other nodes' pods; auto: routes on a shared LAN, VXLAN through routers, else WireGuard",
     )  # fmt: skip
 
 

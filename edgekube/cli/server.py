@@ -34,7 +34,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--external-port", type=port_number, default=default.external_port, help=argparse.SUPPRESS
     )
     parser.add_argument(
-        "--broker-port", type=port_number, default=BROKER_PORT, help="of the MQTT broker this server starts"
+        "--broker-port",
+        type=port_number,
+        default=BROKER_PORT,
+        help="TCP: of the MQTT broker this server starts; UDP: of the relay between sites",
     )
     parser.add_argument(
         "--dashboard-port", type=lambda text: 0 if text == "0" else port_number(text), default=DASHBOARD, metavar="PORT",
@@ -87,7 +90,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--cluster-domain", default=default.cluster_domain)
     parser.add_argument(
         "--network", choices=NETWORKS, default=default.network,
-        help="the way to other nodes' pods: auto is a route on a shared LAN, else VXLAN",
+        help="the way to other nodes' pods: auto is a route on a shared LAN, VXLAN through routers, else WireGuard",
     )  # fmt: skip
     parser.add_argument(
         "--cloud",

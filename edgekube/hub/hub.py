@@ -36,12 +36,14 @@ from edgekube.hub.requests import NodeRequestRouter
 from edgekube.hub.server_time import TimeHandler
 from edgekube.hub.sessions import NodeConnectivity, NodeSession, NodeSessions
 from edgekube.hub.tokens import TokenHandler
+from edgekube.hub.tunnels import TunnelDirectory, TunnelRelay
 from edgekube.hub.uplink import Uplink
 from edgekube.hub.volume_reports import VolumeReportWriter
 from edgekube.lib.decoding import MalformedData
 from edgekube.transport.base import ConnectionState, Disconnected, Message, Transport
 from edgekube.transport.stats_delta import apply_delta
 from edgekube.transport.topics import Topics, node_of
+from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelChanged
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
     POD_LEASE_REQUEST,
@@ -153,6 +155,13 @@ class Hub:
         for handler in self._summary_handlers:
             handler(node, summary)
 
+    def serve_tunnels(self, relay: TunnelRelay) -> None:
+        """Let nodes of different sites reach each other through `relay`."""
+        notify = partial(self._notify, message=(MessageKind.TUNNEL_CHANGED, TunnelChanged()))
+        tunnels = TunnelDirectory(relay, is_connected=self.is_connected, notify=notify)
+        self._requests.register(TUNNEL_REQUEST, tunnels.handle)
+        self._nodes.subscribe(lambda old, new: tunnels.remove(old.metadata.name) if old and not new else None)
+
     def is_connected(self, node: str) -> bool:
         """Tell whether a node has a connection."""
         # What a removed board had under way still arrives.
@@ -217,13 +226,14 @@ class Hub:
         try:
             self.observe_summary(node, apply_delta(self.stats.get(node, b""), body))
         except MalformedData:
-            replies, request = (
-                self.sessions.get_or_create(node).pending_replies,
-                (MessageKind.STATS_WANTED, StatsWanted()),
-            )
-            if request not in replies:
-                replies.append(request)
-            self.downlink.controller.queue.add(node)
+            self._notify(node, (MessageKind.STATS_WANTED, StatsWanted()))
+
+    def _notify(self, node: str, message: tuple[MessageKind, object]) -> None:
+        replies = self.sessions.get_or_create(node).pending_replies
+        # The first may be on its way already.
+        if message not in replies[1:]:
+            replies.append(message)
+        self.downlink.controller.queue.add(node)
 
     def _resync_requested(self, node: str, _envelope: Envelope, body: Resync) -> None:
         self.sessions.get_or_create(node).resync = body

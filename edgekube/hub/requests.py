@@ -16,7 +16,11 @@ class NodeRequestRouter:
     """Answers requests of nodes."""
 
     def __init__(self, subjects: Mapping[str, RequestHandler]) -> None:
-        self._handlers = subjects
+        self._handlers = dict(subjects)
+
+    def register(self, subject: str, handler: RequestHandler) -> None:
+        """Answer one more subject."""
+        self._handlers[subject] = handler
 
     async def handle(self, node: str, request: Request) -> Reply:
         """Return the answer, also when it is a refusal."""

@@ -95,6 +95,13 @@ class Peer:
     address6: str = ""
     pod_cidr6: str = ""
     """In dual-stack clusters; without `address6` it is reached by a tunnel."""
+    probe_key: str = ""
+    """Signs its probes for neighbours; "": it takes none, and its address decides how it is reached."""
+
+    @property
+    def pod_cidrs(self) -> tuple[str, ...]:
+        """Those of all its families."""
+        return tuple(filter(None, (self.pod_cidr, self.pod_cidr6)))
 
 
 class PeerRoutes(Protocol):

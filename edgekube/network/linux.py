@@ -27,6 +27,7 @@ from edgekube.network.pod_rules import PodRules
 from edgekube.network.rtnetlink import Rtnetlink
 from edgekube.network.rtnetlink_socket import open_socket
 from edgekube.network.shaping import limit_rate
+from edgekube.network.tunnel.base import DEVICE as TUNNEL_DEVICE
 from edgekube.network.vxlan import DEVICE
 
 T = TypeVar("T")
@@ -58,6 +59,11 @@ class LinuxPodNetwork:
         self._running: set[asyncio.Task[object]] = set()
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="network")
         self._rules = PodRules()
+
+    @property
+    def config(self) -> NodeNetworkConfig:
+        """The present CIDRs and settings."""
+        return self._config
 
     @property
     def pod_cidrs(self) -> tuple[str, str]:
@@ -333,6 +339,7 @@ class LinuxPodNetwork:
             if pod_interfaces.is_pod_interface(link.name) or link.name in {
                 pod_interfaces.GATEWAY_INTERFACE,
                 DEVICE,
+                TUNNEL_DEVICE,
             }:
                 await kernel.remove_link(link.name)
         for route in await kernel.routes():

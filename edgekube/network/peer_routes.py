@@ -1,5 +1,5 @@
 """
-Which way leads to each other node's pods: a plain route over a LAN both share, or a VXLAN tunnel.
+Which way leads to the pods of each node of this site: a plain route over a LAN both share, or a VXLAN tunnel.
 
 Pure. Both ends must come to the same answer, so only what both see counts: the address a node's
 object tells, and the on-link prefix that the own such address lies in.

@@ -202,14 +202,21 @@ class Rtnetlink:
         return found
 
     async def add_route(
-        self, target: str, *, index: int = 0, gateway: str = "", source: str = "", onlink: bool = False
+        self,
+        target: str,
+        *,
+        index: int = 0,
+        gateway: str = "",
+        source: str = "",
+        onlink: bool = False,
+        metric: int = 0,
     ) -> None:
         """
         Route `target` (CIDR) by `gateway`, out of the interface, or both; replaces an existing route.
 
         `onlink`: the gateway is reached through the interface though no prefix of it says so.
         """
-        given = {"oif": index, "gateway": gateway, "prefsrc": source}
+        given = {"oif": index, "gateway": gateway, "prefsrc": source, "priority": metric}
         values: dict[str, object] = {name: value for name, value in given.items() if value}
         if not gateway and ":" not in target:
             values["scope"] = _SCOPE_LINK
@@ -217,9 +224,10 @@ class Rtnetlink:
             values["flags"] = _ONLINK
         await self.request(f"add route {target}", "route", "replace", **_destination(target), **values)
 
-    async def remove_route(self, target: str) -> None:
+    async def remove_route(self, target: str, *, metric: int = 0) -> None:
         """Remove our route to `target`; no error when there is none."""
         scope = {} if ":" in target else {"scope": _SCOPE_NOWHERE}
+        scope |= {"priority": metric} if metric else {}
         with ignoring(errno.ESRCH):
             await self.request(f"delete route {target}", "route", "del", **_destination(target), **scope)
 

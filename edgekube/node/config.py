@@ -55,6 +55,7 @@ class KubeletConfig:
     image_gc: ImageGcSettings = field(default_factory=ImageGcSettings)
     manifests: Path | None = None
     """The folder with static pods' files; None: `manifests` below `data_dir`."""
+    annotations: Mapping[str, str] = field(default_factory=dict)
     labels: Mapping[str, str] = field(default_factory=dict)
     taints: tuple[tuple[str, str, str], ...] = ()
     """Key, value and effect of those that the Node gets when it is new."""

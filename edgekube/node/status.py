@@ -291,7 +291,7 @@ class NodeStatusLoop:
         )
         meta = meta_v1.ObjectMeta(
             name=config.node_name, labels={**host.plugins.labels(), **host.hardware.labels} | node_labels(host.facts, config),
-            annotations={STORAGE_PATH: str(config.data_dir / "storage"), **host.plugins.annotations(), **host.hardware.annotations},
+            annotations={STORAGE_PATH: str(config.data_dir / "storage"), **config.annotations, **host.plugins.annotations(), **host.hardware.annotations},
         )  # fmt: skip
         taints = tuple(
             core_v1.Taint(key=key, value=value, effect=effect) for key, value, effect in config.taints

@@ -12,6 +12,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.network.base import ANY_IPV4, ANY_IPV6, Backend
+from edgekube.proxy.reachability import ALL_NEAR, Reachability
 
 _ADDRESSES = frozenset({"IPv4", "IPv6"})
 """Types of slices whose endpoints are addresses, not names."""
@@ -61,6 +62,7 @@ class Candidate:
     """Node names of its topology hints."""
     zones: frozenset[str]
     """Zones of its topology hints."""
+    node: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,12 +75,41 @@ class PortEndpoints:
     """For the traffic policy Local: only those on this node."""
 
 
-def select_endpoints(slices: Slices, port: core_v1.ServicePort, node_name: str, zone: str) -> PortEndpoints:
-    """Select the endpoints of one port for the node `node_name` in `zone` ("": none); slices are of one family."""
-    found = list(_candidates(slices, port, node_name))
+def select_endpoints(
+    slices: Slices, port: core_v1.ServicePort, node_name: str, zone: str, *, ways: Reachability = ALL_NEAR,
+    prefers_site: bool = False,
+) -> PortEndpoints:  # fmt: skip
+    """
+    Select the endpoints of one port for the node `node_name` in `zone` ("": none); slices are of one family.
+
+    `prefers_site`: of those that hints leave, the ones at this node's site are taken, if there are any.
+    """
+    found = [
+        each
+        for each in _candidates(slices, port, node_name)
+        if not ways.problem_of(each.node, each.backend.address)
+    ]
     near = [candidate for candidate in found if candidate.backend.local]
-    ready = [candidate for candidate in found if candidate.ready]
-    return PortEndpoints(_backends(_by_hints(ready, node_name, zone) or found), _backends(_ready(near)))
+    ready = _by_hints(_avoiding([each for each in found if each.ready], ways.silent), node_name, zone)
+    chosen = _avoiding(ready, ways.distant) if prefers_site else ready
+    return PortEndpoints(_backends(chosen or found), _backends(_ready(near)))
+
+
+def unreachable_nodes(slices: Slices, ways: Reachability) -> dict[str, str]:
+    """Return the nodes of ready endpoints that are left out, each with the reason."""
+    return {
+        endpoint.node_name: problem
+        for item in slices
+        if item.address_type in _ADDRESSES
+        for endpoint in item.endpoints
+        if endpoint.node_name in ways.distant and is_ready(endpoint)
+        for address in IPFamily(item.address_type).of(endpoint.addresses)
+        if (problem := ways.problem_of(endpoint.node_name, address))
+    }
+
+
+def _avoiding(candidates: Sequence[Candidate], nodes: Collection[str]) -> Sequence[Candidate]:
+    return [candidate for candidate in candidates if candidate.node not in nodes] or candidates
 
 
 def _ready(candidates: Sequence[Candidate]) -> Sequence[Candidate]:
@@ -122,7 +153,7 @@ def _candidates(slices: Slices, port: core_v1.ServicePort, node_name: str) -> It
             zones = frozenset(hint.name for hint in hints.for_zones)
             local = endpoint.node_name == node_name
             for address in addresses(endpoint.addresses):
-                yield Candidate(Backend(address, number, local), ready, nodes, zones)
+                yield Candidate(Backend(address, number, local), ready, nodes, zones, endpoint.node_name)
 
 
 def _target_port(item: discovery_v1.EndpointSlice, port: core_v1.ServicePort) -> int | None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Self
 
+from edgekube.api.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.types import core_v1
 from edgekube.network.base import Peer
 
@@ -55,7 +56,9 @@ def plan_peers(nodes: Iterable[core_v1.Node], node_name: str) -> PeerTable:
             own = address
         elif address and name in rightful:
             six = ("", "") if only6 else (place.address6, place.cidr6)
-            peers[name] = Peer(address, rightful[name], *six)
+            peers[name] = Peer(
+                address, rightful[name], *six, place.probe_key if here and here.probe_key else ""
+            )
     return PeerTable(peers, own, conflicts)
 
 
@@ -67,13 +70,15 @@ class _Place:
     address6: str
     cidr: str
     cidr6: str
+    probe_key: str
 
     @classmethod
     def of(cls, node: core_v1.Node) -> Self:
         internal = [entry.address for entry in node.status.addresses if entry.type == "InternalIP"]
         cidrs = node.spec.pod_cidrs or (node.spec.pod_cidr,)
         return cls(
-            _first(IPv4Address, internal), _first(IPv6Address, internal), _first(IPv4Network, cidrs), _first(IPv6Network, cidrs)
+            _first(IPv4Address, internal), _first(IPv6Address, internal), _first(IPv4Network, cidrs), _first(IPv6Network, cidrs),
+            node.metadata.annotations.get(PROBE_KEY_ANNOTATION, "")[:64] if PROBES_LABEL in node.metadata.labels else "",
         )  # fmt: skip
 
 

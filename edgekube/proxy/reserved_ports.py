@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
-from edgekube.api.machine_ports import DASHBOARD, DASHBOARD_BROKER, MACHINE_PORTS
+from edgekube.api.machine_ports import DASHBOARD, DASHBOARD_BROKER, MACHINE_PORTS, SSH
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.control.reporter import NodeEvent, Reporter
@@ -28,7 +28,7 @@ _ADDRESS_TYPES = {"InternalIP", "ExternalIP"}
 
 @dataclass(frozen=True, slots=True)
 class ReservedPorts:
-    """The TCP ports this node itself needs, its addresses, and those of servers and brokers."""
+    """The ports this node itself needs, its addresses, and those of servers and brokers."""
 
     ports: frozenset[int] = MACHINE_PORTS
     own: frozenset[str] = frozenset()
@@ -36,6 +36,9 @@ class ReservedPorts:
 
     def __contains__(self, frontend: Frontend) -> bool:
         """Tell whether a port is reserved, at whichever address of this node."""
+        if frontend.transport is Transport.UDP:
+            # Neighbours' probes, and the relay at the broker's number.
+            return frontend.port in self.ports and frontend.port != SSH
         return frontend.transport is Transport.TCP and frontend.port in self.ports
 
 

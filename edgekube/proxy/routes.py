@@ -54,12 +54,16 @@ class NodeRoutes:
         """Restore the packet rules soon if they are gone: some program changed nftables."""
         self._controller.queue.add_after(_KEY, _GATHER_SECONDS)
 
+    def resync(self) -> None:
+        """Program all routes again, though the nodes are the same."""
+        self._programmed = None
+        self._controller.queue.add(_KEY)
+
     async def _follow(self, host: HostAddresses) -> None:
         while True:
             await host.changed()
             await asyncio.sleep(_GATHER_SECONDS)
-            self._programmed = None
-            self._controller.queue.add(_KEY)
+            self.resync()
 
     async def reconcile(self, key: str) -> float:
         """Program all routes if nodes or the kernel changed; nodes that cannot be reached are tried again later."""

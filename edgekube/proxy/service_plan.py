@@ -8,6 +8,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
 from edgekube.proxy.endpoints import FAMILIES, IPFamily, PortEndpoints, Slices, select_endpoints
+from edgekube.proxy.reachability import Reachability
 
 ANNOUNCED_BY = "edgekube.io/announced-by"
 """Annotation of a Service: the node that answers for its load balancer's addresses on the LAN."""
@@ -33,6 +34,7 @@ class NodeContext:
     """The node's topology.kubernetes.io/zone."""
     nodes: frozenset[str] = field(default=frozenset())
     """Addresses that nodes of the cluster say they have."""
+    ways: Reachability = field(default_factory=Reachability)
 
 
 def plan_service(
@@ -78,7 +80,14 @@ def _plan_family(
             transport = Transport[port.protocol or "TCP"]
         except KeyError:
             continue
-        choice = select_endpoints(slices, port, here.node_name, here.zone)
+        choice = select_endpoints(
+            slices,
+            port,
+            here.node_name,
+            here.zone,
+            ways=here.ways,
+            prefers_site=bool(spec.traffic_distribution),
+        )
         inside, outside = _within(service, port, choice), _from_outside(service, port, choice)
         rules |= {Frontend(address, transport, port.port): inside for address in cluster_ips}
         if port.node_port and spec.type in {"NodePort", "LoadBalancer"}:

@@ -16,9 +16,11 @@ from edgekube.control.on_demand import service_key
 from edgekube.control.reconcile import Controller
 from edgekube.network.base import ForwardingRule, Frontend, NetworkError, PodNetwork, ServiceRules
 from edgekube.network.sysctl import has_ipv6
+from edgekube.proxy.endpoints import unreachable_nodes
 from edgekube.proxy.health_check_ports import HealthCheckServer, plan_health_check
 from edgekube.proxy.host_ports import NotifyingPodNetwork, OpenNetwork, plan_host_ports
 from edgekube.proxy.proxy_health import ProxyHealth
+from edgekube.proxy.reachability import Reachability
 from edgekube.proxy.reserved_ports import PortGuard, node_addresses
 from edgekube.proxy.service_plan import (
     DesiredRules,
@@ -72,6 +74,8 @@ class ServiceProxy:
         """Seconds between looks whether the rules are still there."""
         self._slices: dict[Key, dict[Key, discovery_v1.EndpointSlice]] = {}
         self._dirty: set[Key] = set()
+        self.unreachable: dict[Key, dict[str, str]] = {}
+        """By Service: the nodes whose endpoints are left out, and why."""
         self._network = network
         self._host_ports: set[Key] = set()
         """The pods that have rules."""
@@ -134,6 +138,10 @@ class ServiceProxy:
         """Look soon whether our rules are still there: some program changed nftables."""
         self._looked = float("-inf")
         self._controller.queue.add_after(_KEY, _SETTLE_SECONDS)
+
+    def set_reachability(self, ways: Reachability) -> None:
+        """Select endpoints by these ways from now on."""
+        self._settle_in(replace(self._here, ways=ways))
 
     def _service_changed(self, old: core_v1.Service | None, new: core_v1.Service | None) -> None:
         for service in (old, new):
@@ -252,6 +260,10 @@ class ServiceProxy:
             rules = self._usage.adjust(key, rules)
         health = plan_health_check(service, slices, self._here.node_name) if service else None
         self.health.put(key, health)
+        self.unreachable.pop(key, None)
+        may_leave = service is not None and rules and service.spec.internal_traffic_policy != "Local"
+        if may_leave and (nodes := unreachable_nodes(slices, self._here.ways)):
+            self.unreachable[key] = nodes
         return self._desired.put(key, self._guard.admit(key, rules, service))
 
     async def _plan_pods(self) -> set[Frontend]:

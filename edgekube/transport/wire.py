@@ -56,6 +56,8 @@ class MessageKind(IntEnum):
     """node → hub: send me the endpoints of these Services, too."""
     BUNDLE = 41
     """node → hub: several messages as one."""
+    TUNNEL_CHANGED = 70
+    """hub → node: a TunnelRequest would be answered differently now."""
 
 
 class DuplicateAgent(msgspec.Struct, array_like=True, frozen=True):

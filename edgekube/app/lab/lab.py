@@ -48,12 +48,18 @@ class Lab:
     @classmethod
     def remains(cls, directory: Path, name: str) -> "Lab":
         """Return what is left in `directory` of a lab of which no state says anything: good for `down` alone."""
-        nodes, lans, more = (
-            len(list(directory.glob(f"{role}[0-9]*"))) for role in (Role.NODE, Role.CLIENT, Role.MASTER)
+        nodes, lans, more, sites = (
+            len(list(directory.glob(f"{role}[0-9]*")))
+            for role in (Role.NODE, Role.CLIENT, Role.MASTER, Role.NAT)
         )
         return cls(
             LabOptions(
-                directory=directory, name=name, nodes=max(nodes, 1), masters=1 + more, lans=max(lans, 1)
+                directory=directory,
+                name=name,
+                nodes=max(nodes, 1),
+                masters=1 + more,
+                lans=max(lans - sites, 1),
+                sites=sites,
             )
         )
 
@@ -225,12 +231,16 @@ class Lab:
             self.start_node(machine)
         elif role is Role.SWITCH:
             self._machines.start(machine, IDLE)
-            link_setup.batch(self._machines.pid(machine), link_setup.bridges(self.options.lans))
+            link_setup.batch(
+                self._machines.pid(machine), link_setup.bridges(self.options.lans + self.options.sites)
+            )
         else:
             self._machines.start(machine, IDLE)
             self.plug(machine)
             if role is Role.ROUTER:
                 link_setup.forward(self._machines.pid(machine))
+            elif role is Role.NAT:
+                link_setup.masquerade(self._machines.pid(machine))
 
     def _member_flags(self, master: str) -> tuple[str, ...]:
         if self.options.masters == 1:

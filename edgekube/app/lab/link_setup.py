@@ -86,3 +86,18 @@ echo 1 > /proc/sys/net/ipv6/conf/all/forwarding
 def forward(router: int) -> None:
     """Make the router route."""
     run_in(router, ("sh", "-ec", FORWARD))
+
+
+NAT = """
+table inet nat {
+    chain leaving { type nat hook postrouting priority 100; oifname wan masquerade fully-random; }
+    chain arriving { type filter hook forward priority 0; iifname wan ct state new drop; }
+}
+"""
+"""The strictest kind: another port for each destination."""
+
+
+def masquerade(router: int) -> None:
+    """Make a site's router route, and hide its LAN."""
+    run_in(router, ("nft", "-f", "-"), NAT)
+    forward(router)

@@ -10,6 +10,9 @@ NETWORKS = tuple(f"10.{50 + number}.0" for number in range(4))
 """The LANs' first three octets."""
 NETWORKS6 = tuple(f"fd00:50:{number}" for number in range(4))
 """The same of IPv6: the first three groups."""
+SITE_NETWORK, SITE_NETWORK6 = "192.168.1", "fd00:168:1"
+"""Of every site behind NAT."""
+FIRST_NAT, MOST_SITES = 201, 8
 ROUTER_HOST, FIRST_NODE, CLIENT_HOST = 1, 10, 250
 FIRST_MASTER, VIRTUAL_HOST = 2, 9
 MOST_NODES, MOST_MASTERS = 100, 5
@@ -26,6 +29,8 @@ class Role(StrEnum):
     SWITCH = "switch"
     """All LANs' bridges; a machine without addresses."""
     ROUTER = "router"
+    NAT = "nat"
+    """The router of a site: it lets connections out to the masters' LAN, and none in."""
     MASTER = "master"
     NODE = "node"
     CLIENT = "client"
@@ -42,6 +47,8 @@ class LabOptions:
     masters: int = 1
     """More than one share etcd, the virtual IP, and `port`."""
     lans: int = 1
+    sites: int = 0
+    """Further LANs, each behind NAT and all with the same addresses; the nodes are there."""
     port: int = 16443
     """Of the API on the host's 127.0.0.1."""
     network: str = "auto"
@@ -62,16 +69,25 @@ class LinkPair:
     host: int
     """The machine's number on the LAN, of which its addresses are made."""
     families: tuple[str, ...] = ("IPv4",)
+    is_behind_nat: bool = False
 
     @property
     def address(self) -> str:
         """Its IPv4 address, "" in a lab without."""
-        return f"{NETWORKS[self.lan]}.{self.host}" if "IPv4" in self.families else ""
+        return (
+            f"{SITE_NETWORK if self.is_behind_nat else NETWORKS[self.lan]}.{self.host}"
+            if "IPv4" in self.families
+            else ""
+        )
 
     @property
     def address6(self) -> str:
         """Its IPv6 address, likewise."""
-        return f"{NETWORKS6[self.lan]}::{self.host}" if "IPv6" in self.families else ""
+        return (
+            f"{SITE_NETWORK6 if self.is_behind_nat else NETWORKS6[self.lan]}::{self.host}"
+            if "IPv6" in self.families
+            else ""
+        )
 
     @property
     def mac(self) -> str:
@@ -111,6 +127,8 @@ def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
         raise LabError(f"a lab has 1 to {len(NETWORKS)} LANs, not {options.lans}")
     if not 1 <= options.masters <= MOST_MASTERS:
         raise LabError(f"a lab has 1 to {MOST_MASTERS} masters, not {options.masters}")
+    if not 0 <= options.sites <= MOST_SITES:
+        raise LabError(f"a lab has 0 to {MOST_SITES} sites, not {options.sites}")
     lans = range(options.lans)
     made = [LabMachine("switch", Role.SWITCH)]
     if options.lans > 1:
@@ -120,10 +138,12 @@ def lab_machines(options: LabOptions) -> dict[str, LabMachine]:
         _host(f"master{number + 1}" if number else "master", Role.MASTER, 0, FIRST_MASTER + number, options)
         for number in range(options.masters)
     )
-    for number in range(options.nodes):
-        lan = number % options.lans
-        made.append(_host(f"node{number + 1}", Role.NODE, lan, FIRST_NODE + number, options))
-    made.extend(_host(f"client{lan + 1}", Role.CLIENT, lan, CLIENT_HOST, options) for lan in lans)
+    made.extend(_nat(site, options) for site in range(options.sites))
+    made.extend(_node(number, options) for number in range(options.nodes))
+    made.extend(
+        _host(f"client{lan + 1}", Role.CLIENT, lan, CLIENT_HOST, options)
+        for lan in range(options.lans + options.sites)
+    )
     return {place.name: place for place in made}
 
 
@@ -132,7 +152,26 @@ def virtual_ip(options: LabOptions) -> str:
     return _host("", Role.MASTER, 0, VIRTUAL_HOST, options).address
 
 
+def _nat(site: int, options: LabOptions) -> LabMachine:
+    name = f"nat{site + 1}"
+    outside = _cable("wan", f"p-{name}-wan", 0, FIRST_NAT + site, options)
+    return LabMachine(
+        name, Role.NAT, (outside, _cable("lan", f"p-{name}", options.lans + site, ROUTER_HOST, options))
+    )
+
+
+def _node(number: int, options: LabOptions) -> LabMachine:
+    lan, host = number % options.lans, number
+    if options.sites:
+        lan, host = options.lans + number % options.sites, number // options.sites
+    return _host(f"node{number + 1}", Role.NODE, lan, FIRST_NODE + host, options)
+
+
 def _host(name: str, role: Role, lan: int, host: int, options: LabOptions) -> LabMachine:
+    if lan >= options.lans:
+        router = _cable("", "", lan, ROUTER_HOST, options)
+        default = tuple(("default", address) for address in (router.address, router.address6) if address)
+        return LabMachine(name, role, (_cable(NODE_INTERFACE, f"p-{name}", lan, host, options),), default)
     others = [other for other in range(options.lans) if other != lan]
     routes = []
     if "IPv4" in options.families:
@@ -143,4 +182,6 @@ def _host(name: str, role: Role, lan: int, host: int, options: LabOptions) -> La
 
 
 def _cable(interface: str, port: str, lan: int, host: int, options: LabOptions) -> LinkPair:
-    return LinkPair(interface, port, lan, host, tuple(options.families.split(",")))
+    return LinkPair(
+        interface, port, lan, host, tuple(options.families.split(",")), is_behind_nat=lan >= options.lans
+    )

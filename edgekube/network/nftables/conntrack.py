@@ -10,6 +10,7 @@ import socket
 import struct
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any
 
@@ -94,6 +95,19 @@ def delete_pod_flows(address: str) -> int:
         )
 
 
+def delete_unanswered_flows(cidrs: Collection[str]) -> int:
+    """Delete the flows that lead into these CIDRs and have had no answer; return how many."""
+    networks = [ip_network(cidr) for cidr in cidrs]
+
+    def is_stale(flow: Flow) -> bool:
+        if int.from_bytes(flow[_STATUS]) & _SEEN_REPLY:
+            return False
+        backend = ip_address(_end(flow, _REPLY, _SOURCE)[0] or _end(flow, _REPLY, _SOURCE6)[0])
+        return any(backend in network for network in networks)
+
+    return sum(_delete_in_bulk(family, is_stale) for family in set(map(_family_of, cidrs)))
+
+
 @contextmanager
 def _connection() -> Iterator[Any]:
     """Yield a connection to the table of IPv4; the calling thread must not run an event loop."""
@@ -127,7 +141,8 @@ def _delete(connection: Any, flow: Any) -> bool:
 
 
 _LIST, _DELETE = 1 << 8 | 1, 1 << 8 | 2
-_ORIGINAL, _REPLY, _ID = 1, 2, 12
+_ORIGINAL, _REPLY, _STATUS, _ID = 1, 2, 3, 12
+_SEEN_REPLY = 2
 _SOURCE, _TARGET, _SOURCE6, _TARGET6 = 1, 2, 3, 4
 _SOURCE_PORT, _TARGET_PORT = 2, 3
 _NESTED = 0x8000

@@ -257,6 +257,11 @@ def match_input_interface(interface: str, *, equal: bool = True) -> bytes:
     return loaded + cmp(_interface_name(interface), equal=equal)
 
 
+def match_output_interface(interface: str) -> bytes:
+    """Say `oifname interface`, with a `*` likewise."""
+    return expression("meta", dreg=FIRST, key=Meta.NFT_META_OIFNAME) + cmp(_interface_name(interface))
+
+
 def _interface_name(name: str) -> bytes:
     return name[:-1].encode() if name.endswith("*") else name.encode().ljust(16, b"\0")
 
@@ -317,6 +322,12 @@ def immediate(value: bytes, register: int) -> bytes:
 def dnat(family: int, *, port: int) -> bytes:
     """Say `dnat to` the address in FIRST and the port in the register `port`."""
     return expression("nat", type="NFT_NAT_DNAT", family=family, reg_addr_min=FIRST, reg_proto_min=port)
+
+
+def snat(family: int, address: str) -> bytes:
+    """Say `snat to address`."""
+    translate = expression("nat", type="NFT_NAT_SNAT", family=family, reg_addr_min=FIRST)
+    return immediate(address_key(address), FIRST) + translate
 
 
 def masquerade() -> bytes:

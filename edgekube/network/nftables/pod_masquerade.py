@@ -17,6 +17,7 @@ from edgekube.network.nftables.expressions import (
     match_local_destination,
 )
 from edgekube.network.nftables.families import IPV4_FAMILY
+from edgekube.network.nftables.site_rules import SITE_RULES, write_site_rules
 from edgekube.network.nftables.source_check import count_source_check, write_source_check
 from edgekube.network.nftables.transaction import POSTROUTING, PREROUTING, Hook, Transaction, count_rules
 
@@ -42,6 +43,7 @@ def program(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bo
         masquerade(),
     )
     change.add_rule("postrouting", *rule, comment="pods to the world")
+    write_site_rules(change, IPV4_FAMILY, pod_cidr=pod_cidr, service_cidr=service_cidr)
     write_source_check(change, IPV4_FAMILY, cluster_cidr, service_cidr)
     if loopback:
         leaving = (load_source(), match_cidr(_LOOPBACK), match_local_destination(equal=False))
@@ -55,7 +57,7 @@ def program(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bo
 
 def ensure(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bool = False) -> None:
     """Make the table if it is not whole: another program may have flushed it."""
-    wanted = 1 + count_source_check(cluster_cidr, service_cidr) + (2 if loopback else 0)
+    wanted = 1 + SITE_RULES + count_source_check(cluster_cidr, service_cidr) + (2 if loopback else 0)
     with NetfilterSocket() as netlink:
         if count_rules(netlink, TABLE) == wanted:
             return

@@ -13,6 +13,7 @@ from edgekube.network.nftables.expressions import (
 )
 from edgekube.network.nftables.families import IPV6_FAMILY
 from edgekube.network.nftables.pod_masquerade import TABLE
+from edgekube.network.nftables.site_rules import SITE_RULES, write_site_rules
 from edgekube.network.nftables.source_check import count_source_check, write_source_check
 from edgekube.network.nftables.transaction import (
     IPV6,
@@ -38,6 +39,7 @@ def program(pod_cidr: str, cluster_cidr: str, service_cidr: str) -> None:
         masquerade(),
     )
     change.add_rule("postrouting", *rule, comment="pods to the world")
+    write_site_rules(change, IPV6_FAMILY, pod_cidr=pod_cidr, service_cidr=service_cidr)
     write_source_check(change, IPV6_FAMILY, cluster_cidr, service_cidr)
     with NetfilterSocket() as netlink:
         change.commit(netlink)
@@ -46,7 +48,9 @@ def program(pod_cidr: str, cluster_cidr: str, service_cidr: str) -> None:
 def ensure(pod_cidr: str, cluster_cidr: str, service_cidr: str) -> None:
     """Make the table if it is not whole."""
     with NetfilterSocket() as netlink:
-        if count_rules(netlink, TABLE, family=IPV6) == 1 + count_source_check(cluster_cidr, service_cidr):
+        if count_rules(netlink, TABLE, family=IPV6) == 1 + SITE_RULES + count_source_check(
+            cluster_cidr, service_cidr
+        ):
             return
     program(pod_cidr, cluster_cidr, service_cidr)
 

@@ -31,6 +31,7 @@ from edgekube.transport.sequence import MessageDispatcher, SequenceSender, encod
 from edgekube.transport.stats_delta import encode_delta
 from edgekube.transport.streams import StreamServer
 from edgekube.transport.topics import Topics
+from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelGrant, TunnelRequest
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
     MAX_BUNDLED,
@@ -228,6 +229,14 @@ class NodeLink:
             return [pod.metadata.uid for pod in self.cache.pods]  # An older server, which did answer.
         except MalformedData as error:
             raise Disconnected(f"the pods' leases are malformed: {error}") from error
+    async def tunnel(self, request: TunnelRequest) -> TunnelGrant:
+        """Return the hub's answer about the tunnel between sites; raises Disconnected."""
+        try:
+            return decode_msgpack(
+                await self._requests.request(TUNNEL_REQUEST, msgspec.msgpack.encode(request)), TunnelGrant
+            )
+        except MalformedData as error:
+            raise Disconnected(f"the server's answer is malformed: {error}") from error
 
     # --- Sending
 

@@ -1,0 +1,34 @@
+"""nftables rules for the tunnel between sites: it leads to this node's pods, not to the node or its LAN."""
+
+from edgekube.network.nftables import expressions as nft
+from edgekube.network.nftables.families import AddressFamily
+from edgekube.network.nftables.service_chains import MASQUERADE_MARK
+from edgekube.network.nftables.transaction import INPUT, POSTROUTING, PREROUTING, Hook, Transaction
+from edgekube.network.peer_routes import gateway_of
+from edgekube.network.tunnel.base import DEVICE
+
+SITE_RULES = 5
+"""How many rules that is."""
+_RAW, _BEFORE_MASQUERADING = -300, 99
+
+
+def write_site_rules(change: Transaction, family: AddressFamily, *, pod_cidr: str, service_cidr: str) -> None:
+    """Add the chains to the pods' table."""
+    arrived, refuse = nft.match_input_interface(DEVICE), (nft.counter(), nft.drop())
+    change.add_chain("from-sites", hook=Hook("filter", PREROUTING, _RAW))
+    elsewhere = (family.destination(nft.FIRST), nft.match_cidr(pod_cidr, equal=False))
+    change.add_rule("from-sites", arrived, *elsewhere, *refuse, comment="not for a pod of this node")
+    change.add_chain("from-sites-input", hook=Hook("filter", INPUT, 0))
+    change.add_rule("from-sites-input", arrived, nft.established(), nft.accept())
+    change.add_rule("from-sites-input", arrived, *refuse, comment="for the node itself")
+    # What Services masquerade. The kernel would end such a flow when its route moves from the trap to the tunnel.
+    change.add_chain("to-sites", hook=Hook("nat", POSTROUTING, _BEFORE_MASQUERADING))
+    leaving, snat = nft.match_output_interface(f"{DEVICE}*"), nft.snat(family.number, gateway_of(pod_cidr))
+    change.add_rule(
+        "to-sites", leaving, nft.match_mark(MASQUERADE_MARK), snat, comment="to node ports and the like"
+    )
+    outside = (family.source(nft.FIRST), nft.match_cidr(pod_cidr, equal=False))
+    service = (family.original_destination, nft.match_cidr(service_cidr or pod_cidr))
+    change.add_rule(
+        "to-sites", leaving, *outside, *service, snat, comment="to services from outside the cluster"
+    )
