@@ -58,6 +58,7 @@ from edgekube.proxy.services import ServiceProxy
 from edgekube.runtime.base import ContainerRuntime
 from edgekube.runtime.podman.runtime import open_runtime
 from edgekube.runtime.podman.service import PodmanService, ServicePaths
+from edgekube.runtime.registry.lan import Lan
 from edgekube.transport.base import Message
 from edgekube.transport.mqtt import MqttTransport, open_transport
 from edgekube.transport.options import TransportOptions
@@ -141,7 +142,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),
     )  # fmt: skip
     service = PodmanService(ServicePaths(paths.podman, options.run_dir))
-    runtime, images = _runtime(options.runtime or service.url, options, paths)
+    runtime, images = _runtime(options.runtime or service.url, options, paths, lan=network.lan(paths))
     rules = NftablesServiceRules(
         ClusterCidrs(
             service_cidr=facts.service_cidr, cluster_cidr=facts.cluster_cidr,
@@ -214,13 +215,15 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         group.create_task(ServiceAddressAnnouncer(link.cache, announcer, name).run(), name="announced")
 
 
-def _runtime(url: str, options: AgentOptions, paths: AgentPaths) -> tuple[ContainerRuntime, Path]:
+def _runtime(
+    url: str, options: AgentOptions, paths: AgentPaths, *, lan: Lan
+) -> tuple[ContainerRuntime, Path]:
     """Return the container runtime, and a folder on the disk of its images."""
     if url.startswith("docker:"):
         from edgekube.runtime import docker  # noqa: PLC0415 - few boards need it
 
         return docker.open_runtime(url, state=paths.root / "docker"), docker.data_root(url)
-    return open_runtime(url, registries=options.node.private_registry), paths.podman
+    return open_runtime(url, registries=options.node.private_registry, lan=lan), paths.podman
 
 
 def _server_search(options: AgentOptions, transport: MqttTransport, brokers: BrokerList) -> ServerSearch:

@@ -10,6 +10,7 @@ from edgekube.api.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.resource import Key
 from edgekube.app.membership import ClusterFacts
 from edgekube.app.node_sites import AgentParts, SiteRoutes
+from edgekube.app.paths import AgentPaths
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.network.base import NetworkError
 from edgekube.network.config import NodeNetworkConfig
@@ -27,6 +28,7 @@ from edgekube.node.node_address import (
 )
 from edgekube.proxy.blocking_chains import SamplePacket, sample_packets
 from edgekube.proxy.routes import NodeRoutes
+from edgekube.runtime.registry.lan import Lan
 from edgekube.transport.base import Transport
 
 log = logging.getLogger(__name__)
@@ -74,6 +76,19 @@ class NodeNetwork:
             return config
         key = {PROBE_KEY_ANNOTATION: self._preference.probe_key}
         return replace(config, labels={**config.labels, PROBES_LABEL: "true"}, annotations=key)
+
+    def lan(self, paths: AgentPaths) -> Lan:
+        """Return with whom pulls share layers."""
+        return Lan(self._own_address, self._neighbour_addresses, paths.broker_certificate, paths.key)
+
+    def _own_address(self) -> str:
+        """Return the address that neighbours know this node by."""
+        return self._sites.own if self._sites else ""
+
+    def _neighbour_addresses(self) -> frozenset[str]:
+        """Return the addresses of the nodes that answer this one's probes."""
+        peers = self._sites.sites.neighbours().values() if self._sites else ()
+        return frozenset(peer.address for peer in peers if peer.probe_key)
 
     async def open(self) -> LinuxPodNetwork:
         """Return the network; waits for the CIDR. Raises NetworkError; the next call tries again."""

@@ -52,6 +52,8 @@ class SiteRoutes:
             NeighbourTable(name, probe_key), parts.proxy, access=access, cluster_cidrs=self._cidrs,
             effects=SiteEffects(resync_routes=resync, warn=self._warn, release=_release),
         )  # fmt: skip
+        self.own = ""
+        """The address that other nodes know this one by."""
         self._trap = PacketTrap(self.sites.trapped)
 
     async def run(self) -> None:
@@ -71,6 +73,7 @@ class SiteRoutes:
 
     async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
         """Probe `peers`, and make routes to those that answer; raises NetworkError."""
+        self.own = own
         routed: set[str] = set()
         if peers:
             async with Rtnetlink() as kernel:

@@ -180,7 +180,14 @@ def prepare_namespaces() -> None:
     if os.path.ismount(unified):
         # crun takes a hybrid tree for cgroup v2 and then misses the controllers.
         _run("umount", str(unified))
-    for folder in ("/run/netns", "/run/crun", "/run/runc", "/run/edgekube-node", "/run/edgekube-ingress"):
+    for folder in (
+        "/run/netns",
+        "/run/crun",
+        "/run/runc",
+        "/run/wireguard",
+        "/run/edgekube-node",
+        "/run/edgekube-ingress",
+    ):
         Path(folder).mkdir(parents=True, exist_ok=True)
         _run("mount", "-t", "tmpfs", "-o", "mode=755", "edgekube", folder)
     # Podman keeps its 2,048 locks there: shared with the host, those of sandboxes that are gone would use them up.

@@ -164,6 +164,7 @@ class MqttTransport:
         if metered != self._is_metered:
             self._is_metered = metered
             self.reconnect()
+
     def hosts(self) -> frozenset[str]:
         """Return the names or addresses of all brokers."""
         return frozenset(host for _scheme, host, _port in self._addresses)

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import time
 
 from e2e.harness import eventually, running_lab
 from e2e.manifests import node_web
@@ -52,7 +53,9 @@ class TwoSites:
 
     def wait_for(self, node, service, nodes, seconds=90):
         eventually(
-            lambda: self.answers(node, service) == nodes, f"{service} leads from {node} to {nodes}", seconds
+            lambda: self.answers(node, service) == nodes or time.sleep(1),
+            f"{service} leads from {node} to {nodes}",
+            seconds,
         )
 
     def has_tunnel(self, node):

@@ -7,11 +7,13 @@ import signal
 import subprocess
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from edgekube.lib import pki
 from edgekube.network.netns import run_inside
 from edgekube.runtime.base import ImageNotFound, ImagePullError, RegistryCredentials
 from edgekube.runtime.image_archive import write_archive
@@ -19,6 +21,7 @@ from edgekube.runtime.podman import PodmanRuntime
 from edgekube.runtime.podman.pull import owner_of
 from edgekube.runtime.registry import blobs
 from edgekube.runtime.registry.client import RegistryRefusal
+from edgekube.runtime.registry.lan import Lan
 from runtime.machine import service_pid
 
 pytestmark = pytest.mark.root
@@ -141,6 +144,28 @@ def test_a_link_that_breaks_again_and_again_carries_an_image_once(pulling, regis
     assert registry.podman("images", "--noheading", "--format", "{{.Repository}}").split() == [
         "127.0.0.1:5001/big"
     ]
+
+
+def test_a_neighbour_has_pulled_the_layers_but_the_login_is_still_needed(pulling, tmp_path):
+    pair, files = pki.new_authority("board", datetime.now(UTC)), (tmp_path / "crt", tmp_path / "key")
+    files[0].write_bytes(pair.certificate)
+    files[1].write_bytes(pair.key)
+
+    async def test(runtime):
+        first, second = runtime().images, runtime().images
+        first.lan = Lan(lambda: "127.0.0.2", lambda: ["127.0.0.3"], *files)
+        second.lan = Lan(lambda: "127.0.0.3", lambda: ["127.0.0.2"], *files)
+        async with Link().up() as link:
+            identity = await first.pull(NAME, LOGIN)
+            await first.remove(NAME)
+            with pytest.raises(ImagePullError):
+                await second.pull(NAME)
+            assert await second.pull(NAME, LOGIN) == identity
+        for board in (first, second):
+            await board.remove_partial_downloads()
+        assert BIG < link.came < BIG * 1.01
+
+    pulling(test)
 
 
 def test_the_next_agent_goes_on_where_the_last_one_stopped(pulling, tmp_path, monkeypatch):

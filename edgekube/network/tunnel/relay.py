@@ -26,7 +26,7 @@ def _listen(port: int) -> socket.socket:
         udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
     udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
-    udp.setblocking(False)
+    udp.settimeout(0)
     udp.bind(("", port))
     return udp
 

@@ -229,6 +229,7 @@ class NodeLink:
             return [pod.metadata.uid for pod in self.cache.pods]  # An older server, which did answer.
         except MalformedData as error:
             raise Disconnected(f"the pods' leases are malformed: {error}") from error
+
     async def tunnel(self, request: TunnelRequest) -> TunnelGrant:
         """Return the hub's answer about the tunnel between sites; raises Disconnected."""
         try:

@@ -12,6 +12,7 @@ from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.errors import PodmanApiError
 from edgekube.runtime.podman.image_mounts import ImageMounts
 from edgekube.runtime.podman.translate import image as image_info
+from edgekube.runtime.registry.lan import Lan
 from edgekube.runtime.saved_images import unpacked
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ class PodmanImages:
     ) -> None:
         self._podman, self._mounts, self._registries = podman, mounts, registries
         self._insecure, self._downloads = insecure, downloads
+        self.lan: Lan | None = None
+        """With whom layers are shared; set it before the first pull."""
 
     async def inspect(self, image: str) -> ImageInfo:
         """Return one by name or id."""
@@ -80,7 +83,11 @@ class PodmanImages:
         from edgekube.runtime.podman.pull import ImagePuller  # noqa: PLC0415
 
         return ImagePuller(
-            self._podman, insecure=self._insecure, downloads=self._downloads, registries=self._registries
+            self._podman,
+            insecure=self._insecure,
+            downloads=self._downloads,
+            registries=self._registries,
+            lan=self.lan,
         )
 
     async def load(self, archive: Path) -> Sequence[str]:

@@ -26,6 +26,8 @@ from edgekube.runtime.registry.configuration import (
     registry_endpoints,
     stored_credentials,
 )
+from edgekube.runtime.registry.lan import Lan
+from edgekube.runtime.registry.layer_exchange import LayerExchange
 from edgekube.runtime.registry.pull_through import PullThroughRegistry
 from edgekube.runtime.registry.reference import ImageReference, parse_reference
 from edgekube.runtime.registry.registries_yaml import configured_endpoints
@@ -47,7 +49,10 @@ class ImagePuller:
         insecure: Collection[str],
         downloads: Path | None,
         registries: Path | None = None,
+        lan: Lan | None = None,
     ) -> None:
+        self._lan = lan
+        self._exchange = LayerExchange(lan, downloads) if lan and downloads else None
         self._registries = registries
         """A registries.yaml; it is read at each pull."""
         self._podman, self._insecure, self._downloads = podman, frozenset(insecure), downloads
@@ -91,7 +96,9 @@ class ImagePuller:
         return await self._directly(reference, login or own)
 
     async def remove_partial_downloads(self) -> None:
-        """Delete partial blobs."""
+        """Delete partial blobs, and those that are kept for neighbours."""
+        if self._exchange is not None:
+            self._exchange.server.clear()
         if self._downloads is not None:
             await asyncio.to_thread(remove_older_than, self._downloads, 0.0)
 
@@ -115,7 +122,8 @@ class ImagePuller:
         if not upstreams:
             return None
         owner = owner_of(reference.repository, login)
-        return PullThroughRegistry(reference, upstreams, self._downloads, owner=owner)
+        exchange = self._exchange if self._lan and self._lan.neighbours() else None
+        return PullThroughRegistry(reference, upstreams, self._downloads, owner=owner, exchange=exchange)
 
     def _upstream(self, place: RegistryEndpoint, login: RegistryCredentials | None) -> RegistryClient:
         """Return a registry's client; a mirror never gets the credentials of the registry it mirrors."""

@@ -14,6 +14,7 @@ from edgekube.runtime.podman.oci_exec import OciExecutor
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import OomWatcher
 from edgekube.runtime.podman.sessions import PodmanSessions
+from edgekube.runtime.registry.lan import Lan
 
 
 class PodmanRuntime:
@@ -62,12 +63,12 @@ class PodmanRuntime:
         self._podman.close()
 
 
-def open_runtime(url: str, *, registries: Path | None = None) -> PodmanRuntime:
+def open_runtime(url: str, *, registries: Path | None = None, lan: Lan | None = None) -> PodmanRuntime:
     """Open `podman:///path/to/podman.sock[?state=/folder&timeout=30&insecure=host:port&downloads=/folder&storage=/folder&oci-runtime=crun]`."""
     parts = urlsplit(url)
     query = parse_qs(parts.query)
     state, downloads, storage = query.get("state"), query.get("downloads"), query.get("storage")
-    return PodmanRuntime(
+    runtime = PodmanRuntime(
         Path(parts.path),
         registries=registries,
         state=Path(state[0]) if state else None,
@@ -77,3 +78,5 @@ def open_runtime(url: str, *, registries: Path | None = None) -> PodmanRuntime:
         storage=Path(storage[0]) if storage else None,
         oci_runtime=tuple(query.get("oci-runtime", ())),
     )
+    runtime.images.lan = lan
+    return runtime

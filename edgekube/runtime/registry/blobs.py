@@ -6,6 +6,7 @@ import logging
 import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 from edgekube.lib.backoff import Backoff
@@ -15,6 +16,8 @@ from edgekube.runtime.registry.client import (
     RegistryRefusal,
     RegistryResponse,
 )
+from edgekube.runtime.registry.layer_exchange import LayerExchange, tickets_of
+from edgekube.runtime.registry.layer_server import BlobTicket
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +66,10 @@ class _PartialBlob:
             self._caching = False
             self.delete()
 
+    def fileno(self) -> int:
+        """Return the file's descriptor."""
+        return self._file.fileno()
+
     def is_valid(self) -> bool:
         """Tell whether the blob is complete and matches its digest."""
         return self._sum.hexdigest() == self._wanted
@@ -85,7 +92,16 @@ class BlobCache:
     and the credentials whose blobs these are.
     """
 
-    def __init__(self, folder: Path, upstreams: Sequence[RegistryClient], *, owner: str) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        upstreams: Sequence[RegistryClient],
+        *,
+        owner: str,
+        exchange: LayerExchange | None = None,
+    ) -> None:
+        self._exchange = exchange
+        self._tickets: dict[str, BlobTicket] = {}
         self._folder, self._upstreams, self._owner = folder, upstreams, owner
         self._asked: set[Path] = set()
         self._last_transfer = time.monotonic()
@@ -93,6 +109,11 @@ class BlobCache:
     def idle_seconds(self) -> float:
         """Return the seconds since the last transferred byte."""
         return time.monotonic() - self._last_transfer
+
+    def add_manifest(self, repository: str, manifest: bytes) -> None:
+        """Share the layers of a manifest with neighbours; the registry must have given it to this pull."""
+        if self._exchange is not None:
+            self._tickets |= tickets_of(repository, manifest)
 
     async def read(self, digest: str) -> AsyncGenerator[bytes]:
         """Yield a blob's content; raises RegistryConnectionError after the last attempt, RegistryRefusal."""
@@ -102,9 +123,17 @@ class BlobCache:
         path = self._folder / f"{self._owner}-{digest.replace(':', '-')}"
         self._asked.add(path)
         file = await asyncio.to_thread(_PartialBlob, path, digest)
-        try:
+        async with AsyncExitStack() as stack:
+            stack.callback(file.close)
+            if self._exchange is not None and (ticket := self._tickets.get(digest)):
+                search = self._exchange.find(ticket, file.fileno(), progress=self._transferred)
+                if shared := await stack.enter_async_context(search):
+                    while piece := await asyncio.to_thread(shared.read, PIECE):
+                        self._transferred()
+                        yield piece
+                    return
             while piece := await asyncio.to_thread(file.read):
-                self._last_transfer = time.monotonic()
+                self._transferred()
                 yield piece
             if not (file.length and file.is_valid()):
                 async for piece in self._rest(digest, file):
@@ -112,8 +141,9 @@ class BlobCache:
             if not file.is_valid():
                 file.delete()
                 raise RegistryRefusal(f"{digest}: the content from the registry does not match the digest")
-        finally:
-            file.close()
+
+    def _transferred(self) -> None:
+        self._last_transfer = time.monotonic()
 
     async def _rest(self, digest: str, file: _PartialBlob) -> AsyncIterator[bytes]:
         backoff: Backoff[str] = Backoff(first=0.5, limit=15.0)
@@ -121,7 +151,7 @@ class BlobCache:
             try:
                 async for piece in self._ask(digest, file.length):
                     await asyncio.to_thread(file.add, piece)
-                    self._last_transfer = time.monotonic()
+                    self._transferred()
                     backoff.forget("")
                     yield piece
             except RegistryConnectionError as error:

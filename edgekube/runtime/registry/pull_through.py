@@ -23,6 +23,7 @@ from edgekube.runtime.registry.client import (
     RegistryRefusal,
     basic_authorization,
 )
+from edgekube.runtime.registry.layer_exchange import LayerExchange
 from edgekube.runtime.registry.reference import ImageReference
 
 REPOSITORY = "edgekube-pull"
@@ -40,10 +41,16 @@ class PullThroughRegistry:
     """Serves one image's manifests and blobs while the context is open; `owner`: see BlobCache."""
 
     def __init__(
-        self, reference: ImageReference, upstreams: Sequence[RegistryClient], folder: Path, *, owner: str
+        self,
+        reference: ImageReference,
+        upstreams: Sequence[RegistryClient],
+        folder: Path,
+        *,
+        owner: str,
+        exchange: LayerExchange | None = None,
     ) -> None:
         self._reference, self._upstreams = reference, upstreams
-        self.blobs = BlobCache(folder, upstreams, owner=owner)
+        self.blobs = BlobCache(folder, upstreams, owner=owner, exchange=exchange)
         self.login = RegistryCredentials("edgekube", secrets.token_hex(16))
         self.connection_error = ""
         """Why the registry could not be reached; "" if it was."""
@@ -142,6 +149,7 @@ class PullThroughRegistry:
                     if request.method == "HEAD":
                         return 200, headers, b""
                     body = await reply.read(MANIFEST_LIMIT)
+                    self.blobs.add_manifest(self._reference.repository, body)
                     return 200, headers | {"content-length": str(len(body))}, body
             except RegistryConnectionError as error:
                 unreachable = error
