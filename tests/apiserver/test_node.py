@@ -6,10 +6,14 @@ import base64
 import pytest
 
 from edgekube.api import node_labels as labels
+from edgekube.api.kinds.core_v1 import NODES
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.quota import MAX_CERTIFICATE_REQUESTS, MAX_MIRROR_PODS
+from edgekube.apiserver.registry.conflict_retry import ConflictRetry
+from edgekube.apiserver.request_info import RequestTarget
 from edgekube.lib import pki
+from edgekube.store.base import RevisionMismatch
 
 GROUPS = ("system:nodes", "system:authenticated")
 ONE, TWO = (User(f"system:node:{name}", GROUPS) for name in ("one", "two"))
@@ -425,3 +429,21 @@ async def test_nor_does_anybody_else_create_by_the_right_to_change(api):
         await api.put(path, body, code=code, user=joe)
         await api.patch(path, body, kind="apply-patch+yaml", code=code, user=joe)
         await api.send("PUT", path, body)
+
+
+async def test_who_writes_without_pause_does_not_outrun_a_deletion():
+    retry, target, revision = ConflictRetry(), RequestTarget(NODES, name="one"), 0
+
+    async def write(steps):
+        nonlocal revision
+        read = revision
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        if revision != read:
+            raise RevisionMismatch("one", revision)
+        revision += 1
+
+    deletion = asyncio.create_task(retry.run(target, lambda: write(3)))
+    while not deletion.done():
+        await retry.run(target, lambda: write(1))
+    await deletion

@@ -139,6 +139,7 @@ KINDS = (
         "spoils its Node and pods, so that they stay",
         "apiserver/test_node.py::test_its_status_is_no_way_around_validation",
         "apiserver/test_node.py::test_it_fills_no_object_with_managed_fields",
+        "apiserver/test_node.py::test_who_writes_without_pause_does_not_outrun_a_deletion",
         "controllers/test_lost_nodes.py::test_a_pod_too_full_for_another_condition_goes_with_its_node",
     ),
     (

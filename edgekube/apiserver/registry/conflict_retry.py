@@ -31,11 +31,13 @@ class ConflictRetry:
 
     async def run(self, target: RequestTarget, attempt: Callable[[], Awaitable[T]]) -> T:
         """Return what `attempt` returns once it raises no RevisionMismatch; raises Conflict after MAX_TRIES."""
-        try:
-            return await attempt()
-        except RevisionMismatch:
-            pass
         name = (target.row.group_resource, target.key)
+        # Nobody overtakes a loser: a board that writes its status without pause would never be deleted.
+        if name not in self._turns:
+            try:
+                return await attempt()
+            except RevisionMismatch:
+                pass
         turn = self._turns.get(name)
         if turn is None:
             turn = self._turns[name] = asyncio.Lock()
