@@ -78,7 +78,8 @@ def test_comes_back(board, restart, note):
         f"after {restart.cause}: ssh {restart.ssh:.0f} s, Ready {restart.ready:.0f} s, answer {restart.answer:.0f} s"
     )
     restarts = board.run("systemctl show --value -p NRestarts edgekube-agent")
-    assert restarts == "0", f"the agent was restarted {restarts} times"
+    journal = board.as_root("journalctl --boot --unit edgekube-agent --output short-monotonic --lines 200")
+    assert restarts == "0", f"the agent was restarted {restarts} times:\n{board.run(journal)}"
 
 
 @pytest.mark.needs("pods", "reboot")
