@@ -79,6 +79,7 @@ sites: $(VENV)/test.stamp
 homelab: $(VENV)/test.stamp
 	tools/install-packages curl openssl
 	$(BIN)/pytest tests/homelab/applications.py
+	$(BIN)/python -m compileall -q edgekube && $(BIN)/pytest --collect-only --quiet tests/homelab/nas.py
 	VM_MEMORY=2048 VM_PACKAGES="nfs-kernel-server samba open-iscsi tgt" tools/vm '$(BIN)/pytest tests/homelab/nas.py'
 
 # The web page in Chromium, Grafana's queries in Prometheus; leaves pictures in build/screens.

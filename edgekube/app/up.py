@@ -28,7 +28,7 @@ from edgekube.client import kubeconfig
 from edgekube.lib.errors import EdgekubeError
 
 Say = Callable[[str], None]
-POLL = 0.1
+POLL, MAX_POLL = 0.1, 5.0
 """Seconds between two looks while waiting."""
 
 
@@ -151,7 +151,7 @@ def wait_ready(options: UpOptions, say: Say, *, supervised: bool = True) -> None
     deadline = time.monotonic() + options.patience
     api: Api | None = None
     said = False
-    while time.monotonic() < deadline:
+    while (began := time.monotonic()) < deadline:
         machine = sandbox.find(options.run_dir, options.name)
         if machine is None and supervised:
             raise UpError(f"the supervisor ended\n{log_tails(options)}")
@@ -171,7 +171,8 @@ def wait_ready(options: UpOptions, say: Say, *, supervised: bool = True) -> None
                     agent_paths(options), machine
                 ):
                     say(f"node {options.node_name} was deleted; it joins again")
-        time.sleep(POLL)
+        # On a slow board, asking all the time would take the processor from what is waited for.
+        time.sleep(min(POLL + 3 * (time.monotonic() - began), MAX_POLL))
     logs = log_tails(options) if supervised else "See why: sudo edgekube status"
     raise UpError(f"not ready after {options.patience:.0f} s\n{logs}")
 

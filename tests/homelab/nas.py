@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from clients.helm_program import find_helm
 from e2e.harness import Cluster, eventually
 from e2e.manifests import STAY, claimed_volume, plugin, volume_user
 from edgekube.app import demo
@@ -13,6 +14,8 @@ from edgekube.app.up import up
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1500)]
 
+# Fetched when the tests are collected outside: the virtual machine has no way out.
+HELM = find_helm()
 NAS, IQN = "192.168.7.1", "iqn.2000-01.com.example:disk"
 SERVERS = f"""
 ip link add lan type dummy; ip address add {NAS}/24 dev lan; ip link set lan up; ip route add default dev lan
@@ -68,9 +71,13 @@ def apply(board, *parts):
     board.kubectl("apply", "--validate=false", "-f", "-", stdin="---" + "---".join(parts), timeout=300)
 
 
-def run(board, name, source, script, **more):
+def run(board, name, source, script):
     """Run a script in a pod with a volume, and return what it prints."""
-    apply(board, volume_user(name, source, command=f"{script}; echo done; {STAY[2]}", **more))
+    apply(board, volume_user(name, source, command=f"{script}; echo done; {STAY[2]}"))
+    return output_of(board, name)
+
+
+def output_of(board, name):
     board.kubectl("wait", "--for=condition=Ready", f"pod/{name}", "--timeout=240s", timeout=300, check=False)
     path = f"/api/v1/namespaces/default/pods/{name}"
     assert board.api.json("GET", path)["status"]["phase"] == "Running", board.kubectl("events") + board.logs()
@@ -87,17 +94,13 @@ def test_the_nas_shows_its_export(servers):
     assert "/tmp/nfs *" in subprocess.check_output(["showmount", "-e", NAS], text=True)
 
 
-def test_nfs_by_claim_and_inline_and_pods_end_while_the_server_is_away(board):
-    export = f"nfs: {{server: {NAS}, path: /tmp/nfs"
-    apply(
-        board,
-        claimed_volume("nfs", export + "}, mountOptions: [nfsvers=3, nolock, noatime]", mode="ReadWriteMany"),
-    )
-    script = "echo film > /data/a; grep /data /proc/mounts"
-    assert "noatime,vers=3" in run(
-        board, "writer", "persistentVolumeClaim: {claimName: nfs}", script, mount="subPath: films"
-    )
-    said = run(board, "reader", export + ", readOnly: true}", "cat /data/films/a; touch /data/b 2>&1")
+def test_nfs_by_a_charts_claim_and_inline_and_pods_end_while_the_server_is_away(board):
+    values = f"--set=image={demo.IMAGE},nfs.server={NAS},nfs.path=/tmp/nfs"
+    done = board.run([HELM, "install", "writer", Path(__file__).with_name("library"), values], timeout=600)
+    assert done.returncode == 0, done.stderr
+    assert "noatime,vers=3" in output_of(board, "writer")
+    export = f"nfs: {{server: {NAS}, path: /tmp/nfs, readOnly: true}}"
+    said = run(board, "reader", export, "cat /data/films/a; touch /data/b 2>&1")
     assert said == "film\ntouch: /data/b: Read-only file system\n"
     subprocess.run(["rpc.nfsd", "0"], check=True)
     delete(board, "writer", "reader")

@@ -1,0 +1,4 @@
+apiVersion: v2
+name: library
+description: A media library that lies on a NAS
+version: 1.0.0
