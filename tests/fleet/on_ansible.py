@@ -33,7 +33,7 @@ THEIR_KUBECONFIG = {
 }
 # What logins, Ansible, apt and dpkg leave whatever they are used for.
 TRACES = re.compile(
-    r"/(home/pi|root)/\.ansible|/run/(sudo|agetty)|/var/lib/(sudo|apt)/|/var/cache/|/var/log/(apt|dpkg|alternatives)|.*-old$"
+    r"/(home/pi|root)/\.ansible|/run/(sudo|agetty)|/var/lib/(sudo|apt)/|/var/cache/|/var/log/(apt|dpkg|alternatives|wtmp)|.*-old$"
     # Of Debian's packages and the journal, until the next boot.
     r"|/run/(adduser|haproxy|mosquitto|podman|issue\.d)$|/run/log/journal/"
     # An idle podman's own: a service that ends by itself, and empty folders.
