@@ -35,18 +35,12 @@ from edgekube.transport.base import (
 )  # fmt: skip
 from edgekube.transport.broker_watch import Address, BrokerWatch
 from edgekube.transport.delivery import MessageDelivery
-from edgekube.transport.mqtt_client import MqttClient
+from edgekube.transport.mqtt_client import MAX_PACKET_BYTES, MqttClient
 from edgekube.transport.options import TransportOptions
 from edgekube.transport.topics import matches
 
 log = logging.getLogger(__name__)
 
-MAX_PACKET_BYTES = 9 << 20
-"""
-More than our broker takes from anybody (`max_packet_size`).
-
-mosquitto 2.0.11 counts a message that it drops for its size as in flight for ever: after a hundred we would hear nothing.
-"""
 MAX_IN_FLIGHT = 100
 MAX_PENDING_PUBLISHES = 1000
 """Publishes that may wait for their acknowledgement; more wait their turn before they are sent."""

@@ -14,10 +14,17 @@ from typing import Any, Self
 
 import aiomqtt
 from paho.mqtt.client import Client as PahoClient
-from paho.mqtt.enums import MQTTErrorCode
+from paho.mqtt.enums import MessageType, MQTTErrorCode
 from paho.mqtt.properties import VariableByteIntegers
 
-_QOS_BITS = 0b110
+MAX_PACKET_BYTES = 9 << 20
+"""
+More than our broker takes from anybody (`max_packet_size`).
+
+mosquitto 2.0.11 counts a message that it drops for its size as in flight for ever: after a hundred we would hear nothing.
+"""
+_MAX_CONTROL_BYTES, _MAX_UNSENT_PACKETS = 4096, 20_000
+_QOS_BITS, _EXACTLY_ONCE = 0b110, 0b100
 READ_SECONDS = 0.02
 """CPU time for which messages are read in one turn."""
 _TCP_CLOSE = b"\x07"
@@ -33,6 +40,18 @@ class _PropertylessClient(PahoClient):
         ):
             result = self._packet_read()
         return self._loop_rc_handle(result) if result > 0 else MQTTErrorCode.MQTT_ERR_SUCCESS
+
+    def _sock_recv(self, bufsize: int) -> bytes:
+        """Read on, unless paho would keep too much: without TLS anybody can be the broker."""
+        command = self._in_packet["command"]
+        is_message = command & 0xF0 == MessageType.PUBLISH
+        if (
+            bufsize > (MAX_PACKET_BYTES if is_message else _MAX_CONTROL_BYTES)
+            or (is_message and command & _EXACTLY_ONCE)
+            or len(self._out_packet) > _MAX_UNSENT_PACKETS
+        ):
+            raise ConnectionAbortedError("the broker sends more than was agreed")
+        return super()._sock_recv(bufsize)
 
     def _handle_publish(self) -> MQTTErrorCode:
         # Topic, packet identifier, properties, payload (MQTT 5.0, section 3.3.2).
@@ -60,7 +79,11 @@ class MqttClient(aiomqtt.Client):
     async def __aenter__(self) -> Self:
         """Connect."""
         self._client.__class__ = _PropertylessClient  # aiomqtt makes it, and takes no other.
-        return await super().__aenter__()
+        try:
+            return await super().__aenter__()
+        except aiomqtt.MqttError:
+            self._close()
+            raise
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, tb: TracebackType | None
@@ -69,8 +92,13 @@ class MqttClient(aiomqtt.Client):
         try:
             await super().__aexit__(exc_type, exc, tb)
         finally:
-            if self._disconnected.done() and not self._disconnected.cancelled():
-                self._disconnected.exception()
+            self._close()
+
+    def _close(self) -> None:
+        # After a missing or malformed answer aiomqtt would go on reading, for as long as the broker likes.
+        self._client._sock_close()  # noqa: SLF001 - paho has no other way
+        if self._disconnected.done() and not self._disconnected.cancelled():
+            self._disconnected.exception()
 
     def _on_socket_register_write(self, client: PahoClient, userdata: Any, sock: socket.socket) -> None:  # noqa: ARG002 - paho's callback
         """

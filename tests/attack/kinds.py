@@ -100,7 +100,12 @@ KINDS = (
         "apiserver/test_audit.py::test_no_body_keeps_a_request_out_of_the_log",
     ),
     (STRANGER, "sends faster than a node reads", "network/test_floods.py"),
-    (STRANGER, "answers in a registry's place", "runtime/test_false_registry.py"),
+    (
+        STRANGER,
+        "answers in a registry's or broker's place",
+        "runtime/test_false_registry.py",
+        "transport/test_false_broker.py",
+    ),
     (
         STRANGER,
         "sends what the server keeps",
