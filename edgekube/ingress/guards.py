@@ -17,26 +17,26 @@ READINGS = (
 """What apps make of a path: servlets drop `;parameters`, Node.js and .NET take a backslash for a slash, in any order."""
 MAX_TWINS = 6
 """HAProxy reads 64 words of a line."""
-TABLES = ("by-address", "by-network", "requests")
+TABLES = ("connections", "requests", "all-requests")
 
 
 def share_rules(connections: int) -> Iterator[str]:
     """
     Yield the frontend's rules that keep the last quarter of `connections` for clients that have few.
 
-    Until then nobody is refused: behind a tunnel or a router all clients have one address.
+    Until then nobody is refused: behind a tunnel or a router all clients have one address. An IPv6 network is one client.
     """
-    crowded, few = connections * 3 // 4, max(2, connections // 100)
-    yield from (
-        "  tcp-request connection track-sc0 src table by-address",
-        "  tcp-request connection track-sc1 src,ipmask(32,64) table by-network if !{ src 0.0.0.0/0 }",
-        f"  tcp-request connection reject if {{ fe_conn gt {crowded} }} {{ sc0_conn_cur gt {few} }}",
-        f"  tcp-request connection reject if {{ fe_conn gt {connections * 17 // 20} }} {{ sc0_conn_cur gt 2 }}",
-        f"  tcp-request connection reject if {{ fe_conn gt {connections * 17 // 20} }} {{ sc1_conn_cur gt {few} }}",
-        # By HTTP/2 each connection has a hundred requests, each with buffers and a connection to the app.
-        "  http-request track-sc2 src table requests",
-        f"  http-request deny deny_status 429 if {{ sc2_conn_cur gt {crowded} }}",
-    )
+    steps = ((connections * 3 // 4, max(2, connections // 100)), (connections * 17 // 20, 2))
+    yield "  tcp-request connection track-sc0 src table connections if { src 0.0.0.0/0 }"
+    yield "  tcp-request connection track-sc0 src,ipmask(32,64) table connections"
+    for total, own in steps:
+        yield f"  tcp-request connection reject if {{ fe_conn gt {total} }} {{ sc0_conn_cur gt {own} }}"
+    # By HTTP/2 each connection has a hundred requests, each with buffers and a connection to the app.
+    yield "  http-request track-sc1 src table requests if { src 0.0.0.0/0 }"
+    yield "  http-request track-sc1 src,ipmask(32,64) table requests"
+    yield "  http-request track-sc2 ipv6(::) table all-requests"
+    for total, own in (*steps, (connections, 0)):
+        yield f"  http-request deny deny_status 429 if {{ sc2_conn_cur gt {total} }} {{ sc1_conn_cur gt {own} }}"
 
 
 def share_tables(connections: int) -> Iterator[str]:

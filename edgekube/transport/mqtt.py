@@ -41,6 +41,8 @@ from edgekube.transport.topics import matches
 
 log = logging.getLogger(__name__)
 
+MAX_PAYLOAD_BYTES = 4 << 20
+"""What our broker passes on (`message_size_limit`)."""
 MAX_IN_FLIGHT = 100
 MAX_PENDING_PUBLISHES = 1000
 """Publishes that may wait for their acknowledgement; more wait their turn before they are sent."""
@@ -116,7 +118,7 @@ class MqttTransport:
         client = self._client
         if client is None:
             raise Disconnected(self._options.client_id)
-        if len(message.payload) > MAX_PACKET_BYTES:
+        if len(message.payload) > MAX_PAYLOAD_BYTES:
             # The broker would close the connection, each time that it is sent again.
             raise Disconnected(f"{message.topic}: {len(message.payload)} bytes are too many for one message")
         if len(self._addresses) > 1 and not self._is_metered:

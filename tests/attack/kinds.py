@@ -92,6 +92,7 @@ KINDS = (
         "apiserver/test_connections.py",
         "app/test_crowded_ports.py",
         "ingress/test_serving.py::test_a_stranger_does_not_take_all_connections",
+        "ingress/test_serving.py::test_a_stranger_does_not_take_all_sockets_by_http2",
     ),
     (
         STRANGER,

@@ -2,12 +2,15 @@
 
 import asyncio
 import shutil
+import socket
 import ssl
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
+from h2.connection import H2Connection
+from h2.events import ResponseReceived
 
 from edgekube.api.types import core_v1
 from edgekube.app.haproxy_process import HaProxy
@@ -312,3 +315,29 @@ async def test_a_stranger_does_not_take_all_connections(proxy):
                     held += [source] * len(await asyncio.wait_for(reader.read(1), 20))
             assert held.count("127.0.1.1") == 75, "a tunnel's clients all have one address"
             assert (await get(proxy, "h"))[0] == "200"
+
+
+async def test_a_stranger_does_not_take_all_sockets_by_http2(proxy):
+    async with server("one") as one, asyncio.timeout(30):
+        with ExitStack() as stack:
+            silent = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=512))
+            backends = {"one": (one,), "slow": (f"127.0.0.1:{silent.getsockname()[1]}",)}
+            await proxy.serve(RoutingTable((site("slow", (1, "/", "slow")),), "one", backends))
+            head = {":method": "GET", ":path": "/", ":scheme": "http", ":authority": "slow"}
+            for number in range(1, 5):
+                reader, writer = await asyncio.open_connection(
+                    "127.0.0.1", proxy.ports[0], local_addr=(f"127.0.1.{number}", 0)
+                )
+                stack.callback(writer.close)
+                client, refused = H2Connection(), 0
+                client.initiate_connection()
+                for stream in range(1, 160, 2):
+                    client.send_headers(stream, list(head.items()), end_stream=True)
+                writer.write(client.data_to_send())
+                while refused < (5 if number == 1 else 74):
+                    data = await reader.read(65536)
+                    assert data
+                    refused += sum(isinstance(event, ResponseReceived) for event in client.receive_data(data))
+            # Refused requests count until their streams are gone.
+            while (await get(proxy, "h"))[0] != "200":
+                await asyncio.sleep(0.01)
