@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from edgekube.api.errors import Forbidden, NotFound, StatusError, Unauthorized
+from edgekube.api.errors import Forbidden, NotFound, StatusError, TooManyRequests, Unauthorized
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.api.resource import Key
 from edgekube.apiserver.authn.user import User
@@ -40,6 +40,7 @@ from edgekube.client.typed import Client
 from edgekube.lib import pki
 from edgekube.lib.metered_server import UNLIMITED, MeteredServer, set_allowance
 from edgekube.lib.metrics import CONTENT_TYPE, exposition
+from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
 from edgekube.node.log import node_logs
 
 log = logging.getLogger(__name__)
@@ -63,6 +64,8 @@ class KubeletApi:
         self._reviews: dict[bytes, tuple[float, Any]] = {}
         self.limits = ConnectionLimits(STRANGERS_CONNECTIONS)
         self._asking = asyncio.Semaphore(2)
+        # Each is a request of this node, and a line of the audit log in its name.
+        self._new_tokens = SourceRateLimit(each=TokenBucket(1 / 15, 20), total=TokenBucket(1 / 10, 100))
 
     async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
         """Answer one request."""
@@ -119,7 +122,9 @@ class KubeletApi:
             }
         scheme, _, token = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() == "bearer" and token and token.isascii():
-            status = await self._review("authentication", "TokenReview", {"token": token})
+            status = await self._review(
+                "authentication", "TokenReview", {"token": token}, source=request.remote
+            )
             if status.get("authenticated"):
                 return {"user" if key == "username" else key: value for key, value in status["user"].items()}
         raise Unauthorized("Unauthorized")
@@ -144,13 +149,15 @@ class KubeletApi:
             f"Forbidden (user={user['user']}, verb=get, resource=nodes, subresource(s)=[{' '.join(wanted)}])"
         )
 
-    async def _review(self, group: str, kind: str, spec: object) -> Any:
+    async def _review(self, group: str, kind: str, spec: object, *, source: str | None = None) -> Any:
         """Return the status of a review; one that said yes is kept, so that strangers push nobody out."""
         body = msgspec.json.encode({"apiVersion": f"{group}.k8s.io/v1", "kind": kind, "spec": spec})
         key = hashlib.sha256(body).digest()
         until, status = self._reviews.get(key, (0.0, None))
         if time.monotonic() < until:
             return status
+        if source and status is None and not self._new_tokens.take(source, time.monotonic()):
+            raise TooManyRequests("too many unknown tokens")
         async with self._asking:
             answer = await self._api.raw("POST", f"/apis/{group}.k8s.io/v1/{kind.lower()}s", body=body)
         status = msgspec.json.decode(answer)["status"]

@@ -10,12 +10,15 @@ import pytest
 from edgekube.api.resource import Key
 from edgekube.app.ha.peer_service import MAX_HANDSHAKES, PeerService
 from edgekube.app.ha.state import peer_tls
+from edgekube.app.kubelet_api import KubeletApi
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
+from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.dashboards.web import laptop
 from edgekube.lib import pki
 from edgekube.lib.aio import abort, drop
+from edgekube.lib.metered_server import MeteredServer
 from edgekube.proxy.health_check_ports import HealthCheckServer, ServiceHealthCheck
 from edgekube.store.peers import PeerConnection
 from ports import free_port
@@ -90,3 +93,16 @@ async def test_the_dashboard_keeps_no_large_heads():
         writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n" + b"X: %b\r\n" % (b"a" * 8000) * 10 + b"\r\n")
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await reader.readexactly(1)
+
+
+async def test_the_kubelets_port_passes_few_guessed_tokens_on(tmp_path):
+    async with HttpsTransport(ClientConfig("http://127.0.0.1:1")) as nobody:
+        http = MeteredServer(KubeletApi(nobody, "pi", summary=tmp_path).serve)
+        server, codes = await asyncio.get_running_loop().create_server(http, "127.0.0.1", 0), []
+        async with serving(server.serve_forever(), server.sockets[0].getsockname()[1]) as connect:
+            for source in [*["127.0.1.1"] * 25, "127.0.0.1"]:
+                reader, writer = await connect(source)
+                writer.write(b"GET /metrics HTTP/1.0\r\nAuthorization: Bearer guessed\r\n\r\n")
+                codes.append(int((await reader.read()).split()[1]))
+    assert 429 in codes
+    assert codes[0] == codes[-1] == 503

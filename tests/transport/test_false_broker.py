@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from edgekube.dashboards.mqtt.publisher import MAX_LEFTOVERS, RetainedPublisher
+from edgekube.dashboards.mqtt.publisher import MAX_SUBJECTS, RetainedPublisher
 from edgekube.dashboards.mqtt.topics import DashboardTopics
 from edgekube.lib.aio import drop
 from edgekube.transport.base import Message
@@ -53,6 +53,6 @@ async def test_it_names_boards_without_end():
     publisher = RetainedPublisher(
         MemoryTransport(MemoryBroker(), client_id="a"), DashboardTopics("c"), caches={"node": ()}
     )
-    for number in range(2 * MAX_LEFTOVERS):
+    for number in range(MAX_SUBJECTS + 1):
         publisher._availability_received(Message(f"edgekube/c/node/{number}/availability", b"x", retain=True))
-    assert len(publisher._sent) == MAX_LEFTOVERS
+    assert len(publisher._sent) == MAX_SUBJECTS

@@ -24,8 +24,8 @@ REPEAT_SECONDS = EXPIRE_SECONDS / 3
 WORKERS, PAUSE_SECONDS = 8, 0.05
 """160 subjects a second at most: a thousand boards are spread over some seconds, also on a slow link."""
 GATHER_SECONDS = RETRY_SECONDS = 1.0
-MAX_LEFTOVERS, MAX_TOPIC_LENGTH = 2000, 512
-"""Of subjects that only the broker knows, and that wait to be removed: it may name any number."""
+MAX_SUBJECTS, MAX_TOPIC_LENGTH = 10_000, 512
+"""Beyond them, subjects that only the broker knows are not removed: it may name any number."""
 EVERYTHING = TopicSubject("", "")
 """The key that has all messages sent again: however often it is asked for, it waits once."""
 
@@ -130,8 +130,7 @@ class RetainedPublisher:
             self._repeat((FLEET,))
         elif message.retain and subject.kind in self._caches and subject not in self._sent:
             # It may have been removed while nobody could say so.
-            room = MAX_LEFTOVERS + sum(map(len, self._caches.values())) - len(self._sent)
-            if room > 0 and len(message.topic) <= MAX_TOPIC_LENGTH:
+            if len(self._sent) < MAX_SUBJECTS and len(message.topic) <= MAX_TOPIC_LENGTH:
                 self._repeat((subject,))
 
     def _status_received(self, message: Message) -> None:
