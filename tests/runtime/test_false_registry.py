@@ -11,6 +11,7 @@ import pytest
 from edgekube.lib import pki
 from edgekube.lib.http1 import ServerConnection
 from edgekube.runtime.base import RegistryCredentials
+from edgekube.runtime.registry.blobs import BlobCache
 from edgekube.runtime.registry.client import RegistryClient, RegistryConnectionError, RegistryRefusal
 from edgekube.runtime.registry.configuration import RegistryEndpoint
 
@@ -68,3 +69,15 @@ async def test_a_host_of_layers_cannot_ask_for_the_password(hosts):
     with pytest.raises(RegistryRefusal):
         await hosts.ask("blobs/sha256:1")
     assert hosts.storage.heard == [None, None]
+
+
+async def test_a_layer_ends_at_the_manifests_size(hosts, tmp_path):
+    hosts.plain.answer, digest = (200, {}, bytes(1000)), "sha256:" + "0" * 64
+    mirror = RegistryClient(
+        RegistryEndpoint(hosts.plain.name, "a", url=f"http://{hosts.plain.name}/v2"), None
+    )
+    blobs = BlobCache(tmp_path / "blobs", [mirror], owner="o")
+    blobs.add_manifest("a", b'{"layers":[{"digest":"%b","size":10}]}' % digest.encode())
+    with pytest.raises(RegistryConnectionError, match="more than the manifest"):
+        await anext(blobs.read(digest))
+    assert not list((tmp_path / "blobs").iterdir())

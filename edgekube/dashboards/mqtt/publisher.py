@@ -128,10 +128,11 @@ class RetainedPublisher:
         if subject == FLEET and message.payload == OFFLINE:
             # The will of an earlier connection, which the broker has only now given up.
             self._repeat((FLEET,))
+        elif len(self._sent) >= MAX_SUBJECTS or len(message.topic) > MAX_TOPIC_LENGTH:
+            return
         elif message.retain and subject.kind in self._caches and subject not in self._sent:
             # It may have been removed while nobody could say so.
-            if len(self._sent) < MAX_SUBJECTS and len(message.topic) <= MAX_TOPIC_LENGTH:
-                self._repeat((subject,))
+            self._repeat((subject,))
 
     def _status_received(self, message: Message) -> None:
         if message.payload == ONLINE:

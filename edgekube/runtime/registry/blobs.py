@@ -6,7 +6,7 @@ import logging
 import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 
 from edgekube.lib.backoff import Backoff
@@ -111,9 +111,8 @@ class BlobCache:
         return time.monotonic() - self._last_transfer
 
     def add_manifest(self, repository: str, manifest: bytes) -> None:
-        """Share the layers of a manifest with neighbours; the registry must have given it to this pull."""
-        if self._exchange is not None:
-            self._tickets |= tickets_of(repository, manifest)
+        """Note the layers of a manifest, to limit and share them; the registry must have given it to this pull."""
+        self._tickets |= tickets_of(repository, manifest)
 
     async def read(self, digest: str) -> AsyncGenerator[bytes]:
         """Yield a blob's content; raises RegistryConnectionError after the last attempt, RegistryRefusal."""
@@ -136,16 +135,25 @@ class BlobCache:
                 self._transferred()
                 yield piece
             if not (file.length and file.is_valid()):
-                async for piece in self._rest(digest, file):
+                async for piece in await stack.enter_async_context(aclosing(self._rest(digest, file))):
+                    self._check_size(digest, file)
                     yield piece
             if not file.is_valid():
                 file.delete()
                 raise RegistryRefusal(f"{digest}: the content from the registry does not match the digest")
 
+    def _check_size(self, digest: str, file: _PartialBlob) -> None:
+        if (ticket := self._tickets.get(digest)) and 0 < ticket.size < file.length:
+            file.delete()
+            # No refusal, after which podman would try by itself.
+            raise RegistryConnectionError(
+                f"{digest}: the registry sends more than the manifest's {ticket.size} bytes"
+            )
+
     def _transferred(self) -> None:
         self._last_transfer = time.monotonic()
 
-    async def _rest(self, digest: str, file: _PartialBlob) -> AsyncIterator[bytes]:
+    async def _rest(self, digest: str, file: _PartialBlob) -> AsyncGenerator[bytes]:
         backoff: Backoff[str] = Backoff(first=0.5, limit=15.0)
         while True:
             try:
