@@ -247,7 +247,7 @@ KINDS = (
         "leaves its NetworkPolicy by a forced deletion",
         "proxy/test_network_policies.py::TestNodePolicies::test_a_pod_that_is_deleted_by_force_stays_isolated_while_it_runs",
     ),
-    (POD, "hides its files and processes", "runtime/test_hiding.py"),
+    (POD, "hides its files, its processes or /proc", "runtime/test_hiding.py"),
     (
         POD,
         "has the node mount the NAS",

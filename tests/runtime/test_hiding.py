@@ -1,11 +1,16 @@
-"""Containers that hide their files or processes from the agent."""
+"""Containers that hide their files or processes from the agent, or /proc from the runtime."""
 
+import os
+import shutil
+import stat
 from pathlib import Path
 
 import pytest
 
+from edgekube.runtime.base import ContainerRuntimeError, ContainerSpec, Mount
 from edgekube.runtime.cgroups import Cgroups
-from edgekube.runtime.image_archive import write_archive
+from edgekube.runtime.docker.translate import create_body
+from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 from runtime.test_podman import node
 
 __all__ = ["node"]
@@ -31,3 +36,23 @@ def test_processes_count_in_cgroups_of_the_containers_own(tmp_path):
     (tmp_path / "c/cgroup.procs").touch()
     (tmp_path / "c/a/b/cgroup.procs").write_text("7\n")
     assert Cgroups(tmp_path).processes("/c") == (7,)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("target", ["/up", "/up/up/up/up/proc"])
+async def test_no_link_leads_a_volume_over_the_root_or_proc(node, tmp_path, target):
+    name, busybox, volume = "localhost/up:1", Path("/bin/busybox"), tmp_path / "volume"
+    write_archive(tmp_path / "up.tar", name, binary=busybox, files={"up": ArchiveEntry(link="/")})
+    await node.runtime.images.load(tmp_path / "up.tar")
+    for folder in ("bin", "dev"):
+        (volume / folder).mkdir(parents=True)
+    shutil.copy(busybox, volume / "bin")
+    os.mknod(volume / "dev/null", stat.S_IFCHR | 0o666, os.makedev(1, 3))
+    with pytest.raises(ContainerRuntimeError):
+        await node.run("busybox", "true", image=name, mounts=(Mount(source=str(volume), target=target),))
+    await node.run("busybox", "true", image=name, mounts=(Mount(source=str(volume), target="/up/data"),))
+
+
+def test_docker_limits_processes_as_podman_does(tmp_path):
+    body = create_body(ContainerSpec(name="a", image="b", log_path=tmp_path), owner="c", seccomp="")
+    assert body["HostConfig"]["PidsLimit"] == 2048

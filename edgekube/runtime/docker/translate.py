@@ -25,6 +25,8 @@ PHASES = {
     "created": ContainerPhase.CREATED, "running": ContainerPhase.RUNNING, "paused": ContainerPhase.PAUSED,
     "exited": ContainerPhase.EXITED, "removing": ContainerPhase.EXITED, "dead": ContainerPhase.EXITED,
 }  # fmt: skip
+PIDS = 2048
+"""Processes of a container, as podman has it; Docker itself sets no limit."""
 LOG_CONFIG = {"Type": "local", "Config": {"max-size": "2m", "max-file": "2", "compress": "false"}}
 """What Docker keeps of a log, for the time in which no agent copies it."""
 
@@ -55,7 +57,7 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> Tree:
         "WorkingDir": spec.working_dir, "User": spec.security.user, "Hostname": "" if spec.netns else spec.hostname,
         "OpenStdin": spec.stdin, "StdinOnce": spec.stdin_once, "Tty": spec.tty, "StopSignal": spec.stop_signal,
         "Healthcheck": {"Test": ["NONE"]},
-        "HostConfig": host | resources(spec.limits) | _security(spec.security, seccomp),
+        "HostConfig": host | resources(spec.limits) | {"PidsLimit": spec.limits.pids or PIDS} | _security(spec.security, seccomp),
     }  # fmt: skip
 
 

@@ -19,12 +19,26 @@ CREATE_SECONDS = 25
 What the runtime may take to create a container. Podman lists none meanwhile, and a pod can hold the runtime up: by a signal
 from a container that shares its processes, or by its file server.
 """
+_COVERED = '$5 == "/" && ($4 != "/" || !/ - (fuse.fuse-)?overlay/) || $5 == "/proc" && !/ - proc /'
+"""
+Lines of mountinfo (proc(5)) by which a volume covers a new container's root or /proc, be it by way of links.
+
+crun would take the pod's files for the kernel's, and leave the real /proc/sys writable (as in CVE-2019-16884, CVE-2019-19921).
+"""
 
 _SCRIPT = """\
 #!/bin/sh
-case " $* " in *" create "*) exec timeout --foreground --verbose --signal KILL {seconds} {program} "$@" ;; esac
-if [ "$1" != start ]; then exec {program} "$@"; fi
 for container; do :; done
+case " $* " in *" create "*)
+    timeout --foreground --verbose --signal KILL {seconds} {program} "$@" || exit
+    read -r pid <{bundles}/"$container"/userdata/pidfile
+    awk '{covered} {{ exit 3 }}' "/proc/$pid/mountinfo" 2>/dev/null
+    if [ $? != 3 ]; then exit 0; fi
+    {program} delete --force "$container"
+    echo "a mountPath must not lead to / or /proc" >&2
+    exit 1 ;;
+esac
+if [ "$1" != start ]; then exec {program} "$@"; fi
 record={bundles}/"$container"/userdata/started
 known=no
 if [ -e "$record" ]; then known=yes; fi
@@ -56,7 +70,7 @@ def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
     """Write the script, in a folder that must allow programs; `run` is podman's folder on a tmpfs."""
     program, bundles = shlex.quote(oci_runtime_program(runtime)), shlex.quote(str(run / BUNDLES))
     script.parent.mkdir(parents=True, exist_ok=True)
-    text = _SCRIPT.format(program=program, bundles=bundles, seconds=CREATE_SECONDS)
+    text = _SCRIPT.format(program=program, bundles=bundles, seconds=CREATE_SECONDS, covered=_COVERED)
     write_changed(script, text.encode(), mode=0o755)
 
 
