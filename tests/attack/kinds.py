@@ -239,6 +239,7 @@ KINDS = (
         POD,
         "keeps the agent parsing",
         "proxy/dns/test_message.py::test_a_query_is_little_work_whatever_it_holds",
+        "proxy/dns/test_zone.py::test_a_question_does_not_multiply_endpoints_by_endpoints_or_ports",
         "node/test_env.py::test_references_that_never_end_are_read_once",
     ),
     (POD, "has podman read its /etc/passwd", "runtime/test_bad_users.py"),

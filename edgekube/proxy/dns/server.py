@@ -9,6 +9,7 @@ import asyncio
 import logging
 import socket
 import struct
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 
@@ -36,8 +37,8 @@ from edgekube.proxy.service_usage import ServiceUsage
 log = logging.getLogger(__name__)
 
 _IP_FREEBIND = 15
-_DRAIN = 64
-"""Datagrams taken at a time, so that a flood does not starve the other loops."""
+_DRAIN, _DRAIN_SECONDS = 64, 0.005
+"""Datagrams taken at a time, and for how long, so that a flood does not starve the other loops."""
 _ANSWERS = 2048
 """Answers kept."""
 _WAITING = 256
@@ -120,6 +121,7 @@ class DnsServer:
         return datagrams, stack.enter_context(_listen(address, self._port, socket.SOCK_STREAM))
 
     def _readable(self, listener: socket.socket) -> None:
+        deadline = time.monotonic() + _DRAIN_SECONDS
         for _number in range(_DRAIN):
             try:
                 data, client = listener.recvfrom(4096)
@@ -136,6 +138,8 @@ class DnsServer:
                 _send(listener, data[:2] + known, client)
             else:
                 self._asked(data, listener, client)
+                if time.monotonic() > deadline:
+                    return
 
     def _asked(self, data: bytes, listener: socket.socket, client: ServerAddress) -> None:
         """Answer a datagram now, or start looking elsewhere."""

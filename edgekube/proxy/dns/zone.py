@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import AddressValueError, IPv4Address, IPv6Address, ip_address
+from itertools import islice
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
@@ -16,6 +17,8 @@ from edgekube.control.on_demand import service_key
 from edgekube.proxy.dns.message import Answer, Name, Record, ResponseCode, Type, pack_name
 from edgekube.proxy.endpoints import is_ready
 
+MAX_SRV = 1500
+"""Records of one name: more fit into no message, and ports times endpoints may be millions."""
 TTL = 5
 """Seconds; what CoreDNS has for cluster names."""
 
@@ -104,7 +107,7 @@ class Zone:
         wanted = [record for record in found if kind in {record.type, Type.ANY}]
         if not wanted:
             return Answer(authority=(self._soa(),))
-        return Answer(answers=wanted, additional=list(self._glue(wanted)))
+        return Answer(answers=wanted, additional=list(self._glue(name, wanted)))
 
     def _find(self, labels: Name, name: Name) -> Records | Alias | None:
         """Return all records of a name, [] if only names below it exist, None if it does not exist."""
@@ -164,6 +167,8 @@ class Zone:
             label = (f"_{port.name}".lower(), _protocol(port))
             if not port.name or (wanted is not None and label != wanted):
                 continue
+            if len(targets) >= MAX_SRV:
+                break
             if _cluster_ips(service):
                 targets[port.port, base] = None
             else:
@@ -172,19 +177,20 @@ class Zone:
         weight = max(1, 100 // len(targets)) if targets else 0
         return [
             Record(name, Type.SRV, TTL, struct.pack(">HHH", 0, weight, number) + pack_name(target))
-            for number, target in targets
+            for number, target in islice(targets, MAX_SRV)
         ]
 
-    def _glue(self, records: Iterable[Record]) -> Iterator[Record]:
-        """Yield the addresses of SRV targets."""
-        seen: set[bytes] = set()
-        for record in records:
-            if record.type == Type.SRV and record.data[6:] not in seen:
-                seen.add(record.data[6:])
-                target = _unpack(record.data[6:])
-                found = self._find(target[: -len(self.domain)], target)
-                if isinstance(found, list):
-                    yield from (item for item in found if item.type in {Type.A, Type.AAAA})
+    def _glue(self, name: Name, records: Iterable[Record]) -> Iterator[Record]:
+        """Yield the addresses of a name's SRV targets, by one look at its Service's endpoints."""
+        targets = dict.fromkeys(_unpack(record.data[6:]) for record in records if record.type == Type.SRV)
+        if not targets or (key := self._named_service(name)) is None:
+            return
+        base = self._service_name(key)
+        addresses = {base: _cluster_ips(self._services[key])}
+        for host, address in () if addresses[base] else self._endpoints(key):
+            addresses.setdefault((host, *base), []).append(address)
+        for target in targets:
+            yield from _addresses(target, dict.fromkeys(addresses.get(target, ())))
 
     def _endpoints(self, key: Key) -> Iterator[tuple[str, str]]:
         """Yield (host label, address) of the ready endpoints."""

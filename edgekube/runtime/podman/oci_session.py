@@ -102,8 +102,8 @@ class OciSession:
             size = struct.pack("4H", height & MAX_SIZE, width & MAX_SIZE, 0, 0)
             with contextlib.suppress(OSError):
                 fcntl.ioctl(self._input, termios.TIOCSWINSZ, size)
-                if self._relayed:
-                    self._transport.send_signal(signal.SIGWINCH)
+                if self._relayed and not self._process.exited.is_set():
+                    os.killpg(self._transport.get_pid(), signal.SIGWINCH)
 
     async def wait(self) -> int:
         """Return the exit code; unread output is dropped."""

@@ -138,3 +138,26 @@ def test_any_answer_from_elsewhere_is_read_or_refused(place, noise, length):
     except MalformedMessage:
         raise AssertionError from None
     assert found is None or all(record.type in {Type.A, Type.AAAA} for record in found)
+
+
+def test_a_question_does_not_multiply_endpoints_by_endpoints_or_ports():
+    class Counted(tuple):
+        __slots__ = ()
+
+        def __iter__(self):
+            looks.append(None)
+            return super().__iter__()
+
+    looks, zone, names = [], Zone("cluster.local", ()), [f"p{number}" for number in range(100)]
+    meta = meta_v1.ObjectMeta(namespace="a", name="db", labels={"kubernetes.io/service-name": "db"})
+    spec = core_v1.ServiceSpec(
+        cluster_ip="None", ports=tuple(core_v1.ServicePort(name=name, port=1) for name in names)
+    )
+    zone.service_changed(None, core_v1.Service(metadata=meta, spec=spec))
+    zone.slice_changed(None, discovery_v1.EndpointSlice(
+        metadata=meta, address_type="IPv4",
+        endpoints=Counted(discovery_v1.Endpoint(addresses=(f"10.0.{n // 250}.{n % 250}",)) for n in range(1000)),
+        ports=tuple(discovery_v1.EndpointPort(name=name, port=n) for n, name in enumerate(names, 1)),
+    ))  # fmt: skip
+    assert len(zone.answer(("db", "a", "svc", "cluster", "local"), Type.SRV).additional) == 1000
+    assert len(looks) < 10
