@@ -160,7 +160,7 @@ class Hub:
         notify = partial(self._notify, message=(MessageKind.TUNNEL_CHANGED, TunnelChanged()))
         tunnels = TunnelDirectory(relay, is_connected=self.is_connected, notify=notify)
         self._requests.register(TUNNEL_REQUEST, tunnels.handle)
-        self._nodes.subscribe(lambda old, new: tunnels.remove(old.metadata.name) if old and not new else None)
+        self._nodes.subscribe(tunnels.node_changed)
 
     def is_connected(self, node: str) -> bool:
         """Tell whether a node has a connection."""

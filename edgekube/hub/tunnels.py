@@ -4,6 +4,7 @@ Introduces nodes of different sites to each other, and admits them to the relay.
 Nothing is stored: nodes ask again when a new hub does not know them.
 """
 
+import asyncio
 import secrets
 import time
 from collections.abc import Callable, Iterable
@@ -11,10 +12,15 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from edgekube.api.boards import board_identity
 from edgekube.api.errors import Forbidden
+from edgekube.api.types import core_v1
 from edgekube.lib.decoding import decode_msgpack
 from edgekube.lib.rate_limit import TokenBucket
 from edgekube.transport.tunnel_messages import MAX_WANTED, TunnelGrant, TunnelRequest
+
+REFUSAL_SECONDS = 15.0
+"""By when all brokers refuse a board that has lost its Node; until then it can ask again."""
 
 
 class TunnelRelay(Protocol):
@@ -72,6 +78,18 @@ class TunnelDirectory:
             self._relay.remove(self._members.pop(node).secret)
             self._tell(partners & self._members.keys(), node)
 
+    def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
+        """Shut a removed board out, also if a finalizer keeps its Node or another board has taken that over."""
+        if old is not None and _board(old) != _board(new):
+            self._expel(old.metadata.name)
+            asyncio.get_running_loop().call_later(REFUSAL_SECONDS, self._expel, old.metadata.name)
+
+    def _expel(self, node: str) -> None:
+        if node in self._members:
+            self.remove(node)
+            # It may be the successor by now.
+            self._notify(node)
+
     def _put(self, node: str, key: bytes, wanted: frozenset[str]) -> None:
         before, known = self._partners(node), self._members.get(node)
         if known is not None and known.key == key:
@@ -93,3 +111,11 @@ class TunnelDirectory:
         for node in nodes:
             if self._is_connected(node) and bucket.take(time.monotonic()):
                 self._notify(node)
+
+
+def _board(node: core_v1.Node | None) -> str | None:
+    return (
+        None
+        if node is None or node.metadata.deletion_timestamp
+        else board_identity(node.metadata.annotations)
+    )

@@ -3,17 +3,20 @@
 import msgspec
 import pytest
 
+from edgekube.api.boards import KEY_ANNOTATION
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.metrics_v1beta1 import NODE_METRICS, POD_METRICS
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.kubelet.resource_metrics import metrics_of
+from edgekube.app.tunnel_relay import RelayProcess
 from edgekube.control.reporter import NodeEvent
 from edgekube.hub.sessions import NodeSessions
 from edgekube.hub.uplink import Uplink
 from edgekube.transport.base import Message
 from edgekube.transport.sequence import SequenceSender
+from edgekube.transport.tunnel_messages import TunnelRequest
 from edgekube.transport.wire import MessageKind, MirrorPod, PodTerminated, Resync
 from hub.conftest import until
 from hub.test_uplink import node_object, node_of
@@ -175,3 +178,19 @@ async def test_small_messages_that_cost_much_use_up_the_nodes_own_budget(kind, b
 async def test_a_report_of_countless_empty_objects_is_not_decoded():
     raw = b'{"spec":{"containers":[' + b"{}," * 100_000 + b"{}]}}"
     assert not heard_of(MessageKind.MIRROR_POD, MirrorPod(raw), ["n1"])
+
+
+@pytest.mark.parametrize("removal", ["replaced", "deleted", "kept by a finalizer"])
+async def test_its_tunnel_ends_with_its_removal(world, removal):
+    relay, key = RelayProcess(0), Key("", "n1")
+    async with world.hub_running() as hub, world.node_running() as thief, world.node_running("n2"):
+        hub.serve_tunnels(relay)
+        await until(lambda: world.settled("n1", "n2"))
+        assert (await thief.tunnel(TunnelRequest(bytes(32), ("n2",)))).secret in relay._keys
+        if removal == "replaced":
+            await world.client.patch(core.NODES, key, {"metadata": {"annotations": {KEY_ANNOTATION: "new"}}})
+        else:
+            await world.client.delete(
+                core.NODES, key, propagation="Background" if removal == "deleted" else "Orphan"
+            )
+        await until(lambda: not relay._keys)
