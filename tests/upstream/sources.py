@@ -7,6 +7,8 @@ from pathlib import Path
 
 GO = Path("/usr/lib/go-1.19/bin")
 TREE = "src/k8s.io/kubernetes"
+FAST_BUILD = ("-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w")
+"""Without optimization and debugging information: the tests mostly wait."""
 BINDATA = {
     "test/e2e/generated/bindata.go": (
         "test/conformance/testdata/...", "test/e2e/testing-manifests/...", "test/e2e_node/testing-manifests/...",
@@ -112,12 +114,12 @@ def _unpack(directory: Path, tree: Path) -> None:
     _run(["tar", "xzf", str(archive), "--strip-components=1", "-C", str(tree)], apt)
 
 
-def _go(directory: Path, *words: str) -> None:
+def _go(directory: Path, verb: str, *words: str) -> None:
     env = {
         "PATH": f"{GO}:/usr/bin:/bin", "HOME": str(directory), "GOPATH": str(directory / "go"), "GO111MODULE": "off",
-        "GOCACHE": str(directory / "cache"), "CGO_ENABLED": "0",
+        "GOCACHE": str(directory / "cache"), "CGO_ENABLED": "0", "GOGC": "400",
     }  # fmt: skip
-    _run([str(GO / "go"), *words], directory / "go" / TREE, env)
+    _run([str(GO / "go"), verb, *FAST_BUILD, *words], directory / "go" / TREE, env)
 
 
 def _run(command: list[str], folder: Path, env: dict[str, str] | None = None) -> None:
