@@ -4,6 +4,10 @@ DRIVER = "edgekube.io"
 """Driver of their ResourceSlices, and domain of their attributes, node labels and extended resources."""
 INVENTORY_ANNOTATION = "edgekube.io/devices"
 """Annotation of a Node, JSON: attributes (`kind` among them) by device name."""
+GONE_DRIVERS_ANNOTATION = "edgekube.io/gone-dra-drivers"
+"""Annotation of a Node: DRA drivers that have left it, with commas between; their ResourceSlices are deleted."""
+CLASS_RESOURCE_PREFIX = "deviceclass.resource.kubernetes.io/"
+"""With the name of a DeviceClass, an extended resource that stands for its devices (KEP-5004)."""
 SHARED_KINDS = ("gpio", "i2c", "spi", "gpu", "sound", "video-codec")
 """One device for all of a board's; pods share it, and the kernel arbitrates lines, addresses and time."""
 EXCLUSIVE_KINDS = ("camera", "serial", "coral", "hailo")

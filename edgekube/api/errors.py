@@ -66,11 +66,10 @@ class StatusError(EdgekubeError):
             "status": "Failure",
             "message": self.message,
             "reason": self.reason,
-            "code": self.code,
         }
         if details:
             status["details"] = details
-        return status
+        return {**status, "code": self.code}
 
 
 class BadRequest(StatusError):

@@ -2,17 +2,22 @@
 
 from typing import Any
 
+from edgekube.api.quantity import parse
+
 
 def qos_class(spec: dict[str, Any]) -> str:
     """Return Guaranteed, Burstable or BestEffort (pkg/apis/core/helper/qos; KEP-753 counts init containers)."""
     guaranteed, any_set = True, False
-    for container in (*spec.get("containers", ()), *spec.get("initContainers", ())):
-        resources = container.get("resources") or {}
+    # Resources of the pod itself decide alone (KEP-2837).
+    own = any(spec.get("resources", {}).values())
+    for holder in (spec,) if own else (*spec.get("containers", ()), *spec.get("initContainers", ())):
+        resources = holder.get("resources") or {}
         requests, limits = resources.get("requests") or {}, resources.get("limits") or {}
         for name in ("cpu", "memory"):
-            asked, limit = requests.get(name), limits.get(name)
-            any_set = any_set or bool(asked or limit)
-            guaranteed = guaranteed and limit is not None and (asked is None or asked == limit)
+            limit = limits.get(name, "0")
+            asked = requests.get(name, limit)
+            any_set = any_set or asked != "0" or limit != "0"
+            guaranteed = guaranteed and limit != "0" and (asked == limit or parse(asked) == parse(limit))
     if not any_set:
         return "BestEffort"
     return "Guaranteed" if guaranteed else "Burstable"

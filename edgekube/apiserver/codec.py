@@ -6,7 +6,6 @@ members are kind, apiVersion and metadata, so that the resource version can be p
 decoding (it is known only after the write).
 """
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any
@@ -38,6 +37,12 @@ class DuplicateFieldBody(Tree):
     duplicates: Sequence[str] = ()
     """One message for each duplicate."""
     yaml: bool = False
+    members: "_Members | None" = None
+    """A JSON body as it was written."""
+
+    def with_unknown(self, paths: Iterable[str]) -> Sequence[str]:
+        """Return the messages of duplicate and of unknown fields, in the order of a JSON body (sigs.k8s.io/json)."""
+        return list(dict.fromkeys(_faults(self.members, "", frozenset(paths))))
 
     def strictly(self) -> Sequence[str]:
         """Return the duplicates as strict decoding words them."""
@@ -58,7 +63,7 @@ def from_json(body: bytes) -> Any:
             return tree
         if said == len(msgspec.json.format(body, indent=-1)):
             return tree
-        return _sent(tree, [f'duplicate field "{path}"' for path in _repeated(body)])
+        return _with_duplicates(tree, body)
     except (msgspec.DecodeError, RecursionError) as error:
         raise BadRequest(f"error decoding: json parse error: {error}") from error
 
@@ -71,40 +76,46 @@ def _sent(tree: Tree, duplicates: Sequence[str], *, yaml: bool = False) -> Tree:
     return sent
 
 
-class _Pairs(dict[str, Any]):
-    """An object with the names that it has more than once."""
+class _Members(tuple[tuple[str, Any], ...]):
+    """Names and values of a JSON object, repeated names included."""
 
-    twice: tuple[str, ...] = ()
+    __slots__ = ()
 
 
-def _repeated(body: bytes) -> list[str]:
-    """Return the paths of duplicate fields."""
+def _with_duplicates(tree: Tree, body: bytes) -> Tree:
     import json  # noqa: PLC0415 - the quick decoder cannot tell
 
-    marked = False
+    repeats = False
 
-    def pairs(found: list[tuple[str, Any]]) -> dict[str, Any]:
-        nonlocal marked
-        node = _Pairs(found)
-        if len(node) < len(found):
-            counts = Counter(name for name, _ in found)
-            node.twice = tuple(name for name, count in counts.items() if count > 1)
-            marked = True
-        return node
+    def pairs(found: list[tuple[str, Any]]) -> _Members:
+        nonlocal repeats
+        repeats = repeats or len(dict(found)) < len(found)
+        return _Members(found)
 
-    tree = json.loads(body, object_pairs_hook=pairs)
-    return list(_twice(tree, "")) if marked else []
+    members = json.loads(body, object_pairs_hook=pairs)
+    if not repeats:
+        return tree
+    sent = DuplicateFieldBody(tree)
+    sent.members = members
+    sent.duplicates = sent.with_unknown(())
+    return sent
 
 
-def _twice(node: Any, path: str) -> Iterator[str]:
-    if isinstance(node, _Pairs):
-        for name in node.twice:
-            yield f"{path}.{name}" if path else name
-        for name, value in node.items():
-            yield from _twice(value, f"{path}.{name}" if path else name)
+def _faults(node: Any, path: str, unknown: frozenset[str]) -> Iterator[str]:
+    if isinstance(node, _Members):
+        seen = set()
+        for name, value in node:
+            here = f"{path}.{name}" if path else name
+            if here in unknown:
+                yield f'unknown field "{here}"'
+                continue
+            if name in seen:
+                yield f'duplicate field "{here}"'
+            seen.add(name)
+            yield from _faults(value, here, unknown)
     elif isinstance(node, list):
         for number, item in enumerate(node):
-            yield from _twice(item, f"{path}[{number}]")
+            yield from _faults(item, f"{path}[{number}]", unknown)
 
 
 def from_yaml(body: bytes) -> Any:
@@ -223,7 +234,10 @@ class Codec:
         found = self.schemas.normalise(name, dict(tree) if isinstance(tree, DuplicateFieldBody) else tree)
         if found.malformed:
             raise BadRequest(_cannot(api_version, kind, found.malformed[0].message))
-        self._report(tree, found.unknown, validation, warnings)
+        if isinstance(tree, DuplicateFieldBody) and tree.members is not None:
+            self._report(_sent(tree, tree.with_unknown(found.unknown)), (), validation, warnings)
+        else:
+            self._report(tree, found.unknown, validation, warnings)
         return found
 
 
@@ -262,3 +276,11 @@ def list_parts(row: AnyResource, items: Sequence[bytes], metadata: Tree) -> Sequ
     parts[0] = b"".join((head[:-1], b',"items":[', parts[0]))
     parts[-1] += b"]}"
     return parts
+
+
+def encode_status(status: Tree) -> bytes:
+    """Return a `Status` as Go's json.Encoder writes it: HTML's signs escaped, and a line feed at the end."""
+    body = msgspec.json.encode(status)
+    for sign in b"<>&":
+        body = body.replace(bytes((sign,)), b"\\u%04x" % sign)
+    return body + b"\n"

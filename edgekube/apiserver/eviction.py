@@ -154,7 +154,8 @@ async def _remove(context: RequestContext, action: WriteRequest, options: Delete
         if options.resource_version and options.resource_version != version:
             raise errors.conflict(target.row, target.name)
         if needs_budget(pod):
-            _condition(pod, DISRUPTION_TARGET, registry.now())
+            seen = {"observedGeneration": pod["metadata"].get("generation", 1)}
+            _condition(pod, DISRUPTION_TARGET | seen, registry.now())
         return pod
 
     outcome = await registry.guaranteed_update(action, condemned, part=STATUS)

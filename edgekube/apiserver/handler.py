@@ -22,7 +22,7 @@ from edgekube.api.warnings import DEPRECATED
 from edgekube.apiserver import reviews
 from edgekube.apiserver.audit.auditor import AuditContext, Auditor
 from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.codec import yaml_of
+from edgekube.apiserver.codec import encode_status, yaml_of
 from edgekube.apiserver.converted_selection import selecting
 from edgekube.apiserver.field_selectors import convert_selector
 from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher
@@ -51,6 +51,7 @@ from edgekube.apiserver.subresources import subresource_of
 from edgekube.apiserver.verbs import VERBS
 from edgekube.apiserver.versions import ServedVersion
 from edgekube.apiserver.watch_stream import Events, close
+from edgekube.lib.duration import parse_duration
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -97,6 +98,8 @@ class ApiHandler:
         try:
             address = parse_path(request.path)
             access = access_of(request, address)
+            if "timeout" in request.query and access.verb != "watch":
+                _check_timeout(request.query["timeout"])
             if self._auditor is not None:
                 record = self._auditor.begin(request, access)
                 request.audit_annotations.update(
@@ -205,6 +208,15 @@ class ApiHandler:
         return await page(request)
 
 
+def _check_timeout(text: str) -> None:
+    """Raise BadRequest unless `?timeout=` is one of Go's durations."""
+    try:
+        parse_duration(text.lstrip("+-")[:64] if text else "0")
+    except ValueError as error:
+        why = f'invalid timeout specified in the request URL - time: invalid duration "{text}"'
+        raise BadRequest(why) from error
+
+
 async def _noted(events: Events, record: AuditContext) -> Events:
     """Yield a watch's events; its end is noted as well."""
     try:
@@ -302,7 +314,7 @@ def _table_of(context: RequestContext) -> Mapping[str, VerbHandler]:
 def failure(error: StatusError) -> Response:
     """Return an error as its `Status`."""
     headers = [("Retry-After", str(error.retry_after))] if error.retry_after else []
-    return Response(code=error.code, body=msgspec.json.encode(error.tree()), headers=headers)
+    return Response(code=error.code, body=encode_status(error.tree()), headers=headers)
 
 
 def _cut(warnings: Iterable[str]) -> Sequence[str]:

@@ -1,7 +1,9 @@
 """List and watch: resource versions, pages and bookmarks (Kubernetes docs, "API Concepts")."""
 
+import asyncio
 import base64
 import random
+import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -29,6 +31,8 @@ EXPIRED_CONTINUE = (
     "Continuing with the provided token results in an inconsistent list - objects that were created, modified, or "
     "deleted between the time the first chunk was returned and now may show up in the list."
 )
+CONTINUE_SECONDS = 300
+"""How long the pages of one list can be had (kube-apiserver's --etcd-compaction-interval)."""
 INCONSISTENT = -1
 """The revision in a token that goes on with whatever there is now."""
 
@@ -38,6 +42,12 @@ class ContinueToken(msgspec.Struct, frozen=True):
 
     rv: int
     after: str
+    issuer: str = ""
+    """The server process that answered the first page: only its clock can tell the token's age."""
+    since: int = 0
+    """Seconds of that clock."""
+    shown: int = 0
+    """The resourceVersion that the pages of an inconsistent list carry."""
 
     def text(self) -> str:
         """Encode the token."""
@@ -78,13 +88,18 @@ class ListWatch:
 
     def __init__(self, caches: WatchCaches) -> None:
         self._caches = caches
+        self._issuer = secrets.token_hex(4)
 
     async def list(self, target: RequestTarget, query: Mapping[str, str]) -> Sequence[bytes]:
         """Return the `…List` as parts of a body."""
-        page = await self._page(_list_options(target, query))
-        metadata: Tree = {"resourceVersion": str(page.revision)}
+        options = _list_options(target, query)
+        page, token = await self._page(options), options.token
+        if token is None or token.rv == INCONSISTENT:
+            shown = 0 if token is None else await self._caches.store.revision()
+            token = ContinueToken(page.revision, "", self._issuer, _now(), shown)
+        metadata: Tree = {"resourceVersion": str(max(page.revision, token.shown))}
         if page.next:
-            metadata["continue"] = ContinueToken(page.revision, page.next).text()
+            metadata["continue"] = msgspec.structs.replace(token, after=page.next).text()
             if page.remaining is not None:
                 metadata["remainingItemCount"] = page.remaining
         return list_parts(target.row, [entry.raw for entry in page.entries], metadata)
@@ -99,7 +114,9 @@ class ListWatch:
         return cache.page(choice.target.namespace, labels=choice.labels, fields=choice.fields).entries
 
     async def _page(self, options: _ListOptions) -> ListPage:
-        target = options.choice.target
+        target, token = options.choice.target, options.token
+        if token and token.issuer == self._issuer and _now() - token.since > CONTINUE_SECONDS:
+            raise _expired(token)
         cache = await self._fresh(target.row, options.version or 0)
         at = max(options.token.rv, 0) if options.token else (options.version or 0) if options.exact else 0
         try:
@@ -110,9 +127,7 @@ class ListWatch:
         except Expired as error:
             if options.token is None:
                 raise Expired(f"The resourceVersion for the provided list is too old: {at}") from error
-            expired = Expired(EXPIRED_CONTINUE)
-            expired.continue_ = ContinueToken(INCONSISTENT, options.token.after).text()
-            raise expired from error
+            raise _expired(options.token) from error
 
     async def _fresh(self, row: AnyResource, version: int) -> WatchCache:
         """Return the cache once it shows all acknowledged writes; raises Timeout for a version in the future."""
@@ -144,6 +159,16 @@ class ListWatch:
         except (Expired, Timeout) as error:
             return error_stream(error)
         return WatchStream(target.row, watcher, terms)
+
+
+def _now() -> int:
+    return int(asyncio.get_running_loop().time())
+
+
+def _expired(token: ContinueToken) -> Expired:
+    error = Expired(EXPIRED_CONTINUE)
+    error.continue_ = ContinueToken(INCONSISTENT, token.after).text()
+    return error
 
 
 def selection_of(target: RequestTarget, query: Mapping[str, str]) -> ObjectSelection:

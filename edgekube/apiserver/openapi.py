@@ -94,13 +94,15 @@ class OpenApiHandler:
         return Response(body=gzip.decompress(body), content_type=kind, headers=headers)
 
     def _build_older(self, others: Sequence[OpenApiDocument], *, protobuf: bool) -> bytes:
-        from edgekube.api.openapi import v2  # noqa: PLC0415 - only for older clients
+        from edgekube.api.openapi import gnostic, v2  # noqa: PLC0415 - only for older clients
 
         tree = v2.document(self._schemas, self._rows(), self._version, schema_of=self._schema_of)
         tree["definitions"] = v2.merge_definitions(
             tree["definitions"], (unpacked(other.definitions) for other in others)
         )
-        return gzip.compress(v2.encode(tree) if protobuf else msgspec.json.encode(tree), COMPRESSION_LEVEL)
+        return gzip.compress(
+            gnostic.encode(tree) if protobuf else msgspec.json.encode(tree), COMPRESSION_LEVEL
+        )
 
     async def _document(self, request: Request, row: AnyResource) -> Response:
         path = openapi.group_path(row.group, row.version)

@@ -12,7 +12,7 @@ from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.authn.authenticator import AuthenticatorChain
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokens
 from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
-from edgekube.apiserver.codec import Codec, check_kind, decode
+from edgekube.apiserver.codec import Codec, check_kind, decode, encode_status
 from edgekube.apiserver.list_watch import ListWatch
 from edgekube.apiserver.negotiation import MediaType
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
@@ -91,6 +91,7 @@ class RequestContext(msgspec.Struct):
             version=self.view.row.api_version
             if self.view and self.target.subresource in WHOLE_OBJECT_SUBRESOURCES
             else "",
+            view=self.view if self.view and self.view.row.custom else None,
             warns=not self.request.ignores_warnings,
             warnings=self.warnings,
             audit_annotations=self.request.audit_annotations,
@@ -147,4 +148,4 @@ def success(context: RequestContext, *, code: int = 200, uid: str = "") -> Respo
         status["details"] = {name: value for name, value in details.items() if value}
     else:
         status["code"] = code
-    return Response(code=code, body=msgspec.json.encode(status))
+    return Response(code=code, body=encode_status(status))

@@ -21,12 +21,14 @@ from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, Protected
 from edgekube.apiserver.admission.limit_ranger import LimitRanger
 from edgekube.apiserver.admission.metrics import AdmissionMetrics
 from edgekube.apiserver.admission.nodes import TaintNodesByCondition
+from edgekube.apiserver.admission.pod_node import PodResize, PodTopologyLabels
 from edgekube.apiserver.admission.pods import DefaultTolerationSeconds, ServiceAccount
 from edgekube.apiserver.admission.podsecurity.plugin import PodSecurity
 from edgekube.apiserver.admission.policy.mutating import MutatingAdmissionPolicies
 from edgekube.apiserver.admission.policy.validating import ValidatingAdmissionPolicies
 from edgekube.apiserver.admission.priority_class import OneDefaultPriority, Priority
 from edgekube.apiserver.admission.quota.plugin import ResourceQuota
+from edgekube.apiserver.admission.resource_claims import ResourceClaimAccess
 from edgekube.apiserver.admission.runtime_class import RuntimeClass
 from edgekube.apiserver.admission.service_addresses import (
     ServiceAddressAllocation,
@@ -306,12 +308,15 @@ class ApiServer:
             DefaultTolerationSeconds(),
             TaintNodesByCondition(),
             RuntimeClass(self._storage),
+            PodTopologyLabels(self._storage),
+            PodResize(self._storage),
             Priority(self._storage),
             OneDefaultPriority(self._storage),
             StorageProtection(),
             DefaultStorageClass(self._storage),
             DefaultIngressClass(self._storage),
             ClaimResize(self._storage),
+            ResourceClaimAccess(self._storage, authorization),
             LimitRanger(self._storage),
             PodSecurity(self._storage),
             ServiceAddressAnnouncer(),

@@ -7,6 +7,7 @@ import msgspec
 from edgekube.api.errors import BadRequest, Cause, Conflict, NotFound
 from edgekube.api.resource import Key
 from edgekube.apiserver import eviction, scale, verbs
+from edgekube.apiserver.admission.pod_node import topology_labels
 from edgekube.apiserver.authn.service_accounts import BOUND_OBJECTS
 from edgekube.apiserver.node.token_requests import DEFAULT_TOKEN_SECONDS, check_token
 from edgekube.apiserver.registry import errors
@@ -44,6 +45,8 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Tree
     if not node:
         raise BadRequest("binding: target.name is required")
     meta = binding.get("metadata") or {}
+    topology = await topology_labels(context.services.registry.storage, node)
+    meta = {**meta, "labels": {**meta.get("labels", {}), **topology}}
 
     def bound(pod: Tree) -> None:
         name, spec = target.name, pod["spec"]
@@ -62,9 +65,13 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Tree
             if meta.get(field):
                 pod["metadata"].setdefault(field, {}).update(meta[field])
         status = pod.setdefault("status", {})
+        status.pop("nominatedNodeName", None)
         others = [c for c in status.get("conditions") or () if c["type"] != "PodScheduled"]
         condition = {"type": "PodScheduled", "status": "True", "lastTransitionTime": timestamp(utcnow())}
-        status["conditions"] = [*others, condition]
+        status["conditions"] = [
+            *others,
+            {**condition, "observedGeneration": pod["metadata"].get("generation", 1)},
+        ]
 
     action = context.action()
     action.target = target

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.conversion import convert
-from edgekube.api.errors import InternalError
+from edgekube.api.errors import Cause, InternalError
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import ALTERNATE_VERSIONS
 from edgekube.apiserver.request import Tree
@@ -30,12 +30,21 @@ class ServedVersion:
     convert: Convert
 
     async def stored(self, tree: Tree) -> Tree:
-        """Convert an object to the storage version."""
+        """Convert an object to the storage version; a custom resource gets this version's defaults first."""
+        if self.row.custom is not None:
+            self.row.custom.fill(tree)
         return (await self.convert([tree], self.storage.api_version))[0]
 
     async def shown(self, tree: Tree) -> Tree:
         """Convert a stored object to this version."""
         return (await self.convert([tree], self.row.api_version))[0]
+
+    async def validate(self, rules: Callable[..., Sequence[Cause]], new: Tree, *old: Tree) -> Sequence[Cause]:
+        """Check a custom resource by this version's schema; only then `new` loses what the stored version lacks."""
+        assert self.storage.custom is not None
+        causes = rules(self.row, *await self.convert([new, *old], self.row.api_version))
+        self.storage.custom.prune(new)
+        return causes
 
     async def body(self, body: bytes) -> bytes:
         """Convert a response body: an object, or a list; others are unchanged."""

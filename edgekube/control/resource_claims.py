@@ -18,8 +18,11 @@ class ClaimedDevices(msgspec.Struct, frozen=True, kw_only=True):
 
     metadata: meta_v1.ObjectMeta
     devices: tuple[tuple[str, str], ...] = ()
-    """Names of request and device."""
+    """Names of request and device; `driver/pool/device` unless it is a board's own."""
     node: str = ""
+    """Of the boards' own devices."""
+    admin_access: tuple[str, ...] = ()
+    """Devices that others may have at the same time."""
     reserved_for: tuple[str, ...] = ()
     """UIDs of pods."""
 
@@ -30,11 +33,28 @@ def pod_resource_claims(pod: core_v1.Pod) -> dict[str, Key]:
     for container in (*pod.spec.init_containers, *pod.spec.containers):
         if container.resources and not KIND_OF_RESOURCE.keys().isdisjoint(container.resources.limits):
             names[EXTENDED] = ""
-    meta = pod.metadata
+    if pod.status.extended_resource_claim_status is not None:
+        names[EXTENDED] = ""
     return {
-        entry: Key(meta.namespace, name or f"{meta.name[:128].rstrip('.')}-{entry}-{meta.uid[-8:]}")
+        entry: Key(pod.metadata.namespace, name) if name else generated_claim(pod, entry)
         for entry, name in names.items()
     }
+
+
+def generated_claim(pod: core_v1.Pod, entry: str) -> Key:
+    """Return the key of a claim that is made for a pod; never what its status says, which its node may write."""
+    meta = pod.metadata
+    return Key(meta.namespace, f"{meta.name[:128].rstrip('.')}-{entry}-{meta.uid[-8:]}")
+
+
+def driver_resources(pod: core_v1.Pod) -> list[core_v1.ContainerExtendedResourceRequest]:
+    """Return those of a pod's limits that DRA drivers fulfil, and that no node counts."""
+    status = pod.status.extended_resource_claim_status
+    return (
+        [one for one in status.request_mappings if one.resource_name not in KIND_OF_RESOURCE]
+        if status
+        else []
+    )
 
 
 def are_claims_generated(pod: core_v1.Pod) -> bool:

@@ -24,7 +24,7 @@ from edgekube.controllers.context import ControllerContext, ControllerOptions, R
 from edgekube.controllers.cronjob import controller as cronjob
 from edgekube.controllers.daemonset import controller as daemonset
 from edgekube.controllers.deployment import controller as deployment
-from edgekube.controllers.devices import claims, pod_claims, slices
+from edgekube.controllers.devices import claims, device_taint_eviction, gone_drivers, pod_claims, slices
 from edgekube.controllers.disruption import controller as disruption
 from edgekube.controllers.endpoints import controller as endpoints
 from edgekube.controllers.endpoints import mirroring
@@ -87,6 +87,8 @@ CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     certificates.build,
     boards.build,
     slices.build,
+    gone_drivers.build,
+    device_taint_eviction.build,
     pod_claims.build,
     claims.build,
     # Last: it reads the caches that the others made.

@@ -11,7 +11,7 @@ from edgekube.api.errors import Conflict, Invalid, NotFound, RequestEntityTooLar
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.control.clock import format_time
+from edgekube.control.disruption_target import disruption_status
 from edgekube.control.reconcile import Controller
 from edgekube.control.taints import OUT_OF_SERVICE
 from edgekube.control.writer import ObjectWriter
@@ -126,14 +126,8 @@ class PodGcReconciler:
 
     async def _fail_and_delete(self, pod: core_v1.Pod, now: float, why: str) -> None:
         if pod.status.phase not in TERMINATED_PHASES:
-            condition = {
-                "type": "DisruptionTarget", "status": "True", "reason": "DeletionByPodGC",
-                "message": f"PodGC: {why}", "lastTransitionTime": format_time(now),
-            }  # fmt: skip
-            patch = {
-                "metadata": {"uid": pod.metadata.uid},
-                "status": {"phase": "Failed", "conditions": [condition]},
-            }
+            status = disruption_status(pod, "DeletionByPodGC", message=f"PodGC: {why}", now=now)
+            patch = {"metadata": {"uid": pod.metadata.uid}, "status": {**status, "phase": "Failed"}}
             try:
                 pod = await self._writer.patch(
                     key_of(pod), patch, kind="application/strategic-merge-patch+json", subresource="status"

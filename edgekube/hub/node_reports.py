@@ -199,7 +199,7 @@ def _reported_status(node: core_v1.Node, report: core_v1.Node) -> dict[str, Any]
 
 def node_status_patch(current: Mapping[str, Any], report: Mapping[str, Any], now: str) -> dict[str, Any]:
     """Return the merge patch of a status; others' conditions and fields stay."""
-    wanted = {"volumesInUse": None, **report, **_resource_amounts(current, report)}
+    wanted = {"volumesInUse": None, "declaredFeatures": None, **report, **_resource_amounts(current, report)}
     known = {c["type"]: c for c in current.get("conditions", ())}
     mine = [_with_transition_time(c, known.get(c["type"]), now) for c in report.get("conditions", ())]
     types = {c["type"] for c in mine}

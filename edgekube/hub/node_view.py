@@ -13,9 +13,10 @@ from typing import Any
 import msgspec
 
 from edgekube.api.cut_off import CUT_OFF
-from edgekube.api.devices import INVENTORY_ANNOTATION
+from edgekube.api.devices import DRIVER, INVENTORY_ANNOTATION
 from edgekube.api.resource import Object
 from edgekube.api.types import core_v1, meta_v1, networking_v1, resource_v1
+from edgekube.control.device_taints import device_id, results_of
 from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
 from edgekube.control.taints import TO_BE_DELETED
 from edgekube.hub.object_refs import CLAIMS, NAMESPACES, PODS, POLICIES, VOLUMES, ObjectRef
@@ -26,6 +27,7 @@ replace = msgspec.structs.replace
 NODES = "v1/nodes"
 KUBELET_CONDITIONS = frozenset({
     "Initialized", "Ready", "ContainersReady", "PodReadyToStartContainers", "PodResizePending", "PodResizeInProgress",
+    "AllContainersRestarting",
 })  # fmt: skip
 """Pod conditions that the node reports itself."""
 FINAL_PHASES = frozenset({"Succeeded", "Failed"})
@@ -97,14 +99,17 @@ def _namespace(space: core_v1.Namespace) -> core_v1.Namespace:
 
 def _resource_claim(claim: resource_v1.ResourceClaim) -> ClaimedDevices:
     """Return which devices of which node are whose."""
-    meta, allocation = claim.metadata, claim.status.allocation
-    results = allocation.devices.results if allocation and allocation.devices else ()
+    meta, results = claim.metadata, results_of(claim)
+    own = [each for each in results if each.driver == DRIVER]
     return ClaimedDevices(
         metadata=meta_v1.ObjectMeta(
             name=meta.name, namespace=meta.namespace, uid=meta.uid, resource_version=meta.resource_version
         ),
-        devices=tuple((each.request, each.device) for each in results),
-        node=results[0].pool if results else "",
+        devices=tuple(
+            (each.request, each.device if each in own else "/".join(device_id(each))) for each in results
+        ),
+        node=own[0].pool if own else "",
+        admin_access=tuple(each.device for each in own if each.admin_access),
         reserved_for=tuple(each.uid for each in claim.status.reserved_for),
     )
 

@@ -129,6 +129,9 @@ def status_patch(current: Mapping[str, Any], report: Mapping[str, Any]) -> dict[
         conditions.append(
             {"type": "PodScheduled", "status": "True", "lastTransitionTime": report["startTime"]}
         )
+    if generation := report.get("observedGeneration"):
+        seen = {"observedGeneration": generation}
+        conditions = [one | seen if one["type"] == "PodScheduled" else one for one in conditions]
     if conditions:
         wanted["conditions"] = conditions
     if _same_conditions(conditions, current.get("conditions", ())):

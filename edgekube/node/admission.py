@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api import quantity
+from edgekube.api.devices import CLASS_RESOURCE_PREFIX
 from edgekube.api.pod_resources import of_pod
 from edgekube.api.types import core_v1
 from edgekube.control.node_affinity import matches_node
@@ -109,7 +110,7 @@ def unit_of(resource: str) -> int:
 
 def _extended(name: str) -> bool:
     domain, slash, _ = name.partition("/")
-    return bool(slash) and not domain.endswith("kubernetes.io")
+    return name.startswith(CLASS_RESOURCE_PREFIX) or (bool(slash) and not domain.endswith("kubernetes.io"))
 
 
 def _order(name: str) -> tuple[int, str]:

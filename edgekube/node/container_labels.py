@@ -10,6 +10,8 @@ POD_NAME = "edgekube.io/pod-name"
 POD_NAMESPACE = "edgekube.io/pod-namespace"
 CONTAINER_NAME = "edgekube.io/container-name"
 ATTEMPT = "edgekube.io/attempt"
+POD_RESTARTS = "edgekube.io/pod-restarts"
+"""How often a rule RestartAllContainers had made the pod begin anew when the container was made."""
 BOOT_ID = "edgekube.io/boot-id"
 IMAGE = "edgekube.io/image"
 IMAGE_ID = "edgekube.io/image-id"
@@ -31,6 +33,7 @@ def container_labels(
         CONTAINER_NAME: container.name,
         ATTEMPT: str(attempt),
         BOOT_ID: boot_id,
+        POD_RESTARTS: "0",
         IMAGE: container.image,
         LOG_PATH: log_path,
     }
@@ -52,4 +55,10 @@ def runtime_name(pod: core_v1.Pod, container: str, *, attempt: int) -> str:
 def attempt_of(labels: Mapping[str, str]) -> int:
     """Return which attempt a container is, 0 the first."""
     text = labels.get(ATTEMPT, "0")
+    return int(text) if text.isdecimal() else 0
+
+
+def pod_restarts_of(labels: Mapping[str, str]) -> int:
+    """Return after how many restarts of the whole pod a container was made."""
+    text = labels.get(POD_RESTARTS, "0")
     return int(text) if text.isdecimal() else 0

@@ -6,6 +6,7 @@ What a pod was given is in a file among its volumes: it outlives the agent and a
 
 import asyncio
 import logging
+import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -52,6 +53,13 @@ class DeviceOffer:
     healthy: tuple[str, ...]
     unhealthy: tuple[str, ...] = ()
     allocate: Callable[[Sequence[str]], Awaitable[DeviceAllocation]]
+
+
+def cdi_device(name: str) -> Device:
+    """Return the device of a CDI name, `vendor.com/class=name`, which the runtime looks up; raises DeviceError."""
+    if not re.fullmatch(r"\w[-\w.]*/[-\w.]+=[-\w.:]+", name):
+        raise DeviceError(f"{name[:100]!r} is no name of a CDI device")
+    return Device(source=name, target=name, is_cdi=True)
 
 
 def choose_devices(
@@ -106,7 +114,7 @@ class DeviceManager:
     ) -> DeviceAllocation:
         """Return the devices that a container's claims and limits ask for, if possible those it had. Raises DeviceError, OSError."""
         limits = container.resources.limits if container.resources else {}
-        parts = [await self._claimed(claims.claimed)] if claims.claimed else []
+        parts = [await self._claimed(claims)] if claims.claimed else []
         for resource in sorted(self._resources.union(KIND_OF_RESOURCE).intersection(limits)):
             if count := quantity.value(limits[resource]):
                 async with self._lock:
@@ -121,15 +129,15 @@ class DeviceManager:
             groups=tuple(group for part in parts for group in part.groups),
         )
 
-    async def _claimed(self, names: Mapping[str, str]) -> DeviceAllocation:
+    async def _claimed(self, claims: ContainerClaims) -> DeviceAllocation:
         if self.prepare_claimed is None:
             raise DeviceError("this node has no devices for resource claims")
         async with self._lock:
             # A pod that came past the scheduler may have taken one by its limits.
             taken = await asyncio.to_thread(self._all_assigned)
-        if used := taken.intersection(names.values()):
+        if used := taken.intersection(claims.claimed.values()) - claims.admin_access:
             raise DeviceError(f"device {min(used)} is in use by another container; waiting for it")
-        return self.prepare_claimed(names)
+        return self.prepare_claimed(claims.claimed)
 
     def _all_assigned(self) -> set[str]:
         found = (_read(PodFolder(folder).volume(ASSIGNED)) for folder in self._pods.iterdir())

@@ -60,7 +60,7 @@ class OrphanCleaner:
         ]
         if strays:
             await asyncio.gather(*(self._end(info) for info in strays))
-        network = self._context.network
+        network, dra = self._context.network, self._context.plugins.dra
         if network is not None:
             for attachment in await network.list():
                 if not self._known(attachment.uid):
@@ -74,6 +74,7 @@ class OrphanCleaner:
             self._backoff.forget("cgroups")
         else:
             asyncio.get_running_loop().call_later(self._backoff.next("cgroups"), self.look)
+        await asyncio.gather(*(dra.unprepare(uid) for uid in dra.pods() if not self._known(uid)))
 
     async def _remove_folders(self) -> None:
         for folder in await asyncio.to_thread(self._folders):

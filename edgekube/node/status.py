@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
+from edgekube.api.node_features import DECLARED_FEATURES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.board.base import Board, BoardFacts, BoardStats
@@ -287,6 +288,8 @@ class NodeStatusLoop:
             conditions=conditions(verdicts, self._before(), now),
             node_info=node_info(host.facts, self._runtime, config),
             images=self._images,
+            declared_features=DECLARED_FEATURES,
+            features=core_v1.NodeFeatures(supplemental_groups_policy=True),
             volumes_in_use=host.volumes.in_use(),
         )
         meta = meta_v1.ObjectMeta(

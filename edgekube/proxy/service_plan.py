@@ -16,7 +16,8 @@ BALANCE = "edgekube.io/balance"
 """Annotation of a Service: "random" selects backends randomly instead of round-robin."""
 DNS_LISTEN_PORT = 10053
 """Where the node's DNS server listens. A socket at port 53 of any address would keep Pi-hole from binding 0.0.0.0:53."""
-_OTHER_PROXY = "service.kubernetes.io/service-proxy-name"
+_NOT_PROXIED = frozenset({"service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"})
+"""Labels of Services that kube-proxy does not watch."""
 _AFFINITY_SECONDS = 10800
 """The API's default of sessionAffinityConfig.clientIP.timeoutSeconds."""
 
@@ -46,7 +47,7 @@ def plan_service(
     Each family it has a cluster IP of has rules of its own: the endpoints are others.
     """
     spec = service.spec
-    if spec.type == "ExternalName" or _OTHER_PROXY in service.metadata.labels:
+    if spec.type == "ExternalName" or not _NOT_PROXIED.isdisjoint(service.metadata.labels):
         return {}
     rules: dict[Frontend, ForwardingRule] = {}
     for family in FAMILIES:

@@ -79,6 +79,8 @@ class Device:
     source: str
     target: str
     permissions: str = "rwm"
+    is_cdi: bool = False
+    """`source` names a device in the files of /etc/cdi and /var/run/cdi (Container Device Interface)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,6 +158,15 @@ class ContainerPhase(Enum):
     UNKNOWN = "unknown"
 
 
+@dataclass(frozen=True, slots=True)
+class ProcessUser:
+    """User, group and supplementary groups of a process."""
+
+    uid: int
+    gid: int
+    groups: tuple[int, ...] = ()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ContainerInfo:
     """A container's status. Times are seconds since the epoch, 0 when not yet."""
@@ -175,6 +186,8 @@ class ContainerInfo:
     error: str = ""
     runtime: str = "podman"
     """The scheme of its containerID in a pod's status."""
+    user: ProcessUser | None = None
+    """Who its first process was started as; None before that, or when the runtime does not tell."""
 
 
 @dataclass(frozen=True, slots=True)

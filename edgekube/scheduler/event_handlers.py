@@ -12,6 +12,7 @@ from edgekube.api.node_conditions import lacks_memory_cgroup
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control.informer import Informers
+from edgekube.control.resource_claims import driver_resources
 from edgekube.scheduler.cache import TERMINATED_PHASES, SchedulerCache
 from edgekube.scheduler.node_info import pod_info
 from edgekube.scheduler.plugins import ClusterEvent
@@ -39,6 +40,7 @@ class EventHandlers:
             (informers.of(core.PERSISTENT_VOLUMES), self._volume),
             (informers.of(storage.STORAGE_CLASSES), self._class),
             (informers.of(resource.DEVICE_CLASSES), partial(self._devices, cache.devices.class_changed)),
+            (informers.of(resource.DEVICE_TAINT_RULES), partial(self._devices, cache.devices.rule_changed)),
             (informers.of(resource.RESOURCE_SLICES), partial(self._devices, cache.devices.slice_changed)),
             (informers.of(resource.RESOURCE_CLAIMS), partial(self._devices, cache.devices.claim_changed)),
             (informers.of(core.PODS), self._pod),
@@ -71,7 +73,8 @@ class EventHandlers:
         if (old.spec.taints, old.spec.unschedulable) != (new.spec.taints, new.spec.unschedulable):
             self._queue.on_cluster_event(ClusterEvent.NODE_TAINTS)
         mended = lacks_memory_cgroup(old) and not lacks_memory_cgroup(new)
-        if mended or old.status.allocatable != new.status.allocatable:
+        upgraded = old.status.declared_features != new.status.declared_features
+        if mended or upgraded or old.status.allocatable != new.status.allocatable:
             self._queue.on_cluster_event(ClusterEvent.NODE_RESOURCES)
 
     def _claim(
@@ -119,6 +122,8 @@ class EventHandlers:
             self._placed(old, new)
         elif self._ours(new):
             self._queue.set(new)
+            if old is not None and driver_resources(old) != driver_resources(new):
+                self._queue.on_cluster_event(ClusterEvent.NODE_RESOURCES)
             self._nominated(old, new)
         else:
             self._queue.drop(new.metadata.uid)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from edgekube.api.node_conditions import has_memory_limit, lacks_memory_cgroup
+from edgekube.api.node_features import RESTART_ALL_CONTAINERS, restarts_all_containers
 from edgekube.api.types import core_v1
 from edgekube.control.node_affinity import has_required_nodes, matches_node
 from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, UNSCHEDULABLE, find_untolerated_taint, tolerates
@@ -71,6 +72,14 @@ def node_affinity(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
         return None
     why = ("node(s) didn't match Pod's node affinity/selector",)
     return lambda node: FITS if matches_node(pod.pod.spec, node.name, node.labels) else why
+
+
+def declared_features(pod: PodInfo, _: Snapshot) -> NodeFilter | None:
+    """Reject nodes whose agent is too old for the pod."""
+    if not restarts_all_containers(pod.pod.spec):
+        return None
+    why = ("node(s) didn't match Pod's required features",)
+    return lambda node: FITS if RESTART_ALL_CONTAINERS in node.node.status.declared_features else why
 
 
 def memory_cgroup(pod: PodInfo, _: Snapshot) -> NodeFilter | None:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from edgekube.api.quantity import milli, value
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, storage_v1
+from edgekube.control.resource_claims import driver_resources
 from edgekube.scheduler.devices.state import DeviceState
 from edgekube.scheduler.pod_resize import effective_spec
 
@@ -66,6 +67,8 @@ def pod_info(pod: core_v1.Pod) -> PodInfo:
     """Return the PodInfo of a pod."""
     spec = pod.spec
     requests = pod_requests(effective_spec(pod))
+    for mapping in driver_resources(pod):
+        requests.pop(mapping.resource_name, None)
     affinity = spec.affinity.pod_anti_affinity if spec.affinity else None
     return PodInfo(
         pod=pod,
@@ -83,7 +86,13 @@ def updated_pod_info(info: PodInfo, pod: core_v1.Pod) -> PodInfo:
     """Return the PodInfo of a newer version of a pod; recomputes only what changed."""
     old = info.pod
     resized = (pod.metadata.generation or 1) > 1 and pod.status.container_statuses
-    if resized or old.spec != pod.spec or old.metadata.owner_references != pod.metadata.owner_references:
+    claimed = driver_resources(old) != driver_resources(pod)
+    if (
+        resized
+        or claimed
+        or old.spec != pod.spec
+        or old.metadata.owner_references != pod.metadata.owner_references
+    ):
         return pod_info(pod)
     return info.of(pod)
 

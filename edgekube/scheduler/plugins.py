@@ -11,7 +11,7 @@ from enum import Enum
 from importlib.metadata import entry_points
 
 from edgekube.scheduler import filters, inter_pod_affinity, pod_topology_spread, scores, volume_filters
-from edgekube.scheduler.devices.claim_filter import dynamic_resources
+from edgekube.scheduler.devices.claim_filter import dynamic_resources, first_available
 from edgekube.scheduler.filters import PreFilter
 from edgekube.scheduler.scores import PreScore
 
@@ -87,6 +87,7 @@ FILTERS: tuple[FilterPlugin, ...] = (
     FilterPlugin("TaintToleration", filters.taint_toleration, _ADDED | {ClusterEvent.NODE_TAINTS}, cacheable=True),
     FilterPlugin("NodeAffinity", filters.node_affinity, _ADDED | {ClusterEvent.NODE_LABELS}, cacheable=True),
     FilterPlugin("MemoryCgroup", filters.memory_cgroup, _ADDED | {ClusterEvent.NODE_RESOURCES}, cacheable=True),
+    FilterPlugin("NodeDeclaredFeatures", filters.declared_features, _ADDED | {ClusterEvent.NODE_RESOURCES}),
     FilterPlugin("NodePorts", filters.node_ports, _ADDED | {ClusterEvent.POD_GONE}, unresolvable=False, cacheable=True),
     FilterPlugin(
         "NodeResourcesFit", filters.resources_fit, _ADDED | {ClusterEvent.POD_GONE, ClusterEvent.NODE_RESOURCES}, unresolvable=False,
@@ -107,6 +108,7 @@ SCORES: tuple[ScorePlugin, ...] = (
     ScorePlugin("NodeAffinity", scores.node_affinity, 2, ScoreNormalization.HIGH, cacheable=True),
     ScorePlugin("InterPodAffinity", inter_pod_affinity.inter_pod_affinity_score, 2, ScoreNormalization.HIGH),
     ScorePlugin("PodTopologySpread", pod_topology_spread.spread_score, 2, ScoreNormalization.LOW),
+    ScorePlugin("DynamicResources", first_available, 2, ScoreNormalization.LOW),
     ScorePlugin("ImageLocality", scores.image_locality, 1),
     ScorePlugin("BoardHealth", scores.board_health, 3, cacheable=True),
 )

@@ -29,8 +29,13 @@ def effective_spec(pod: core_v1.Pod) -> core_v1.PodSpec:
             container, resources=msgspec.structs.replace(resources, requests={**resources.requests, **found})
         )
 
+    own = pod.spec.resources
+    if own is not None and pod.status.resources is not None:
+        requests = _largest(pod.status.resources.requests, {} if infeasible else own.requests)
+        own = msgspec.structs.replace(own, requests=requests)
     return msgspec.structs.replace(
         pod.spec,
+        resources=own,
         containers=tuple(counted(container) for container in pod.spec.containers),
         init_containers=tuple(counted(container) for container in pod.spec.init_containers),
     )
@@ -40,7 +45,7 @@ def resources_changed(old: core_v1.Pod, new: core_v1.Pod) -> bool:
     """Tell whether a resize changed the pod's allocated or actual resources, so that other pods may fit now."""
     if (new.metadata.generation or 1) <= 1:
         return False
-    return _having(old) != _having(new)
+    return _having(old) != _having(new) or old.status.resources != new.status.resources
 
 
 def _having(pod: core_v1.Pod) -> dict[str, tuple[dict[str, str], core_v1.ResourceRequirements | None]]:

@@ -7,7 +7,8 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import policy_v1 as policy
 from edgekube.api.types import policy_v1
 from edgekube.client.typed import MERGE_PATCH, STRATEGIC_MERGE_PATCH, Client
-from edgekube.control.clock import Clock, format_time
+from edgekube.control.clock import Clock
+from edgekube.control.disruption_target import disruption_status
 from edgekube.control.events import EventRecorder
 from edgekube.control.informer import Informers
 from edgekube.scheduler.cache import SchedulerCache
@@ -62,12 +63,9 @@ class Preemptor:
 
     async def _evict(self, victim: PodInfo, pod: PodInfo, node: str) -> None:
         name = pod.pod.spec.scheduler_name or "default-scheduler"
-        condition = {
-            "type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler",
-            "message": f"{name}: preempting to accommodate a higher priority pod",
-            "lastTransitionTime": format_time(self._clock()),
-        }  # fmt: skip
-        await self._patch(victim, {"conditions": [condition]}, STRATEGIC_MERGE_PATCH)
+        message = f"{name}: preempting to accommodate a higher priority pod"
+        status = disruption_status(victim.pod, "PreemptionByScheduler", message=message, now=self._clock())
+        await self._patch(victim, status, STRATEGIC_MERGE_PATCH)
         try:
             await self._client.delete(core.PODS, victim.key, uid=victim.uid)
         except (NotFound, Conflict):

@@ -19,7 +19,7 @@ from edgekube.scheduler.devices.allocator import AllocationError
 from edgekube.scheduler.devices.binder import ClaimBinder
 from edgekube.scheduler.equivalence_cache import EquivalenceCache
 from edgekube.scheduler.event_handlers import EventHandlers
-from edgekube.scheduler.node_info import PodInfo
+from edgekube.scheduler.node_info import NodeInfo, PodInfo
 from edgekube.scheduler.plugins import Plugins, installed_plugins
 from edgekube.scheduler.preemptor import Preemptor
 from edgekube.scheduler.queue import SchedulingQueue
@@ -96,11 +96,12 @@ class Scheduler:
                 else VolumeBindings()
             )
             self.cache.assume(pod, found.node)
-            if pod_resource_claims(pod.pod) and not await self._reserve_claims(pod, found):
+            claims = pod_resource_claims(pod.pod)
+            if claims and node and not await self._reserve_claims(pod, node):
                 return
-            if wanted:
-                # Making a volume may take minutes, which must not hold up the others.
-                group.create_task(self._bind_volumes(pod, found, wanted), name=f"volumes-{pod.key}")
+            if wanted or (claims and self._claims.has_binding_conditions(pod)):
+                # Making a volume or attaching a device may take minutes, which must not hold up the others.
+                group.create_task(self._pre_bind(pod, found, wanted), name=f"pre-bind-{pod.key}")
             else:
                 await self._bind(pod, found)
         except (StatusError, Unreachable) as error:
@@ -112,20 +113,22 @@ class Scheduler:
         finally:
             self._slots.release()
 
-    async def _reserve_claims(self, pod: PodInfo, found: ScheduleResult) -> bool:
+    async def _reserve_claims(self, pod: PodInfo, node: NodeInfo) -> bool:
         try:
-            await self._claims.reserve(pod, found.node)
+            await self._claims.reserve(pod, node)
         except (AllocationError, StatusError, Unreachable) as error:
             self._failed(pod)
             self._events[_profile(pod)].warning(pod.pod, "FailedScheduling", f"allocating devices: {error}")
             return False
         return True
 
-    async def _bind_volumes(self, pod: PodInfo, found: ScheduleResult, wanted: VolumeBindings) -> None:
+    async def _pre_bind(self, pod: PodInfo, found: ScheduleResult, wanted: VolumeBindings) -> None:
         try:
-            await self._binder.bind(pod, wanted, found.node)
+            if wanted:
+                await self._binder.bind(pod, wanted, found.node)
+            await self._claims.wait_until_ready(pod)
             await self._bind(pod, found)
-        except (VolumeBindingError, StatusError, Unreachable) as error:
+        except (VolumeBindingError, AllocationError, StatusError, Unreachable) as error:
             self._failed(pod)
             self._events[_profile(pod)].warning(pod.pod, "FailedScheduling", str(error))
 
@@ -167,16 +170,17 @@ class Scheduler:
         """Write the PodScheduled condition and the nominated node to the pod's status."""
         status: dict[str, object] = {}
         known = next((c for c in pod.pod.status.conditions if c.type == "PodScheduled"), None)
-        desired = ("False", "Unschedulable", message)
-        if known is None or (known.status, known.reason, known.message) != desired:
+        generation = pod.pod.metadata.generation
+        desired = ("False", "Unschedulable", message, generation)
+        if known is None or (known.status, known.reason, known.message, known.observed_generation) != desired:
             since = format_time(self._clock())
             if known is not None and known.status == "False":
                 since = known.last_transition_time
             told = {
                 "type": "PodScheduled", "status": "False", "reason": desired[1], "message": message,
-                "lastTransitionTime": since,
+                "lastTransitionTime": since, "observedGeneration": generation,
             }  # fmt: skip
-            status["conditions"] = [told]
+            status |= {"conditions": [told], "observedGeneration": generation}
         if nominated and nominated != pod.pod.status.nominated_node_name:
             status["nominatedNodeName"] = nominated
         if status:

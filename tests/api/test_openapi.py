@@ -58,7 +58,7 @@ def test_every_patch_of_a_kind_says_that_the_server_validates_fields(core):
     kinds = {
         patch["x-kubernetes-group-version-kind"]["kind"]
         for patch in patches
-        if "fieldValidation" not in {parameter["name"] for parameter in patch["parameters"]}
+        if "fieldValidation" not in {parameter["name"] for parameter in patch.get("parameters", ())}
     }
     assert kinds == {"NodeProxyOptions", "PodProxyOptions", "ServiceProxyOptions"}
 

@@ -79,10 +79,7 @@ CREATE = [
     (POD, "metadata namespace", "A", INVALID, "metadata.namespace", f'Invalid value: "A": {LABEL}'),
     (("Namespace", "team-a"), "metadata name", "a.b", INVALID, "metadata.name", 'Invalid value: "a.b": must not contain dots'),
     (("Namespace", "team-a"), "metadata namespace", "x", FORBIDDEN, "metadata.namespace", "Forbidden: not allowed on this type"),
-    (("Service", "web"), "metadata name", "1web", INVALID, "metadata.name",
-     ("Invalid value: \"1web\": a DNS-1035 label must consist of lower case alphanumeric characters or '-', start with an "
-      "alphabetic character, and end with an alphanumeric character (e.g. 'my-name',  or 'abc-123', regex used for validation is "
-      "'[a-z]([-a-z0-9]*[a-z0-9])?')")),
+    (("Service", "web"), "metadata name", "1Web", INVALID, "metadata.name", f'Invalid value: "1Web": {LABEL}'),
     (POD, "metadata generateName", "A-", INVALID, "metadata.generateName", f'Invalid value: "A-": {SUBDOMAIN}'),
     (POD, "metadata labels", {"a": "b c"}, INVALID, "metadata.labels",
      ("Invalid value: \"b c\": a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', and "
@@ -137,7 +134,7 @@ CREATE = [
     (WEB, f"{C} env 1 value", "x", INVALID, f"{P}.env[1].valueFrom",
      'Invalid value: "": may not be specified when `value` is not empty'),
     (WEB, f"{C} env 1 valueFrom", {}, INVALID, f"{P}.env[1].valueFrom",
-     'Invalid value: "": must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef` or `secretKeyRef`'),
+     'Invalid value: "": must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`'),
     (WEB, f"{C} env 1 valueFrom fieldRef fieldPath", "spec.x", UNSUPPORTED, f"{P}.env[1].valueFrom.fieldRef.fieldPath",
      ('Unsupported value: "spec.x": supported values: "metadata.name", "metadata.namespace", "metadata.uid", "spec.nodeName", '
       '"spec.serviceAccountName", "status.hostIP", "status.hostIPs", "status.podIP", "status.podIPs"')),

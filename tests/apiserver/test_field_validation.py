@@ -12,7 +12,7 @@ MAPS = f"{DEFAULT}/configmaps"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 TWICE = b'{"metadata":{"name":"a","labels":{"x":"1","x":"2"}},"data":{"k":"1"},"data":{"k":"2"},"foo":1}'
 STRICT = (
-    'strict decoding error: duplicate field "data", duplicate field "metadata.labels.x", unknown field "foo"'
+    'strict decoding error: duplicate field "metadata.labels.x", duplicate field "data", unknown field "foo"'
 )
 YAML = b"""
 apiVersion: v1
@@ -41,8 +41,8 @@ async def test_warn(api, query):
     response = await api.send("POST", MAPS + query, TWICE)
     assert response.code == 201
     assert warnings(response) == [
-        '299 - "duplicate field \\"data\\""',
         '299 - "duplicate field \\"metadata.labels.x\\""',
+        '299 - "duplicate field \\"data\\""',
         '299 - "unknown field \\"foo\\""',
     ]
     made = json.loads(response.body)

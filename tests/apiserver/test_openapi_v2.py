@@ -19,6 +19,9 @@ async def test_json(api):
     assert pod["x-kubernetes-group-version-kind"] == [{"group": "", "version": "v1", "kind": "Pod"}]
     assert pod["properties"]["spec"]["$ref"] == "#/definitions/io.k8s.api.core.v1.PodSpec"
     assert "allOf" not in str(pod)
+    create = tree["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments"]["post"]
+    assert (create["operationId"], create["tags"]) == ("createAppsV1NamespacedDeployment", ["apps_v1"])
+    assert create["parameters"][0]["schema"] == {"$ref": "#/definitions/io.k8s.api.apps.v1.Deployment"}
 
 
 async def test_protobuf_says_the_same(api):
@@ -27,6 +30,7 @@ async def test_protobuf_says_the_same(api):
     assert answer.content_type == GNOSTIC
     whole = fields(answer.body)
     assert whole[1] == [b"2.0"]
+    assert [fields(entry)[1][0].decode() for entry in fields(whole[8][0])[2]] == list(tree["paths"])
     named = [fields(entry) for entry in fields(whole[9][0])[1]]
     found = {entry[1][0].decode(): fields(entry[2][0]) for entry in named}
     assert found.keys() == tree["definitions"].keys()

@@ -101,6 +101,7 @@ CLUSTER = {
     ("v1", "nodes"): ({"spec": {"unschedulable": True}}, None),
     ("networking.k8s.io/v1", "ingressclasses"): ({"spec": {"controller": "x.io/y"}}, None),
     ("node.k8s.io/v1", "runtimeclasses"): ({"handler": "crun"}, None),
+    ("resource.k8s.io/v1", "devicetaintrules"): ({"spec": {"taint": {"key": "hot", "effect": "None"}}}, CONDITIONS),
     ("resource.k8s.io/v1", "deviceclasses"): ({"spec": {}}, None),
     ("resource.k8s.io/v1", "resourceslices"): (
         {"spec": {"driver": "x.io", "allNodes": True, "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}}, None),

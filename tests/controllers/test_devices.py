@@ -10,8 +10,8 @@ from edgekube.api.errors import Invalid
 from edgekube.api.kinds.core_v1 import NODES, PODS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS, RESOURCE_SLICES
 from edgekube.api.resource import Key
+from edgekube.control.device_taints import results_of
 from edgekube.controllers.devices.slices import listed_devices
-from edgekube.scheduler.devices.state import results_of
 
 CAMERA = {"devices": {"requests": [{"name": "eye", "exactly": {"deviceClassName": "camera.edgekube.io"}}]}}
 

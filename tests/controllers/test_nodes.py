@@ -127,7 +127,7 @@ def test_eviction_honours_tolerations(make, tolerations, expected):
     pod = make.pod(node="n1")
     pod = msgspec.structs.replace(pod, spec=msgspec.structs.replace(pod.spec, tolerations=tolerations))
     taint = core_v1.Taint(key=UNREACHABLE, effect=NO_EXECUTE)
-    assert evict_at(pod, {taint: NOW - 100}, NOW) == expected
+    assert evict_at(pod.spec.tolerations, {taint: NOW - 100}, NOW) == expected
 
 
 @given(st.lists(st.one_of(st.none(), st.integers(0, 40)), max_size=60))

@@ -102,8 +102,10 @@ spec:
     env: [{{name: PATH, value: "/usr/bin:/usr/sbin"}}]
     securityContext: {{privileged: true}}
     volumeMounts: [{"".join(f"{{name: v{n}, mountPath: {path}}}, " for n, path in borrowed.items())}
+      {{name: cdi, mountPath: /var/run/cdi}},
       {{name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}}]
   volumes: [{"".join(f"{{name: v{n}, hostPath: {{path: {path}}}}}, " for n, path in borrowed.items())}
+    {{name: cdi, hostPath: {{path: /var/run/cdi, type: DirectoryOrCreate}}}},
     {{name: kubelet, hostPath: {{path: /var/lib/kubelet, type: Directory}}}}]
 """
 

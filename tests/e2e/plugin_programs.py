@@ -1,10 +1,11 @@
 """
-A small CSI driver and a device plug-in, on grpcio: `plugin_programs.py csi|devices NAME`. Both print their calls.
+A small CSI driver, DRA driver and device plug-in, on grpcio: `plugin_programs.py csi|dra|devices NAME`. All print their calls.
 
-The driver stages a folder of the node (attribute `folder`), or an SMB share as csi-driver-smb does (`source`, and a
+The CSI driver stages a folder of the node (attribute `folder`), or an SMB share as csi-driver-smb does (`source`, and a
 Secret with `username` and `password`).
 """
 
+import json
 import os
 import signal
 import subprocess
@@ -15,8 +16,10 @@ from pathlib import Path
 
 import grpc
 
+from edgekube.api.protobuf.wire import write_bytes
 from edgekube.node.plugins import csi_messages as csi
 from edgekube.node.plugins import device_messages as device
+from edgekube.node.plugins.dra_client import ClaimsRequest
 from edgekube.node.plugins.protobuf import Message, decode, encode
 
 ROOT = Path("/var/lib/kubelet")
@@ -92,6 +95,58 @@ def run_driver(name):
     servers[0].wait_for_termination()
 
 
+def field(number, value):
+    return write_bytes(number, value.encode() if isinstance(value, str) else value)
+
+
+def serve_dra(name, *, root=ROOT, cdi=Path("/var/run/cdi"), refusal=lambda: ""):
+    """Serve a driver that gives request `a` of each claim a variable and a device; return the servers."""
+
+    def prepare(request):
+        (claim,) = request.claims
+        edits = {
+            "env": [f"CLAIM={claim.name}"],
+            "deviceNodes": [{"path": "/dev/npu", "type": "c", "major": 1, "minor": 5}],
+        }
+        spec = {
+            "cdiVersion": "0.3.0",
+            "kind": f"{name}/npu",
+            "devices": [{"name": f"c{claim.uid}", "containerEdits": edits}],
+        }
+        (cdi / f"{claim.uid}.json").write_text(json.dumps(spec))
+        given = (
+            field(1, "a/first") + field(2, "pool") + field(3, "npu") + field(4, f"{name}/npu=c{claim.uid}")
+        )
+        return field(1, field(1, claim.uid) + field(2, field(1, given) + field(2, refusal())))
+
+    def unprepare(request):
+        (claim,) = request.claims
+        if not (error := refusal()):
+            (cdi / f"{claim.uid}.json").unlink(missing_ok=True)
+        return field(1, field(1, claim.uid) + field(2, field(1, error)))
+
+    socket = root / "plugins" / f"{name}.sock"
+    info = b"".join(field(*each) for each in enumerate(("DRAPlugin", name, str(socket), "v1.DRAPlugin"), 1))
+    calls = {
+        "NodePrepareResources": (ClaimsRequest, prepare),
+        "NodeUnprepareResources": (ClaimsRequest, unprepare),
+    }
+    registration = {
+        "GetInfo": (Message, lambda _: info),
+        "NotifyRegistrationStatus": (Message, lambda _: None),
+    }
+    return (
+        serve(socket, "k8s.io.kubelet.pkg.apis.dra.v1.DRAPlugin", calls),
+        serve(root / "plugins_registry" / f"{name}.sock", "pluginregistration.Registration", registration),
+    )
+
+
+def run_dra(name):
+    servers = serve_dra(name)
+    remove_at_end(ROOT / "plugins_registry" / f"{name}.sock")
+    servers[0].wait_for_termination()
+
+
 def run_devices(resource):
     socket = ROOT / "device-plugins" / "sticks.sock"
 
@@ -128,4 +183,4 @@ def remove_at_end(socket):
 
 
 if __name__ == "__main__":
-    {"csi": run_driver, "devices": run_devices}[sys.argv[1]](sys.argv[2])
+    {"csi": run_driver, "dra": run_dra, "devices": run_devices}[sys.argv[1]](sys.argv[2])

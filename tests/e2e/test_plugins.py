@@ -1,4 +1,4 @@
-"""A CSI driver and a device plug-in as pods, through the kubelet's sockets."""
+"""A CSI driver, a DRA driver and a device plug-in as pods, through the kubelet's sockets."""
 
 import pytest
 
@@ -74,3 +74,30 @@ def test_a_device_plugin_gives_a_pod_a_device(cluster, k):
     assert k("exec", "zigbee", "--", "sh", "-c", "echo $STICK; head -c2 /dev/stick") == "zero\n\0\0"
     status = cluster.api.json("GET", "/api/v1/nodes/edge1")["status"]
     assert [status[part]["example.com/stick"] for part in ("capacity", "allocatable")] == ["3", "2"]
+
+
+NPU = """
+{apiVersion: resource.k8s.io/v1, kind: DeviceClass, metadata: {name: npu},
+ spec: {selectors: [{cel: {expression: 'device.driver == "npu.example.com"'}}]}}
+---
+{apiVersion: resource.k8s.io/v1, kind: ResourceSlice, metadata: {name: npu},
+ spec: {driver: npu.example.com, nodeName: edge1, pool: {name: pool, generation: 1, resourceSliceCount: 1}, devices: [{name: npu}]}}
+---
+{apiVersion: resource.k8s.io/v1, kind: ResourceClaim, metadata: {name: mine},
+ spec: {devices: {requests: [{name: a, firstAvailable: [{name: first, deviceClassName: npu}]}]}}}
+"""
+
+
+def test_a_dra_driver_prepares_a_claim_for_a_pod(cluster, k):
+    extra = """    resources: {claims: [{name: npu, request: a}]}
+  resourceClaims: [{name: npu, resourceClaimName: mine}]
+  securityContext: {runAsUser: 7, runAsGroup: 8, supplementalGroups: [9]}
+"""
+    parts = (NPU, plugin("dra", "npu.example.com"), sleeper("vision", command=STAY[2], extra=extra))
+    k("apply", "-f", "-", stdin="---".join(parts))
+    k("wait", "--for=condition=Ready", "pod/vision", "--timeout=200s", timeout=210)
+    assert k("exec", "vision", "--", "sh", "-c", "echo $CLAIM; ls /dev/npu") == "mine\n/dev/npu\n"
+    user = k("get", "pod/vision", "-o", "jsonpath={.status.containerStatuses[0].user.linux}")
+    assert user == '{"gid":8,"supplementalGroups":[8,9],"uid":7}'
+    k("delete", "pod/vision", "resourceslice/npu", "deviceclass/npu")
+    assert not cluster.inside("ls", "/var/run/cdi").stdout

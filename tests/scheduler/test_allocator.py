@@ -3,12 +3,16 @@
 import msgspec
 import pytest
 
+from edgekube.api.cel import compile_with
+from edgekube.api.cel.value_size import check_selector_size
 from edgekube.api.types import resource_v1
 from edgekube.scheduler.devices.allocator import AllocationError, Allocator
+from edgekube.scheduler.devices.capacity import DeviceShare
+from edgekube.scheduler.devices.pools import pool_devices
 
 
-def device(name, bus):
-    return resource_v1.Device(name=name, attributes={"bus": resource_v1.DeviceAttribute(string=bus)})
+def device(name, bus="usb", **more):
+    return {"name": name, "attributes": {"bus": {"string": bus}}, **more}
 
 
 def wish(test="", **more):
@@ -16,7 +20,7 @@ def wish(test="", **more):
     return {"deviceClassName": "any", "selectors": selectors, **more}
 
 
-def allocate(wishes, constraints=(), *, devices, taken=()):
+def allocate(wishes, constraints=(), *, devices, taken=(), **pool):
     requests = [
         {"name": f"r{n}", "firstAvailable" if isinstance(each, list) else "exactly": each}
         for n, each in enumerate(wishes)
@@ -24,14 +28,24 @@ def allocate(wishes, constraints=(), *, devices, taken=()):
     claim = msgspec.convert(
         {"spec": {"devices": {"requests": requests, "constraints": constraints}}}, resource_v1.ResourceClaim
     )
-    chosen = Allocator([claim], {"any": resource_v1.DeviceClass()}).allocate(devices, taken)
-    return chosen and " ".join(f"{each.request}={each.device.name}" for each in chosen)
+    spec = {
+        "driver": "edgekube.io",
+        "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1},
+        "devices": devices,
+    }
+    offered = list(pool_devices([msgspec.convert(spec | pool, resource_v1.ResourceSliceSpec)]))
+    shares = [DeviceShare(each.id, None) for each in offered if each.id.device in taken]
+    chosen = Allocator([claim], {"any": resource_v1.DeviceClass()}).allocate(
+        offered, {("edgekube.io", "p"): shares}
+    )
+    return chosen and " ".join(f"{each.request}={each.device.id.device}" for each in chosen)
 
 
 @pytest.mark.parametrize(
     ("wishes", "constraints", "taken", "expected"),
     [
         ([wish()], [], "a", "r0=b"),
+        ([wish(adminAccess=True, allocationMode="All")], [], "a", "r0=a r0=b r0=c"),
         ([wish(count=3)], [], "a", None),
         ([wish(), wish('bus == "csi"')], [], "", "r0=b r1=a"),
         ([wish('bus == "usb"', allocationMode="All")], [], "a", "r0=b r0=c"),
@@ -48,9 +62,57 @@ def test_allocations(wishes, constraints, taken, expected):
 
 
 def test_a_claim_cannot_hold_the_scheduler_up():
-    devices = [device(f"d{n}", f"b{n}") for n in range(64)]
+    devices = [device(f"d{n}", f"b{n % 20}") for n in range(64)]
     with pytest.raises(AllocationError, match="too many combinations"):
-        allocate([wish(count=30)], [{"matchAttribute": "edgekube.io/bus"}], devices=devices)
+        allocate([wish(count=21)], [{"distinctAttribute": "edgekube.io/bus"}], devices=devices)
     loops = f"{list(range(50))}.all(x, " * 6 + "true" + ")" * 6
     with pytest.raises(AllocationError, match="cost too much"):
         allocate([wish(f'bus != "" && {loops}')], devices=devices)
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        'device.capacity["edgekube.io"].memory.compareTo(quantity("80Gi")) > 0',
+        'device.attributes["pci.io"].firmware.isGreaterThan(semver("1.9.0"))',
+        'cel.bind(own, device.attributes["edgekube.io"], cel.bind(n, own.cores, own.fast && n == 0))',
+        '!has(device.attributes["other.io"].cores) && has(device.attributes["edgekube.io"].cores)',
+    ],
+)
+def test_selectors_see_attributes_of_all_types_and_capacities(expression):
+    compile_with(expression, ["device"])
+    check_selector_size(expression)
+    attributes = {"pci.io/firmware": {"version": "1.10.0"}, "cores": {"int": 0}, "fast": {"bool": True}}
+    small, large = ({"memory": {"value": str((80 << 30) + more)}} for more in (0, 1))
+    devices = [device("a", capacity=small), device("b", attributes=attributes, capacity=large)]
+    assert allocate([wish(selectors=[{"cel": {"expression": expression}}])], devices=devices) == "r0=b"
+
+
+def test_shares_of_a_device_are_rounded_up_and_add_up():
+    policy = {"default": "1Gi", "validRange": {"min": "1Gi", "step": "1Gi"}}
+    capacity = {"memory": {"value": "4Gi", "requestPolicy": policy}}
+    devices = [device(name, allowMultipleAllocations=True, capacity=capacity) for name in "ab"]
+    some = wish(capacity={"requests": {"memory": "1100Mi"}})
+    assert allocate([some, wish(), some, wish()], devices=devices) == "r0=a r1=a r2=b r3=a"
+
+
+def test_partitions_draw_on_the_counters_of_their_pool():
+    def cores(count):
+        return {"counters": {"cores": {"value": count}}}
+
+    sizes = {"whole": "4", "left": "2", "right": "2"}
+    devices = [
+        device(name, consumesCounters=[{"counterSet": "chip", **cores(n)}]) for name, n in sizes.items()
+    ]
+    chip = [{"name": "chip", **cores("4")}]
+    assert allocate([wish(count=2)], devices=devices, sharedCounters=chip) == "r0=left r0=right"
+    assert allocate([wish()], devices=devices, sharedCounters=chip, taken={"left"}) == "r0=right"
+
+
+def test_tainted_devices_and_incomplete_pools_are_left_alone():
+    devices = [device("a", taints=[{"key": "hot", "effect": "NoSchedule"}]), device("b")]
+    assert allocate([wish(), wish(tolerations=[{"operator": "Exists"}])], devices=devices) == "r0=b r1=a"
+    assert (
+        allocate([wish()], devices=devices, pool={"name": "p", "generation": 1, "resourceSliceCount": 2})
+        is None
+    )

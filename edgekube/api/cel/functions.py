@@ -118,8 +118,9 @@ def _is_sorted(values: list[Any]) -> bool:
     return all(left <= right for left, right in pairwise(values))
 
 
-def _quantity(text: str) -> dict[str, int]:
-    return {"quantity": int(quantity.parse(text) * NANO)}
+def _quantity(text: str) -> dict[str, str]:
+    # Billionths, as text: 10Gi of them is more than CEL's integers hold.
+    return {"quantity": str(int(quantity.parse(text) * NANO))}
 
 
 def _tries(parse: Callable[[str], Any]) -> Callable[[str], bool]:
@@ -135,11 +136,13 @@ def _tries(parse: Callable[[str], Any]) -> Callable[[str], bool]:
 
 def _amount(value: Any) -> Any:
     """Return what a quantity or a version is compared by."""
-    return next(iter(value.values())) if isinstance(value, dict) else value * NANO
+    if not isinstance(value, dict):
+        return value * NANO
+    return int(value["quantity"]) if "quantity" in value else next(iter(value.values()))
 
 
 def _whole(value: dict[str, int]) -> int:
-    amount, rest = divmod(value["quantity"], NANO)
+    amount, rest = divmod(int(value["quantity"]), NANO)
     if rest:
         raise ValueError("cannot convert value to integer")
     return amount
@@ -194,9 +197,9 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "reverse": lambda value: value[::-1], "format": _format, "find": _find, "findAll": _find_all,
     "sum": _sum, "min": _least, "max": _most, "isSorted": _is_sorted,
     "quantity": _quantity, "isQuantity": _tries(quantity.parse), "asInteger": _whole,
-    "asApproximateFloat": lambda value: value["quantity"] / NANO, "isInteger": lambda value: value["quantity"] % NANO == 0,
-    "sign": lambda value: _compare(value, 0), "add": lambda a, b: {"quantity": _amount(a) + _amount(b)},
-    "sub": lambda a, b: {"quantity": _amount(a) - _amount(b)}, "compareTo": _compare,
+    "asApproximateFloat": lambda value: int(value["quantity"]) / NANO, "isInteger": lambda value: int(value["quantity"]) % NANO == 0,
+    "sign": lambda value: _compare(value, 0), "add": lambda a, b: {"quantity": str(_amount(a) + _amount(b))},
+    "sub": lambda a, b: {"quantity": str(_amount(a) - _amount(b))}, "compareTo": _compare,
     "isGreaterThan": lambda a, b: _compare(a, b) > 0, "isLessThan": lambda a, b: _compare(a, b) < 0,
     "url": _url, "isURL": _tries(_url), "getScheme": lambda text: urlsplit(text).scheme,
     "getHostname": lambda text: urlsplit(text).hostname or "", "getHost": lambda text: urlsplit(text).netloc.rpartition("@")[2],

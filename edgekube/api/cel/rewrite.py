@@ -14,12 +14,14 @@ from edgekube.api.cel.lexer import CLOSE, OPEN, Token, end_of, text_of, tokens_o
 from edgekube.api.cel.namespaced_functions import NAMESPACES, qualified_name
 
 TURN, MATCHES = "__turn__", "__matches__"
+MAX_BINDS = 32
 LOOPS = frozenset({"all", "exists", "exists_one", "existsOne", "filter", "map"})
 
 
 def rewrite(text: str) -> str:
     """Return an equivalent expression; one with syntax errors unchanged."""
     tokens = tokens_of(text)
+    _binds(tokens)
     _literals(tokens)
     _spaces(tokens)
     rewrite_comprehensions(tokens)
@@ -35,6 +37,26 @@ def rewrite(text: str) -> str:
 def needs_rewrite(text: str) -> bool:
     """Whether an expression may have what the library cannot read: objects, patches, optional fields."""
     return "Object" in text or "JSONPatch" in text or optionals.uses_optionals(text)
+
+
+def _binds(tokens: list[Token]) -> None:
+    """Make `[value].map(name, body)[0]` of `cel.bind(name, value, body)` (cel-go ext)."""
+    starts = [at for at, token in enumerate(tokens) if token.text == "cel"]
+    for start in reversed(starts[:MAX_BINDS]):
+        head = tokens[start : start + 6]
+        if [token.text for token in (*head[1:4], *head[5:])] != [".", "bind", "(", ","]:
+            continue
+        comma, end = end_of(tokens, start + 6, ",)"), end_of(tokens, start + 6, ")")
+        if comma < end < len(tokens):
+            value, body = tokens[start + 6 : comma], tokens[comma:end]
+            tokens[start : end + 1] = [
+                *tokens_of("["),
+                *value,
+                *tokens_of("].map("),
+                head[4],
+                *body,
+                *tokens_of(")[0]"),
+            ]
 
 
 def _literals(tokens: list[Token]) -> None:

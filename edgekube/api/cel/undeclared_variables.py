@@ -10,7 +10,7 @@ TYPES = frozenset({
 })  # fmt: skip
 """Names that every expression may use as values."""
 MACROS = frozenset({
-    "all", "exists", "exists_one", "existsOne", "filter", "map", "optMap", "optFlatMap",
+    "all", "exists", "exists_one", "existsOne", "filter", "map", "optMap", "optFlatMap", "bind",
 })  # fmt: skip
 
 

@@ -42,6 +42,9 @@ def _size(node: Node, scope: Mapping[str, int], *, lengths: Mapping[int, int]) -
     if node.kind == "name":
         # Rewritten loops have variables of other names.
         return scope.get(node.name) or max((DEVICE_SIZE, *scope.values()))
+    if (node.kind, node.name, len(node.parts)) == ("method", "bind", 4):
+        _, name, value, body = node.parts
+        return _size(body, {**scope, name.name: _size(value, scope, lengths=lengths)}, lengths=lengths)
     sizes = [_size(part, scope, lengths=lengths) for part in node.parts[:1]]
     rest, inner = node.parts[1:], dict(scope)
     if node.kind == "method" and node.name in BINDING:

@@ -8,6 +8,8 @@ def claim(tree: Tree) -> None:
     for request in items(tree.setdefault("spec", {}).setdefault("devices", {}), "requests"):
         for each in (*present(request, ["exactly"]), *items(request, "firstAvailable")):
             fill_empty(each, {"allocationMode": "ExactCount"})
+            for toleration in items(each, "tolerations"):
+                fill_empty(toleration, {"operator": "Equal"})
             if each["allocationMode"] == "ExactCount":
                 fill_empty(each, {"count": 1})
 

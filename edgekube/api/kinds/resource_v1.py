@@ -15,5 +15,8 @@ RESOURCE_CLAIM_TEMPLATES = Resource(
 RESOURCE_SLICES = Resource(
     GROUP, "v1", "ResourceSlice", "resourceslices", t.ResourceSlice, scope=Scope.CLUSTER
 )
+DEVICE_TAINT_RULES = Resource(
+    GROUP, "v1", "DeviceTaintRule", "devicetaintrules", t.DeviceTaintRule, scope=Scope.CLUSTER, subresources=("status",),
+)  # fmt: skip
 
-RESOURCES = (DEVICE_CLASSES, RESOURCE_CLAIMS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_SLICES)
+RESOURCES = (DEVICE_CLASSES, DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_SLICES)

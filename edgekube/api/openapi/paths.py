@@ -1,5 +1,6 @@
 """Paths and operations of an OpenAPI document."""
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -11,6 +12,7 @@ from edgekube.api.schema import Schemas
 
 Tree = dict[str, Any]
 _META = "io.k8s.apimachinery.pkg.apis.meta.v1"
+_EVERYWHERE = "ForAllNamespaces"
 _STATUS = f"{_META}.Status"
 _DELETE_OPTIONS = f"{_META}.DeleteOptions"
 _PATCH = f"{_META}.Patch"
@@ -48,6 +50,8 @@ _READ_WRITE = ("get", "put", "patch")
 _SUBRESOURCES = {
     "status": _Subresource(_READ_WRITE),
     "ephemeralcontainers": _Subresource(_READ_WRITE),
+    "resize": _Subresource(_READ_WRITE),
+    "approval": _Subresource(_READ_WRITE),
     "finalize": _Subresource(("put",)),
     "scale": _Subresource(_READ_WRITE, ("autoscaling", "v1", "Scale")),
     "binding": _Subresource(("post",), ("", "v1", "Binding")),
@@ -102,15 +106,35 @@ def paths(schemas: Schemas, rows: Iterable[AnyResource]) -> tuple[Tree, set[str]
         roots |= {own.definition} | ({listed.definition} if listed else set())
         found |= _collection(row, own, listed)
         if set(row.verbs) & _ITEM.keys():
-            found[_path(row, "{name}")] = _item(row, own)
+            found[_path(row, "{name}")] = _identified(_item(row, own), row)
         for name in row.subresources:
             sub = _SUBRESOURCES.get(name)
             if sub:
                 kind = _kind(schemas, *sub.kind[:2], kind=sub.kind[2]) if sub.kind else own
                 shown = (kind or own)._replace(patches=own.patches)
-                found[_path(row, "{name}", name)] = _subresource(row, sub, shown)
+                found[_path(row, "{name}", name)] = _identified(
+                    _subresource(row, sub, shown), row, name.capitalize()
+                )
                 roots.add((kind or own).definition)
     return dict(sorted(found.items())), roots
+
+
+_ID_VERBS = {"get": "read", "post": "create", "put": "replace", "deletecollection": "delete"}
+
+
+def _identified(item: Tree, row: AnyResource, suffix: str = "") -> Tree:
+    """Give the operations of a path the names and tags that generated clients make methods and classes of."""
+    words = re.split(r"[.-]", row.group.removesuffix(".k8s.io") or "core")
+    group = "".join(word.capitalize() for word in words)
+    scope = "Namespaced" if row.namespaced and suffix != _EVERYWHERE else ""
+    for method in item.keys() - {"parameters"}:
+        action = item[method]["x-kubernetes-action"]
+        how = {"deletecollection": "Collection", "connect": method.capitalize()}.get(action, "")
+        name = (
+            f"{_ID_VERBS.get(action, action)}{group}{row.version.capitalize()}{how}{scope}{row.kind}{suffix}"
+        )
+        item[method] |= {"operationId": name, "tags": [f"{group[0].lower()}{group[1:]}_{row.version}"]}
+    return item
 
 
 def _kinds(schemas: Schemas, row: AnyResource) -> tuple[_Kind | None, _Kind | None]:
@@ -142,9 +166,9 @@ def _collection(row: AnyResource, own: _Kind, listed: _Kind | None) -> Tree:
         item["post"] = _operation("post", own, answer=own.definition, body=own.definition)
     if "deletecollection" in row.verbs:
         item["delete"] = _operation("deletecollection", own, answer=_STATUS, body=_DELETE_OPTIONS)
-    found = {_path(row): _with_parameters(item, row, named=False)}
+    found = {_path(row): _identified(_with_parameters(item, row, named=False), row)}
     if row.namespaced and "list" in row.verbs:
-        found[row.path()] = {"get": _operation("list", own, answer=answer)}
+        found[row.path()] = _identified({"get": _operation("list", own, answer=answer)}, row, _EVERYWHERE)
     return found
 
 
@@ -189,7 +213,12 @@ def _operation(action: str, kind: _Kind, *, answer: str, body: str = "") -> Tree
     }
     if body:
         operation["requestBody"] = {"content": _content(body, kind.patches if body == _PATCH else _JSON)}
-    return operation
+    return without_empty(operation)
+
+
+def without_empty(tree: Tree) -> Tree:
+    """Return a path or an operation without empty lists, which do not survive Go's parser and encoder."""
+    return {name: value for name, value in tree.items() if value != []}
 
 
 def _content(definition: str, media: tuple[str, ...]) -> Tree:
@@ -202,4 +231,4 @@ def _with_parameters(item: Tree, row: AnyResource, *, named: bool) -> Tree:
         {"in": "path", "name": name, "required": True, "schema": {"type": "string", "uniqueItems": True}}
         for name in names
     ]
-    return item
+    return without_empty(item)

@@ -1,19 +1,12 @@
-"""
-OpenAPI v2 documents, as JSON and as gnostic's protobuf, for older clients.
+"""OpenAPI v2 documents for older clients, and conversions between v2 and v3."""
 
-Field numbers are those of gnostic's openapiv2/OpenAPIv2.proto. Paths are left out: clients ask v3 for them.
-"""
-
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
-
-import msgspec
 
 from edgekube.api.openapi import custom
 from edgekube.api.openapi.components import components
 from edgekube.api.openapi.custom import SchemaOf
-from edgekube.api.openapi.paths import paths
-from edgekube.api.protobuf.wire import write_bytes, write_number
+from edgekube.api.openapi.paths import paths, without_empty
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
 
@@ -27,7 +20,8 @@ _PRESERVE, _KINDS = "x-kubernetes-preserve-unknown-fields", "x-kubernetes-group-
 def document(schemas: Schemas, rows: Iterable[AnyResource], version: str, *, schema_of: SchemaOf) -> Tree:
     """Return the whole document."""
     rows = tuple(rows)
-    _, roots = paths(schemas, [row for row in rows if row.custom is None])
+    described, roots = paths(schemas, [row for row in rows if row.custom is None])
+    more, _ = paths(schemas, [row for row in rows if row.custom is not None])
     definitions = components(schemas, roots | set(custom.ROOTS))
     for row in rows:
         if row.custom is not None:
@@ -35,9 +29,35 @@ def document(schemas: Schemas, rows: Iterable[AnyResource], version: str, *, sch
     return {
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": version},
-        "paths": {},
+        "paths": {path: _v2_path(item) for path, item in (described | more).items()},
         "definitions": {name: _definition(schema) for name, schema in sorted(definitions.items())},
     }
+
+
+def _v2_path(item: Tree) -> Tree:
+    return {
+        name: _v2_operation(value) if name in _METHODS else _v2_parameters(value)
+        for name, value in item.items()
+    }
+
+
+def _v2_parameters(parameters: Iterable[Tree]) -> list[Tree]:
+    return [{name: one[name] for name in one if name != "schema"} | one["schema"] for one in parameters]
+
+
+def _v2_operation(operation: Tree) -> Tree:
+    found = {**operation, "parameters": _v2_parameters(operation.get("parameters", ()))}
+    body = found.pop("requestBody", {}).get("content", {})
+    answer = operation["responses"]["200"].get("content", {})
+    if body:
+        required = not operation["x-kubernetes-action"].startswith("delete")
+        found["parameters"].insert(0, {"in": "body", "name": "body", "required": required, **_content(body)})
+    found["responses"] = {"200": {"description": "OK", **_content(answer)}}
+    return without_empty(found) | {"consumes": list(body) or ["*/*"], "produces": list(answer) or ["*/*"]}
+
+
+def _content(by_media_type: Tree) -> Tree:
+    return next(({"schema": _schema(one["schema"])} for one in by_media_type.values()), {})
 
 
 def merge_definitions(definitions: Tree, others: Iterable[Tree]) -> Tree:
@@ -117,11 +137,13 @@ _METHODS = frozenset({"get", "put", "post", "delete", "options", "head", "patch"
 
 def _paths(paths: Tree) -> Tree:
     return {
-        path: {
-            name: _operation(value) if name in _METHODS else _parameters(value)
-            for name, value in entry.items()
-            if name in {*_METHODS, "parameters"}
-        }
+        path: without_empty(
+            {
+                name: _operation(value) if name in _METHODS else _parameters(value)
+                for name, value in entry.items()
+                if name in {*_METHODS, "parameters"}
+            }
+        )
         for path, entry in paths.items()
     }
 
@@ -132,11 +154,13 @@ def _operation(operation: Tree) -> Tree:
         for name, value in operation.items()
         if name.startswith("x-kubernetes-") or name in {"description", "operationId", "tags"}
     }
-    return {
-        **kept,
-        "parameters": _parameters(operation.get("parameters") or []),
-        "responses": {"200": {"description": "OK"}},
-    }
+    return without_empty(
+        {
+            **kept,
+            "parameters": _parameters(operation.get("parameters") or []),
+            "responses": {"200": {"description": "OK"}},
+        }
+    )
 
 
 def _parameters(parameters: list[Tree]) -> list[Tree]:
@@ -187,75 +211,3 @@ def _schema(schema: Any) -> Tree:
 def _merged(parts: list[Tree]) -> Tree:
     """Return a reference that v3 wraps to put a text beside it; other compositions are left out."""
     return _schema(parts[0]) if len(parts) == 1 and "$ref" in parts[0] else {}
-
-
-def encode(tree: Tree) -> bytes:
-    """Return the document as gnostic's protobuf."""
-    info = _text(1, tree["info"]["title"]) + _text(2, tree["info"]["version"])
-    definitions = b"".join(_named(name, _message(schema)) for name, schema in tree["definitions"].items())
-    return (
-        _text(1, tree["swagger"]) + write_bytes(2, info) + write_bytes(8, b"") + write_bytes(9, definitions)
-    )
-
-
-def _named(name: str, value: bytes) -> bytes:
-    """Return an entry of Definitions or Properties: NamedSchema."""
-    return write_bytes(1, _text(1, name) + write_bytes(2, value))
-
-
-def _message(schema: Tree) -> bytes:
-    out = bytearray()
-    for name, value in schema.items():
-        if name in _FIELDS:
-            number, write = _FIELDS[name]
-            out += write(number, value)
-        elif name.startswith("x-"):
-            out += write_bytes(31, _text(1, name) + write_bytes(2, _any(value)))
-    return bytes(out)
-
-
-def _text(number: int, value: str) -> bytes:
-    return write_bytes(number, value.encode())
-
-
-def _any(value: Any) -> bytes:
-    """Return an Any by its YAML, which JSON is."""
-    return _text(2, msgspec.json.encode(value).decode())
-
-
-def _type(number: int, value: str) -> bytes:
-    return write_bytes(number, _text(1, value))
-
-
-def _properties(number: int, value: Tree) -> bytes:
-    return write_bytes(number, b"".join(_named(name, _message(inner)) for name, inner in value.items()))
-
-
-def _items(number: int, value: Tree) -> bytes:
-    return write_bytes(number, write_bytes(1, _message(value)))
-
-
-def _more(number: int, value: Any) -> bytes:
-    inner = write_bytes(1, _message(value)) if isinstance(value, dict) else write_number(2, int(bool(value)))
-    return write_bytes(number, inner)
-
-
-def _texts(number: int, value: list[str]) -> bytes:
-    return b"".join(_text(number, one) for one in value)
-
-
-def _values(number: int, value: list[Any]) -> bytes:
-    return b"".join(write_bytes(number, _any(one)) for one in value)
-
-
-def _flag(number: int, value: bool) -> bytes:  # noqa: FBT001 - one of many writers of one shape
-    return write_number(number, int(value)) if value else b""
-
-
-_FIELDS: Mapping[str, tuple[int, Callable[[int, Any], bytes]]] = {
-    "$ref": (1, _text), "format": (2, _text), "title": (3, _text), "description": (4, _text),
-    "default": (5, lambda number, value: write_bytes(number, _any(value))), "maxLength": (11, write_number),
-    "minLength": (12, write_number), "pattern": (13, _text), "maxItems": (14, write_number),
-    "minItems": (15, write_number), "uniqueItems": (16, _flag), "required": (19, _texts), "enum": (20, _values),
-    "additionalProperties": (21, _more), "type": (22, _type), "items": (23, _items), "properties": (25, _properties),
-}  # fmt: skip

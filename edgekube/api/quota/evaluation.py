@@ -13,6 +13,7 @@ from typing import Any
 from edgekube.api import quantity
 from edgekube.api.pod_resources import text
 from edgekube.api.quota.claims import claim_names, claim_usage
+from edgekube.api.quota.devices import device_names, device_usage
 from edgekube.api.quota.pods import missing_in_pod, pod_in_scope, pod_names, pod_usage
 
 Tree = Mapping[str, Any]
@@ -69,6 +70,7 @@ EVALUATORS: Mapping[str, Evaluator] = {
     "pods": Evaluator(usage=pod_usage, names=pod_names, in_scope=pod_in_scope, missing=missing_in_pod),
     "services": Evaluator(usage=_service_usage, names=_SERVICE_NAMES.__contains__),
     "persistentvolumeclaims": Evaluator(usage=claim_usage, names=claim_names),
+    "resourceclaims.resource.k8s.io": Evaluator(usage=device_usage, names=device_names),
 }
 
 

@@ -43,6 +43,7 @@ from edgekube.api.validation import (
     rbac,
     replicaset,
     replication_controller,
+    resource_slice,
     runtime_class,
     service,
     service_ranges,
@@ -73,7 +74,8 @@ _CREATE: dict[tuple[str, str], _Create] = {
     ("resource.k8s.io", "DeviceClass"): devices.device_class,
     ("resource.k8s.io", "ResourceClaim"): devices.claim,
     ("resource.k8s.io", "ResourceClaimTemplate"): devices.template,
-    ("resource.k8s.io", "ResourceSlice"): devices.resource_slice,
+    ("resource.k8s.io", "ResourceSlice"): resource_slice.resource_slice,
+    ("resource.k8s.io", "DeviceTaintRule"): resource_slice.taint_rule,
     ("certificates.k8s.io", "CertificateSigningRequest"): certificate_request.certificate_request,
     ("admissionregistration.k8s.io", "ValidatingWebhookConfiguration"): webhooks.validating,
     ("admissionregistration.k8s.io", "MutatingWebhookConfiguration"): webhooks.mutating,
@@ -130,7 +132,7 @@ _UPDATE: dict[tuple[str, str], _Update] = {
     ("node.k8s.io", "RuntimeClass"): runtime_class.update,
     ("resource.k8s.io", "ResourceClaim"): devices.spec_unchanged,
     ("resource.k8s.io", "ResourceClaimTemplate"): devices.spec_unchanged,
-    ("resource.k8s.io", "ResourceSlice"): devices.slice_update,
+    ("resource.k8s.io", "ResourceSlice"): resource_slice.update,
     ("certificates.k8s.io", "CertificateSigningRequest"): certificate_request.update,
     ("", "Pod"): pod_update.pod,
     ("", "Service"): service.update,
@@ -226,4 +228,8 @@ def update(resource: AnyResource, tree: Tree, old: Tree, *, subresource: str = "
         _UPDATE[key](tree, old, errors)
     if key in _CREATE and not errors.causes:
         _CREATE[key](tree, errors)
+        if errors.causes:
+            # Ratcheting (KEP-5073): what was stored before a rule was there must not block updates and deletion.
+            known = set(create(resource, old))
+            return [cause for cause in errors.causes if cause not in known]
     return errors.causes

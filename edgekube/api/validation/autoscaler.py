@@ -20,8 +20,11 @@ def autoscaler(tree: Tree, errors: FieldErrors) -> None:
     """Check an autoscaler."""
     spec = tree.get("spec", {})
     least, most = spec.get("minReplicas"), spec.get("maxReplicas", 0)
-    if least is not None and least < 1:
-        errors.invalid("spec.minReplicas", least, "must be greater than or equal to 1")
+    if least is not None and least < 0:
+        errors.invalid("spec.minReplicas", least, "must be greater than or equal to 0")
+    if least == 0 and all(one.get("type") not in {"Object", "External"} for one in spec.get("metrics", ())):
+        why = "must specify at least one Object or External metric to support scaling to zero replicas"
+        errors.forbidden("spec.metrics", why)
     if most < 1:
         errors.invalid("spec.maxReplicas", most, "must be greater than 0")
     if least is not None and most < least:

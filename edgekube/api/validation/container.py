@@ -15,7 +15,9 @@ from edgekube.api.validation.volumes import relative_path
 Tree = dict[str, Any]
 _PULL_POLICIES = ("Always", "IfNotPresent", "Never")
 _SOURCES = ("configMapKeyRef", "fieldRef", "fileKeyRef", "resourceFieldRef", "secretKeyRef")
-_ONE_SOURCE = "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef` or `secretKeyRef`"
+_ONE_SOURCE = (
+    "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`"
+)
 _NOT_EPHEMERAL = ("ports", "livenessProbe", "readinessProbe", "startupProbe", "lifecycle")
 
 
@@ -42,10 +44,7 @@ def container(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[
 def init_container(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     """Check one init container; only one that goes on running (restartPolicy Always) has probes and hooks."""
     container(tree, path, errors, volumes=volumes)
-    policy = tree.get("restartPolicy")
-    if policy is not None and policy != "Always":
-        errors.unsupported(f"{path}.restartPolicy", policy, ("Always",))
-    if policy != "Always":
+    if tree.get("restartPolicy") != "Always":
         for name in ("livenessProbe", "readinessProbe", "startupProbe", "lifecycle"):
             if name in tree:
                 errors.forbidden(
@@ -56,7 +55,7 @@ def init_container(tree: Tree, path: str, errors: FieldErrors, *, volumes: froze
 def ephemeral_container(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     """Check one ephemeral container: a visitor without ports, probes or resources."""
     container(tree, path, errors, volumes=volumes)
-    for name in (*_NOT_EPHEMERAL, "resources"):
+    for name in (*_NOT_EPHEMERAL, "resources", "resizePolicy", "restartPolicy", "restartPolicyRules"):
         if tree.get(name):
             errors.forbidden(f"{path}.{name}", "cannot be set for an Ephemeral Container")
 
@@ -123,6 +122,10 @@ def _key_reference(tree: Tree, path: str, errors: FieldErrors) -> None:
 def _file_reference(tree: Tree, path: str, errors: FieldErrors) -> None:
     for field in ("volumeName", "path", "key"):
         errors.given(tree, field, path)
+    if tree.get("key"):
+        errors.each(f"{path}.key", tree["key"], names.variable(tree["key"]))
+    if ".." in tree.get("path", "").split("/"):
+        errors.invalid(f"{path}.path", tree["path"], "must not contain '..'")
 
 
 _CHECKS: dict[str, Callable[[Tree, str, FieldErrors], None]] = {

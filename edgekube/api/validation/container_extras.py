@@ -7,6 +7,7 @@ from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.pod_extras import apparmor
 
 Tree = dict[str, Any]
+MAX_RESTART_RULES, MAX_EXIT_CODES = 20, 255
 _HUGE = "hugepages-"
 
 
@@ -14,6 +15,7 @@ def extras(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str
     """Check the small things of a container; `volumes` are those of its pod."""
     _resize_policies(tree.get("resizePolicy", ()), f"{path}.resizePolicy", errors)
     _devices(tree, path, errors, volumes=volumes)
+    _restart_rules(tree, path, errors)
     _huge_pages(tree.get("resources", {}), f"{path}.resources", errors)
     for index, mount in enumerate(tree.get("volumeMounts", ())):
         _mount(mount, f"{path}.volumeMounts[{index}]", errors)
@@ -49,6 +51,43 @@ def targets(spec: Tree, path: str, errors: FieldErrors) -> None:
                     errors.forbidden(
                         f"{here}.volumeMounts[{number}].{field}", "cannot be set for an Ephemeral Container"
                     )
+
+
+def env_files(spec: Tree, path: str, errors: FieldErrors) -> None:
+    """Check that variables are read from files in emptyDir volumes of the pod (KEP-3721)."""
+    volumes = {one.get("name"): one for one in spec.get("volumes", ())}
+    for field in ("initContainers", "containers", "ephemeralContainers"):
+        for index, one in enumerate(spec.get(field, ())):
+            for number, variable in enumerate(one.get("env", ())):
+                name = variable.get("valueFrom", {}).get("fileKeyRef", {}).get("volumeName")
+                if not name or "emptyDir" in volumes.get(name, ()):
+                    continue
+                here = f"{path}.{field}[{index}].env[{number}].valueFrom.fileKeyRef.volumeName"
+                if name in volumes:
+                    errors.invalid(here, name, "referenced volume must be of type emptyDir")
+                else:
+                    errors.not_found(here, name)
+
+
+def _restart_rules(tree: Tree, path: str, errors: FieldErrors) -> None:
+    """Check a container's own restart policy (KEP-5307, KEP-5532)."""
+    rules = tree.get("restartPolicyRules", ())
+    if "restartPolicy" in tree:
+        errors.one_of(tree, "restartPolicy", path, supported=("Always", "Never", "OnFailure"))
+    elif rules:
+        errors.required(f"{path}.restartPolicy", "must specify restartPolicy when restart rules are used")
+    if len(rules) > MAX_RESTART_RULES:
+        errors.too_many(f"{path}.restartPolicyRules", len(rules), MAX_RESTART_RULES)
+        return
+    for index, rule in enumerate(rules):
+        here = f"{path}.restartPolicyRules[{index}]"
+        errors.one_of(rule, "action", here, supported=("Restart", "RestartAllContainers"))
+        if "exitCodes" not in rule:
+            errors.required(f"{here}.exitCodes", "must be specified")
+            continue
+        errors.one_of(rule["exitCodes"], "operator", f"{here}.exitCodes", supported=("In", "NotIn"))
+        if (count := len(rule["exitCodes"].get("values", ()))) > MAX_EXIT_CODES:
+            errors.too_many(f"{here}.exitCodes.values", count, MAX_EXIT_CODES)
 
 
 def _resize_policies(policies: list[Tree], path: str, errors: FieldErrors) -> None:

@@ -3,20 +3,31 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+import msgspec
+
 from edgekube.api.cel import CelError, compile_with
 from edgekube.api.cel.value_size import check_selector_size
 from edgekube.api.devices import CLASS_SELECTORS
 from edgekube.api.validation import metadata, names
-from edgekube.api.validation.field_errors import FieldErrors, repeated
+from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors, repeated
+from edgekube.api.validation.resources import is_extended
 
 Tree = dict[str, Any]
-MAX_ITEMS, MAX_SUBREQUESTS, MAX_SLICE_DEVICES, MAX_RESERVATIONS = 32, 8, 128, 256
-MAX_EXPRESSION_BYTES = 10 * 1024
+MAX_ITEMS, MAX_SUBREQUESTS, MAX_TAINTS, MAX_RESERVATIONS = 32, 8, 16, 256
+MAX_EXPRESSION_BYTES = MAX_PARAMETER_BYTES = 10 * 1024
+_NO_REQUEST = (
+    "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'"
+)
 
 
 def device_class(tree: Tree, errors: FieldErrors) -> None:
     """Check a DeviceClass."""
-    _selectors(tree.get("spec", {}), "spec", errors)
+    spec = tree.get("spec", {})
+    _selectors(spec, "spec", errors)
+    _configurations(spec, "spec", errors)
+    name = spec.get("extendedResourceName")
+    if name is not None and (not is_extended(name) or names.qualified(name)):
+        errors.invalid("spec.extendedResourceName", name, "must be a valid extended resource name")
 
 
 def claim(tree: Tree, errors: FieldErrors) -> None:
@@ -40,7 +51,8 @@ def claim_status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     """Check a write to a ResourceClaim's status."""
     status, before = tree.get("status", {}), old.get("status", {})
     users = [
-        each.get("uid") for _, each in _items(status, "status.reservedFor", errors, limit=MAX_RESERVATIONS)
+        each.get("uid")
+        for _, each in list_items(status, "status.reservedFor", errors, limit=MAX_RESERVATIONS)
     ]
     for index in sorted(repeated(users)):
         errors.duplicate(f"status.reservedFor[{index}]", users[index])
@@ -54,33 +66,41 @@ def claim_status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         )
     if "allocation" in status and "allocation" in before:
         errors.unchanged(status, before, "allocation", "status")
+    _allocation(tree, errors)
 
 
-def resource_slice(tree: Tree, errors: FieldErrors) -> None:
-    """Check a ResourceSlice."""
-    spec = tree.get("spec", {})
-    if errors.given(spec, "driver", "spec"):
-        errors.each("spec.driver", spec["driver"], names.subdomain(spec["driver"].lower()))
-    errors.given(spec.get("pool", {}), "name", "spec.pool")
-    errors.at_least(spec.get("pool", {}), "resourceSliceCount", "spec.pool", least=1)
-    _one_of(spec, "spec", errors, fields=("nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"))
-    _named(spec, "spec.devices", errors, limit=MAX_SLICE_DEVICES)
+def _allocation(tree: Tree, errors: FieldErrors) -> None:
+    status, requests = tree.get("status", {}), _request_names(tree["spec"].get("devices", {}))
+    allocated = set()
+    for where, result in list_items(
+        status.get("allocation", {}).get("devices", {}), "status.allocation.devices.results", errors
+    ):
+        if result.get("request") not in requests:
+            errors.invalid(f"{where}.request", result.get("request", ""), _NO_REQUEST)
+        driver_name(result, where, errors)
+        errors.each(f"{where}.device", result.get("device", ""), names.label(result.get("device", "")))
+        allocated.add(_device_id(result))
+    for where, device in list_items(status, "status.devices", errors):
+        if _device_id(device) not in allocated:
+            errors.invalid(where, _device_id(device), "must be an allocated device in the claim")
 
 
-def slice_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
-    """Check what may not change of a ResourceSlice."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
-    for name in ("driver", "nodeName"):
-        errors.unchanged(spec, before, name, "spec")
-    errors.unchanged(spec.get("pool", {}), before.get("pool", {}), "name", "spec.pool")
+def _device_id(tree: Tree) -> str:
+    return "/".join(filter(None, map(tree.get, ("driver", "pool", "device", "shareID"))))
+
+
+def driver_name(tree: Tree, path: str, errors: FieldErrors) -> None:
+    """Check the field `driver`."""
+    if errors.given(tree, "driver", path):
+        errors.each(f"{path}.driver", tree["driver"], names.subdomain(tree["driver"].lower()))
 
 
 def pod_claims(spec: Tree, path: str, errors: FieldErrors) -> None:
     """Check `resourceClaims` of a pod's spec, and that its containers name only those."""
-    entries = _named(spec, f"{path}.resourceClaims", errors) if "resourceClaims" in spec else []
+    entries = named_items(spec, f"{path}.resourceClaims", errors) if "resourceClaims" in spec else []
     sources = ("resourceClaimName", "resourceClaimTemplateName")
     for where, entry in entries:
-        _one_of(entry, where, errors, fields=sources)
+        exactly_one(entry, where, errors, fields=sources)
         for name in filter(entry.get, sources):
             errors.each(f"{where}.{name}", entry[name], names.subdomain(entry[name]))
     for group in ("initContainers", "containers"):
@@ -91,20 +111,45 @@ def pod_claims(spec: Tree, path: str, errors: FieldErrors) -> None:
 
 
 def _device_claim(devices: Tree, path: str, errors: FieldErrors) -> None:
-    known = set()
-    for where, request in _named(devices, f"{path}.requests", errors):
-        known.add(request.get("name"))
-        _one_of(request, where, errors, fields=("exactly", "firstAvailable"))
+    for where, request in named_items(devices, f"{path}.requests", errors):
+        exactly_one(request, where, errors, fields=("exactly", "firstAvailable"))
         if "exactly" in request:
             _request(request["exactly"], f"{where}.exactly", errors)
-        for below, alternative in _named(request, f"{where}.firstAvailable", errors, limit=MAX_SUBREQUESTS):
-            known.add(f"{request.get('name')}/{alternative.get('name')}")
+        for below, alternative in named_items(
+            request, f"{where}.firstAvailable", errors, limit=MAX_SUBREQUESTS
+        ):
             _request(alternative, below, errors)
-    for where, constraint in _items(devices, f"{path}.constraints", errors):
-        _one_of(constraint, where, errors, fields=("matchAttribute", "distinctAttribute"))
-        for below, name in _items(constraint, f"{where}.requests", errors):
+    constraints, known = list(list_items(devices, f"{path}.constraints", errors)), _request_names(devices)
+    for where, constraint in constraints:
+        exactly_one(constraint, where, errors, fields=("matchAttribute", "distinctAttribute"))
+        for name in constraint.keys() - {"requests"}:
+            if "/" not in constraint[name]:
+                errors.invalid(f"{where}.{name}", constraint[name], "must include a domain")
+    for where, holder in (*constraints, *_configurations(devices, path, errors)):
+        for below, name in list_items(holder, f"{where}.requests", errors):
             if name not in known:
-                errors.invalid(below, name, "must be the name of a request in the claim")
+                errors.invalid(below, name, _NO_REQUEST)
+
+
+def _request_names(devices: Tree) -> set[str]:
+    requests = devices.get("requests", ())
+    below = (
+        f"{one.get('name')}/{each.get('name')}" for one in requests for each in one.get("firstAvailable", ())
+    )
+    return {*(one.get("name") for one in requests), *below}
+
+
+def _configurations(tree: Tree, path: str, errors: FieldErrors) -> list[tuple[str, Tree]]:
+    found = list(list_items(tree, f"{path}.config", errors))
+    for where, config in found:
+        if errors.given(config, "opaque", where):
+            driver_name(config["opaque"], f"{where}.opaque", errors)
+            parameters, here = config["opaque"].get("parameters"), f"{where}.opaque.parameters"
+            if not isinstance(parameters, dict):
+                errors.invalid(here, "<value omitted>", "parameters must be a valid JSON object")
+            elif len(msgspec.json.encode(parameters)) > MAX_PARAMETER_BYTES:
+                errors.too_long(here, MAX_PARAMETER_BYTES)
+    return found
 
 
 def _request(request: Tree, path: str, errors: FieldErrors) -> None:
@@ -118,13 +163,19 @@ def _request(request: Tree, path: str, errors: FieldErrors) -> None:
         errors.invalid(
             f"{path}.count", request["count"], "must not be specified when allocationMode is 'All'"
         )
-    if request.get("adminAccess"):
-        errors.forbidden(f"{path}.adminAccess", "admin access to devices is not supported")
+    for where, toleration in list_items(request, f"{path}.tolerations", errors, limit=MAX_TAINTS):
+        errors.one_of(toleration, "operator", where, supported=("Equal", "Exists"))
+    amounts = request.get("capacity", {}).get("requests", {})
+    if len(amounts) > MAX_ITEMS:
+        errors.too_many(f"{path}.capacity.requests", len(amounts), MAX_ITEMS)
+    for name, amount in amounts.items():
+        if amount.startswith("-"):
+            errors.invalid(f"{path}.capacity.requests[{name}]", amount, NOT_NEGATIVE)
     _selectors(request, path, errors)
 
 
 def _selectors(tree: Tree, path: str, errors: FieldErrors) -> None:
-    for where, selector in _items(tree, f"{path}.selectors", errors):
+    for where, selector in list_items(tree, f"{path}.selectors", errors):
         text = selector.get("cel", {}).get("expression", "")
         if len(text) > MAX_EXPRESSION_BYTES:
             errors.too_long(f"{where}.cel.expression", MAX_EXPRESSION_BYTES)
@@ -136,7 +187,7 @@ def _selectors(tree: Tree, path: str, errors: FieldErrors) -> None:
                 errors.invalid(f"{where}.cel.expression", text, str(error))
 
 
-def _items(
+def list_items(
     tree: Tree, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS
 ) -> Iterator[tuple[str, Any]]:
     """Yield paths and items of the list that `path` ends in, unless it is too long."""
@@ -147,8 +198,11 @@ def _items(
         yield from ((f"{path}[{index}]", each) for index, each in enumerate(found))
 
 
-def _named(tree: Tree, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS) -> list[tuple[str, Tree]]:
-    found = list(_items(tree, path, errors, limit=limit))
+def named_items(
+    tree: Tree, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS
+) -> list[tuple[str, Tree]]:
+    """Return paths and items of a list whose items have unique names."""
+    found = list(list_items(tree, path, errors, limit=limit))
     twice = repeated(each.get("name") for _, each in found)
     for index, (where, each) in enumerate(found):
         name = each.get("name", "")
@@ -158,6 +212,7 @@ def _named(tree: Tree, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS
     return found
 
 
-def _one_of(tree: Tree, path: str, errors: FieldErrors, *, fields: Sequence[str]) -> None:
+def exactly_one(tree: Tree, path: str, errors: FieldErrors, *, fields: Sequence[str]) -> None:
+    """Check that one of the fields is set."""
     if sum(bool(tree.get(name)) for name in fields) != 1:
         errors.required(path, f"exactly one of {', '.join(f'`{name}`' for name in fields)} is required")

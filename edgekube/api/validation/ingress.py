@@ -105,7 +105,7 @@ def _backend(backend: Tree, path: str, errors: FieldErrors) -> None:
 def _service(service: Tree, path: str, errors: FieldErrors) -> None:
     name = service.get("name", "")
     if name:
-        errors.each(f"{path}.service.name", name, names.label_1035(name))
+        errors.each(f"{path}.service.name", name, names.label(name))
     else:
         errors.required(f"{path}.service.name")
     port = service.get("port", {})

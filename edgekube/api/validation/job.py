@@ -72,13 +72,17 @@ def job_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
 
 
 def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
-    """Check what may not change; a Job that is suspended and never ran may still be placed elsewhere."""
+    """Check what may not change; a suspended Job without pods may get other nodes and resources (KEP-5440)."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     for field in _FROZEN:
         errors.unchanged(spec, before, field, "spec")
     _completions(spec, before, errors)
     template, had = spec.get("template", {}), before.get("template", {})
-    if before.get("suspend") and not old.get("status", {}).get("startTime"):
+    status = old.get("status", {})
+    noticed = any(
+        (one["type"], one["status"]) == ("Suspended", "True") for one in status.get("conditions", ())
+    )
+    if before.get("suspend") and not status.get("active") and (noticed or not status.get("startTime")):
         template, had = _movable(template), _movable(had)
     if template != had:
         errors.invalid("spec.template", spec.get("template"), "field is immutable")

@@ -11,7 +11,7 @@ ANNOTATIONS_LIMIT = 256 * 1024
 _FINALIZERS = ("foregroundDeletion", "kubernetes", "orphan")
 _NAMES: dict[tuple[str, str], names.Rule] = {
     ("", "Namespace"): names.label,
-    ("", "Service"): names.label_1035,
+    ("", "Service"): names.label,
     ("certificates.k8s.io", "CertificateSigningRequest"): names.path_segment,
     ("apiregistration.k8s.io", "APIService"): names.path_segment,
     ("networking.k8s.io", "IPAddress"): names.path_segment,

@@ -111,7 +111,7 @@ def label(text: str) -> list[str]:
 
 
 def label_1035(text: str) -> list[str]:
-    """RFC 1035 label: starts with a letter (Services)."""
+    """RFC 1035 label: starts with a letter."""
     return _checked(text, LABEL_LENGTH, _LABEL_1035, _LABEL_1035_ERROR)
 
 

@@ -9,7 +9,7 @@ from edgekube.api.validation.field_errors import FieldErrors
 
 Tree = dict[str, Any]
 MOST_SERVERS, MOST_SEARCHES, SEARCHES_LENGTH = 3, 32, 2048
-SYSCTL_LENGTH = 253
+SYSCTL_LENGTH, HOST_NAME_MAX = 253, 64
 _PART = "[a-z0-9]([-_a-z0-9]*[a-z0-9])?"
 _SYSCTL = rf"({_PART}[\./])*{_PART}"
 _SYSCTL_NAME = re.compile(_SYSCTL, re.ASCII)
@@ -20,6 +20,8 @@ _POLICIES = ("Never", "PreemptLowerPriority")
 def extras(spec: Tree, path: str, errors: FieldErrors) -> None:
     """Check the small things of a PodSpec."""
     _gates(spec, path, errors)
+    if "hostnameOverride" in spec:
+        _hostname_override(spec, f"{path}.hostnameOverride", errors)
     for index, gate in enumerate(spec.get("readinessGates", ())):
         kind = gate.get("conditionType", "")
         errors.each(f"{path}.readinessGates[{index}].conditionType", kind, names.qualified(kind))
@@ -50,6 +52,15 @@ def apparmor(context: Tree, path: str, errors: FieldErrors) -> None:
             errors.required(f"{here}.localhostProfile", "must be set when AppArmor type is Localhost")
     elif name is not None:
         errors.invalid(f"{here}.localhostProfile", name, "can only be set when AppArmor type is Localhost")
+
+
+def _hostname_override(spec: Tree, path: str, errors: FieldErrors) -> None:
+    for other in filter(spec.get, ("setHostnameAsFQDN", "hostNetwork")):
+        errors.forbidden(path, f"may not be specified when {other} is true")
+    name = spec["hostnameOverride"]
+    if len(name) > HOST_NAME_MAX:
+        errors.too_long(path, HOST_NAME_MAX)
+    errors.each(path, name, names.subdomain(name))
 
 
 def _gates(spec: Tree, path: str, errors: FieldErrors) -> None:

@@ -20,28 +20,33 @@ def resize(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         return
     if (was := qos_class(before)) != qos_class(spec):
         errors.invalid("spec", was, "Pod QOS Class may not change as a result of resizing")
-    for field in _LISTS:
-        now, had = spec.get(field, ()), before.get(field, ())
-        if [one.get("name") for one in now] != [one.get("name") for one in had]:
-            errors.forbidden("spec", f"{field} may not be added, removed, renamed or reordered on resize")
-            continue
-        for index, (one, was_one) in enumerate(zip(now, had, strict=True)):
-            _container(one, was_one, f"spec.{field}[{index}]", sidecars=field != "containers", errors=errors)
     if spec.get("resources") != before.get("resources"):
         _amounts(spec.get("resources", {}), before.get("resources", {}), "spec.resources", errors=errors)
+    for field in _LISTS:
+        now, had = spec.get(field, ()), before.get(field, ())
+        if len(now) != len(had):
+            errors.forbidden(f"spec.{field}", f"{field} may not be added or removed on resize")
+            continue
+        for index, (one, was_one) in enumerate(zip(now, had, strict=True)):
+            here = f"spec.{field}[{index}]"
+            if one.get("name") != was_one.get("name"):
+                errors.forbidden(f"{here}.name", f"{field} may not be renamed or reordered on resize")
+            elif one != was_one:
+                _container(one, was_one, here, init=field != "containers", errors=errors)
     pod_spec(spec, "spec", errors)
 
 
-def _container(one: Tree, had: Tree, path: str, *, sidecars: bool, errors: FieldErrors) -> None:
-    now, before = one.get("resources", {}), had.get("resources", {})
+def _container(one: Tree, had: Tree, path: str, *, init: bool, errors: FieldErrors) -> None:
     if one.get("resizePolicy") != had.get("resizePolicy"):
-        errors.forbidden(f"{path}.resizePolicy", "resize policy is immutable")
-    if now == before:
-        return
-    if sidecars and had.get("restartPolicy") != "Always":
-        errors.forbidden(f"{path}.resources", "resources for non-sidecar init containers are immutable")
-        return
-    _amounts(now, before, f"{path}.resources", errors=errors)
+        errors.forbidden(f"{path}.resizePolicy", "only cpu and memory resources are mutable")
+    restarts = any(
+        policy.get("restartPolicy") == "RestartContainer" for policy in had.get("resizePolicy", ())
+    )
+    if init and restarts and had.get("restartPolicy") != "Always":
+        errors.forbidden(
+            path, "non-sidecar init containers with a resize policy of RestartContainer cannot be resized"
+        )
+    _amounts(one.get("resources", {}), had.get("resources", {}), f"{path}.resources", errors=errors)
 
 
 def _amounts(now: Tree, before: Tree, path: str, *, errors: FieldErrors) -> None:

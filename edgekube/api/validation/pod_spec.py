@@ -9,7 +9,7 @@ from edgekube.api.validation import container_extras, metadata, names, placement
 from edgekube.api.validation.container import container, ephemeral_container, init_container
 from edgekube.api.validation.devices import pod_claims
 from edgekube.api.validation.field_errors import FieldErrors
-from edgekube.api.validation.resources import requirements
+from edgekube.api.validation.resources import pod_level
 from edgekube.api.validation.volumes import volumes
 from edgekube.lib.memo import remembered
 
@@ -56,12 +56,13 @@ def _check(spec: Tree, path: str, errors: FieldErrors) -> None:
     _host(spec, path, errors)
     pod_extras.extras(spec, path, errors)
     container_extras.targets(spec, path, errors)
+    container_extras.env_files(spec, path, errors)
     for index, alias in enumerate(spec.get("hostAliases", ())):
         errors.each(
             f"{path}.hostAliases[{index}].ip", alias.get("ip", ""), names.ip_address(alias.get("ip", ""))
         )
     if "resources" in spec:
-        requirements(spec["resources"], f"{path}.resources", errors)
+        pod_level(spec, f"{path}.resources", errors)
 
 
 def _containers(spec: Tree, path: str, errors: FieldErrors, *, known: frozenset[str]) -> None:

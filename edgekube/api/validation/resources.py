@@ -3,6 +3,7 @@
 from typing import Any
 
 from edgekube.api import quantity
+from edgekube.api.pod_resources import texts_of_pod
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors
 
@@ -24,6 +25,29 @@ def requirements(tree: Tree, path: str, errors: FieldErrors) -> None:
                 errors.invalid(here, amount, "must be an integer")
     for name, amount in requests.items():
         _fits(name, amount, limits.get(name), path=f"{path}.requests", errors=errors)
+
+
+def pod_level(spec: Tree, path: str, errors: FieldErrors) -> None:
+    """Check a pod's own resources, which must hold those of its containers (KEP-2837)."""
+    own = spec["resources"]
+    requirements(own, path, errors)
+    if "claims" in own:
+        errors.forbidden(f"{path}.claims", "claims may not be set for Resources at pod-level")
+    for part in ("limits", "requests"):
+        for name in own.get(part, {}):
+            if name not in {"cpu", "memory"} and not name.startswith("hugepages-"):
+                errors.unsupported(f"{path}.{part}[{name}]", name, ("cpu", "hugepages-", "memory"))
+    summed = texts_of_pod({name: spec.get(name) for name in ("containers", "initContainers")}, "requests")
+    for name, amount in own.get("requests", {}).items():
+        if name in summed and quantity.parse(summed[name]) > quantity.parse(amount):
+            why = f"must be greater than or equal to aggregate container requests of {summed[name]}"
+            errors.invalid(f"{path}.requests[{name}]", amount, why)
+    limits = own.get("limits", {})
+    for index, one in enumerate(spec.get("containers", ())):
+        for name, amount in one.get("resources", {}).get("limits", {}).items():
+            if name in limits and quantity.parse(amount) > quantity.parse(limits[name]):
+                why = f"must be less than or equal to pod limits of {limits[name]}"
+                errors.invalid(f"{path}.containers[{index}][{name}].limits", amount, why)
 
 
 def is_extended(name: str) -> bool:

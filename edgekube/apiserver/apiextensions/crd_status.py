@@ -39,7 +39,9 @@ def naming_status(definition: Tree, others: Iterable[AnyResource], now: str) -> 
     current = storage_version(definition)
     if current not in stored:
         stored.append(current)
-    return {"conditions": conditions, "acceptedNames": accepted, "storedVersions": stored}
+    seen = {"observedGeneration": definition["metadata"].get("generation", 1)}
+    conditions = [one | seen if one["type"] in {ACCEPTED, ESTABLISHED} else one for one in conditions]
+    return {"conditions": conditions, "acceptedNames": accepted, "storedVersions": stored, **seen}
 
 
 def is_established(definition: Tree) -> bool:

@@ -33,6 +33,7 @@ def slice_cells(found: Tree, now: datetime) -> list[Any]:
 _NAME_AND_AGE = Printer(columns(AGE), lambda obj, now: [name(obj), age(obj, now)])
 PRINTERS = {
     "deviceclasses.resource.k8s.io": _NAME_AND_AGE,
+    "devicetaintrules.resource.k8s.io": _NAME_AND_AGE,
     "resourceclaims.resource.k8s.io": Printer(columns("State", AGE), claim_cells),
     "resourceclaimtemplates.resource.k8s.io": _NAME_AND_AGE,
     "resourceslices.resource.k8s.io": Printer(columns("Node", "Driver", "Pool", AGE), slice_cells),

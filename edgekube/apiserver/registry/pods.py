@@ -1,5 +1,6 @@
 """Update strategies of pods' subresources `resize` and `ephemeralcontainers` (pkg/registry/core/pod)."""
 
+from edgekube.api.defaults.pod import pod_level_requests
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.request import Tree
 
@@ -10,8 +11,9 @@ LISTS = ("containers", "initContainers")
 def prepare_resize(_row: AnyResource, new: Tree, old: Tree) -> None:
     """Keep of a write to `/resize` what containers ask for (KEP-1287); other containers are left for validation to see."""
     desired = new.get("spec") or {}
-    spec = dict(old["spec"])
+    spec = {name: value for name, value in old["spec"].items() if name != "resources"}
     if "resources" in desired:
+        pod_level_requests(desired)
         spec["resources"] = desired["resources"]
     for field in LISTS:
         before, after = old["spec"].get(field) or [], desired.get(field) or []

@@ -7,11 +7,13 @@ defaults, validation, parts).
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from datetime import datetime
 
 import msgspec
 
 from edgekube.api import defaults, validation, warnings
+from edgekube.api.custom_resources import CustomKind
 from edgekube.api.errors import BadRequest, Cause, NotFound, StatusError
 from edgekube.api.resource import Durability, Key
 from edgekube.api.schema import Normalised
@@ -32,7 +34,7 @@ from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, Subre
 from edgekube.apiserver.registry.uids import UidGenerator
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
-from edgekube.apiserver.versions import VersionRegistry
+from edgekube.apiserver.versions import ServedVersion, VersionRegistry
 from edgekube.store.base import KeyExists, RevisionMismatch
 
 NAME_TRIES = 8
@@ -53,6 +55,8 @@ class WriteRequest(msgspec.Struct, kw_only=True):
     """Who owns what this write changes (fieldManager)."""
     version: str = ""
     """The apiVersion of the request, when it is not the storage version."""
+    view: ServedVersion | None = None
+    """That version of a custom resource: its schema decides what is valid."""
     applied: bool = False
     """Whether the new object has its managed fields already (server-side apply)."""
     reviewed: bool = False
@@ -101,7 +105,7 @@ class Registry:
     async def create(self, action: WriteRequest, tree: Tree) -> WriteResult:
         """Create an object; raises AlreadyExists, Invalid and what admission raises."""
         row = action.target.row
-        found = self.codec.normalise(tree, row, action.validation, action.warnings)
+        found = self._normalise(action, tree)
         obj = found.tree
         _check_namespace(obj, action.target)
         generated = not obj["metadata"].get("name")
@@ -116,7 +120,9 @@ class Registry:
         attributes = self._attributes("create", action, obj)
         try:
             await self.admission.admit(attributes)
-            self._validate(action, found, validation.create(row, obj), attributes.missing)
+            view = action.view
+            causes = await view.validate(validation.create, obj) if view else validation.create(row, obj)
+            self._validate(action, found, causes, attributes.missing)
             if action.warns:
                 action.warnings += warnings.created(row, obj)
             await self.admission.validate(attributes)
@@ -188,7 +194,7 @@ class Registry:
             if not isinstance(desired, dict):
                 desired = await desired
             self._check_identity(target, desired, old, stored)
-            found = self.codec.normalise(desired, target.row, action.validation, action.warnings)
+            found = self._normalise(action, desired)
             return await self._replace(action, found, old, stored, part=part)
 
         return await self._retry.run(target, attempt)
@@ -234,7 +240,9 @@ class Registry:
             if attributes.missing is not None:
                 # A webhook changed it: what the write may not touch is put back, the generation counted.
                 part.prepare(row, new, old)
-            self._validate(action, found, part.validate(row, new, old), attributes.missing)
+            view = action.view
+            causes = await view.validate(part.validate, new, old) if view else part.validate(row, new, old)
+            self._validate(action, found, causes, attributes.missing)
             if action.warns and part is WHOLE_OBJECT:
                 action.warnings += warnings.updated(row, new, old)
             await self.admission.validate(attributes, whole=part.admitted)
@@ -335,6 +343,10 @@ class Registry:
         attributes.deleted = True
         await self.admission.admit(attributes)
         await attributes.settle(written=True)
+
+    def _normalise(self, action: WriteRequest, tree: Tree) -> Normalised:
+        row = replace(action.target.row, custom=CustomKind()) if action.view else action.target.row
+        return self.codec.normalise(tree, row, action.validation, action.warnings)
 
     def _attributes(self, verb: str, action: WriteRequest, obj: Tree, old: Tree | None = None) -> Attributes:
         return Attributes(

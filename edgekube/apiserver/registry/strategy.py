@@ -8,9 +8,11 @@ resource never touch status, writes to `status` never touch anything but status 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from edgekube.api.defaults.pod import pod_level_requests
 from edgekube.api.qos import qos_class
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.apiserver.registry import leases, services, workloads
+from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.request import Tree
 
 OnCreate = Callable[[Tree], None]
@@ -53,6 +55,7 @@ SCHEDULING_GATED = {
 
 def set_pod_pending(pod: Tree) -> None:
     """Give a new Pod its first status."""
+    pod_level_requests(pod["spec"])
     pod["status"] = {"phase": "Pending", "qosClass": qos_class(pod["spec"])}
     if pod["spec"].get("schedulingGates"):
         pod["status"]["conditions"] = [dict(SCHEDULING_GATED)]
@@ -97,6 +100,14 @@ def set_volume_pending(obj: Tree) -> None:
 def keep_spec(new: Tree, old: Tree) -> None:
     """Keep the spec: it is immutable (CertificateSigningRequests)."""
     _carry(new, old, "spec")
+
+
+def stamp_taints(new: Tree, _old: Tree | None = None) -> None:
+    """Give the taints of a ResourceSlice or a DeviceTaintRule their timeAdded."""
+    spec = new.get("spec", {})
+    listed = (taint for device in spec.get("devices", ()) for taint in device.get("taints", ()))
+    for taint in (spec.get("taint", {}), *listed):
+        taint.setdefault("timeAdded", timestamp(utcnow()))
 
 
 def set_unattached(obj: Tree) -> None:
@@ -188,7 +199,12 @@ CONFIGURATION: Mapping[str, Strategy] = {
         status_durability=Durability.DURABLE,
     ),
     "resourceclaimtemplates.resource.k8s.io": Strategy(generation_of=(), returns_deleted=True),
-    "resourceslices.resource.k8s.io": Strategy(returns_deleted=True),
+    "resourceslices.resource.k8s.io": Strategy(
+        on_create=(stamp_taints,), on_update=(stamp_taints,), returns_deleted=True
+    ),
+    "devicetaintrules.resource.k8s.io": Strategy(
+        on_create=(set_empty_status, stamp_taints), on_update=(stamp_taints,), returns_deleted=True
+    ),
     "runtimeclasses.node.k8s.io": PLAIN,
     "validatingwebhookconfigurations.admissionregistration.k8s.io": Strategy(generation_of=("webhooks",)),
     "mutatingwebhookconfigurations.admissionregistration.k8s.io": Strategy(generation_of=("webhooks",)),
@@ -201,15 +217,16 @@ WORKLOADS: Mapping[str, Strategy] = {
     "deployments.apps": DEPLOYMENT,
     "replicasets.apps": Strategy(on_create=(workloads.set_no_replicas,)),
     "statefulsets.apps": Strategy(on_create=(workloads.set_no_stateful_replicas,)),
-    "daemonsets.apps": Strategy(on_create=(workloads.set_no_daemons,)),
+    "daemonsets.apps": Strategy(
+        on_create=(workloads.set_no_daemons, workloads.count_template_generation),
+        on_update=(workloads.count_template_generation,),
+    ),
     "controllerrevisions.apps": PLAIN,
     "replicationcontrollers": Strategy(on_create=(workloads.set_no_replicas,), orphans=True),
     "podtemplates": Strategy(generation_of=("template",), returns_deleted=True),
     "jobs.batch": Strategy(on_create=(workloads.generate_selector,), orphans=True),
     "cronjobs.batch": EMPTY_STATUS,
-    "horizontalpodautoscalers.autoscaling": Strategy(
-        on_create=(workloads.set_never_scaled,), generation_of=()
-    ),
+    "horizontalpodautoscalers.autoscaling": Strategy(on_create=(workloads.set_never_scaled,)),
     "poddisruptionbudgets.policy": Strategy(
         on_create=(workloads.set_no_disruptions,), status_durability=Durability.DURABLE
     ),

@@ -3,6 +3,7 @@
 from edgekube.apiserver.request import Tree
 
 PREFIX = "batch.kubernetes.io/"
+TEMPLATE_GENERATION = "deprecated.daemonset.template.generation"
 UID, NAME = "controller-uid", "job-name"
 
 
@@ -54,3 +55,12 @@ def set_no_disruptions(obj: Tree) -> None:
 def set_never_scaled(obj: Tree) -> None:
     """Give a new HorizontalPodAutoscaler its status."""
     obj["status"] = {"desiredReplicas": 0}
+
+
+def count_template_generation(new: Tree, old: Tree | None = None) -> None:
+    """Count the changes of a DaemonSet's template in an annotation, which its pods get as a label."""
+    text = ((old or new)["metadata"].get("annotations") or {}).get(TEMPLATE_GENERATION, "")
+    count = max(int(text), 1) if text.isdecimal() and len(text) < 19 else 1
+    if old is not None and new["spec"].get("template") != old["spec"].get("template"):
+        count += 1
+    new["metadata"].setdefault("annotations", {})[TEMPLATE_GENERATION] = str(count)

@@ -44,6 +44,8 @@ class Conditions:
             return
         time = format_time(self._now)
         since = old.last_transition_time if old and old.status == status else time
+        # To the end of the list, where scripts look for the newest.
+        self.drop(kind)
         self._conditions[kind] = Condition(
             type=kind,
             status=status,
@@ -80,6 +82,7 @@ def count_replicas(
         ready_replicas=sum(map(ready_replicas, sets)) or None,
         available_replicas=up or None,
         unavailable_replicas=max(0, sum(map(spec_replicas, sets)) - up) or None,
+        terminating_replicas=sum(one.status.terminating_replicas or 0 for one in sets if one.status),
         collision_count=deployment.status.collision_count,
         conditions=conditions.all(),
     )

@@ -22,7 +22,7 @@ class ResourceClaimReconciler:
     async def reconcile(self, key: Key) -> float | None:
         """Take one step: end reservations and with the last the allocation, let a claim go, or delete a generated one."""
         claim = self.claims.get(key)
-        if claim is None or FINALIZER not in claim.metadata.finalizers:
+        if claim is None:
             return None
         meta = {"resourceVersion": claim.metadata.resource_version}
         users = [
@@ -30,7 +30,8 @@ class ResourceClaimReconciler:
             for each in claim.status.reserved_for
             if each.resource != "pods" or self._lives(claim, each.name, each.uid)
         ]
-        if users:
+        # Without the finalizer somebody else has allocated it, and will take that back.
+        if users or FINALIZER not in claim.metadata.finalizers:
             if len(users) < len(claim.status.reserved_for):
                 await self._writer.patch(
                     key, {"metadata": meta, "status": {"reservedFor": users}}, subresource="status"

@@ -79,7 +79,9 @@ def plan(
 def _started(job: batch_v1.Job, now: float, *, suspended: bool) -> str:
     """Return status.startTime: when the Job started or was resumed."""
     resumed = any(c.type == "Suspended" and c.status == "True" for c in job.status.conditions)
-    if suspended or (job.status.start_time and not resumed):
+    if suspended:
+        return ""
+    if job.status.start_time and not resumed:
         return job.status.start_time
     return format_time(now)
 

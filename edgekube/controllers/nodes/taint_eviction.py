@@ -5,13 +5,17 @@ Unlike Kubernetes' it knows that a node that is away goes on working: see `edgek
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 
 from edgekube.api.cut_off import FENCING_LABEL, PINNED, REPLACEABLE
+from edgekube.api.errors import StatusError
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
+from edgekube.client.typed import STRATEGIC_MERGE_PATCH
 from edgekube.control.clock import format_time
 from edgekube.control.cut_off import ABSENCE_TAINTS, cut_off_reason, lease_seconds, stops_when_cut_off
+from edgekube.control.disruption_target import disruption_status
 from edgekube.control.index import node_of
 from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.persistent_volumes import pod_claims
@@ -34,21 +38,32 @@ def no_execute_taints(node: core_v1.Node | None) -> Sequence[core_v1.Taint]:
     return [taint for taint in node.spec.taints if taint.effect == NO_EXECUTE] if node is not None else ()
 
 
-def evict_at(pod: core_v1.Pod, taints: Mapping[core_v1.Taint, float], now: float) -> float | None:
+def evict_at(
+    tolerations: Sequence[core_v1.Toleration], taints: Mapping[core_v1.Taint, float], now: float
+) -> float | None:
     """
-    Return when to evict the pod; None if it tolerates all taints for ever.
+    Return when to evict a pod; None if it tolerates all taints for ever.
 
     `taints` says since when each may count against the pod; all in monotonic seconds.
     """
     deadlines = []
     for taint, since in taints.items():
-        matching = [t for t in pod.spec.tolerations if tolerates(t, taint)]
+        matching = [t for t in tolerations if tolerates(t, taint)]
         if not matching:
             return now
         patience = [t.toleration_seconds for t in matching if t.toleration_seconds is not None]
         if patience:
             deadlines.append(since + max(0, min(patience)))
     return min(deadlines, default=None)
+
+
+async def evict(writer: ObjectWriter[core_v1.Pod], pod: core_v1.Pod, *, status: Mapping[str, object]) -> None:
+    """Patch a pod's status with the reason, then delete it."""
+    patch = {"metadata": {"uid": pod.metadata.uid}, "status": status}
+    # A status that its node has spoilt must not keep a pod there.
+    with suppress(StatusError):
+        pod = await writer.patch(key_of(pod), patch, kind=STRATEGIC_MERGE_PATCH, subresource="status")
+    await writer.delete(pod)
 
 
 class TaintEvictionReconciler:
@@ -118,7 +133,8 @@ class TaintEvictionReconciler:
         counted = {taint: max(since, begun) for taint, since in taints.items()}
         absence = {taint: counted.pop(taint) for taint in taints if taint.key in ABSENCE_TAINTS}
         # Those of a node that is Ready again are about to go.
-        missed, expelled = evict_at(pod, {} if is_ready else absence, now), evict_at(pod, counted, now)
+        missed = evict_at(pod.spec.tolerations, {} if is_ready else absence, now)
+        expelled = evict_at(pod.spec.tolerations, counted, now)
         if expelled is not None and expelled <= now:
             await self._evict(pod)
         elif missed is not None and missed <= now:
@@ -131,7 +147,9 @@ class TaintEvictionReconciler:
 
     async def _evict(self, pod: core_v1.Pod) -> None:
         self._events.normal(pod, "TaintManagerEviction", f"Marking for deletion Pod {key_of(pod)}")
-        await self._writer.delete(pod)
+        message = "Taint manager: deleting due to NoExecute taint"
+        status = disruption_status(pod, "DeletionByTaintManager", message=message, now=self._options.clock())
+        await evict(self._writer, pod, status=status)
 
     async def _cut_off(self, pod: core_v1.Pod, node: core_v1.Node) -> float | None:
         """Act for a pod whose node has been away for longer than it tolerates."""

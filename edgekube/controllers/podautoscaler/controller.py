@@ -24,6 +24,7 @@ from edgekube.controllers.podautoscaler.plan import (
     Plan,
     ScalingHistory,
     after_rescale,
+    is_paused,
     plan,
     with_failed_scale,
 )
@@ -102,7 +103,7 @@ class HorizontalPodAutoscalerReconciler:
         )  # fmt: skip
         low = 1 if owner.spec.min_replicas is None else owner.spec.min_replicas
         readings = []
-        if low <= current <= owner.spec.max_replicas and current:
+        if low <= current <= owner.spec.max_replicas and not is_paused(owner, current):
             readings = [await self._readings.read(target, metric) for metric in owner.spec.metrics]
         key = key_of(owner)
         history = self._seen[key].history.placed(self._times.place)

@@ -225,13 +225,15 @@ def _whole(
         ratio = used / max(1, target.average * subject.status_replicas)
         replicas = (
             subject.status_replicas
-            if target.is_within_tolerance(ratio)
+            if subject.status_replicas and target.is_within_tolerance(ratio)
             else round_up(used / max(1, target.average))
         )
         return replicas, v2.MetricValueStatus(average_value=_text(used // max(1, subject.status_replicas)))
     requested = quantity.milli(desired.value)
     ratio = used / max(1, requested)
     replicas = subject.current if target.is_within_tolerance(ratio) else round_up(ratio * subject.ready)
+    if not subject.current:
+        replicas = round_up(ratio)
     return replicas, v2.MetricValueStatus(value=_text(used))
 
 

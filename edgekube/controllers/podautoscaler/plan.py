@@ -17,6 +17,7 @@ from edgekube.controllers.podautoscaler.behavior import (
 )
 from edgekube.controllers.podautoscaler.replica_calculator import MetricUnavailable
 
+SCALED_TO_ZERO = "ScaledToZero"
 ABLE, ACTIVE, LIMITED = "AbleToScale", "ScalingActive", "ScalingLimited"
 
 
@@ -114,10 +115,12 @@ def plan(
     conditions.set(
         ABLE, "True", "SucceededGetScale", "the HPA controller was able to get the target's current scale"
     )
+    if current and not is_paused(owner, 0):
+        conditions.set(SCALED_TO_ZERO, "False", "NotScaledToZero", "the workload has replicas")
     good = [reading for reading in readings if isinstance(reading, MetricResult)]
     warnings: tuple[tuple[str, str], ...] = ()
     reason = ""
-    if current == 0 and low != 0:
+    if is_paused(owner, current):
         desired = 0
         conditions.set(
             ACTIVE,
@@ -144,10 +147,20 @@ def plan(
     return Plan(desired=desired, status=status, history=history, reason=reason, warnings=warnings)
 
 
+def is_paused(owner: v2.HorizontalPodAutoscaler, current: int) -> bool:
+    """Tell whether somebody other than the autoscaler scaled the target to zero, where it then stays (KEP-2021)."""
+    conditions = owner.status.conditions if owner.status else ()
+    return not current and all((one.type, one.status) != (SCALED_TO_ZERO, "True") for one in conditions)
+
+
 def after_rescale(decided: Plan, current: int, now: float) -> Plan:
     """Return the plan after the target's scale was updated."""
     conditions = _Conditions(decided.status.conditions, now)
     conditions.set(ABLE, "True", "SucceededRescale", f"the HPA controller was able to update the target scale to {decided.desired}")  # fmt: skip
+    if not decided.desired:
+        conditions.set(
+            SCALED_TO_ZERO, "True", SCALED_TO_ZERO, "the HPA controller scaled the workload to zero"
+        )
     status = msgspec.structs.replace(
         decided.status,
         conditions=conditions.all(),

@@ -59,6 +59,9 @@ def plan(
         oldest_first = sorted(away, key=lambda pod: (pod.metadata.creation_timestamp, pod.metadata.name))
         doomed = tuple(oldest_first[desired_replicas(replica_set) :][:BURST])
     status, again = _status(replica_set, running, now, parse=parse)
+    going = (pod for pod in pods if pod.metadata.deletion_timestamp)
+    terminating = sum(pod.status.phase not in {"Succeeded", "Failed"} for pod in going)
+    status = msgspec.structs.replace(status, terminating_replicas=terminating)
     return Plan(creatable(missing, running), doomed, status, again)
 
 

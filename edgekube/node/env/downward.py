@@ -66,7 +66,10 @@ def resource_value(
         raise UnknownField(f"unsupported container resource : {selector.resource}")
     resources = found.resources or core_v1.ResourceRequirements()
     if kind == "limits":
-        amount = resources.limits.get(resource) or place.allocatable.get(resource, "0")
+        shared = pod.spec.resources.limits if pod.spec.resources else {}
+        amount = (
+            resources.limits.get(resource) or shared.get(resource) or place.allocatable.get(resource, "0")
+        )
     else:
         amount = resources.requests.get(resource) or resources.limits.get(resource, "0")
     divisor = quantity.parse(selector.divisor or "1") or quantity.parse("1")

@@ -62,13 +62,19 @@ class DeviceSpec(Message, frozen=True):
     permissions: Annotated[str, 3] = ""
 
 
+class CDIDevice(Message, frozen=True):
+    """A device by its CDI name."""
+
+    name: Annotated[str, 1] = ""
+
+
 class ContainerAllocateResponse(Message, frozen=True):
     """What one container gets."""
 
     envs: Annotated[dict[str, str], 1] = field(default_factory=dict)
     mounts: Annotated[tuple[Mount, ...], 2] = ()
     devices: Annotated[tuple[DeviceSpec, ...], 3] = ()
-    cdi_devices: Annotated[tuple[Message, ...], 5] = ()
+    cdi_devices: Annotated[tuple[CDIDevice, ...], 5] = ()
 
 
 class AllocateResponse(Message, frozen=True):

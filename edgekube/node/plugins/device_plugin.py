@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
+from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer, cdi_device
 from edgekube.node.plugins import device_messages as api
 from edgekube.node.plugins import grpc
 from edgekube.node.plugins.protobuf import Message, decode
@@ -88,12 +88,11 @@ async def _allocate(socket: Path, ids: Sequence[str]) -> DeviceAllocation:
     if not reply.container_responses:
         raise DeviceError("the device plug-in's answer to Allocate names no container")
     given = reply.container_responses[0]
-    if given.cdi_devices and not given.devices:
-        raise DeviceError(
-            "the device plug-in names CDI devices, which are not supported: have it name device files"
-        )
+    # Where a plug-in names both, its files will do also for a podman that is too old for its CDI version.
+    named = () if given.devices else tuple(cdi_device(each.name) for each in given.cdi_devices)
     return DeviceAllocation(
-        devices=tuple(
+        devices=named
+        or tuple(
             Device(
                 source=each.host_path,
                 target=each.container_path or each.host_path,

@@ -1,4 +1,4 @@
-"""Plug-in manager: waits at the kubelet's sockets and folders for CSI drivers and device plug-ins."""
+"""Plug-in manager: waits at the kubelet's sockets and folders for CSI drivers, DRA drivers and device plug-ins."""
 
 import asyncio
 import contextlib
@@ -14,6 +14,7 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_changed
 from edgekube.node.config import KubeletConfig
 from edgekube.node.devices import DeviceError, DeviceManager
+from edgekube.node.plugins.dra_manager import DraManager
 
 log = logging.getLogger(__name__)
 
@@ -32,6 +33,7 @@ class PluginManager:
         """By name; kept on disk, so that a restart takes no labels from the Node. One that is gone has no endpoint."""
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
             self.drivers = msgspec.json.decode(self._file.read_bytes(), type=dict[str, RegisteredDriver])
+        self.dra = DraManager(config.data_dir / "dra-claims.json", changed)
         self._followers: dict[str, asyncio.Task[None]] = {}
         self._group = asyncio.TaskGroup()
 
@@ -40,14 +42,14 @@ class PluginManager:
         return {key: value for driver in self.drivers.values() for key, value in driver.topology.items()}
 
     def annotations(self) -> dict[str, str]:
-        """Return what the Node's CSINode is made from."""
+        """Return what the Node's CSINode is made from, and which DRA drivers are gone."""
         here = {
             name: msgspec.structs.replace(d, endpoint="", socket="")
             for name, d in self.drivers.items()
             if d.endpoint
         }
         notes = {DRIVERS_ANNOTATION: here, NODE_ID_ANNOTATION: {name: d.node_id for name, d in here.items()}}
-        return {
+        return self.dra.annotations() | {
             key: msgspec.json.encode(value, order="sorted").decode()
             for key, value in notes.items()
             if self.drivers
@@ -74,6 +76,7 @@ class PluginManager:
             for name, driver in self.drivers.items():
                 if driver.endpoint and Path(driver.socket) not in dict(sockets):
                     self._set_driver(name, msgspec.structs.replace(driver, endpoint=""))
+            self.dra.keep_only(dict(sockets))
             for new in sockets - seen.keys():
                 seen[new] = self._group.create_task(self._register(new[0]))
             await asyncio.sleep(LOOK_SECONDS)
@@ -85,7 +88,9 @@ class PluginManager:
         pause = LOOK_SECONDS
         while True:
             try:
-                return await register(socket, add_driver=self._set_driver, add_devices=self._follow)
+                return await register(
+                    socket, add_driver=self._set_driver, add_devices=self._follow, dra=self.dra
+                )
             except EdgekubeError as error:
                 log.warning("cannot register the plug-in at %s: %s", socket, error)
             await asyncio.sleep(pause := min(2 * pause, 600))

@@ -10,9 +10,12 @@ from edgekube.control.csi import RegisteredDriver
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.plugins import csi_messages, grpc
 from edgekube.node.plugins.device_plugin import check_registration
+from edgekube.node.plugins.dra_client import SERVICES, DraClient
+from edgekube.node.plugins.dra_manager import DraManager
 from edgekube.node.plugins.protobuf import Message
 
 SERVICE = "/pluginregistration.Registration/"
+DRIVER_NAME = r"[A-Za-z0-9][-A-Za-z0-9.]{0,62}"
 
 
 class PluginRefused(EdgekubeError):
@@ -20,7 +23,7 @@ class PluginRefused(EdgekubeError):
 
 
 class PluginInfo(Message, frozen=True):
-    """Who is behind a socket; `type` is CSIPlugin or DevicePlugin."""
+    """Who is behind a socket; `type` is CSIPlugin, DRAPlugin or DevicePlugin."""
 
     type: Annotated[str, 1] = ""
     name: Annotated[str, 2] = ""
@@ -40,6 +43,7 @@ async def register(
     *,
     add_driver: Callable[[str, RegisteredDriver], None],
     add_devices: Callable[[str, str], None],
+    dra: DraManager,
 ) -> None:
     """Ask who is there, take it up and tell it so; raises EdgekubeError."""
     info = await grpc.call(socket, f"{SERVICE}GetInfo", Message(), reply=PluginInfo)
@@ -48,6 +52,8 @@ async def register(
         if info.type == "DevicePlugin":
             check_registration(info.name, info.supported_versions)
             add_devices(info.name, endpoint)
+        elif info.type == "DRAPlugin":
+            await dra.register(socket, _dra_client(info, endpoint))
         else:
             add_driver(info.name, await _driver(info, socket, endpoint=endpoint))
     except EdgekubeError as error:
@@ -59,12 +65,21 @@ async def register(
         raise PluginRefused(refusal)
 
 
+def _dra_client(info: PluginInfo, endpoint: str) -> DraClient:
+    if not re.fullmatch(DRIVER_NAME, info.name):
+        raise PluginRefused(f"{info.name!r} is no name of a DRA driver")
+    for service in SERVICES:
+        if service in info.supported_versions:
+            return DraClient(info.name, Path(endpoint), service)
+    raise PluginRefused(f"driver {info.name} serves none of {', '.join(SERVICES)}")
+
+
 async def _driver(info: PluginInfo, socket: Path, *, endpoint: str) -> RegisteredDriver:
     if info.type != "CSIPlugin":
         raise PluginRefused(f"no handler registered for plugin type: {info.type}")
     if not any(version.removeprefix("v").startswith("1.") for version in info.supported_versions):
         raise PluginRefused(f"driver {info.name} does not speak CSI 1.x")
-    if not re.fullmatch(r"[A-Za-z0-9][-A-Za-z0-9.]{0,62}", info.name):
+    if not re.fullmatch(DRIVER_NAME, info.name):
         raise PluginRefused(f"{info.name!r} is no name of a CSI driver")
     node = await grpc.call(
         Path(endpoint), "/csi.v1.Node/NodeGetInfo", Message(), reply=csi_messages.NodeGetInfoResponse

@@ -6,6 +6,7 @@ file in the pod's folder says, for the next agent and the next boot.
 """
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
@@ -16,12 +17,13 @@ from edgekube.api import quantity
 from edgekube.api.pod_resources import of_pod
 from edgekube.api.types import core_v1
 from edgekube.node import container_labels
-from edgekube.node.pod.spec import is_sidecar
 from edgekube.node.pod_folder import PodFolder
 from edgekube.runtime.base import ContainerInfo
 
 GrantedResources = dict[str, core_v1.ResourceRequirements]
 """Resources by container name."""
+WHOLE_POD = ""
+"""Among names and ids of containers: the pod itself, if it has resources of its own (KEP-2837)."""
 NOTHING = core_v1.ResourceRequirements()
 ENDED = ("Succeeded", "Failed")
 
@@ -35,16 +37,24 @@ class FreeResources:
 
 
 def requested_resources(pod: core_v1.Pod) -> GrantedResources:
-    """Return what the containers that run on ask for."""
-    lasting = (*pod.spec.containers, *(c for c in pod.spec.init_containers if is_sidecar(c)))
-    return {container.name: container.resources or NOTHING for container in lasting}
+    """Return what the containers ask for, and the pod itself."""
+    found = {one.name: one.resources or NOTHING for one in (*pod.spec.containers, *pod.spec.init_containers)}
+    return found if pod.spec.resources is None else found | {WHOLE_POD: pod.spec.resources}
+
+
+def effective_resources(
+    own: core_v1.ResourceRequirements | None, shared: core_v1.ResourceRequirements | None
+) -> core_v1.ResourceRequirements:
+    """Return a container's resources with the pod's limits where it has none: programs size themselves by their cgroup."""
+    own = own or NOTHING
+    return own if shared is None else msgspec.structs.replace(own, limits=shared.limits | own.limits)
 
 
 def with_granted_resources(
     pod: core_v1.Pod, grant: Mapping[str, core_v1.ResourceRequirements]
 ) -> core_v1.Pod:
     """Return the pod as it would be had it asked for what it was granted."""
-    if all(grant.get(name, own) == own for name, own in requested_resources(pod).items()):
+    if not grant or grant == requested_resources(pod):
         return pod
 
     def own(container: core_v1.Container) -> core_v1.Container:
@@ -53,6 +63,7 @@ def with_granted_resources(
 
     spec = msgspec.structs.replace(
         pod.spec,
+        resources=grant.get(WHOLE_POD),
         containers=tuple(own(container) for container in pod.spec.containers),
         init_containers=tuple(own(container) for container in pod.spec.init_containers),
     )
@@ -91,6 +102,10 @@ class Allocations:
         } | self._kept(pod)
         grant = {name: known.get(name) or own for name, own in requested_resources(pod).items()}
         self._known[pod.metadata.uid] = grant
+        if WHOLE_POD in grant and WHOLE_POD not in known and pod.status.phase not in ENDED:
+            # Labels do not tell which limits are the pod's. Without the file the next agent grants them anew.
+            with suppress(OSError):
+                self.keep(pod, grant)
         return grant
 
     def keep(self, pod: core_v1.Pod, grant: GrantedResources) -> None:

@@ -15,7 +15,7 @@ from edgekube.node.env.expand import TooLong, expand_all
 from edgekube.node.env.services import service_environment
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.pod_logs import make_log_folder
-from edgekube.node.pod.allocation import label_of
+from edgekube.node.pod.allocation import effective_resources, label_of
 from edgekube.node.pod.limits import limits_of, security_of
 from edgekube.node.pod.size import excess
 from edgekube.node.pod.spec import qos_class
@@ -61,6 +61,7 @@ async def container_spec(
         raise ConfigError(str(error)) from error
     claims = container_claims(pod, container, claims=context.cache.resource_claims)
     allocated = await context.devices.allocate(pod, container, claims=claims)
+    devices = (*devices, *context.plugins.dra.devices(claims.requests))
     security = security_of(pod, container, image, profiles=config.seccomp_dir)
     folder = PodFolder.of(config.pods_dir, pod)
     log_path = folder.log(container.name, attempt)
@@ -77,7 +78,7 @@ async def container_spec(
         labels=container_labels(
             pod, container, attempt=attempt, boot_id=context.facts.boot_id, log_path=str(log_path)
         )
-        | label_of(container.resources)
+        | label_of(effective_resources(container.resources, spec.resources))
         | {IMAGE_ID: image_identity(container.image, image)},
         mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
         devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),

@@ -59,7 +59,12 @@ class ContainerStopper:
         begun = loop.time()
         container = container_named(pod, target.container)
         lifecycle = container.lifecycle if container else None
-        if container is not None and lifecycle is not None and lifecycle.pre_stop is not None:
+        if (
+            target.grace
+            and container is not None
+            and lifecycle is not None
+            and lifecycle.pre_stop is not None
+        ):
             await self._pre_stop(pod, container, target, lifecycle.pre_stop)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(begun + target.grace):

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
+from edgekube.api.node_features import restarts_all_containers
 from edgekube.api.types import core_v1
 from edgekube.node import container_labels
 from edgekube.node.clock import parse_time
@@ -44,6 +45,28 @@ class ContainerView:
     earlier_boot: bool = False
     """The newest attempt was made before the node's last boot, however it ended."""
     health: Health = UNKNOWN
+    pod_restarts: int = 0
+    """How often a rule RestartAllContainers has made the pod begin anew (KEP-5532)."""
+
+    @property
+    def superseded(self) -> bool:
+        """Whether the newest attempt is from before the pod began anew."""
+        if not self.pod_restarts or self.current is None:
+            return False
+        return container_labels.pod_restarts_of(self.current.labels) < self.pod_restarts
+
+    @property
+    def rule_action(self) -> str:
+        """The action of the first restart rule that its exit code matches (KEP-5307); "" for none."""
+        for rule in self.container.restart_policy_rules if self.exited else ():
+            codes = rule.exit_codes
+            if (
+                self.current
+                and codes
+                and (self.current.exit_code in codes.values) is (codes.operator == "In")
+            ):
+                return rule.action
+        return ""
 
     @property
     def name(self) -> str:
@@ -65,8 +88,8 @@ class ContainerView:
 
     @property
     def begun(self) -> bool:
-        """Whether it was made since the node's boot, with which every pod starts from the beginning."""
-        return self.current is not None and not self.earlier_boot
+        """Whether it was made since the pod last started from the beginning, as it does with the node's boot."""
+        return self.current is not None and not self.earlier_boot and not self.superseded
 
     @property
     def initialized(self) -> bool:
@@ -102,10 +125,31 @@ def container_views(
     ]
     rows += [(c, ContainerRole.MAIN) for c in pod.spec.containers]
     rows += [(c, ContainerRole.VISITOR) for c in ephemeral_containers(pod)]
-    return tuple(
+    views = tuple(
         _view(container, role, by_name.get(container.name, ()), known.get(container.name), observed, memory)
         for container, role in rows
     )
+    if not restarts_all_containers(pod.spec):
+        return views
+    count = _pod_restarts(views, memory)
+    return tuple(
+        row if row.role is ContainerRole.VISITOR else replace(row, pod_restarts=count) for row in views
+    )
+
+
+def _pod_restarts(rows: Sequence[ContainerView], memory: WorkerState) -> int:
+    """Count the restarts of the whole pod from its containers' labels, so that the next agent finishes one."""
+    counts = {row.name: container_labels.pod_restarts_of(row.current.labels) for row in rows if row.current}
+    count = max(counts.values(), default=0)
+    sources = {
+        row.role for row in rows if row.rule_action == "RestartAllContainers" and counts[row.name] == count
+    }
+    # The kubelet starts all containers before it looks at any again.
+    starting = sources == {ContainerRole.MAIN} and any(
+        row.role is ContainerRole.MAIN and not (row.running or row.exited or row.name in memory.failures)
+        for row in rows
+    )
+    return count + 1 if sources and not starting else count
 
 
 def _statuses(pod: core_v1.Pod) -> tuple[core_v1.ContainerStatus, ...]:
@@ -212,26 +256,18 @@ class PodSnapshot:
         """Tell whether an ended container is to run again (as long as the pod itself is to)."""
         assert row.current is not None
         done_before_boot = row.role is ContainerRole.INIT and row.succeeded and row.earlier_boot
-        if row.role is ContainerRole.SIDECAR or done_before_boot:
+        if row.role is ContainerRole.SIDECAR or done_before_boot or row.superseded:
             return True
         if row.role is ContainerRole.VISITOR:
             return False
-        if any(rule_matches(rule, row.current.exit_code) for rule in row.container.restart_policy_rules):
-            return True
+        if row.rule_action:
+            return row.rule_action == "Restart"
         policy = row.container.restart_policy or self.policy
         if policy == "Never":
             return False
         if row.current.id in self.memory.replace:
             return True
         return row.current.exit_code != 0 or (policy == "Always" and row.role is ContainerRole.MAIN)
-
-
-def rule_matches(rule: core_v1.ContainerRestartRule, code: int) -> bool:
-    """Tell whether a rule says that a container that ended with `code` is to run again (KEP-5307)."""
-    codes = rule.exit_codes
-    if rule.action != "Restart" or codes is None:
-        return False
-    return (code in codes.values) is (codes.operator == "In")
 
 
 def pod_snapshot(pod: core_v1.Pod, observed: ObservedPod, memory: WorkerState, now: float) -> PodSnapshot:

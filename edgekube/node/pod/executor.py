@@ -2,13 +2,14 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Any
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.architecture import architecture_mismatch
 from edgekube.lib.backoff import Backoff
-from edgekube.node.container_labels import CONTAINER_NAME, IMAGE, attempt_of
+from edgekube.node.container_labels import CONTAINER_NAME, IMAGE, POD_RESTARTS, attempt_of
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.files import remove_logs
@@ -160,6 +161,8 @@ class PodExecutor:
                 memory=memory,
                 pid_of=self._processes(pod, container.name),
             )
+            if step.pod_restarts:
+                spec = replace(spec, labels={**spec.labels, POD_RESTARTS: str(step.pod_restarts)})
             self._resizer.fit(pod)
             identity = await host.runtime.containers.create(spec)
         except RuntimeUnavailable:

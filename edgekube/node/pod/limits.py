@@ -3,9 +3,12 @@
 import re
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from edgekube.api import quantity
 from edgekube.api.types import core_v1
 from edgekube.node.env.environment import ConfigError
+from edgekube.node.pod.allocation import effective_resources, requests_of
 from edgekube.node.pod.spec import is_sidecar, qos_class
 from edgekube.runtime.base import ContainerSecurityContext, ImageInfo, ResourceLimits
 
@@ -19,7 +22,7 @@ OOM_SCORE = {"Guaranteed": -997, "BestEffort": 1000}
 
 def limits_of(pod: core_v1.Pod, container: core_v1.Container, *, node_memory: int) -> ResourceLimits:
     """Return the cgroup limits; `node_memory` in bytes weighs the OOM score of Burstable pods."""
-    resources = container.resources or core_v1.ResourceRequirements()
+    resources = effective_resources(container.resources, pod.spec.resources)
     cpu = quantity.milli(resources.limits["cpu"]) if "cpu" in resources.limits else 0
     memory = quantity.value(resources.limits["memory"]) if "memory" in resources.limits else 0
     wanted = quantity.milli(resources.requests["cpu"]) if "cpu" in resources.requests else cpu
@@ -39,16 +42,26 @@ def _oom_score(pod: core_v1.Pod, container: core_v1.Container, node_memory: int)
         return OOM_SCORE["Guaranteed"]
     if quality in OOM_SCORE:
         return OOM_SCORE[quality]
-    score = _burstable(container, node_memory)
+    spare = _spare_memory(pod)
+    score = _burstable(container, node_memory, spare=spare)
     if is_sidecar(container):
-        return min(score, *(_burstable(main, node_memory) for main in pod.spec.containers))
+        return min(score, *(_burstable(main, node_memory, spare=spare) for main in pod.spec.containers))
     return score
 
 
-def _burstable(container: core_v1.Container, node_memory: int) -> int:
+def _spare_memory(pod: core_v1.Pod) -> int:
+    """Return each container's part of the bytes that the pod requests beyond its containers (KEP-2837)."""
+    if pod.spec.resources is None:
+        return 0
+    plain = replace(pod, spec=replace(pod.spec, resources=None))
+    spare = requests_of(pod)["memory"] - requests_of(plain)["memory"]
+    return spare // (len(pod.spec.containers) + len(pod.spec.init_containers))
+
+
+def _burstable(container: core_v1.Container, node_memory: int, *, spare: int) -> int:
     resources = container.resources or core_v1.ResourceRequirements()
     text = resources.requests.get("memory") or resources.limits.get("memory") or "0"
-    share = 1000 * quantity.value(text) // max(node_memory, 1)
+    share = 1000 * (quantity.value(text) + spare) // max(node_memory, 1)
     return min(max(1000 - share, 3), 999)
 
 

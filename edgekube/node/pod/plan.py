@@ -14,6 +14,7 @@ import msgspec
 from edgekube.api.types import core_v1
 from edgekube.node import container_labels
 from edgekube.node.pod import backoff, resize
+from edgekube.node.pod.allocation import WHOLE_POD
 from edgekube.node.pod.container_view import ContainerRole, ContainerView, PodSnapshot, pod_snapshot
 from edgekube.node.pod.spec import DEFAULT_GRACE, full_name, grace_of
 from edgekube.node.pod.state import (
@@ -163,6 +164,8 @@ def _unfit(row: ContainerView, seen: PodSnapshot) -> ContainerToStop | None:
     """Return how to stop a running container that must be started anew."""
     if not row.running or row.current is None:
         return None
+    if row.superseded:
+        return ContainerToStop(row.name, row.current.id, 0, "Restarting all containers of the pod")
     grace = grace_of(seen.pod)
     if row.health.alive is False:
         return ContainerToStop(
@@ -180,11 +183,15 @@ def _unfit(row: ContainerView, seen: PodSnapshot) -> ContainerToStop | None:
 def _resize(draft: _Draft) -> None:
     """Plan what changes the running containers' cgroups."""
     seen, error = draft.pod_snapshot, draft.pod_snapshot.memory.resize
-    changes = resize.containers_to_resize(seen)
+    changes = [
+        ResizeContainer(row.name, row.current.id) for row in resize.containers_to_resize(seen) if row.current
+    ]
+    if resize.is_pod_to_resize(seen):
+        changes.append(ResizeContainer(WHOLE_POD, WHOLE_POD))
     if changes and error is not None and seen.now < error.retry_at:
         draft.at(error.retry_at)
         return
-    draft.steps += [ResizeContainer(row.name, row.current.id) for row in changes if row.current is not None]
+    draft.steps += changes
 
 
 def _probe_grace(row: ContainerView, grace: float) -> float:
@@ -215,7 +222,7 @@ def _run(draft: _Draft, row: ContainerView) -> bool:
         return False
     spent = (*row.older, row.previous) if row.previous is not None else row.older
     draft.steps += [RemoveContainer(info.id, log=True) for info in spent]
-    draft.steps += [EnsureImage(row.name), CreateContainer(row.name, row.next_attempt)]
+    draft.steps += [EnsureImage(row.name), CreateContainer(row.name, row.next_attempt, row.pod_restarts)]
     return True
 
 

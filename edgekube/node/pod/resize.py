@@ -7,6 +7,9 @@ import msgspec
 from edgekube.api.types import core_v1
 from edgekube.node.pod.allocation import (
     NOTHING,
+    WHOLE_POD,
+    GrantedResources,
+    effective_resources,
     made_with,
     requested_resources,
     requests_of,
@@ -57,21 +60,32 @@ def actual_resources(row: ContainerView, seen: PodSnapshot) -> core_v1.ResourceR
     """Return what a container that was made has by now."""
     assert row.current is not None
     known = seen.memory.applied.get(row.current.id) or made_with(row.current)
-    return known or seen.memory.granted.get(row.name, NOTHING)
+    return known or granted_resources(row.name, seen.memory.granted)
+
+
+def granted_resources(name: str, grant: GrantedResources) -> core_v1.ResourceRequirements:
+    """Return what a container's cgroup is to have."""
+    return effective_resources(grant.get(name), grant.get(WHOLE_POD))
 
 
 def containers_to_resize(seen: PodSnapshot) -> list[ContainerView]:
     """Return the running containers that have something else than they were granted."""
     return [
         row
-        for row in seen.of(ContainerRole.SIDECAR, ContainerRole.MAIN)
-        if row.running and actual_resources(row, seen) != seen.memory.granted.get(row.name, NOTHING)
+        for row in seen.of(ContainerRole.INIT, ContainerRole.SIDECAR, ContainerRole.MAIN)
+        if row.running and actual_resources(row, seen) != granted_resources(row.name, seen.memory.granted)
     ]
+
+
+def is_pod_to_resize(seen: PodSnapshot) -> bool:
+    """Tell whether the pod's own cgroup has something else than it was granted."""
+    granted = seen.memory.granted.get(WHOLE_POD)
+    return seen.memory.applied.get(WHOLE_POD, granted) != granted
 
 
 def needs_restart(row: ContainerView, seen: PodSnapshot) -> bool:
     """Tell whether one of the resources that change says RestartContainer."""
-    now, desired = actual_resources(row, seen), seen.memory.granted[row.name]
+    now, desired = actual_resources(row, seen), granted_resources(row.name, seen.memory.granted)
     changed = {
         name
         for name in RESIZABLE
@@ -89,7 +103,7 @@ def conditions(seen: PodSnapshot) -> dict[str, tuple[bool, str, str]]:
     found: dict[str, tuple[bool, str, str]] = {}
     if (waiting := pending_resize(seen)) is not None:
         found[PENDING] = (True, waiting.reason, waiting.message)
-    if containers_to_resize(seen):
+    if containers_to_resize(seen) or is_pod_to_resize(seen):
         error = seen.memory.resize
         found[IN_PROGRESS] = (True, error.reason, error.message) if error is not None else (True, "", "")
     return found
@@ -104,6 +118,12 @@ def pending_event(pod: core_v1.Pod, waiting: PendingResize) -> EventOnce:
 
 def resize_message(pod: core_v1.Pod, *, error: str = "") -> str:
     """Return what events tell of a resize, as JSON."""
-    rows = [{"name": name, "resources": resources} for name, resources in requested_resources(pod).items()]
-    told = {"containers": rows, "generation": pod.metadata.generation, **({"error": error} if error else {})}
-    return msgspec.json.encode(told).decode()
+    init, main = (
+        [{"name": one.name, "resources": one.resources or NOTHING} for one in containers]
+        for containers in (pod.spec.init_containers, pod.spec.containers)
+    )
+    told = {
+        "initContainers": init, "containers": main, "resources": pod.spec.resources,
+        "generation": pod.metadata.generation, "error": error,
+    }  # fmt: skip
+    return msgspec.json.encode({name: value for name, value in told.items() if value}).decode()

@@ -4,10 +4,16 @@ from edgekube.api.types import core_v1
 from edgekube.lib.backoff import Backoff
 from edgekube.node.container_labels import CONTAINER_NAME
 from edgekube.node.kubelet_context import KubeletContext
-from edgekube.node.pod.allocation import made_with, requested_resources, with_granted_resources
+from edgekube.node.pod.allocation import (
+    NOTHING,
+    WHOLE_POD,
+    made_with,
+    requested_resources,
+    with_granted_resources,
+)
 from edgekube.node.pod.container_spec import pod_cgroup
 from edgekube.node.pod.limits import limits_of
-from edgekube.node.pod.resize import resize_message
+from edgekube.node.pod.resize import granted_resources, resize_message
 from edgekube.node.pod.spec import container_named
 from edgekube.node.pod.state import Failure, GrantResources, ResizeContainer, WorkerState
 from edgekube.node.pod_cgroups import cgroup_resources
@@ -25,6 +31,8 @@ class Resizer:
         """Let the pod have what it asks for; raises OSError when that cannot be written down."""
         grant = requested_resources(pod)
         self._context.allocations.keep(pod, grant)
+        if WHOLE_POD in grant:
+            self._memory.applied.setdefault(WHOLE_POD, self._memory.granted.get(WHOLE_POD, NOTHING))
         self._memory.granted = grant
         self._memory.resize = None
         # Files of the downward API may tell of resources.
@@ -35,23 +43,23 @@ class Resizer:
         return True
 
     async def resize(self, pod: core_v1.Pod, step: ResizeContainer) -> bool:
-        """Change one container's cgroup; raises RuntimeUnavailable."""
+        """Change one container's cgroup, or the pod's own; raises RuntimeUnavailable."""
         host, memory = self._context, self._memory
         allowed = with_granted_resources(pod, memory.granted)
-        container = container_named(allowed, step.container)
-        assert container is not None
+        container = container_named(allowed, step.container) or core_v1.Container(name=WHOLE_POD)
         limits = limits_of(allowed, container, node_memory=host.facts.memory)
         try:
-            if wrong := await self._wrong(step, limits):
+            if wrong := await self._wrong(pod, step, limits=limits):
                 self._failed(pod, wrong)
                 return False
-            await host.runtime.containers.update(step.id, limits)
+            if step.id != WHOLE_POD:
+                await host.runtime.containers.update(step.id, limits)
         except RuntimeUnavailable:
             raise
         except ContainerRuntimeError as error:
             self._failed(pod, str(error))
             return False
-        memory.applied[step.id] = memory.granted[step.container]
+        memory.applied[step.id] = granted_resources(step.container, memory.granted)
         self.fit(pod)
         return True
 
@@ -62,20 +70,24 @@ class Resizer:
             known = memory.applied.get(info.id) or made_with(info)
             if info.phase is ContainerPhase.RUNNING and known is not None:
                 has[info.labels.get(CONTAINER_NAME, "")] = known
+        if WHOLE_POD in memory.applied:
+            has[WHOLE_POD] = memory.applied[WHOLE_POD]
         share = cgroup_resources(with_granted_resources(pod, memory.granted)).or_more(
             cgroup_resources(with_granted_resources(pod, has))
         )
         self._context.cgroups.fit(pod, pod_cgroup(self._context.config, pod), share)
 
-    async def _wrong(self, step: ResizeContainer, limits: ResourceLimits) -> str:
+    async def _wrong(self, pod: core_v1.Pod, step: ResizeContainer, *, limits: ResourceLimits) -> str:
         """Return why memory must not be lowered; "" when it may."""
         if limits.memory is None:
             return ""
         usage = await self._context.runtime.containers.stats()
-        used = next((item.memory_bytes for item in usage if item.id == step.id), 0)
+        whole = step.id == WHOLE_POD
+        ids = {info.id for info in self._context.containers.of_pod(pod.metadata.uid)} if whole else {step.id}
+        used = sum(item.memory_bytes for item in usage if item.id in ids)
         if used <= limits.memory:
             return ""
-        return f"attempting to set container memory limit ({limits.memory}) below current usage ({used})"
+        return f"attempting to set {'pod' if whole else 'container'} memory limit ({limits.memory}) below current usage ({used})"
 
     def _failed(self, pod: core_v1.Pod, message: str) -> None:
         now, known = self._context.clock(), self._memory.resize

@@ -10,6 +10,7 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.network.base import NetworkError
 from edgekube.node.cgroups import remove_cgroup
+from edgekube.node.container_claims import reserved_claims
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.pod.allocation import with_granted_resources
 from edgekube.node.pod.bandwidth import bandwidth_of
@@ -92,6 +93,8 @@ class PodSandbox:
     async def make_volumes(self, pod: core_v1.Pod, _step: MakeVolumes) -> bool:
         """Make the pod's volumes, or bring them up to date."""
         memory, host = self._memory, self._context
+        if not memory.volumes_ready and not await self._prepare_claims(pod):
+            return False
         memory.volumes_stale = False
         attachment = memory.attachment
         address = host.config.node_ip if attachment is None else attachment.address
@@ -116,6 +119,18 @@ class PodSandbox:
             return False
         memory.volumes_ready = True
         self._made()
+        return True
+
+    async def _prepare_claims(self, pod: core_v1.Pod) -> bool:
+        host = self._context
+        try:
+            claims = reserved_claims(pod, host.cache.resource_claims)
+            await host.plugins.dra.prepare(pod.metadata.uid, claims.values(), boot_id=host.facts.boot_id)
+        except EdgekubeError as error:
+            self._failed(
+                pod, "FailedPrepareDynamicResources", f"Failed to prepare dynamic resources: {error}"
+            )
+            return False
         return True
 
     def _made(self) -> None:
@@ -145,6 +160,7 @@ class PodSandbox:
         """Unmount and delete the pod's volumes; raises EdgekubeError."""
         config = self._context.config
         try:
+            await self._context.plugins.dra.unprepare(pod.metadata.uid)
             await self._context.volumes.remove(PodFolder.of(config.pods_dir, pod), everything=step.everything)
         except EdgekubeError as error:
             self._context.event(pod, "FailedUnmount", str(error), warning=True)

@@ -59,9 +59,15 @@ def container_named(pod: core_v1.Pod, name: str) -> core_v1.Container | None:
 
 def qos_class(pod: core_v1.Pod) -> str:
     """Return Guaranteed, Burstable or BestEffort, as the kubelet's qos package decides."""
+    own = pod.spec.resources
+    if own is not None and not (own.requests or own.limits):
+        own = None
+    if own is not None and pod.status.qos_class:
+        # Older servers did not count a pod's own resources, and its cgroup cannot move.
+        return pod.status.qos_class
     guaranteed, anything = True, False
-    for container in all_containers(pod):
-        resources = container.resources or core_v1.ResourceRequirements()
+    for given in (own,) if own else (container.resources for container in all_containers(pod)):
+        resources = given or core_v1.ResourceRequirements()
         limits = _positive(resources.limits)
         wanted = {**limits, **_positive(resources.requests)}
         anything = anything or bool(wanted)

@@ -141,6 +141,7 @@ class CreateContainer:
 
     container: str
     attempt: int
+    pod_restarts: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,12 +3,15 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import msgspec
+
+from edgekube.api.pod_resources import texts_of_pod
 from edgekube.api.types import core_v1
 from edgekube.network.base import Attachment
 from edgekube.node import container_labels
 from edgekube.node.clock import format_time
 from edgekube.node.pod import backoff, resize
-from edgekube.node.pod.allocation import NOTHING
+from edgekube.node.pod.allocation import NOTHING, WHOLE_POD, with_granted_resources
 from edgekube.node.pod.container_view import ContainerRole, ContainerView, PodSnapshot
 from edgekube.node.pod.spec import full_name, qos_class
 from edgekube.node.pod.state import Failure
@@ -63,7 +66,17 @@ def pod_status(seen: PodSnapshot, *, outcome: PodOutcome | None = None) -> core_
         start_time=before.start_time or format_time(_begun(seen)),
         qos_class=pod.status.qos_class or qos_class(pod),
         observed_generation=pod.metadata.generation,
+        allocated_resources=_allocated(seen),
+        resources=memory.applied.get(WHOLE_POD) or memory.granted.get(WHOLE_POD),
     )
+
+
+def _allocated(seen: PodSnapshot) -> dict[str, str]:
+    """Return the requests that the whole pod was granted."""
+    if not any(one.requests for one in seen.memory.granted.values()):
+        return {}
+    granted = with_granted_resources(seen.pod, seen.memory.granted)
+    return texts_of_pod(msgspec.to_builtins(granted.spec), "requests")
 
 
 def _addresses(
@@ -83,7 +96,7 @@ def _begun(seen: PodSnapshot) -> float:
 
 def _phase(seen: PodSnapshot) -> str:
     mains = seen.of(ContainerRole.MAIN)
-    begun = any(row.begun for row in mains)
+    begun = any(row.begun or row.superseded for row in mains)
     if not begun and not all(row.initialized for row in seen.of(ContainerRole.INIT, ContainerRole.SIDECAR)):
         return "Pending"
     never_ran = [
@@ -108,6 +121,14 @@ def _conditions(seen: PodSnapshot, before: core_v1.PodStatus, phase: str) -> tup
         "Ready": _gates(pod) if ready[0] else ready,
         "ContainersReady": ready,
     }
+    if any(row.superseded and row.running for row in rows):
+        verdicts["AllContainersRestarting"] = (
+            True,
+            "RestartAllContainersStarted",
+            "container exited with restart policy rule",
+        )
+    elif any(row.pod_restarts for row in rows):
+        verdicts["AllContainersRestarting"] = (False, "", "")
     if memory.termination is not None and memory.termination.disrupted:
         verdicts["DisruptionTarget"] = (True, "TerminationByKubelet", memory.termination.message)
     if phase not in ("Succeeded", "Failed"):
@@ -213,15 +234,28 @@ def _container(seen: PodSnapshot, row: ContainerView, *, ended: bool) -> core_v1
         stop_signal=row.container.lifecycle.stop_signal if row.container.lifecycle else "",
         allocated_resources=seen.memory.granted.get(row.name, NOTHING).requests,
         resources=_resources(seen, row),
+        user=_user(shown),
     )
 
 
 def _resources(seen: PodSnapshot, row: ContainerView) -> core_v1.ResourceRequirements | None:
-    """Return what a running container has, in its cgroup."""
-    if not row.running or row.role not in (ContainerRole.MAIN, ContainerRole.SIDECAR):
-        return None
+    """Return what a container has in its cgroup, without the pod's limits; what it was granted, unless it runs."""
+    granted = seen.memory.granted.get(row.name, NOTHING)
+    if not row.running:
+        return granted if row.current else None
     found = resize.actual_resources(row, seen)
-    return None if found == NOTHING else found
+    limits = {name: amount for name, amount in found.limits.items() if name in granted.limits}
+    return msgspec.structs.replace(found, limits=limits)
+
+
+def _user(info: ContainerInfo | None) -> core_v1.ContainerUser | None:
+    """Return who a container's first process was started as (KEP-3619)."""
+    if info is None or (user := info.user) is None:
+        return None
+    groups = tuple(dict.fromkeys((user.gid, *user.groups)))
+    return core_v1.ContainerUser(
+        linux=core_v1.LinuxContainerUser(uid=user.uid, gid=user.gid, supplemental_groups=groups)
+    )
 
 
 def _is_ready(row: ContainerView) -> bool:

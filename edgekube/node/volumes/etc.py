@@ -37,15 +37,15 @@ class ResolverConfig:
 
 
 def pod_hostname(pod: core_v1.Pod, node_name: str) -> str:
-    """Return the hostname a pod's processes see; at most 63 characters (hostname(7))."""
+    """Return the hostname a pod's processes see; at most 64 characters (hostname(7))."""
     if pod.spec.host_network:
         return node_name
-    return (pod.spec.hostname_override or pod.spec.hostname or pod.metadata.name)[:63].rstrip("-.")
+    return pod.spec.hostname_override[:64] or (pod.spec.hostname or pod.metadata.name)[:63].rstrip("-.")
 
 
 def pod_fqdn(pod: core_v1.Pod, domain: str) -> str:
     """Return the name the pod has in the cluster's DNS; "" when it has none."""
-    if not pod.spec.subdomain or pod.spec.host_network:
+    if not pod.spec.subdomain or pod.spec.host_network or pod.spec.hostname_override:
         return ""
     return f"{pod_hostname(pod, '')}.{pod.spec.subdomain}.{pod.metadata.namespace}.svc.{domain}"
 

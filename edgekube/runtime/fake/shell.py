@@ -62,9 +62,12 @@ async def _command(process: FakeProcess, argv: Sequence[str], programs: Mapping[
 
 
 async def _script(process: FakeProcess, text: str, programs: Mapping[str, Builtin]) -> int:
-    code = 0
+    code, before = 0, ";"
     variables = dict(process.context.env)
     for words, separator in _statements(text):
+        skipped, before = before == "&&" and code, separator
+        if skipped:
+            continue
         argv = [_expand(word, quoted, variables) for word, quoted in words]
         if argv[0] == "read":
             line = await process.readline()
@@ -74,8 +77,6 @@ async def _script(process: FakeProcess, text: str, programs: Mapping[str, Builti
             code = 0  # in the background: nothing waits for it, and `wait` never ends
         else:
             code = await _command(process, argv, programs)
-        if separator == "&&" and code:
-            break
     return code
 
 

@@ -34,6 +34,7 @@ from edgekube.runtime.podman.image_mounts import ImageMounts
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
+from edgekube.runtime.podman.process_users import ProcessUsers
 from edgekube.runtime.podman.translate import (
     PHASES,
     cgroup_of,
@@ -75,6 +76,7 @@ class PodmanContainers:
         self._podman = podman
         self._image_mounts = images
         self._removed = RemovedContainers(storage)
+        self._users = ProcessUsers(storage)
         self._cgroups = cgroups
         self._ooms = ooms
         self._starts = starts
@@ -225,7 +227,7 @@ class PodmanContainers:
     async def inspect(self, container: str) -> ContainerInfo:
         """Return one by id or name."""
         item = await self._details(container)
-        info = inspected(item, oom_killed=False)
+        info = self._users.added_to(inspected(item, oom_killed=False))
         if info.phase is ContainerPhase.CREATED and self._starts.has(info.id):
             info = self._unseen(info, self._cgroup(item))
         if info.phase is ContainerPhase.EXITED and await self._ooms.killed(info.id, info.exit_code):
@@ -312,7 +314,7 @@ class PodmanContainers:
         return identity
 
     async def _info(self, item: dict[str, Any]) -> ContainerInfo:
-        info = listed(item, oom_killed=False)
+        info = self._users.added_to(listed(item, oom_killed=False))
         if info.phase is ContainerPhase.CREATED and self._starts.has(info.id):
             with contextlib.suppress(ContainerNotFound):
                 info = await self.inspect(info.id)
@@ -396,4 +398,5 @@ class PodmanContainers:
         self._paths.pop(container, None)
         self._unstarted.pop(container, None)
         self._reported_oom.pop(container, None)
+        self._users.forget(container)
         self._ooms.forget(container)

@@ -50,7 +50,9 @@ def create_body(spec: ContainerSpec) -> Tree:
         "labels": dict(spec.labels),
         "mounts": [_mount(mount) for mount in spec.mounts if not mount.image],
         "image_volumes": [{"source": m.source, "destination": m.target} for m in spec.mounts if m.image],
-        "devices": [{"path": f"{d.source}:{d.target}:{d.permissions}"} for d in spec.devices],
+        "devices": [
+            {"path": d.source if d.is_cdi else f"{d.source}:{d.target}:{d.permissions}"} for d in spec.devices
+        ],
         "stdin": spec.stdin,
         "terminal": spec.tty,
         "netns": {"nsmode": "path", "value": spec.netns} if spec.netns else {"nsmode": "host"},

@@ -1,19 +1,24 @@
 """Chooses devices of one node for claims, by backtracking (k8s.io/dynamic-resource-allocation/structured). Pure."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import combinations
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from edgekube.api.cel import Budget, CelError, CostExceeded, compile_expression
-from edgekube.api.devices import CLASS_SELECTORS, DRIVER
+from edgekube.api.cel import CostExceeded
 from edgekube.api.types import resource_v1
+from edgekube.control.device_taints import device_tolerations
+from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, find_untolerated_taint
 from edgekube.lib.errors import EdgekubeError
+from edgekube.scheduler.devices.capacity import DeviceShare, has_room, share_of
+from edgekube.scheduler.devices.pools import PoolDevice
+from edgekube.scheduler.devices.selectors import DeviceSelectors
 
-MAX_RESULTS = 32
-"""Devices, and so requests, of one pod."""
-MAX_STEPS, CEL_TURNS, CEL_SECONDS = 100_000, 5_000, 0.05
+MAX_RESULTS, MAX_POD_RESULTS = 32, 128
+"""Devices of one claim, and of all claims of a pod."""
+MAX_STEPS = 100_000
 """What one pod's claims may cost on all nodes together: the scheduler shares its thread with the API."""
 Alternative = resource_v1.ExactDeviceRequest | resource_v1.DeviceSubRequest
+Taken = Mapping[tuple[str, str], Sequence[DeviceShare]]
+"""What is allocated, by driver and pool."""
 
 
 class AllocationError(EdgekubeError):
@@ -21,11 +26,26 @@ class AllocationError(EdgekubeError):
 
 
 class DeviceChoice(NamedTuple):
-    """A device for a request (`name` or `name/alternative`) of a claim."""
+    """A device for a request (`name` or `name/alternative`) of a claim; `rank` 0 is the first alternative."""
 
     claim: resource_v1.ResourceClaim
     request: str
-    device: resource_v1.Device
+    wanted: Alternative
+    rank: int
+    device: PoolDevice
+    share: DeviceShare
+
+    @property
+    def admin_access(self) -> bool:
+        """Whether it neither needs the device to be free nor takes it from others."""
+        return isinstance(self.wanted, resource_v1.ExactDeviceRequest) and bool(self.wanted.admin_access)
+
+    def is_among(self, requests: Sequence[str]) -> bool:
+        """Tell whether a constraint's or a configuration's list of requests means this one."""
+        return not requests or self.request in requests or self.request.partition("/")[0] in requests
+
+
+Choices = tuple[DeviceChoice, ...]
 
 
 class Allocator:
@@ -38,12 +58,9 @@ class Allocator:
         self._requests = [
             (claim, each) for claim in claims if claim.spec.devices for each in claim.spec.devices.requests
         ]
-        self._budget, self._steps = Budget(CEL_TURNS, seconds=CEL_SECONDS), 0
-        self._verdicts: dict[tuple[str, tuple[tuple[str, str], ...]], bool] = {}
-        self.selector_error = ""
-        """Why a selector could not be evaluated for some device, which then is not selected."""
-        if len(self._requests) > MAX_RESULTS:
-            raise AllocationError(f"the claims have more than {MAX_RESULTS} requests")
+        self.selectors, self._steps = DeviceSelectors(), 0
+        if len(self._requests) > MAX_POD_RESULTS:
+            raise AllocationError(f"the claims have more than {MAX_POD_RESULTS} requests")
         for _, request in self._requests:
             for name, wanted in _alternatives(request):
                 if wanted.device_class_name not in classes:
@@ -51,78 +68,73 @@ class Allocator:
                         f"request {name}: device class {wanted.device_class_name} does not exist"
                     )
 
-    def allocate(
-        self, devices: Sequence[resource_v1.Device], taken: Collection[str]
-    ) -> Sequence[DeviceChoice] | None:
-        """Return devices for all requests, None if there are none such; `taken` are names of allocated ones."""
+    def allocate(self, devices: Sequence[PoolDevice], taken: Taken) -> Choices | None:
+        """Return devices for all requests, None if there are none such."""
 
-        def extend(number: int, chosen: tuple[DeviceChoice, ...]) -> tuple[DeviceChoice, ...] | None:
+        def extend(number: int, chosen: Choices) -> Choices | None:
             if number == len(self._requests):
                 return chosen
-            used = {*taken, *(each.device.name for each in chosen)}
-            for more in self._options(number, devices, used):
-                tried = (*chosen, *more)
-                if self._meets_constraints(more[0].claim, tried) and (found := extend(number + 1, tried)):
-                    return found
+            for candidates, count in self._options(number, devices):
+                free = [each for each in candidates if self._fits(each, chosen, taken=taken)]
+                for tried in self._pick(free, count, chosen=chosen, taken=taken):
+                    if found := extend(number + 1, tried):
+                        return found
             return None
 
-        return extend(0, ())
+        try:
+            return extend(0, ())
+        except CostExceeded as error:
+            raise AllocationError("the claims' selectors cost too much") from error
+
+    def _pick(
+        self, free: Sequence[DeviceChoice], count: int, *, chosen: Choices, taken: Taken
+    ) -> Iterator[Choices]:
+        """Yield `chosen` with each set of `count` more devices that fit together."""
+        if not count:
+            yield chosen
+            return
+        for at in range(len(free) - count + 1):
+            if self._fits(free[at], chosen, taken=taken):
+                yield from self._pick(free[at + 1 :], count - 1, chosen=(*chosen, free[at]), taken=taken)
 
     def _options(
-        self, number: int, devices: Sequence[resource_v1.Device], used: Collection[str]
-    ) -> Iterator[list[DeviceChoice]]:
+        self, number: int, devices: Sequence[PoolDevice]
+    ) -> Iterator[tuple[list[DeviceChoice], int]]:
+        """Yield for each alternative of a request the devices it selects, and how many it needs."""
         claim, request = self._requests[number]
-        for name, wanted in _alternatives(request):
+        for rank, (name, wanted) in enumerate(_alternatives(request)):
             selectors = (*self._classes[wanted.device_class_name].spec.selectors, *wanted.selectors)
+            self._spend(len(devices) * max(len(selectors), 1))
             selected = [
-                each for each in devices if all(self._selects(selector, each) for selector in selectors)
+                DeviceChoice(claim, name, wanted, rank, each, share)
+                for each in devices
+                if all(self.selectors.selects(selector, each) for selector in selectors)
+                and (share := share_of(each, wanted.capacity))
             ]
-            free = [each for each in selected if each.allow_multiple_allocations or each.name not in used]
             count = len(selected) if wanted.allocation_mode == "All" else wanted.count or 1
-            # The boards' devices have no capacities.
-            if 0 < count <= len(free) and not (wanted.capacity and wanted.capacity.requests):
-                for group in combinations(free, count):
-                    yield [DeviceChoice(claim, name, each) for each in group]
+            if 0 < count <= MAX_RESULTS:
+                yield selected, count
 
-    def _selects(self, selector: resource_v1.DeviceSelector, device: resource_v1.Device) -> bool:
-        self._spend(1)
-        text = selector.cel.expression if selector.cel else ""
-        if text in CLASS_SELECTORS:
-            return _attribute(device, "kind") == CLASS_SELECTORS[text]
-        key = (text, tuple((name, value.string) for name, value in device.attributes.items()))
-        if key not in self._verdicts:
-            shown = {
-                "driver": DRIVER, "attributes": {DRIVER: dict(key[1])}, "capacity": {DRIVER: {}},
-                "allowMultipleAllocations": bool(device.allow_multiple_allocations),
-            }  # fmt: skip
-            try:
-                self._verdicts[key] = compile_expression(text).holds({"device": shown}, budget=self._budget)
-            except CostExceeded as error:
-                raise AllocationError("the claims' selectors cost too much") from error
-            except CelError as error:
-                # Not the end of all, as in Kubernetes: one odd device would keep the pod off every board.
-                self._verdicts[key], self.selector_error = False, str(error)[:200]
-        return self._verdicts[key]
-
-    def _meets_constraints(self, claim: resource_v1.ResourceClaim, chosen: Sequence[DeviceChoice]) -> bool:
-        constraints = claim.spec.devices.constraints if claim.spec.devices else ()
-        self._spend(len(chosen) * (1 + len(constraints)))
-        for constraint in constraints:
-            name = (constraint.match_attribute or constraint.distinct_attribute).removeprefix(f"{DRIVER}/")
-            values = [
-                _attribute(each.device, name)
-                for each in chosen
-                if each.claim is claim
-                and (
-                    not constraint.requests
-                    or {each.request, each.request.partition("/")[0]}.intersection(constraint.requests)
-                )
-            ]
-            if values and (
-                "" in values or len(set(values)) != (1 if constraint.match_attribute else len(values))
-            ):
-                return False
-        return len(chosen) <= MAX_RESULTS
+    def _fits(self, choice: DeviceChoice, chosen: Choices, *, taken: Taken) -> bool:
+        device, pool = choice.device, choice.device.id[:2]
+        ours = [each for each in chosen if each.claim is choice.claim]
+        constraints = choice.claim.spec.devices.constraints if choice.claim.spec.devices else ()
+        others = [each.share for each in chosen if each.device.id[:2] == pool and not each.admin_access]
+        others += taken.get(pool, ())
+        counted = 1 + len(device.consumption[device.id.device]) + len(choice.share.consumed or ())
+        self._spend(
+            2
+            + len(device.taints)
+            + (1 + len(ours)) * len(constraints)
+            + (len(chosen) + len(others) * counted) // 16
+        )
+        if len(ours) >= MAX_RESULTS or len(chosen) >= MAX_POD_RESULTS or not _tolerates(choice):
+            return False
+        if not all(_meets(constraint, (*ours, choice)) for constraint in constraints):
+            return False
+        if choice.admin_access:
+            return all(each.device.id != device.id for each in ours)
+        return has_room(device, choice.share, others=others)
 
     def _spend(self, steps: int) -> None:
         self._steps += steps
@@ -136,5 +148,21 @@ def _alternatives(request: resource_v1.DeviceRequest) -> list[tuple[str, Alterna
     return [(f"{request.name}/{each.name}", each) for each in request.first_available]
 
 
-def _attribute(device: resource_v1.Device, name: str) -> str:
-    return device.attributes[name].string if name in device.attributes else ""
+def _tolerates(choice: DeviceChoice) -> bool:
+    taints = choice.device.taints
+    return not taints or not find_untolerated_taint(
+        taints, device_tolerations(choice.wanted.tolerations), (NO_SCHEDULE, NO_EXECUTE)
+    )
+
+
+def _meets(constraint: resource_v1.DeviceConstraint, chosen: Choices) -> bool:
+    name = constraint.match_attribute or constraint.distinct_attribute
+    values = [_attribute(each.device, name) for each in chosen if each.is_among(constraint.requests)]
+    return not values or (
+        None not in values and len(set(values)) == (1 if constraint.match_attribute else len(values))
+    )
+
+
+def _attribute(device: PoolDevice, name: str) -> resource_v1.DeviceAttribute | None:
+    attributes = device.spec.attributes
+    return attributes.get(name) or attributes.get(name.removeprefix(f"{device.id.driver}/"))

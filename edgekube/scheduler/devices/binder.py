@@ -1,29 +1,31 @@
 """Writes allocations and reservations of a pod's claims before the pod is bound (Reserve and PreBind)."""
 
-import uuid
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from edgekube.api.devices import DRIVER
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
 from edgekube.api.resource import key_of
-from edgekube.api.types import core_v1, resource_v1
+from edgekube.api.types import resource_v1
 from edgekube.client.typed import Client
+from edgekube.control.device_taints import device_id, results_of
 from edgekube.control.informer import Informers
 from edgekube.control.resource_claims import FINALIZER, pod_resource_claims
 from edgekube.control.writer import ObjectWriter
-from edgekube.scheduler.devices.allocator import AllocationError, Allocator, DeviceChoice
+from edgekube.scheduler.devices.allocation_result import allocation_result
+from edgekube.scheduler.devices.allocator import AllocationError, Allocator
 from edgekube.scheduler.devices.claim_filter import usable_claims
-from edgekube.scheduler.devices.state import DeviceState, results_of
-from edgekube.scheduler.node_info import PodInfo
+from edgekube.scheduler.devices.state import DeviceState
+from edgekube.scheduler.node_info import NodeInfo, PodInfo
 from edgekube.scheduler.plugins import ClusterEvent
 from edgekube.scheduler.queue import SchedulingQueue
 
 Claim = resource_v1.ResourceClaim
+BINDING_SECONDS = 600
 
 
-def plan_reservations(pod: PodInfo, node: str, *, state: DeviceState) -> list[Claim]:
+def plan_reservations(pod: PodInfo, node: NodeInfo, *, state: DeviceState) -> list[Claim]:
     """Return the pod's claims as they have to be for it to run on `node`; raises AllocationError. Pure."""
     claims = [
         each
@@ -33,33 +35,30 @@ def plan_reservations(pod: PodInfo, node: str, *, state: DeviceState) -> list[Cl
     if not claims:
         return []
     allocator = Allocator([each for each in claims if each.status.allocation is None], state.classes)
-    chosen = allocator.allocate(state.devices.get(node, ()), set(state.taken(node)))
+    chosen = allocator.allocate(*state.of_node(node.name, node.labels))
     if chosen is None:
-        raise AllocationError(f"cannot allocate all claims on {node}")
+        raise AllocationError(f"cannot allocate all claims on {node.name}")
     user = resource_v1.ResourceClaimConsumerReference(resource="pods", name=pod.key.name, uid=pod.uid)
     planned = []
     for claim in claims:
-        allocation = claim.status.allocation or _allocation(
-            [each for each in chosen if each.claim is claim], node
+        allocation = claim.status.allocation or allocation_result(
+            [each for each in chosen if each.claim is claim], node.name, classes=state.classes
         )
         status = replace(claim.status, allocation=allocation, reserved_for=(*claim.status.reserved_for, user))
         planned.append(replace(claim, status=status))
     return planned
 
 
-def _allocation(chosen: Sequence[DeviceChoice], node: str) -> resource_v1.AllocationResult:
-    results = tuple(
-        resource_v1.DeviceRequestAllocationResult(
-            request=request, driver=DRIVER, pool=node, device=device.name,
-            share_id=str(uuid.uuid5(uuid.NAMESPACE_OID, claim.metadata.uid + request)) if device.allow_multiple_allocations else "",
-        )
-        for claim, request, device in chosen
-    )  # fmt: skip
-    by_name = core_v1.NodeSelectorRequirement(key="metadata.name", operator="In", values=(node,))
-    here = core_v1.NodeSelector(node_selector_terms=(core_v1.NodeSelectorTerm(match_fields=(by_name,)),))
-    return resource_v1.AllocationResult(
-        devices=resource_v1.DeviceAllocationResult(results=results), node_selector=here if results else None
-    )
+def is_ready(claim: Claim) -> bool:
+    """Tell whether drivers report the binding conditions of all devices (KEP-5007); raises AllocationError. Pure."""
+    ready = True
+    for result in results_of(claim):
+        statuses = (each for each in claim.status.devices if device_id(each) == device_id(result))
+        true = {one.type for each in statuses for one in each.conditions if one.status == "True"}
+        if failed := true.intersection(result.binding_failure_conditions):
+            raise AllocationError(f"device {result.device} reports {min(failed)}")
+        ready = ready and true.issuperset(result.binding_conditions)
+    return ready
 
 
 class ClaimBinder:
@@ -71,7 +70,7 @@ class ClaimBinder:
         self._writer = ObjectWriter(client, informers.of(RESOURCE_CLAIMS))
         self._state, self._queue = state, queue
 
-    async def reserve(self, pod: PodInfo, node: str) -> None:
+    async def reserve(self, pod: PodInfo, node: NodeInfo) -> None:
         """Write the claims; their devices count as taken before the first await. Raises AllocationError, StatusError."""
         planned = plan_reservations(pod, node, state=self._state)
         self._state.in_flight.update({key_of(claim): results_of(claim) for claim in planned})
@@ -89,6 +88,25 @@ class ClaimBinder:
             for claim in planned:
                 del self._state.in_flight[key_of(claim)]
                 self._queue.on_cluster_event(ClusterEvent.DEVICES)
+
+    def has_binding_conditions(self, pod: PodInfo) -> bool:
+        """Tell whether drivers must make devices of a pod ready before it is bound."""
+        return any(
+            result.binding_conditions for claim in self._claims_of(pod) for result in results_of(claim)
+        )
+
+    async def wait_until_ready(self, pod: PodInfo) -> None:
+        """Wait for the binding conditions; raises AllocationError, and then has given the devices back."""
+        try:
+            async with asyncio.timeout(BINDING_SECONDS):
+                while not all(map(is_ready, self._claims_of(pod))):  # noqa: ASYNC110 - seldom, and only memory is read
+                    await asyncio.sleep(0.5)
+        except (TimeoutError, AllocationError) as error:
+            await self.release(pod)
+            raise AllocationError(str(error) or "device binding timeout") from error
+
+    def _claims_of(self, pod: PodInfo) -> Iterator[Claim]:
+        return filter(None, map(self._state.claims.get, pod_resource_claims(pod.pod).values()))
 
     async def release(self, pod: PodInfo) -> None:
         """End the reservations of an unschedulable pod, which tie it to the node of a binding that failed."""

@@ -1,4 +1,4 @@
-"""The filter DynamicResources: nodes on which all of a pod's claims are, or can be, allocated. Pure."""
+"""Filter and score DynamicResources: nodes on which all of a pod's claims are, or can be, allocated. Pure."""
 
 from collections.abc import Sequence
 
@@ -9,6 +9,7 @@ from edgekube.scheduler.devices.allocator import AllocationError, Allocator
 from edgekube.scheduler.devices.state import DeviceState
 from edgekube.scheduler.filters import FITS, NodeFilter, PreFilterRejected, UnschedulableAndUnresolvable
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
+from edgekube.scheduler.scores import NodeScore
 
 
 def usable_claims(pod: PodInfo, state: DeviceState) -> list[resource_v1.ResourceClaim]:
@@ -42,13 +43,33 @@ def dynamic_resources(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | PreFilte
         if not all(matches_node_selector(each, node.name, node.labels) for each in places if each):
             return (UnschedulableAndUnresolvable("resourceclaim not available on the node"),)
         # Preemption asks with a copy of the node that lacks its victims.
-        taken = set(state.taken(node.name, real[node.name].pods.keys() - node.pods.keys()))
+        victims = real[node.name].pods.keys() - node.pods.keys()
         try:
-            if allocator.allocate(state.devices.get(node.name, ()), taken) is not None:
+            if allocator.allocate(*state.of_node(node.name, node.labels, without=victims)) is not None:
                 return FITS
         except AllocationError as error:
             return (UnschedulableAndUnresolvable(error),)
-        why = f" (selector: {allocator.selector_error})" if allocator.selector_error else ""
+        why = f" (CEL runtime error: {allocator.selectors.error})" if allocator.selectors.error else ""
         return (f"cannot allocate all claims{why}",)
 
     return check
+
+
+def first_available(pod: PodInfo, snapshot: Snapshot) -> NodeScore | None:
+    """Prefer nodes on which requests get earlier ones of their alternatives (KEP-4816); less is better."""
+    if not pod.pod.spec.resource_claims:
+        return None
+    state = snapshot.devices
+    known = filter(None, map(state.claims.get, dict.fromkeys(pod_resource_claims(pod.pod).values())))
+    claims = [each for each in known if each.status.allocation is None]
+    if not any(
+        one.first_available for each in claims if each.spec.devices for one in each.spec.devices.requests
+    ):
+        return None
+    allocator = Allocator(claims, state.classes)
+
+    def measure(node: NodeInfo) -> float:
+        chosen = allocator.allocate(*state.of_node(node.name, node.labels)) or ()
+        return sum({(each.claim.metadata.name, each.request): each.rank for each in chosen}.values())
+
+    return measure

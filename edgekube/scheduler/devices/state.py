@@ -1,41 +1,60 @@
-"""What the scheduler knows of devices: those of each node, their classes, and which claim has which."""
+"""What the scheduler knows of devices: their pools and classes, and which claim has which."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
-from edgekube.api.devices import DRIVER
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import resource_v1
+from edgekube.control.device_taints import Results, device_id, results_of
+from edgekube.scheduler.devices.allocator import Taken
+from edgekube.scheduler.devices.capacity import DeviceShare
+from edgekube.scheduler.devices.pools import PoolDevice, pool_devices
 
-Results = tuple[resource_v1.DeviceRequestAllocationResult, ...]
-
-
-def results_of(claim: resource_v1.ResourceClaim) -> Results:
-    """Return the devices allocated to a claim."""
-    allocation = claim.status.allocation
-    return allocation.devices.results if allocation and allocation.devices else ()
+PoolID = tuple[str, str]
+"""Names of driver and pool."""
 
 
 @dataclass(slots=True)
 class DeviceState:
-    """Only the boards' own driver counts, whose pools are nodes: no agent could prepare another's devices."""
+    """Follows the objects of resource.k8s.io."""
 
-    devices: dict[str, tuple[resource_v1.Device, ...]] = field(default_factory=dict)
-    """By node."""
     classes: dict[str, resource_v1.DeviceClass] = field(default_factory=dict)
     claims: dict[Key, resource_v1.ResourceClaim] = field(default_factory=dict)
     in_flight: dict[Key, Results] = field(default_factory=dict)
     """Allocations and reservations that are decided and not written yet."""
-    _claims_by_node: dict[str, set[Key]] = field(default_factory=dict)
+    _rules: dict[str, resource_v1.DeviceTaintRule] = field(default_factory=dict)
+    _slices: dict[PoolID, dict[str, resource_v1.ResourceSliceSpec]] = field(default_factory=dict)
+    _pools_by_node: dict[str, dict[str, PoolID]] = field(default_factory=dict)
+    """By the nodeName of slices, which may be "", and their names."""
+    _devices: dict[PoolID, tuple[PoolDevice, ...]] = field(default_factory=dict)
+    """Made when they are first needed."""
+    _claims_by_pool: dict[PoolID, dict[Key, resource_v1.ResourceClaim]] = field(default_factory=dict)
 
     def slice_changed(
         self, old: resource_v1.ResourceSlice | None, new: resource_v1.ResourceSlice | None
     ) -> None:
         """Follow a ResourceSlice."""
-        if old is not None and old.spec.driver == DRIVER:
-            self.devices.pop(old.spec.node_name, None)
-        if new is not None and new.spec.driver == DRIVER:
-            self.devices[new.spec.node_name] = new.spec.devices
+        if old is not None:
+            pool = (old.spec.driver, old.spec.pool.name)
+            _discard(self._slices, pool, name=old.metadata.name)
+            _discard(self._pools_by_node, old.spec.node_name, name=old.metadata.name)
+            self._devices.pop(pool, None)
+        if new is not None:
+            pool = (new.spec.driver, new.spec.pool.name)
+            self._slices.setdefault(pool, {})[new.metadata.name] = new.spec
+            self._pools_by_node.setdefault(new.spec.node_name, {})[new.metadata.name] = pool
+            self._devices.pop(pool, None)
+
+    def rule_changed(
+        self, old: resource_v1.DeviceTaintRule | None, new: resource_v1.DeviceTaintRule | None
+    ) -> None:
+        """Follow a DeviceTaintRule."""
+        self._devices.clear()
+        if new is not None:
+            self._rules[new.metadata.name] = new
+        elif old is not None:
+            self._rules.pop(old.metadata.name, None)
 
     def class_changed(self, old: resource_v1.DeviceClass | None, new: resource_v1.DeviceClass | None) -> None:
         """Follow a DeviceClass."""
@@ -50,18 +69,42 @@ class DeviceState:
         """Follow a ResourceClaim."""
         if old is not None and (known := self.claims.pop(key_of(old), None)):
             for result in results_of(known):
-                self._claims_by_node[result.pool].discard(key_of(old))
+                _discard(self._claims_by_pool, (result.driver, result.pool), name=key_of(old))
         if new is not None:
             self.claims[key_of(new)] = new
             for result in results_of(new):
-                self._claims_by_node.setdefault(result.pool, set()).add(key_of(new))
+                self._claims_by_pool.setdefault((result.driver, result.pool), {})[key_of(new)] = new
 
-    def taken(self, node: str, without: Collection[str] = ()) -> Iterator[str]:
-        """Yield the names of a node's allocated devices, as it would be `without` the pods of these UIDs."""
-        for key in self._claims_by_node.get(node, ()):
-            users = self.claims[key].status.reserved_for
-            if not users or any(each.uid not in without for each in users):
-                yield from (result.device for result in results_of(self.claims[key]))
-        yield from (
-            result.device for results in self.in_flight.values() for result in results if result.pool == node
-        )
+    def of_node(
+        self, node: str, labels: Mapping[str, str], *, without: Collection[str] = ()
+    ) -> tuple[Sequence[PoolDevice], Taken]:
+        """Return a node's devices and what of them is allocated, as it would be `without` the pods of these UIDs."""
+        pools = sorted({pool for place in (node, "") for pool in self._pools_by_node.get(place, {}).values()})
+        devices = [each for pool in pools for each in self._pool(pool) if each.is_reached_from(node, labels)]
+        # Those that are ready at once come first.
+        devices.sort(key=lambda each: bool(each.spec.binding_conditions))
+        return devices, {pool: tuple(self._taken(pool, without)) for pool in pools}
+
+    def _pool(self, pool: PoolID) -> tuple[PoolDevice, ...]:
+        if pool not in self._devices:
+            slices = [spec for _, spec in sorted(self._slices[pool].items())]
+            self._devices[pool] = tuple(pool_devices(slices, self._rules.values()))
+        return self._devices[pool]
+
+    def _taken(self, pool: PoolID, without: Collection[str]) -> Iterator[DeviceShare]:
+        kept = {
+            key: results_of(claim)
+            for key, claim in self._claims_by_pool.get(pool, {}).items()
+            if not claim.status.reserved_for
+            or any(each.uid not in without for each in claim.status.reserved_for)
+        }
+        for results in (kept | self.in_flight).values():
+            for each in results:
+                if (each.driver, each.pool) == pool and not each.admin_access:
+                    yield DeviceShare(device_id(each), each.consumed_capacity if each.share_id else None)
+
+
+def _discard(index: dict[Any, dict[Any, Any]], group: object, *, name: object) -> None:
+    index.get(group, {}).pop(name, None)
+    if not index.get(group):
+        index.pop(group, None)

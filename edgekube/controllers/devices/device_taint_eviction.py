@@ -1,0 +1,77 @@
+"""Device taint eviction controller: deletes pods whose claims do not tolerate a device's NoExecute taint (KEP-5055)."""
+
+from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.kinds.resource_v1 import DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, resource_v1
+from edgekube.control.device_taints import DeviceID, device_id, device_taints, device_tolerations, results_of
+from edgekube.control.disruption_target import disruption_status
+from edgekube.control.index import Index
+from edgekube.control.reconcile import Controller
+from edgekube.control.taints import NO_EXECUTE
+from edgekube.control.writer import ObjectWriter
+from edgekube.controllers.context import ControllerContext
+from edgekube.controllers.nodes.taint_eviction import evict, evict_at
+from edgekube.controllers.pods import is_active
+
+
+def _pool_of(found: resource_v1.ResourceSlice) -> tuple[str, str]:
+    return found.spec.driver, found.spec.pool.name
+
+
+class DeviceTaintReconciler:
+    """Keys are claims. tolerationSeconds count from when this server first saw a taint on the claim's device."""
+
+    def __init__(self, context: ControllerContext) -> None:
+        self.pods = context.informers.of(PODS)
+        self.claims = context.informers.of(RESOURCE_CLAIMS)
+        self.slices = context.informers.of(RESOURCE_SLICES)
+        self.rules = context.informers.of(DEVICE_TAINT_RULES)
+        self._by_pool = Index(self.slices, lambda each: [_pool_of(each)])
+        self._writer = ObjectWriter(context.client, self.pods)
+        self._events = context.events.recorder("device-taint-eviction-controller")
+        self._clock, self._tick = context.clock, context.tick
+        self._first_seen: dict[Key, dict[core_v1.Taint, float]] = {}
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Delete the claim's pods when its tolerations have expired."""
+        claim, now, before = self.claims.get(key), self._tick(), self._first_seen.pop(key, {})
+        deadlines = []
+        for result in results_of(claim) if claim else ():
+            if taints := {taint: before.get(taint, now) for taint in self._taints(device_id(result))}:
+                self._first_seen.setdefault(key, {}).update(taints)
+                deadlines.append(evict_at(device_tolerations(result.tolerations), taints, now))
+        deadline = min((each for each in deadlines if each is not None), default=None)
+        if claim is None or deadline is None:
+            return None
+        if deadline > now:
+            return deadline - now
+        for user in claim.status.reserved_for:
+            pod = self.pods.get(Key(key.namespace, user.name))
+            if pod is not None and pod.metadata.uid == user.uid and is_active(pod):
+                self._events.normal(pod, "DeviceTaintManagerEviction", "Marking for deletion")
+                message = "Device Taint manager: deleting due to NoExecute taint"
+                status = disruption_status(
+                    pod, "DeletionByDeviceTaintManager", message=message, now=self._clock()
+                )
+                await evict(self._writer, pod, status=status)
+        return None
+
+    def _taints(self, name: DeviceID) -> list[core_v1.Taint]:
+        slices = sorted(self._by_pool.of(name[:2]), key=lambda each: -each.spec.pool.generation)
+        own = next(
+            (one.taints for each in slices for one in each.spec.devices if one.name == name.device), ()
+        )
+        return [taint for taint in device_taints(name, own, rules=self.rules) if taint.effect == NO_EXECUTE]
+
+
+def build(context: ControllerContext) -> Controller[Key]:
+    """Return the controller."""
+    logic = DeviceTaintReconciler(context)
+    by_pool = Index(logic.claims, lambda claim: {(each.driver, each.pool) for each in results_of(claim)})
+    controller = Controller("device-taint-eviction", logic)
+    controller.watch(logic.claims, lambda claim: [key_of(claim)])
+    controller.watch(logic.slices, lambda each: [key_of(claim) for claim in by_pool.of(_pool_of(each))])
+    controller.watch(logic.rules, lambda _rule: [key_of(claim) for claim in logic.claims])
+    controller.wait_for(logic.pods)
+    return controller

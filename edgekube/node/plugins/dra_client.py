@@ -1,0 +1,99 @@
+"""Calls to a DRA driver on this node (k8s.io/kubelet, dra/v1; the messages of v1beta1 are the same)."""
+
+from pathlib import Path
+from typing import Annotated, NamedTuple
+
+from edgekube.api.types import meta_v1
+from edgekube.node.devices import DeviceError
+from edgekube.node.plugins import grpc
+from edgekube.node.plugins.protobuf import Message
+
+SERVICES = ("v1.DRAPlugin", "v1beta1.DRAPlugin")
+CALL_SECONDS = 45.0
+
+
+class Claim(Message, frozen=True):
+    """A ResourceClaim, which the driver reads from the API."""
+
+    namespace: Annotated[str, 1] = ""
+    uid: Annotated[str, 2] = ""
+    name: Annotated[str, 3] = ""
+
+
+class ClaimsRequest(Message, frozen=True):
+    """NodePrepareResourcesRequest and NodeUnprepareResourcesRequest."""
+
+    claims: Annotated[tuple[Claim, ...], 1] = ()
+
+
+class Device(Message, frozen=True):
+    """A prepared device; without names of requests it is for all."""
+
+    request_names: Annotated[tuple[str, ...], 1] = ()
+    cdi_device_ids: Annotated[tuple[str, ...], 4] = ()
+
+
+class _Prepared(Message, frozen=True):
+    devices: Annotated[tuple[Device, ...], 1] = ()
+    error: Annotated[str, 2] = ""
+
+
+class _PreparedEntry(Message, frozen=True):
+    uid: Annotated[str, 1] = ""
+    result: Annotated[_Prepared, 2] = _Prepared()
+
+
+class _PrepareResponse(Message, frozen=True):
+    claims: Annotated[tuple[_PreparedEntry, ...], 1] = ()
+
+
+class _Unprepared(Message, frozen=True):
+    error: Annotated[str, 1] = ""
+
+
+class _UnpreparedEntry(Message, frozen=True):
+    uid: Annotated[str, 1] = ""
+    result: Annotated[_Unprepared, 2] = _Unprepared()
+
+
+class _UnprepareResponse(Message, frozen=True):
+    claims: Annotated[tuple[_UnpreparedEntry, ...], 1] = ()
+
+
+class DraClient(NamedTuple):
+    """One instance of a driver. Its calls may be repeated, and raise DeviceError."""
+
+    driver: str
+    endpoint: Path
+    service: str
+
+    async def prepare(self, claim: meta_v1.ObjectMeta) -> tuple[Device, ...]:
+        """Make a claim's devices ready for containers."""
+        result = await self._call("NodePrepareResources", claim, reply=_PrepareResponse)
+        assert isinstance(result, _Prepared)
+        return result.devices
+
+    async def unprepare(self, claim: meta_v1.ObjectMeta) -> None:
+        """Undo that."""
+        await self._call("NodeUnprepareResources", claim, reply=_UnprepareResponse)
+
+    async def _call(
+        self, method: str, claim: meta_v1.ObjectMeta, *, reply: type[_PrepareResponse | _UnprepareResponse]
+    ) -> Message:
+        request = ClaimsRequest((Claim(claim.namespace, claim.uid, claim.name),))
+        path, failed = (
+            f"/k8s.io.kubelet.pkg.apis.dra.{self.service}/{method}",
+            f"{method} failed for ResourceClaim {claim.name}",
+        )
+        try:
+            answer: _PrepareResponse | _UnprepareResponse = await grpc.call(
+                self.endpoint, path, request, reply=reply, seconds=CALL_SECONDS
+            )
+        except grpc.RpcError as error:
+            raise DeviceError(f"{failed}: {error}") from error
+        for entry in answer.claims:
+            if entry.result.error:
+                raise DeviceError(f"{failed}: {entry.result.error[:1000]}")
+            if entry.uid == claim.uid:
+                return entry.result
+        raise DeviceError(f"{failed}: driver {self.driver} skipped it")

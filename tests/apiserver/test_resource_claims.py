@@ -1,0 +1,67 @@
+"""Who may ask for which devices, and who may write a claim's status."""
+
+from edgekube.api.quota.evaluation import evaluator_of
+from edgekube.apiserver.authn.user import User
+
+CLAIMS, RBAC = (
+    "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims",
+    "/apis/rbac.authorization.k8s.io/v1",
+)
+
+
+def claim(**exactly):
+    request = {"name": "r", "exactly": {"deviceClassName": "npu", **exactly}}
+    return {"metadata": {"name": "c"}, "spec": {"devices": {"requests": [request]}}}
+
+
+async def test_admin_access_needs_a_label_on_the_namespace(api):
+    wanted = claim(adminAccess=True, count=3)
+    template = {**wanted, "spec": {"spec": wanted["spec"]}}
+    for path, body in ((CLAIMS, wanted), (f"{CLAIMS[:-1]}templates", template)):
+        assert "label on the containing namespace" in (await api.post(path, body, 422))["message"]
+    await api.patch(
+        "/api/v1/namespaces/default",
+        {"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}},
+    )
+    usage = evaluator_of("resourceclaims.resource.k8s.io").usage(await api.post(CLAIMS, wanted), 0)
+    assert usage["npu.deviceclass.resource.k8s.io/devices"] == "3"
+    empty = {"allocation": {"devices": {}}}
+    assert (await api.patch(f"{CLAIMS}/c/status", {"status": empty}))["status"] == empty
+
+
+async def test_a_driver_reports_only_on_its_own_devices_of_its_own_node(api):
+    group = {"apiGroups": ["resource.k8s.io"]}
+    rules = [
+        {**group, "resources": ["resourceclaims/status"], "verbs": ["patch"]},
+        {
+            **group,
+            "resources": ["resourceclaims/driver"],
+            "verbs": ["associated-node:patch"],
+            "resourceNames": ["a.io"],
+        },
+    ]
+    named = {"metadata": {"name": "driver"}}
+    await api.post(f"{RBAC}/clusterroles", {**named, "rules": rules})
+    binding = {
+        "roleRef": {"kind": "ClusterRole", "name": "driver"},
+        "subjects": [{"kind": "User", "name": "driver"}],
+    }
+    await api.post(f"{RBAC}/clusterrolebindings", named | binding)
+    here, there = (
+        User("driver", (), "", {"authentication.kubernetes.io/node-name": (node,)})
+        for node in ("pi", "other")
+    )
+    own, foreign = ({"driver": name, "pool": "pi", "device": "d"} for name in ("a.io", "b.io"))
+    allocation = {
+        "devices": {"results": [{"request": "r", **one} for one in (own, foreign)]},
+        "nodeSelector": {"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["pi"]}]}]},
+    }  # fmt: skip
+    await api.post(CLAIMS, claim(count=2))
+    await api.patch(f"{CLAIMS}/c/status", {"status": {"allocation": allocation}})
+    for status, user, code in (
+        ({"allocation": None}, here, 422),
+        ({"devices": [foreign]}, here, 422),
+        ({"devices": [own]}, there, 422),
+        ({"devices": [own]}, here, 200),
+    ):
+        await api.patch(f"{CLAIMS}/c/status", {"status": status}, code, user=user)

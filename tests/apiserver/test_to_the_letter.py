@@ -1,0 +1,133 @@
+"""Details that Kubernetes' end-to-end suite and its clients rely on."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from edgekube.api.kinds import core_v1
+from edgekube.api.node_features import DECLARED_FEATURES
+from edgekube.api.validation import update
+
+PODS, MAPS = (f"/api/v1/namespaces/default/{plural}" for plural in ("pods", "configmaps"))
+APPS, JOBS = "/apis/apps/v1/namespaces/default", "/apis/batch/v1/namespaces/default/jobs"
+STRATEGIC = "strategic-merge-patch+json"
+
+
+def container(name="c", **more):
+    return {"name": name, "image": "x:1", **more}
+
+
+async def test_a_status_is_written_as_go_writes_it(api):
+    assert (await api.send("GET", f"{MAPS}/<a>")).body == (
+        rb'{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":"configmaps \"\u003ca\u003e\" not found",'
+        rb'"reason":"NotFound","details":{"name":"\u003ca\u003e","kind":"configmaps"},"code":404}' + b"\n"
+    )  # fmt: skip
+    assert (
+        "invalid timeout specified in the request URL"
+        in (await api.get("/version?timeout=foo", 400))["message"]
+    )
+    await api.get(f"{MAPS}?timeout=1m0s")
+
+
+async def test_strict_decoding_names_fields_in_the_order_of_the_document(api):
+    body = b'{"spec":{"unknownField":"foo","replicas":2,"replicas":3,"other":1,"other":2}}'
+    found = await api.post(f"{APPS}/deployments?fieldValidation=Strict", body, 400)
+    told = 'unknown field "spec.unknownField", duplicate field "spec.replicas", unknown field "spec.other"'
+    assert found["message"].endswith(f"strict decoding error: {told}")
+
+
+@pytest.mark.looptime
+async def test_a_continue_token_ends_by_age_and_the_list_goes_on_at_a_newer_version(api, config_map):
+    def after(page):
+        return f"{MAPS}?limit=1&continue={page['metadata']['continue']}"
+
+    for name in "abc":
+        await api.post(MAPS, config_map(name))
+    first = await api.get(f"{MAPS}?limit=1")
+    await api.post("/api/v1/namespaces", {"metadata": {"name": "elsewhere"}})
+    await api.get(after(first))
+    await asyncio.sleep(302)
+    second = await api.get(after(await api.get(after(first), 410)))
+    pages = (first, second, await api.get(after(second)))
+    assert [page["items"][0]["metadata"]["name"] for page in pages] == ["a", "b", "c"]
+    versions = [int(page["metadata"]["resourceVersion"]) for page in pages]
+    assert versions[0] < versions[1] == versions[2]
+
+
+async def test_a_custom_resource_is_defaulted_and_validated_in_the_version_it_is_written_in(api):
+    def version(name, most, required=(), **more):
+        properties = {"size": {"type": "integer", "maximum": most, "default": most}, **more}
+        schema = {"type": "object", "properties": properties, "required": required}
+        return {"name": name, "served": True, "storage": name == "v1", "schema": {"openAPIV3Schema": schema}}
+
+    versions = [version("v1", 5), version("v2", 9, ["new"], new={"type": "string"}), version("v3", 2)]
+    spec = {"group": "a.io", "scope": "Cluster", "names": {"plural": "xs", "kind": "X"}, "versions": versions}
+    definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+    await api.post(definitions, {"metadata": {"name": "xs.a.io"}, "spec": spec})
+    while (await api.send("GET", "/apis/a.io/v2/xs")).code != 200:
+        await asyncio.sleep(0.01)
+    assert (await api.get(f"{definitions}/xs.a.io"))["status"]["observedGeneration"] == 1
+    await api.post("/apis/a.io/v2/xs", {"metadata": {"name": "a"}}, 422)
+    await api.post("/apis/a.io/v2/xs", {"metadata": {"name": "a"}, "new": "yes"})
+    stored = await api.get("/apis/a.io/v1/xs/a")
+    assert (stored["size"], "new" in stored) == (9, False)
+    await api.patch("/apis/a.io/v3/xs/a", {"size": 3}, 422)
+    applied = {"apiVersion": "a.io/v3", "kind": "X", "size": 3}
+    await api.patch("/apis/a.io/v3/xs/b?fieldManager=me", applied, 422, kind="apply-patch+yaml")
+    await api.patch("/apis/a.io/v3/xs/a", {"size": 2})
+
+
+async def test_openapi_v3_has_no_empty_lists(api):
+    assert b'":[]' not in (await api.send("GET", "/openapi/v3/apis/node.k8s.io/v1")).body
+
+
+async def test_a_daemon_set_counts_the_generations_of_its_template(api, deployment):
+    path = f"{APPS}/daemonsets"
+    found = (
+        await api.post(path, {**deployment("d"), "kind": "DaemonSet"}),
+        await api.patch(f"{path}/d", {"metadata": {"annotations": None}, "spec": {"minReadySeconds": 1}}),
+        await api.patch(f"{path}/d", {"spec": {"template": {"spec": {"hostname": "a"}}}}),
+    )
+    assert [
+        one["metadata"]["annotations"]["deprecated.daemonset.template.generation"] for one in found
+    ] == list("112")
+
+
+async def test_a_job_that_ran_gets_other_resources_once_it_is_suspended_and_empty(api):
+    template = {"spec": {"restartPolicy": "Never", "containers": [container()]}}
+    await api.post(JOBS, {"metadata": {"name": "j"}, "spec": {"suspend": True, "template": template}})
+    larger = {"spec": {"template": {"spec": {"containers": [container(resources={"limits": {"cpu": "2"}})]}}}}
+    status = {"startTime": "2026-01-01T00:00:00Z", "conditions": [{"type": "Suspended", "status": "True"}]}
+    for active, code in ((1, 422), (0, 200)):
+        await api.patch(f"{JOBS}/j/status", {"status": {**status, "active": active}})
+        await api.patch(f"{JOBS}/j", larger, code)
+
+
+async def test_a_pod_and_its_node(api, account, pod):
+    zone = {"topology.kubernetes.io/zone": "barn"}
+    await api.post(
+        "/api/v1/nodes", {"metadata": {"name": "n", "labels": zone}, "status": {"capacity": {"cpu": "2"}}}
+    )
+    await api.post(PODS, pod("p", resources={"requests": {"cpu": "1"}}))
+    await api.post(f"{PODS}/p/binding", {"metadata": {"name": "p"}, "target": {"name": "n"}})
+    bound, placed = await api.get(f"{PODS}/p"), await api.post(PODS, pod("q", nodeName="n"))
+    assert all(one["metadata"]["labels"].items() > zone.items() for one in (bound, placed))
+    assert bound["status"]["conditions"][0]["observedGeneration"] == 1
+
+    async def resize(cpu, code):
+        return await api.patch(f"{PODS}/p/resize", {"spec": {"resources": {"requests": {"cpu": cpu}}}}, code)
+
+    assert "not available on node" in (await resize("2", 403))["message"]
+    await api.patch("/api/v1/nodes/n/status", {"status": {"declaredFeatures": DECLARED_FEATURES}})
+    assert "cpu, requested: 3000, allocatable: 2000" in (await resize("3", 403))["message"]
+    await resize("2", 200)
+
+
+async def test_what_was_stored_before_a_rule_can_still_be_changed(api, account, pod):
+    old = await api.post(PODS, pod("p"))
+    old["spec"]["hostnameOverride"] = "Not_Valid"
+    new = msgspec.json.decode(msgspec.json.encode(old))
+    assert not update(core_v1.PODS, new, old)
+    new["spec"]["containers"][0]["image"] = ""
+    assert [cause.field for cause in update(core_v1.PODS, new, old)] == ["spec.containers[0].image"]
