@@ -122,7 +122,7 @@ $(VENV)/docker/usr:
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day homelab sites dashboards boards services hardware conformance bench SKIP=none ROUNDS=50
+	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day homelab sites dashboards boards services hardware clients conformance bench SKIP=none ROUNDS=50
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .
@@ -164,8 +164,19 @@ services: $(VENV)/test.stamp
 image: dist
 	podman build $(if $(BASE),--build-arg BASE=$(BASE)) --tag localhost/edgekube --file tools/Containerfile .
 
+# Kubernetes' own end-to-end tests against a lab. SUITE=DIR: a release's e2e.test and ginkgo. FOCUS=REGEX, or all.
 conformance: $(VENV)/test.stamp
-	$(BIN)/python tests/upstream/suite.py
+	$(BIN)/python tests/upstream/suite.py $(if $(SUITE),--suite '$(SUITE)') $(if $(FOCUS),--focus '$(FOCUS)')
+
+# Large clients: Ansible's kubernetes.core, those for JavaScript and for asyncio. `make test` has the others.
+CLIENTS := $(VENV)/share/clients
+.PHONY: clients
+clients: $(VENV)/test.stamp
+	command -v npm >/dev/null || tools/install-packages npm
+	npm install --silent --no-audit --ignore-scripts --prefix $(CLIENTS) @kubernetes/client-node@1
+	$(BIN)/pip install --quiet --no-compile 'ansible-core>=2.19' jsonpatch
+	$(BIN)/pip download --quiet --no-deps --dest $(CLIENTS) 'ansible==12.*'
+	$(BIN)/pytest tests/clients/with_*.py
 
 bench: $(VENV)/test.stamp
 	for program in tests/bench/*.py; do $(BIN)/python $$program; done

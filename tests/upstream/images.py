@@ -1,5 +1,9 @@
 """The images that the upstream tests ask for, made of programs of this machine: nothing is pulled."""
 
+import re
+from collections.abc import Callable
+from datetime import UTC, datetime
+from edgekube.lib import pki
 import os
 import shutil
 import subprocess
@@ -12,59 +16,66 @@ from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 ENV = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 NET = ("bash", "curl", "dig", "getent", "ip", "iperf", "nc", "nslookup", "printenv", "ss", "wget")
 PAGE = b"<html><body><h1>It works!</h1></body></html>\n"
-PROMOTED, E2E, HUB = "k8s.gcr.io/e2e-test-images", "gcr.io/kubernetes-e2e-test-images", "docker.io/library"
+WEB_ROOTS = {"httpd": "usr/local/apache2/htdocs", "nginx": "usr/share/nginx/html"}
+DNS = ("bash", "dig", "getent", "hostname", "nslookup")
+SHELLS = {"busybox": (), "jessie-dnsutils": DNS, "glibc-dns-testing": DNS, "ipc-utils": ("bash", "ipcmk", "ipcrm", "ipcs")}
+"""Images that are a shell and these programs."""
+ALONE = ("pause", "sample-apiserver", "regression-issue-74839")
+"""Images that are one program."""
+Image = tuple[dict[str, ArchiveEntry], dict[str, Any]]
+"""Files and configuration."""
 
 
-def build(programs: Path, folder: Path) -> list[Path]:
-    """Write the archives into `folder`; `programs` holds what was built from the sources."""
+def build(names: Iterable[str], folder: Path, *, program: Callable[[str], Path]) -> list[Path]:
+    """Write stand-ins for those of the images that have one into `folder`; `program` finds Kubernetes' test programs."""
     folder.mkdir(parents=True, exist_ok=True)
-    return [_write(folder, name, files, **config) for name, files, config in _images(programs)]
+    archives = []
+    for name in sorted(set(names)):
+        # Tests count on those not being there.
+        image = None if "authenticated" in name else _image(name, lambda one: _program(program(one)))
+        if image is not None:
+            archives.append(folder / f"{re.sub('[/:]', '_', name)}.tar")
+            # Two tags are two images: tests see an update by the image's id.
+            files = image[0] | {"version": ArchiveEntry(name.encode())}
+            write_archive(archives[-1], name, files=files, env=ENV, **image[1])
+    return archives
 
 
-def _images(programs: Path) -> Iterator[tuple[str, dict[str, ArchiveEntry], dict[str, Any]]]:
-    own = {name: _program(programs / name) for name in ("agnhost", "nnp", "pause", "sample-apiserver")}
-    porter = programs / "go/src/k8s.io/kubernetes/test/images/agnhost/porter"
-    certificates = {
-        name: ArchiveEntry((porter / name).read_bytes()) for name in ("localhost.crt", "localhost.key")
-    }
-    more = {
-        "agnhost": own["agnhost"],
-        "agnhost-2": ArchiveEntry(link="agnhost"),
-        "uploads": ArchiveEntry(mode=0o777),
-        **certificates,
-    }
-    yield f"{PROMOTED}/agnhost:2.21", _tools(NET) | more, {"entrypoint": ["/agnhost"], "command": ["pause"]}
-    yield f"{HUB}/busybox:1.29", _tools(()), {"command": ["sh"]}
-    for name, home in (("httpd:2.4.38", "usr/local/apache2/htdocs"), ("httpd:2.4.39", "usr/local/apache2/htdocs"),
-                       ("nginx:1.14", "usr/share/nginx/html"), ("nginx:1.15", "usr/share/nginx/html")):  # fmt: skip
-        files = _tools(("bash", "printenv")) | {
-            f"{home}/index.html": ArchiveEntry(PAGE),
-            "version": ArchiveEntry(name.encode()),
-        }
+def _image(name: str, program: Callable[[str], ArchiveEntry]) -> Image | None:  # noqa: PLR0911 - one for each sort
+    short = name.rpartition("/")[2].partition(":")[0]
+    if short in SHELLS:
+        return _tools(SHELLS[short]), {"command": ["sh"]}
+    if short in ALONE:
+        return {short: program(short)}, {"entrypoint": [f"/{short}"]}
+    if home := WEB_ROOTS.get(short):
         # busybox' server takes no notice of SIGTERM: each pod would need its whole grace period.
         config = {"command": ["httpd", "-f", "-p", "80", "-h", f"/{home}"], "stop_signal": "SIGKILL"}
-        yield f"{HUB}/{name}-alpine", files, config
-    for name in ("nautilus", "kitten"):
-        data = ArchiveEntry(f'{{"image": "{name}.jpg"}}'.encode())
-        files = {"agnhost": own["agnhost"], "data.json": data}
-        yield f"{E2E}/{name}:1.0", files, {"entrypoint": ["/agnhost"], "command": ["test-webserver"]}
-    yield f"{E2E}/jessie-dnsutils:1.0", _tools(("bash", "dig", "getent", "nslookup")), {"command": ["sh"]}
-    setuid = ArchiveEntry(own["nnp"].data, 0o4755)
-    yield f"{E2E}/nonewprivs:1.0", _tools(()) | {"usr/local/bin/nnp": setuid}, {"command": ["nnp"]}
-    yield (
-        f"{E2E}/sample-apiserver:1.17",
-        {"sample-apiserver": own["sample-apiserver"]},
-        {"entrypoint": ["/sample-apiserver"]},
-    )
-    yield "k8s.gcr.io/pause:3.2", {"pause": own["pause"]}, {"entrypoint": ["/pause"]}
-    etcd = _tools(("etcd",)) | {"usr/local/bin/etcd": ArchiveEntry(link="/usr/bin/etcd")}
-    yield "k8s.gcr.io/etcd:3.4.13-0", etcd, {"command": ["etcd"]}
+        return _tools(("bash", "printenv")) | {f"{home}/index.html": ArchiveEntry(PAGE)}, config
+    match short:
+        case "agnhost":
+            return _agnhost(program("agnhost")), {"entrypoint": ["/agnhost"], "command": ["pause"]}
+        case "nautilus" | "kitten":
+            files = {"agnhost": program("agnhost"), "data.json": ArchiveEntry(f'{{\n  "image": "{short}.jpg"\n}}\n'.encode())}
+            return _tools(()) | files, {"entrypoint": ["/agnhost"], "command": ["test-webserver"]}
+        case "nonewprivs":
+            return _tools(()) | {"usr/local/bin/nnp": ArchiveEntry(program("nnp").data, 0o4755)}, {"command": ["nnp"]}
+        case "nonroot":
+            return _tools(()), {"command": ["sh"], "user": "1234"}
+        case "etcd":
+            return _tools(("etcd",)) | {"usr/local/bin/etcd": ArchiveEntry(link="/usr/bin/etcd")}, {"command": ["etcd"]}
+    return None
 
 
-def _write(folder: Path, name: str, files: dict[str, ArchiveEntry], **config: Any) -> Path:
-    path = folder / f"{name.rpartition('/')[2].replace(':', '_')}.tar"
-    write_archive(path, name, files=files, env=ENV, **config)
-    return path
+def _agnhost(program: ArchiveEntry) -> dict[str, ArchiveEntry]:
+    now, files = datetime.now(UTC), _tools(NET)
+    pair = pki.issue(pki.new_authority("ca", now), pki.Subject(name="localhost", hosts=("localhost",)), now)
+    groups = b"user-defined-in-image:x:1000:\ngroup-defined-in-image:x:50000:user-defined-in-image\n"
+    return files | {
+        "agnhost": program, "agnhost-2": ArchiveEntry(link="agnhost"), "uploads": ArchiveEntry(mode=0o777),
+        "localhost.crt": ArchiveEntry(pair.certificate), "localhost.key": ArchiveEntry(pair.key),
+        "etc/passwd": ArchiveEntry(files["etc/passwd"].data + b"user-defined-in-image:x:1000:1000::/:/bin/sh\n"),
+        "etc/group": ArchiveEntry(files["etc/group"].data + groups),
+    }  # fmt: skip
 
 
 def _tools(names: Iterable[str]) -> dict[str, ArchiveEntry]:

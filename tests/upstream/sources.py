@@ -16,13 +16,27 @@ BINDATA = {
     ),
     "staging/src/k8s.io/kubectl/pkg/generated/bindata.go": ("translations/...",),
 }  # fmt: skip
+GINKGO = "k8s.io/kubernetes/vendor/github.com/onsi/ginkgo/ginkgo"
+AGNHOST = "test/images/agnhost"
 PROGRAMS = {
-    "ginkgo": "k8s.io/kubernetes/vendor/github.com/onsi/ginkgo/ginkgo",
     "agnhost": "./test/images/agnhost",
     "nnp": "./test/images/nonewprivs",
+    "regression-issue-74839": "./test/images/regression-issue-74839",
     "sample-apiserver": "k8s.io/kubernetes/vendor/k8s.io/sample-apiserver",
 }
 EDITS = {
+    # These call what the folder agnhost/ beside this file adds, for newer suites.
+    f"{AGNHOST}/agnhost.go": (("(webhook.CmdWebhook)", "(webhook.CmdWebhook, grpcHealthChecking(), tcpReset())"),),
+    f"{AGNHOST}/netexec/netexec.go": (
+        ("go startUDPServer(udpPort)", "serveNewer()"),
+        ("// older handlers", "addNewerRoutes(mux)"),
+        ("startUDPServer(udpPort int)", "startUDPServer(address string, udpPort int)"),
+        ('fmt.Sprintf(":%d", udpPort)', "net.JoinHostPort(address, strconv.Itoa(udpPort))"),
+    ),
+    f"{AGNHOST}/openidmetadata/openidmetadata.go": (
+        ('"in-cluster-discovery", false', '"in-cluster-discovery", true'),
+        ("ClientID: audience}", "ClientID: audience, SupportedSigningAlgs: []string{oidc.RS256, oidc.ES256}}"),
+    ),
     "test/e2e/framework/util.go": (
         # Since v1.24 ServiceAccounts get no token Secrets.
         ("switch t := event.Object.(type)", "switch event.Object.(type)"),
@@ -38,43 +52,45 @@ EDITS = {
 }
 
 
-def build(directory: Path) -> None:
-    """Fetch, build and leave programs in `directory`; what is there already is kept."""
-    if (directory / "e2e.test").exists():
-        return
-    directory.mkdir(parents=True, exist_ok=True)
+def program(directory: Path, name: str) -> Path:
+    """Return `pause` or one of PROGRAMS, which is built in `directory` unless it is there."""
+    made = directory / name
+    if not made.exists():
+        tree = source_tree(directory)
+        if name == "pause":
+            _run(["gcc", "-static", "-O2", "-DVERSION=3.2", "-o", str(made), "build/pause/linux/pause.c"], tree)
+        else:
+            _go(directory, "build", "-o", str(made), PROGRAMS[name])
+    return made
+
+
+def source_tree(directory: Path) -> Path:
+    """Return the sources, fetched unless they are there, with EDITS made."""
     tree = directory / "go" / TREE
     if not tree.exists():
         _unpack(directory, tree)
-        for name, edits in EDITS.items():
-            text = (tree / name).read_text()
-            for old, new in edits:
-                assert old in text, (name, old)
-                text = text.replace(old, new)
-            (tree / name).write_text(text)
+    shutil.copytree(Path(__file__).with_name("agnhost"), tree / AGNHOST, dirs_exist_ok=True)
+    for name, edits in EDITS.items():
+        text = (tree / name).read_text()
+        for old, new in edits:
+            assert old in text or new in text, (name, old)
+            text = text.replace(old, new)
+        (tree / name).write_text(text)
+    return tree
+
+
+def build(directory: Path) -> None:
+    """Leave e2e.test and ginkgo in `directory`, unless they are there."""
+    if (directory / "e2e.test").exists():
+        return
+    tree = source_tree(directory)
     bindata = "k8s.io/kubernetes/vendor/github.com/go-bindata/go-bindata/go-bindata"
     _go(directory, "install", bindata)
     for output, inputs in BINDATA.items():
         (tree / output).parent.mkdir(parents=True, exist_ok=True)
-        program = str(directory / "go/bin/go-bindata")
-        _run(
-            [
-                program,
-                "-nometadata",
-                "-o",
-                output,
-                "-pkg",
-                "generated",
-                "-ignore",
-                r"\.(jpg|png|md)$",
-                *inputs,
-            ],
-            tree,
-        )
-    for name, package in PROGRAMS.items():
-        _go(directory, "build", "-o", str(directory / name), package)
-    pause = tree / "build/pause/linux/pause.c"
-    _run(["gcc", "-static", "-O2", "-DVERSION=3.2", "-o", str(directory / "pause"), str(pause)], tree)
+        options = ("-nometadata", "-o", output, "-pkg", "generated", "-ignore", r"\.(jpg|png|md)$")
+        _run([str(directory / "go/bin/go-bindata"), *options, *inputs], tree)
+    _go(directory, "build", "-o", str(directory / "ginkgo"), GINKGO)
     _go(directory, "test", "-vet=off", "-c", "-o", str(directory / "e2e.test"), "./test/e2e")
 
 

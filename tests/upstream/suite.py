@@ -1,13 +1,20 @@
 """
-Run Kubernetes' own conformance tests against a lab of two nodes, as any certified cluster does.
+Run Kubernetes' own end-to-end tests against a lab of two nodes, as any certified cluster does.
 
-    sudo make conformance                                     # all: about an hour on two cores
+    sudo make conformance                          # v1.20's Conformance tests: about an hour on two cores
+    sudo make conformance SUITE=DIR                # those of a release: its kubernetes-test-linux-amd64.tar.gz, unpacked
+    sudo make conformance SUITE=DIR FOCUS=all      # and all others that need no cloud, storage driver or alpha feature
     sudo .venv/bin/python tests/upstream/suite.py --focus NetworkPolicy --skip API
 
-The first run builds the tests (10 minutes, 4 GB) in --directory; they need Debian 12. It fails when
-a test fails that is not in SKEW: what v1.20 expects and later versions do otherwise.
+Nothing is pulled: the tests' images are stand-ins, whose programs the first run builds from Debian 12's sources in
+--directory (10 minutes, 4 GB). Programs in DIR (agnhost, sample-apiserver, kubectl) and archives in DIR/images
+(`podman save`) are taken instead. It prints the results of each SIG, leaves e2e.log and junit_01.xml in --results,
+and fails when a test fails that is not in SKEW: what v1.20 expects and later versions do otherwise.
 """
 
+import json
+import shutil
+import tarfile
 import argparse
 import re
 import subprocess
@@ -20,7 +27,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from edgekube.app.lab import Lab, LabOptions
-from upstream import images, sources
+from upstream import images, results, sources
 
 PACKAGES = (
     "apt", "bash", "bind9-dnsutils", "curl", "etcd-server", "gcc", "golang-1.19-go", "iperf", "iproute2", "libc6-dev",
@@ -38,41 +45,88 @@ SKEW = {
     "update strategy is RollingUpdate": "no empty creationTimestamp in revisions since v1.34",
 }
 """Words of a test's name, and why its expectation is outdated."""
-RESULT = re.compile(r'\{"msg":"(PASSED|FAILED) ([^"]*)"')
+BEYOND_A_LAB = (
+    r"\[(Flaky|Alpha|sig-windows|sig-cloud-provider.*|sig-cluster-lifecycle|sig-autoscaling)\]|CSI [Mm]ock"
+    r"|\[Driver: (csi|pd|gce|aws|azure|cinder|vsphere|windows|ceph|rbd|gluster|nfs|iscsi)"
+    r"|\[Feature:(OffByDefault|GPU|Windows|Performance|Reboot|IPv6|Networking-|SCTP|SELinux|Volume|Flex|vsphere|\w*(Up|Down)grade)"
+)
+"""What `--focus all` skips."""
+
+
+@dataclass(frozen=True, slots=True)
+class Suite:
+    """The files of a release in `given`; what it lacks is built in `directory`."""
+
+    given: Path | None
+    directory: Path
+
+    def program(self, name: str) -> Path:
+        """Return a program by its name."""
+        places = (self.given / name, *self.given.glob(f"**/bin/{name}")) if self.given else ()
+        if found := next(filter(Path.is_file, places), None):
+            return found
+        if name == "kubectl":
+            return Path(sys.executable).with_name(name)
+        if name not in {"e2e.test", "ginkgo"}:
+            return sources.program(self.directory, name)
+        if self.given:
+            raise SystemExit(f"{self.given} has no {name}: unpack kubernetes-test-linux-amd64.tar.gz of a release there")
+        sources.build(self.directory)
+        return self.directory / name
+
+    def has_ginkgo_1(self) -> bool:
+        """Tell whether it is from before v1.25."""
+        return "Version 1." in subprocess.check_output([self.program("ginkgo"), "version"], text=True)
+
+    def archives(self) -> tuple[Path, ...]:
+        """Return the images: the given ones, and stand-ins for the others."""
+        names = set(subprocess.check_output([self.program("e2e.test"), "--list-images"], text=True).split())
+        real = sorted(self.given.glob("images/*.tar")) if self.given else []
+        for archive in real:
+            with tarfile.open(archive) as files:
+                names -= {tag for one in json.load(files.extractfile("manifest.json")) for tag in one["RepoTags"]}
+        return (*images.build(names, self.directory / "stand-ins", program=self.program), *real)
 
 
 def main() -> int:
     """Build, run, tell; 1 when something failed that should not."""
     options = _options()
     subprocess.run([Path(__file__).parents[2] / "tools/install-packages", *PACKAGES], check=True)
-    sources.build(options.directory)
-    archives = images.build(options.directory, options.directory / "images")
-    lab = Lab(
-        LabOptions(
-            directory=options.directory / "lab", name=NAME, nodes=2, port=options.port, images=tuple(archives)
-        )
-    )
-    began = time.monotonic()
+    suite, reports = Suite(options.suite, options.directory), options.directory / "reports"
+    lab = Lab(LabOptions(directory=options.directory / "lab", name=NAME, nodes=2, port=options.port, images=suite.archives()))
+    shutil.rmtree(reports, ignore_errors=True)
+    options.results.mkdir(parents=True, exist_ok=True)
+    print(f"the log: {options.results}/e2e.log", flush=True)
+    began, complete = time.monotonic(), True
     try:
         lab.up()
-        kubeconfig = options.directory / "kubeconfig"
-        inside = f"https://{lab.address('master')}:6443"
-        text = lab.server_paths.kubeconfig.read_text()
-        kubeconfig.write_text(text.replace(f"https://127.0.0.1:{options.port}", inside))
-        found: dict[str, bool] = {}
-        for number, run in enumerate(_runs(options)):
-            found |= _run(lab, options.directory, run, options.directory / f"{number}.log")
+        inside, text = f"https://{lab.address('master')}:6443", lab.server_paths.kubeconfig.read_text()
+        (options.directory / "kubeconfig").write_text(text.replace(f"https://127.0.0.1:{options.port}", inside))
+        with (options.results / "e2e.log").open("wb") as log:
+            for number, run in enumerate(_runs(options)):
+                # The tests run on the client's machine: what they send leaves no namespace of the lab.
+                command = lab.command(lab.clients[0], _command(suite, run, reports / str(number)))
+                subprocess.run(command, stdout=log, stderr=log, check=False)
+                if not any(reports.glob(f"{number}/junit*.xml")):
+                    print(f"FAILED: the run of {run.focus} left no report; see the log")
+                    complete = False
     finally:
         lab.down(keep=False)
-    return _tell(found, time.monotonic() - began)
+    found = results.merge(sorted(reports.glob("*/junit*.xml")), options.results / "junit_01.xml")
+    return _tell(found, SKEW if suite.has_ginkgo_1() else {}, seconds=time.monotonic() - began) or int(not complete)
 
 
 def _options() -> argparse.Namespace:
+    def absolute(text: str) -> Path:
+        return Path(text).expanduser().resolve()
+
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--directory", type=Path, default=Path("/var/tmp/edgekube-upstream"))
-    parser.add_argument("--focus", default="", metavar="REGEX", help="default: all of the conformance suite")
+    parser.add_argument("--suite", type=absolute, metavar="DIR", help="with e2e.test and ginkgo; default: build v1.20's")
+    parser.add_argument("--directory", type=absolute, default="/var/tmp/edgekube-upstream")
+    parser.add_argument("--results", type=absolute, default="build/conformance", help="default: %(default)s")
+    parser.add_argument("--focus", default=CONFORMANCE, metavar="REGEX", help="or `all`; default: %(default)s")
     parser.add_argument("--skip", default="", metavar="REGEX")
     parser.add_argument("--at-once", type=int, default=6, metavar="NUMBER", help="of tests")
     parser.add_argument("--port", type=int, default=26443, help="of the lab's API on 127.0.0.1")
@@ -81,42 +135,40 @@ def _options() -> argparse.Namespace:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Tests whose names match `focus` and not `skip`, so many at once."""
+    """Tests whose names match `focus` and none of `skip`, so many at once."""
 
     focus: str
-    skip: str
+    skip: tuple[str, ...]
     at_once: int
 
 
 def _runs(options: argparse.Namespace) -> Sequence[Run]:
-    if options.focus:
-        return (Run(options.focus, options.skip, options.at_once),)
-    skip = f"{ALONE}|{options.skip}" if options.skip else ALONE
-    return Run(CONFORMANCE, skip, options.at_once), Run(f"({ALONE}).*{CONFORMANCE}", options.skip, 1)
+    def both(focus: str, *skip: str) -> Sequence[Run]:
+        skip = tuple(filter(None, (*skip, options.skip)))
+        return Run(focus, (ALONE, *skip), options.at_once), Run(f"({ALONE}).*({focus})|({focus}).*({ALONE})", skip, 1)
+
+    if options.focus == "all":
+        return *both(CONFORMANCE), *both(".", CONFORMANCE, r"\[Disruptive\]", BEYOND_A_LAB)
+    return both(options.focus)
 
 
-def _run(lab: Lab, directory: Path, run: Run, log: Path) -> dict[str, bool]:
-    """Return which tests passed."""
-    command = [
-        f"{directory}/ginkgo", "-noColor", f"-nodes={run.at_once}", f"--focus={run.focus}",
-        *([f"--skip={run.skip}"] if run.skip else []), "-timeout=3h", f"{directory}/e2e.test", "--",
-        f"--kubeconfig={directory}/kubeconfig", "--provider=skeleton", "--num-nodes=2", "--disable-log-dump",
-        f"--kubectl-path={Path(sys.executable).parent}/kubectl",
+def _command(suite: Suite, run: Run, reports: Path) -> list[str]:
+    plain = "--noColor" if suite.has_ginkgo_1() else "--no-color"
+    return [
+        str(suite.program("ginkgo")), plain, "-v", f"--nodes={run.at_once}", f"--focus={run.focus}",
+        *([f"--skip={'|'.join(run.skip)}"] if run.skip else []), "--timeout=24h", str(suite.program("e2e.test")), "--",
+        f"--kubeconfig={suite.directory}/kubeconfig", "--provider=skeleton", "--num-nodes=2", "--disable-log-dump",
+        f"--kubectl-path={suite.program('kubectl')}", f"--report-dir={reports}",
     ]  # fmt: skip
-    with log.open("wb") as output:
-        # The tests run on the client's machine: what they send leaves no namespace of the lab.
-        subprocess.run(lab.command(lab.clients[0], command), stdout=output, stderr=output, check=False)
-    found = {name: result == "PASSED" for result, name in RESULT.findall(log.read_text(errors="replace"))}
-    print(f"{sum(found.values())} of {len(found)} passed; {log}", flush=True)
-    return found
 
 
-def _tell(found: dict[str, bool], seconds: float) -> int:
-    failed = [name for name, passed in found.items() if not passed]
-    unexpected = [name for name in failed if not any(words in name for words in SKEW)]
+def _tell(found: dict[str, bool], skew: dict[str, str], *, seconds: float) -> int:
+    failed = sorted(name for name, passed in found.items() if not passed)
+    unexpected = [name for name in failed if not any(words in name for words in skew)]
     for name in failed:
-        reason = next((why for words, why in SKEW.items() if words in name), "FAILED")
+        reason = next((why for words, why in skew.items() if words in name), "FAILED")
         print(f"{reason}: {name}")
+    print(*results.table(found), sep="\n")
     print(
         f"{len(found) - len(failed)} passed, {len(unexpected)} failed, {len(failed) - len(unexpected)} outdated; {seconds:.0f} s"
     )

@@ -1,0 +1,49 @@
+"""Results of Kubernetes' end-to-end tests, from the JUnit files of Ginkgo 1 and 2."""
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from xml.etree import ElementTree as ET
+
+
+def merge(files: Iterable[Path], target: Path) -> dict[str, bool]:
+    """Write one JUnit file of all processes and runs; return whether each test that ran passed."""
+    cases: dict[str, ET.Element] = {}
+    for file in files:
+        for case in ET.parse(file).iter("testcase"):  # noqa: S314 - the suite's own files
+            name = case.attrib["name"].removeprefix("[It] ")
+            cases[name] = max(cases.get(name, case), case, key=lambda one: (_failed(one), _ran(one)))
+    # Set-up and reporting count only when they fail.
+    found = {
+        name: not _failed(case) for name, case in cases.items() if _failed(case) or (_ran(case) and _sig(name))
+    }
+    counts = {"tests": str(len(cases)), "failures": str(sum(map(_failed, cases.values())))}
+    root = ET.Element("testsuites", counts)
+    ET.SubElement(root, "testsuite", counts, name="Kubernetes e2e suite").extend(cases.values())
+    ET.ElementTree(root).write(target, encoding="UTF-8", xml_declaration=True)
+    return found
+
+
+def table(found: Mapping[str, bool]) -> Iterator[str]:
+    """Yield lines with the passed and failed tests of each SIG, of Conformance and of the others."""
+    counts = Counter(
+        (row, "[Conformance]" in name, passed) for name, passed in found.items() for row in (_sig(name) or "suite", "total")
+    )
+    line = "{:<22}{:>20}{:>8}{:>16}{:>8}"
+    yield line.format("SIG", "CONFORMANCE PASSED", "FAILED", "OTHERS PASSED", "FAILED")
+    for row in sorted({row for row, _, _ in counts}):
+        yield line.format(row, *(counts[row, part, passed] for part in (True, False) for passed in (True, False)))
+
+
+def _sig(name: str) -> str:
+    found = re.search(r"\[(sig-[-\w]+)\]", name) or re.search(r"\[(k8s\.io)\]", name)
+    return found[1] if found else ""
+
+
+def _failed(case: ET.Element) -> bool:
+    return case.find("failure") is not None or case.find("error") is not None
+
+
+def _ran(case: ET.Element) -> bool:
+    return case.find("skipped") is None
