@@ -8,6 +8,7 @@ import pytest
 from edgekube.api.kinds import core_v1
 from edgekube.api.node_features import DECLARED_FEATURES
 from edgekube.api.validation import update
+from edgekube.apiserver.authn.user import User
 
 PODS, MAPS = (f"/api/v1/namespaces/default/{plural}" for plural in ("pods", "configmaps"))
 APPS, JOBS = "/apis/apps/v1/namespaces/default", "/apis/batch/v1/namespaces/default/jobs"
@@ -131,3 +132,64 @@ async def test_what_was_stored_before_a_rule_can_still_be_changed(api, account, 
     assert not update(core_v1.PODS, new, old)
     new["spec"]["containers"][0]["image"] = ""
     assert [cause.field for cause in update(core_v1.PODS, new, old)] == ["spec.containers[0].image"]
+
+
+FROM_FILE = [{"name": "A", "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": "a", "key": "A"}}}]
+CPU = {"cpu": "1"}
+REFUSED_PODS = (
+    ({"hostnameOverride": "a", "hostNetwork": True}, "hostnameOverride: Forbidden"),
+    ({"hostnameOverride": "a", "setHostnameAsFQDN": True}, "hostnameOverride: Forbidden"),
+    ({"hostnameOverride": "Not-RFC1123"}, "hostnameOverride: Invalid"),
+    ({"containers": [container(env=FROM_FILE)]}, "volumeName: Not found"),
+    ({"containers": [container(env=FROM_FILE)], "volumes": [{"name": "v", "secret": {"secretName": "s"}}]}, "of type emptyDir"),
+    ({"containers": [container(restartPolicyRules=[{"action": "Restart"}])]}, "must specify restartPolicy"),
+    ({"resources": {"limits": CPU}, "containers": [container(resources={"limits": {"cpu": "2"}})]}, "pod limits of 1"),
+    ({"resources": {"requests": CPU}, "containers": [container(n, resources={"requests": CPU}) for n in "ab"]}, "requests of 2"),
+)  # fmt: skip
+
+
+async def test_newer_fields_of_pods(api, account, pod):
+    for spec, words in REFUSED_PODS:
+        assert words in (await api.post(PODS, pod("p", **spec), 422))["message"]
+    limits, both = {"cpu": "1", "memory": "1Gi"}, [container("a"), container("b")]
+    once = [container("i", restartPolicy="Never")]
+    made = await api.post(
+        PODS,
+        pod(
+            "p",
+            resources={"limits": limits},
+            containers=both,
+            initContainers=once,
+            terminationGracePeriodSeconds=-1,
+        ),
+    )
+    assert (made["spec"]["resources"]["requests"], made["status"]["qosClass"]) == (limits, "Guaranteed")
+    assert made["spec"]["terminationGracePeriodSeconds"] == 1
+    refused = await api.patch(f"{PODS}/p/resize", {"spec": {"containers": both[::-1]}}, 422)
+    why = "Forbidden: containers may not be renamed or reordered on resize"
+    assert f"spec.containers[0].name: {why}, spec.containers[1].name: {why}" in refused["message"]
+    await api.post(
+        "/api/v1/namespaces/default/services", {"metadata": {"name": "1st"}, "spec": {"ports": [{"port": 1}]}}
+    )
+
+
+async def test_put_and_apply_create_only_for_those_who_may_create(api):
+    rbac, joe = "/apis/rbac.authorization.k8s.io/v1/namespaces/default", User("joe", ())
+    rule = {"apiGroups": [""], "resources": ["limitranges"], "verbs": ["update", "patch"]}
+    await api.put(f"{rbac}/roles/r", {"rules": [rule]}, 201)
+    await api.put(
+        f"{rbac}/rolebindings/r",
+        {"roleRef": {"kind": "Role", "name": "r"}, "subjects": [{"kind": "User", "name": "joe"}]},
+        201,
+    )
+    path, body = (
+        "/api/v1/namespaces/default/limitranges/l?fieldManager=me",
+        {"apiVersion": "v1", "kind": "LimitRange"},
+    )
+    for refused in (
+        await api.put(path, body, 403, user=joe),
+        await api.patch(path, body, 403, kind="apply-patch+yaml", user=joe),
+    ):
+        assert "cannot create" in refused["message"]
+    await api.put(path, body, 201)
+    await api.put(path, body, user=joe)

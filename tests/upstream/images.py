@@ -1,16 +1,15 @@
 """The images that the upstream tests ask for, made of programs of this machine: nothing is pulled."""
 
-import re
-from collections.abc import Callable
-from datetime import UTC, datetime
-from edgekube.lib import pki
 import os
+import re
 import shutil
 import subprocess
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from edgekube.lib import pki
 from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 
 ENV = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
@@ -18,7 +17,12 @@ NET = ("bash", "curl", "dig", "getent", "ip", "iperf", "nc", "nslookup", "printe
 PAGE = b"<html><body><h1>It works!</h1></body></html>\n"
 WEB_ROOTS = {"httpd": "usr/local/apache2/htdocs", "nginx": "usr/share/nginx/html"}
 DNS = ("bash", "dig", "getent", "hostname", "nslookup")
-SHELLS = {"busybox": (), "jessie-dnsutils": DNS, "glibc-dns-testing": DNS, "ipc-utils": ("bash", "ipcmk", "ipcrm", "ipcs")}
+SHELLS = {
+    "busybox": (),
+    "jessie-dnsutils": DNS,
+    "glibc-dns-testing": DNS,
+    "ipc-utils": ("bash", "ipcmk", "ipcrm", "ipcs"),
+}
 """Images that are a shell and these programs."""
 ALONE = ("pause", "sample-apiserver", "regression-issue-74839")
 """Images that are one program."""
@@ -41,7 +45,7 @@ def build(names: Iterable[str], folder: Path, *, program: Callable[[str], Path])
     return archives
 
 
-def _image(name: str, program: Callable[[str], ArchiveEntry]) -> Image | None:  # noqa: PLR0911 - one for each sort
+def _image(name: str, program: Callable[[str], ArchiveEntry]) -> Image | None:
     short = name.rpartition("/")[2].partition(":")[0]
     if short in SHELLS:
         return _tools(SHELLS[short]), {"command": ["sh"]}
@@ -55,14 +59,21 @@ def _image(name: str, program: Callable[[str], ArchiveEntry]) -> Image | None:  
         case "agnhost":
             return _agnhost(program("agnhost")), {"entrypoint": ["/agnhost"], "command": ["pause"]}
         case "nautilus" | "kitten":
-            files = {"agnhost": program("agnhost"), "data.json": ArchiveEntry(f'{{\n  "image": "{short}.jpg"\n}}\n'.encode())}
+            files = {
+                "agnhost": program("agnhost"),
+                "data.json": ArchiveEntry(f'{{\n  "image": "{short}.jpg"\n}}\n'.encode()),
+            }
             return _tools(()) | files, {"entrypoint": ["/agnhost"], "command": ["test-webserver"]}
         case "nonewprivs":
-            return _tools(()) | {"usr/local/bin/nnp": ArchiveEntry(program("nnp").data, 0o4755)}, {"command": ["nnp"]}
+            return _tools(()) | {"usr/local/bin/nnp": ArchiveEntry(program("nnp").data, 0o4755)}, {
+                "command": ["nnp"]
+            }
         case "nonroot":
             return _tools(()), {"command": ["sh"], "user": "1234"}
         case "etcd":
-            return _tools(("etcd",)) | {"usr/local/bin/etcd": ArchiveEntry(link="/usr/bin/etcd")}, {"command": ["etcd"]}
+            return _tools(("etcd",)) | {"usr/local/bin/etcd": ArchiveEntry(link="/usr/bin/etcd")}, {
+                "command": ["etcd"]
+            }
     return None
 
 

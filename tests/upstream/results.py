@@ -11,12 +11,14 @@ def merge(files: Iterable[Path], target: Path) -> dict[str, bool]:
     """Write one JUnit file of all processes and runs; return whether each test that ran passed."""
     cases: dict[str, ET.Element] = {}
     for file in files:
-        for case in ET.parse(file).iter("testcase"):  # noqa: S314 - the suite's own files
+        for case in ET.parse(file).iter("testcase"):
             name = case.attrib["name"].removeprefix("[It] ")
             cases[name] = max(cases.get(name, case), case, key=lambda one: (_failed(one), _ran(one)))
     # Set-up and reporting count only when they fail.
     found = {
-        name: not _failed(case) for name, case in cases.items() if _failed(case) or (_ran(case) and _sig(name))
+        name: not _failed(case)
+        for name, case in cases.items()
+        if _failed(case) or (_ran(case) and _sig(name))
     }
     counts = {"tests": str(len(cases)), "failures": str(sum(map(_failed, cases.values())))}
     root = ET.Element("testsuites", counts)
@@ -28,12 +30,16 @@ def merge(files: Iterable[Path], target: Path) -> dict[str, bool]:
 def table(found: Mapping[str, bool]) -> Iterator[str]:
     """Yield lines with the passed and failed tests of each SIG, of Conformance and of the others."""
     counts = Counter(
-        (row, "[Conformance]" in name, passed) for name, passed in found.items() for row in (_sig(name) or "suite", "total")
+        (row, "[Conformance]" in name, passed)
+        for name, passed in found.items()
+        for row in (_sig(name) or "suite", "total")
     )
     line = "{:<22}{:>20}{:>8}{:>16}{:>8}"
     yield line.format("SIG", "CONFORMANCE PASSED", "FAILED", "OTHERS PASSED", "FAILED")
     for row in sorted({row for row, _, _ in counts}):
-        yield line.format(row, *(counts[row, part, passed] for part in (True, False) for passed in (True, False)))
+        yield line.format(
+            row, *(counts[row, part, passed] for part in (True, False) for passed in (True, False))
+        )
 
 
 def _sig(name: str) -> str:

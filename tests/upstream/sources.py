@@ -26,7 +26,9 @@ PROGRAMS = {
 }
 EDITS = {
     # These call what the folder agnhost/ beside this file adds, for newer suites.
-    f"{AGNHOST}/agnhost.go": (("(webhook.CmdWebhook)", "(webhook.CmdWebhook, grpcHealthChecking(), tcpReset())"),),
+    f"{AGNHOST}/agnhost.go": (
+        ("(webhook.CmdWebhook)", "(webhook.CmdWebhook, grpcHealthChecking(), tcpReset())"),
+    ),
     f"{AGNHOST}/netexec/netexec.go": (
         ("go startUDPServer(udpPort)", "serveNewer()"),
         ("// older handlers", "addNewerRoutes(mux)"),
@@ -35,7 +37,10 @@ EDITS = {
     ),
     f"{AGNHOST}/openidmetadata/openidmetadata.go": (
         ('"in-cluster-discovery", false', '"in-cluster-discovery", true'),
-        ("ClientID: audience}", "ClientID: audience, SupportedSigningAlgs: []string{oidc.RS256, oidc.ES256}}"),
+        (
+            "ClientID: audience}",
+            "ClientID: audience, SupportedSigningAlgs: []string{oidc.RS256, oidc.ES256}}",
+        ),
     ),
     "test/e2e/framework/util.go": (
         # Since v1.24 ServiceAccounts get no token Secrets.
@@ -58,7 +63,9 @@ def program(directory: Path, name: str) -> Path:
     if not made.exists():
         tree = source_tree(directory)
         if name == "pause":
-            _run(["gcc", "-static", "-O2", "-DVERSION=3.2", "-o", str(made), "build/pause/linux/pause.c"], tree)
+            _run(
+                ["gcc", "-static", "-O2", "-DVERSION=3.2", "-o", str(made), "build/pause/linux/pause.c"], tree
+            )
         else:
             _go(directory, "build", "-o", str(made), PROGRAMS[name])
     return made

@@ -12,13 +12,12 @@ Nothing is pulled: the tests' images are stand-ins, whose programs the first run
 and fails when a test fails that is not in SKEW: what v1.20 expects and later versions do otherwise.
 """
 
+import argparse
 import json
 import shutil
-import tarfile
-import argparse
-import re
 import subprocess
 import sys
+import tarfile
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -70,7 +69,9 @@ class Suite:
         if name not in {"e2e.test", "ginkgo"}:
             return sources.program(self.directory, name)
         if self.given:
-            raise SystemExit(f"{self.given} has no {name}: unpack kubernetes-test-linux-amd64.tar.gz of a release there")
+            raise SystemExit(
+                f"{self.given} has no {name}: unpack kubernetes-test-linux-amd64.tar.gz of a release there"
+            )
         sources.build(self.directory)
         return self.directory / name
 
@@ -84,7 +85,9 @@ class Suite:
         real = sorted(self.given.glob("images/*.tar")) if self.given else []
         for archive in real:
             with tarfile.open(archive) as files:
-                names -= {tag for one in json.load(files.extractfile("manifest.json")) for tag in one["RepoTags"]}
+                names -= {
+                    tag for one in json.load(files.extractfile("manifest.json")) for tag in one["RepoTags"]
+                }
         return (*images.build(names, self.directory / "stand-ins", program=self.program), *real)
 
 
@@ -93,7 +96,15 @@ def main() -> int:
     options = _options()
     subprocess.run([Path(__file__).parents[2] / "tools/install-packages", *PACKAGES], check=True)
     suite, reports = Suite(options.suite, options.directory), options.directory / "reports"
-    lab = Lab(LabOptions(directory=options.directory / "lab", name=NAME, nodes=2, port=options.port, images=suite.archives()))
+    lab = Lab(
+        LabOptions(
+            directory=options.directory / "lab",
+            name=NAME,
+            nodes=2,
+            port=options.port,
+            images=suite.archives(),
+        )
+    )
     shutil.rmtree(reports, ignore_errors=True)
     options.results.mkdir(parents=True, exist_ok=True)
     print(f"the log: {options.results}/e2e.log", flush=True)
@@ -101,7 +112,9 @@ def main() -> int:
     try:
         lab.up()
         inside, text = f"https://{lab.address('master')}:6443", lab.server_paths.kubeconfig.read_text()
-        (options.directory / "kubeconfig").write_text(text.replace(f"https://127.0.0.1:{options.port}", inside))
+        (options.directory / "kubeconfig").write_text(
+            text.replace(f"https://127.0.0.1:{options.port}", inside)
+        )
         with (options.results / "e2e.log").open("wb") as log:
             for number, run in enumerate(_runs(options)):
                 # The tests run on the client's machine: what they send leaves no namespace of the lab.
@@ -113,7 +126,9 @@ def main() -> int:
     finally:
         lab.down(keep=False)
     found = results.merge(sorted(reports.glob("*/junit*.xml")), options.results / "junit_01.xml")
-    return _tell(found, SKEW if suite.has_ginkgo_1() else {}, seconds=time.monotonic() - began) or int(not complete)
+    return _tell(found, SKEW if suite.has_ginkgo_1() else {}, seconds=time.monotonic() - began) or int(
+        not complete
+    )
 
 
 def _options() -> argparse.Namespace:
@@ -123,10 +138,14 @@ def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--suite", type=absolute, metavar="DIR", help="with e2e.test and ginkgo; default: build v1.20's")
+    parser.add_argument(
+        "--suite", type=absolute, metavar="DIR", help="with e2e.test and ginkgo; default: build v1.20's"
+    )
     parser.add_argument("--directory", type=absolute, default="/var/tmp/edgekube-upstream")
     parser.add_argument("--results", type=absolute, default="build/conformance", help="default: %(default)s")
-    parser.add_argument("--focus", default=CONFORMANCE, metavar="REGEX", help="or `all`; default: %(default)s")
+    parser.add_argument(
+        "--focus", default=CONFORMANCE, metavar="REGEX", help="or `all`; default: %(default)s"
+    )
     parser.add_argument("--skip", default="", metavar="REGEX")
     parser.add_argument("--at-once", type=int, default=6, metavar="NUMBER", help="of tests")
     parser.add_argument("--port", type=int, default=26443, help="of the lab's API on 127.0.0.1")
@@ -145,7 +164,9 @@ class Run:
 def _runs(options: argparse.Namespace) -> Sequence[Run]:
     def both(focus: str, *skip: str) -> Sequence[Run]:
         skip = tuple(filter(None, (*skip, options.skip)))
-        return Run(focus, (ALONE, *skip), options.at_once), Run(f"({ALONE}).*({focus})|({focus}).*({ALONE})", skip, 1)
+        return Run(focus, (ALONE, *skip), options.at_once), Run(
+            f"({ALONE}).*({focus})|({focus}).*({ALONE})", skip, 1
+        )
 
     if options.focus == "all":
         return *both(CONFORMANCE), *both(".", CONFORMANCE, r"\[Disruptive\]", BEYOND_A_LAB)

@@ -14,7 +14,7 @@ _POINTERS = frozenset({
     ("HostPathVolumeSource", "type"), ("VolumeNodeResources", "count"), ("LeaseSpec", "holderIdentity"),
     ("LeaseSpec", "preferredHolder"), ("IngressClassParametersReference", "apiGroup"),
     ("MutatingWebhook", "timeoutSeconds"), ("TypedLocalObjectReference", "apiGroup"),
-    ("ValidatingWebhook", "timeoutSeconds"),
+    ("ValidatingWebhook", "timeoutSeconds"), ("DeviceAttribute", "string"),
     # Plain values that are never left out.
     ("PodDisruptionBudgetStatus", "currentHealthy"), ("PodDisruptionBudgetStatus", "desiredHealthy"),
     ("PodDisruptionBudgetStatus", "disruptionsAllowed"), ("PodDisruptionBudgetStatus", "expectedPods"),
@@ -49,7 +49,8 @@ ZERO_WILL_DO = frozenset({
     ("CSINodeSpec", "drivers"), ("CustomResourceDefinitionVersion", "served"),
     ("CustomResourceDefinitionVersion", "storage"), ("HTTPHeader", "value"), ("ISCSIPersistentVolumeSource", "lun"),
     ("ISCSIVolumeSource", "lun"), ("SleepAction", "seconds"), ("Sysctl", "value"),
-    ("TokenRequest", "audience"),
+    ("TokenRequest", "audience"), ("LimitRange", "spec"), ("LimitRangeSpec", "limits"), ("ResourcePool", "generation"),
+    ("CSIDriver", "spec"), ("CSINode", "spec"), ("PreferredSchedulingTerm", "preference"), ("PodFailurePolicy", "rules"),
 })  # fmt: skip
 """Required fields that may be left out all the same: nobody checks that they are more than their zero value."""
 

@@ -123,6 +123,8 @@ def _tolerations(tolerations: list[Tree], path: str, errors: FieldErrors) -> Non
             errors.unsupported(f"{here}.operator", operator, ("Equal", "Exists"))
         if operator == "Exists" and toleration.get("value"):
             errors.invalid(here, toleration, "value must be empty when `operator` is 'Exists'")
+        elif value := toleration.get("value"):
+            errors.each(f"{here}.operator", value, names.label_value(value))
         effect = toleration.get("effect", "")
         if effect and effect not in _EFFECTS:
             errors.unsupported(f"{here}.effect", effect, _EFFECTS)

@@ -81,7 +81,7 @@ def _attributes(device: Tree, path: str, errors: FieldErrors) -> None:
                 )
     for name, value in device.get("attributes", {}).items():
         here = f"{path}.attributes[{name}]"
-        if len(value) > 1:
+        if len(value) != 1:
             errors.invalid(here, value, "exactly one value must be specified")
         elif len(value.get("string") or value.get("version") or "") > MAX_VALUE_BYTES:
             errors.too_long(f"{here}.{next(iter(value))}", MAX_VALUE_BYTES)

@@ -126,8 +126,6 @@ def _projected(tree: Tree, path: str, errors: FieldErrors) -> None:
     for index, one in enumerate(tree.get("sources", ())):
         here = f"{path}.sources[{index}]"
         found = [name for name in _PROJECTIONS if name in one]
-        if not found:
-            errors.required(here, "must specify a source")
         for extra in found[1:]:
             errors.forbidden(f"{here}.{extra}", "may not specify more than 1 volume type")
         for name in ("secret", "configMap"):

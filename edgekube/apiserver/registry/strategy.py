@@ -58,7 +58,9 @@ def set_pod_pending(pod: Tree) -> None:
     pod_level_requests(pod["spec"])
     pod["status"] = {"phase": "Pending", "qosClass": qos_class(pod["spec"])}
     if pod["spec"].get("schedulingGates"):
-        pod["status"]["conditions"] = [dict(SCHEDULING_GATED)]
+        pod["status"]["conditions"] = [
+            {**SCHEDULING_GATED, "lastTransitionTime": pod["metadata"]["creationTimestamp"]}
+        ]
 
 
 def keep_qos(new: Tree, old: Tree) -> None:
@@ -95,6 +97,16 @@ def merge_string_data(secret: Tree, _old: Tree | None = None) -> None:
 def set_volume_pending(obj: Tree) -> None:
     """Give a new PersistentVolume or claim its phase."""
     obj["status"] = {"phase": "Pending"}
+
+
+def stamp_phase(new: Tree, old: Tree | None = None) -> None:
+    """Set a PersistentVolume's lastPhaseTransitionTime, unless its writer does (KEP-3762)."""
+    status, before = new.setdefault("status", {}), (old or {}).get("status", {})
+    field = "lastPhaseTransitionTime"
+    if status.get("phase") != before.get("phase") and status.get(field) in {None, before.get(field)}:
+        status[field] = timestamp(utcnow())
+    elif field in before:
+        status.setdefault(field, before[field])
 
 
 def keep_spec(new: Tree, old: Tree) -> None:
@@ -154,6 +166,7 @@ DEFAULT = Strategy()
 PLAIN = Strategy(generation_of=())
 CUSTOM = Strategy(generation_of_rest=True)
 CUSTOM_WITHOUT_STATUS = Strategy(generation_of_rest=True, keeps_status=True)
+CREATED_BY_UPDATE = Strategy(generation_of=(), allow_create_on_update=True)
 DEPLOYMENT = Strategy(on_create=(set_empty_status,), generation_of=("spec", "annotations"))
 
 EMPTY_STATUS = Strategy(on_create=(set_empty_status,))
@@ -205,7 +218,7 @@ CONFIGURATION: Mapping[str, Strategy] = {
     "devicetaintrules.resource.k8s.io": Strategy(
         on_create=(set_empty_status, stamp_taints), on_update=(stamp_taints,), returns_deleted=True
     ),
-    "runtimeclasses.node.k8s.io": PLAIN,
+    "runtimeclasses.node.k8s.io": CREATED_BY_UPDATE,
     "validatingwebhookconfigurations.admissionregistration.k8s.io": Strategy(generation_of=("webhooks",)),
     "mutatingwebhookconfigurations.admissionregistration.k8s.io": Strategy(generation_of=("webhooks",)),
     "validatingadmissionpolicies.admissionregistration.k8s.io": EMPTY_STATUS,
@@ -231,7 +244,7 @@ WORKLOADS: Mapping[str, Strategy] = {
         on_create=(workloads.set_no_disruptions,), status_durability=Durability.DURABLE
     ),
     "resourcequotas": Strategy(on_create=(set_empty_status,), generation_of=(), returns_deleted=True),
-    "limitranges": PLAIN,
+    "limitranges": CREATED_BY_UPDATE,
 }
 
 RBAC = ("roles", "rolebindings", "clusterroles", "clusterrolebindings")
@@ -251,17 +264,17 @@ STRATEGIES: Mapping[str, Strategy] = {
         on_update=(services.drop_type_dependent_fields, services.patch_allocated_values), generation_of=(), allow_create_on_update=True, returns_deleted=True,
         status_durability=Durability.DURABLE,
     ),
-    "endpoints": Strategy(generation_of=(), allow_create_on_update=True),
+    "endpoints": CREATED_BY_UPDATE,
     "endpointslices.discovery.k8s.io": Strategy(generation_of=("endpoints", "ports", "addressType", "labels")),
     "events": Strategy(generation_of=(), allow_create_on_update=True, keeps_status=True),
     "leases.coordination.k8s.io": Strategy(
         generation_of=(), allow_create_on_update=True, durable_change=leases.changes_holder
     ),
-    "persistentvolumes": Strategy(on_create=(set_volume_pending,), generation_of=(), returns_deleted=True,
-                                  status_durability=Durability.DURABLE),
+    "persistentvolumes": Strategy(on_create=(set_volume_pending, stamp_phase), on_update=(stamp_phase,), generation_of=(),
+                                  returns_deleted=True, status_durability=Durability.DURABLE),
     "persistentvolumeclaims": Strategy(on_create=(set_volume_pending,), generation_of=(), returns_deleted=True,
                                        status_durability=Durability.DURABLE),
-    **{f"{plural}.rbac.authorization.k8s.io": PLAIN for plural in RBAC},
+    **{f"{plural}.rbac.authorization.k8s.io": CREATED_BY_UPDATE for plural in RBAC},
     **WORKLOADS,
     **NETWORKING,
     **STORAGE,
@@ -313,7 +326,11 @@ def prepare_status(row: AnyResource, new: Tree, old: Tree) -> None:
         if field not in {"status", "metadata", "kind", "apiVersion"}:
             _carry(new, old, field)
     before = old["metadata"]
-    for field in ("ownerReferences", "finalizers", *(("labels",) if row.group == "apps" else ())):
+    for field in (
+        "ownerReferences",
+        "finalizers",
+        *(("labels",) if row.group_resource == "deployments.apps" else ()),
+    ):
         if field in before:
             new["metadata"][field] = before[field]
         else:
