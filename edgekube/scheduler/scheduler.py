@@ -122,7 +122,7 @@ class Scheduler:
             return False
         return True
 
-    async def _pre_bind(self, pod: PodInfo, found: ScheduleResult, wanted: VolumeBindings) -> None:
+    async def _pre_bind(self, pod: PodInfo, found: ScheduleResult, wanted: VolumeBindings | None) -> None:
         try:
             if wanted:
                 await self._binder.bind(pod, wanted, found.node)

@@ -82,7 +82,7 @@ def _listed(body: bytes, path: str) -> str:
 
 def _read(body: bytes, remote: ExtensionServer, *, tag: str, newer: bool) -> OpenApiDocument:
     """Read a document; raises InvalidDocument."""
-    from edgekube.api.openapi import v2  # noqa: PLC0415 - only for those who have extension servers
+    from edgekube.api.openapi import gnostic, v2  # noqa: PLC0415 - only for those who have extension servers
 
     try:
         tree = msgspec.json.decode(body)
@@ -93,7 +93,9 @@ def _read(body: bytes, remote: ExtensionServer, *, tag: str, newer: bool) -> Ope
             found = tree["definitions"]
         kept = v2.closure(found, remote.group, remote.version)
         # What cannot be written may not come into ours.
-        v2.encode({"swagger": "2.0", "info": {"title": "", "version": ""}, "definitions": kept})
+        gnostic.encode(
+            {"paths": {}, "swagger": "2.0", "info": {"title": "", "version": ""}, "definitions": kept}
+        )
         if not newer:
             paths = {
                 path: entry
