@@ -47,6 +47,7 @@ async def test_a_driver_reports_only_on_its_own_devices_of_its_own_node(api):
         "subjects": [{"kind": "User", "name": "driver"}],
     }
     await api.post(f"{RBAC}/clusterrolebindings", named | binding)
+    await api.get(f"{RBAC}/clusterrolebindings")
     here, there = (
         User("driver", (), "", {"authentication.kubernetes.io/node-name": (node,)})
         for node in ("pi", "other")

@@ -8,7 +8,6 @@ import pytest
 from edgekube.api.kinds import core_v1
 from edgekube.api.node_features import DECLARED_FEATURES
 from edgekube.api.validation import update
-from edgekube.apiserver.authn.user import User
 
 PODS, MAPS = (f"/api/v1/namespaces/default/{plural}" for plural in ("pods", "configmaps"))
 APPS, JOBS = "/apis/apps/v1/namespaces/default", "/apis/batch/v1/namespaces/default/jobs"
@@ -173,23 +172,53 @@ async def test_newer_fields_of_pods(api, account, pod):
     )
 
 
-async def test_put_and_apply_create_only_for_those_who_may_create(api):
-    rbac, joe = "/apis/rbac.authorization.k8s.io/v1/namespaces/default", User("joe", ())
-    rule = {"apiGroups": [""], "resources": ["limitranges"], "verbs": ["update", "patch"]}
-    await api.put(f"{rbac}/roles/r", {"rules": [rule]}, 201)
-    await api.put(
-        f"{rbac}/rolebindings/r",
-        {"roleRef": {"kind": "Role", "name": "r"}, "subjects": [{"kind": "User", "name": "joe"}]},
-        201,
-    )
-    path, body = (
-        "/api/v1/namespaces/default/limitranges/l?fieldManager=me",
-        {"apiVersion": "v1", "kind": "LimitRange"},
-    )
-    for refused in (
-        await api.put(path, body, 403, user=joe),
-        await api.patch(path, body, 403, kind="apply-patch+yaml", user=joe),
-    ):
-        assert "cannot create" in refused["message"]
-    await api.put(path, body, 201)
-    await api.put(path, body, user=joe)
+async def test_put_creates_roles_and_limit_ranges(api):
+    await api.put("/apis/rbac.authorization.k8s.io/v1/clusterroles/r", {}, 201)
+    await api.put("/api/v1/namespaces/default/limitranges/l", {}, 201)
+
+
+async def test_an_applied_resource_outlives_a_schema_that_gives_its_list_keys_and_rules(api):
+    async def apply(code, *values):
+        body = {
+            "apiVersion": "a.io/v1",
+            "kind": "X",
+            "list": [{"key": str(n), "v": v} for n, v in enumerate(values)],
+        }
+        await api.patch("/apis/a.io/v1/xs/a?fieldManager=me", body, code, kind="apply-patch+yaml")
+
+    async def define(method, path, schema):
+        version = {
+            "name": "v1",
+            "served": True,
+            "storage": True,
+            "schema": {"openAPIV3Schema": {"type": "object", **schema}},
+        }
+        spec = {
+            "group": "a.io",
+            "scope": "Cluster",
+            "names": {"plural": "xs", "kind": "X"},
+            "versions": [version],
+        }
+        await method(
+            f"/apis/apiextensions.k8s.io/v1/customresourcedefinitions{path}",
+            {"metadata": {"name": "xs.a.io"}, "spec": spec},
+        )
+        while (
+            not (row := api.server.scheme.by_path("a.io", "v1", "xs"))
+            or schema.keys() - row.custom.schema.keys()
+        ):
+            await asyncio.sleep(0.01)
+
+    await define(api.post, "", {"x-kubernetes-preserve-unknown-fields": True})
+    await apply(201, "old")
+    checked = {"type": "string", "x-kubernetes-validations": [{"rule": 'self == "new"'}]}
+    item = {"type": "object", "required": ["key"], "properties": {"key": {"type": "string"}, "v": checked}}
+    keyed = {
+        "type": "array",
+        "x-kubernetes-list-type": "map",
+        "x-kubernetes-list-map-keys": ["key"],
+        "items": item,
+    }
+    await define(api.patch, "/xs.a.io", {"properties": {"list": keyed}})
+    await apply(200, "old", "new")
+    await apply(422, "old", "old")

@@ -175,6 +175,20 @@ def test_what_it_decides(make, current, wishes, desired, conditions):
     assert found.items() >= {"AbleToScale": "True", **conditions}.items()
 
 
+def test_it_scales_up_from_zero_only_if_it_went_there_itself(make):
+    def decide(owner, current, wish):
+        history = ScalingHistory((ReplicaSample(NOW - 1, wish),))
+        return plan(owner, current, [MetricResult(wish, GOOD, METRIC)], history, NOW)
+
+    owner = autoscaler(make, low=0)
+    assert decide(owner, 0, 2).desired == 0
+    asleep = after_rescale(decide(owner, 1, 0), 1, NOW)
+    assert (asleep.desired, decide(msgspec.structs.replace(owner, status=asleep.status), 0, 2).desired) == (
+        0,
+        2,
+    )
+
+
 def test_events_name_the_metric_that_is_missing(make):
     why = "failed to get cpu utilization: missing request for cpu in container c of Pod a"
     bad = MetricUnavailable(why, "FailedGetResourceMetric", "cpu resource metric value")

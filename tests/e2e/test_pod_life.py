@@ -115,13 +115,8 @@ def test_a_resize_reaches_the_kernel_and_nobody_is_restarted(k):
         }
     }
     huge["spec"]["containers"][0]["resources"]["requests"]["memory"] = "900Gi"
-    k("patch", "pod", "web", "--subresource", "resize", "--patch", json.dumps(huge))
-    pending = eventually(
-        lambda: [c for c in status_of(k, "web")["conditions"] if c["type"] == "PodResizePending"],
-        "it is refused",
-    )
-    assert pending[0]["reason"] == "Infeasible"
-    assert "Node didn't have enough capacity: memory" in pending[0]["message"]
+    refused = k("patch", "pod", "web", "--subresource", "resize", "--patch", json.dumps(huge), check=False)
+    assert "node didn't have enough allocatable resources: memory" in refused
     k("delete", "pod", "web", "--wait=true")
 
 

@@ -80,6 +80,12 @@ def test_services_without_a_cluster_ip_have_no_rules():
         assert plan_service(service(**spec), slices(endpoint("10.244.2.5")), HERE) == {}
 
 
+def test_a_service_labelled_headless_has_no_rules():
+    labelled = meta_v1.ObjectMeta(labels={"service.kubernetes.io/headless": ""})
+    found = core_v1.Service(metadata=labelled, spec=service().spec)
+    assert plan_service(found, slices(endpoint("10.244.2.5")), HERE) == {}
+
+
 def test_addresses_the_node_answers_itself_are_left_alone():
     here = NodeContext("here", frozenset({"10.96.0.1"}))
     assert plan_service(service(), slices(endpoint("10.244.2.5")), here) == {}

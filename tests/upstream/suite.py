@@ -47,9 +47,9 @@ SKEW = {
 BEYOND_A_LAB = (
     r"\[(Flaky|Alpha|sig-windows|sig-cloud-provider.*|sig-cluster-lifecycle|sig-autoscaling)\]|CSI [Mm]ock"
     r"|\[Driver: (csi|pd|gce|aws|azure|cinder|vsphere|windows|ceph|rbd|gluster|nfs|iscsi)"
-    r"|\[Feature:(OffByDefault|GPU|Windows|Performance|Reboot|IPv6|Networking-|SCTP|SELinux|Volume|Flex|vsphere|\w*(Up|Down)grade)"
+    r"|\[Feature:(OffByDefault|DynamicResourceAllocation|GPU|Windows|Performance|Reboot|IPv6|Networking-|SCTP|SELinux|Volume|Flex|vsphere|\w*(Up|Down)grade)"
 )
-"""What `--focus all` skips."""
+"""What `--focus all` skips; the tests of DRA drivers, like those of CSI, need the real image hostpathplugin."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,6 +46,8 @@ async def _source(
         return downward_files(context, source.downward_api.items, mode=mode)
     if source.service_account_token is not None:
         return await _token(context, volume, source.service_account_token, mode=mode)
+    if source == core_v1.VolumeProjection():
+        return ProjectedFiles({})
     raise VolumeError("projected volume source is not supported")
 
 

@@ -45,7 +45,9 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> Tree:
         "Devices": [
             {"PathOnHost": each.source, "PathInContainer": each.target, "CgroupPermissions": each.permissions}
             for each in spec.devices
+            if not each.is_cdi
         ],
+        "DeviceRequests": [{"Driver": "cdi", "DeviceIDs": [each.source]} for each in spec.devices if each.is_cdi],
         "NetworkMode": f"container:{helper_name(spec.name)}" if spec.netns else "host",
         "PidMode": _namespace(spec.pid_of), "IpcMode": _namespace(spec.ipc_of) or "shareable",
         "CgroupParent": spec.cgroup_parent, "OomScoreAdj": spec.limits.oom_score_adj, "Runtime": spec.handler,
