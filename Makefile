@@ -48,6 +48,16 @@ day: $(VENV)/test.stamp
 	tools/install-packages gcc libc6-dev
 	PYTHONPATH=tests unshare --mount $(BIN)/python -m day $(DAY)
 
+# Boards on bad links: a day away in virtual time, a boot without network, a partition, 50 power cuts; then an idle hour.
+.PHONY: edge
+edge: $(VENV)/test.stamp
+	tools/install-packages gcc libc6-dev
+	$(BIN)/pytest --capture=no tests/edge/in_virtual_time.py tests/edge/on_lab.py
+	PYTHONPATH=tests unshare --mount $(BIN)/python -m day --edge --boards 2 $(DAY)
+	$(BIN)/python tests/bench/comeback.py
+	$(BIN)/python tests/bench/idle.py 10 600 metered
+	$(BIN)/python tests/bench/idle.py 10 3600
+
 # The Ansible collection on three booted machines, from bare to bare. PREVIOUS=REV: the commit to upgrade from.
 .PHONY: fleet fleet-servers ansible-lint
 fleet: tests/fleet/on_ansible.py tests/fleet/on_card.py
@@ -122,7 +132,7 @@ $(VENV)/docker/usr:
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day homelab sites dashboards boards services hardware clients conformance bench SKIP=none ROUNDS=50
+	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day edge homelab sites dashboards boards services hardware clients conformance bench SKIP=none ROUNDS=50
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

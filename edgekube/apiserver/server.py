@@ -182,7 +182,7 @@ class ApiServer:
             gateway=gateway, summaries=summaries, front_proxy=config.front_proxy,
         )  # fmt: skip
         self.http = HttpServer(
-            self.handler, self.services.authentication, extra=extra_routes or {},
+            self.handler, self.services.authentication, extra={} if extra_routes is None else extra_routes,
             stream=upstreams.serve, streamed=upstreams.handles, metrics=self.metrics,
         )  # fmt: skip
 

@@ -160,7 +160,6 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         cache=link.cache, reporter=link, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=images),
         config=config,
     )  # fmt: skip
-    autonomy.connect(link, kubelet, transport=transport, name=name)
     dns = DnsServer(
         link.cache,
         addresses=own,
@@ -190,6 +189,9 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
             await service.ready()
         group.create_task(_server_search(options, transport, brokers).run(), name="server-search")
         group.create_task(stop_when_refused(link.refused, paths, agent=itself), name="duplicate")
+        group.create_task(
+            autonomy.connect(link, kubelet, transport=transport, options=options)(), name="autonomy"
+        )
         group.create_task(link.run(), name="link")
         group.create_task(nodecertificate.keep(link, paths), name="certificate")
         group.create_task(kubelet.run(), name="kubelet")
@@ -299,9 +301,9 @@ def _kubelet(
         system_reserved=node.system_reserved, eviction=node.eviction, image_gc=node.image_gc, manifests=node.manifests,
         **node.kubelet,
     )  # fmt: skip
-    # The guard finds pods by their cgroups.
+    # The guard finds pods by their cgroups, which a runtime that is not ours may name otherwise.
     return (
         replace(config, labels={**config.labels, FENCING_LABEL: fencing_kind()})
-        if config.cgroup_root
+        if config.cgroup_root and not options.runtime
         else config
     )

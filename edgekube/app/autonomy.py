@@ -1,16 +1,25 @@
 """Composition of what lets a board spend little on its link, and do without it."""
 
+from functools import partial
+
 from edgekube.api.boards import LINK_ANNOTATION
 from edgekube.api.types import core_v1
+from edgekube.app.local_api.activation import serve_on_demand
+from edgekube.app.options import AgentOptions
+from edgekube.app.paths import AgentPaths
+from edgekube.lib.aio import Loop, keep_running, race
 from edgekube.node.kubelet import Kubelet
 from edgekube.node.link import NodeLink
+from edgekube.node.offline.autonomy import Autonomy
 from edgekube.node.offline.fencing import FencePorts
 from edgekube.node.offline.guard_process import start_guard
+from edgekube.node.offline.local_streams import LocalStreams
 from edgekube.transport.mqtt import MqttTransport
 
 
-def connect(link: NodeLink, kubelet: Kubelet, *, transport: MqttTransport, name: str) -> None:
-    """Connect the parts of the node `name`, before they run."""
+def connect(link: NodeLink, kubelet: Kubelet, *, transport: MqttTransport, options: AgentOptions) -> Loop:
+    """Connect the parts before they run; return what is to run beside them."""
+    name = kubelet.context.config.node_name
 
     def follow_metering(_old: core_v1.Node | None, node: core_v1.Node | None) -> None:
         if node is not None and node.metadata.name == name:
@@ -19,3 +28,12 @@ def connect(link: NodeLink, kubelet: Kubelet, *, transport: MqttTransport, name:
     link.serve_streams(kubelet.stream_handler)
     link.cache.nodes.subscribe(follow_metering)
     kubelet.enable_fencing(FencePorts(link.renew_pod_leases, start_guard))
+    autonomy = Autonomy(link, kubelet)
+    local_api = partial(
+        serve_on_demand,
+        name,
+        LocalStreams(link, kubelet).serve,
+        credentials=AgentPaths(options.data_dir).local_credentials,
+        run_dir=options.run_dir,
+    )
+    return lambda: race(autonomy.run(), keep_running(local_api, "local-api"))

@@ -13,6 +13,7 @@ from pathlib import Path
 from edgekube.app import join_status
 from edgekube.app.applicant import Applicant
 from edgekube.app.enrollment import Enrollment, WaitingStatus
+from edgekube.app.local_api.credentials import create_credentials
 from edgekube.app.options import AUTO
 from edgekube.app.paths import AgentPaths
 from edgekube.app.tokens import InvalidToken, JoinToken
@@ -40,6 +41,9 @@ def enroll(options: argparse.Namespace) -> bool:
             waiting = WaitingStatus(str(error))
         if waiting is None:
             join_status.clear(paths, screen)
+            if not applicant.is_member:
+                # Here the library is loaded anyway.
+                create_credentials(paths.local_credentials)
             return True
         if applicant.is_member and not waiting.is_answered:
             # Being offline is normal, and not worth a write to the card.

@@ -32,6 +32,7 @@ from edgekube.scheduler import metrics as scheduler_metrics
 from edgekube.scheduler.scheduler import Scheduler
 from edgekube.transport.base import Transport
 from edgekube.transport.topics import Topics
+from edgekube.transport.wire import HISTORY_REQUEST
 
 
 class Leader:
@@ -64,6 +65,7 @@ class Leader:
         self._queues = [*(part for part in controllers if isinstance(part, Controller)), *hub.controllers]
         self._health = LeaderTasks(informers)
         self.dashboards = Dashboards(api, informers, options=options)
+        hub.on_request(HISTORY_REQUEST, self.dashboards.history.fill_in)
         hub.on_summary(self.dashboards.controller.observe_summary)
         self.parts: list[Runnable] = [*controllers, self._scheduler, hub, relay, self.dashboards, informers]
 

@@ -128,6 +128,11 @@ class AgentPaths:
         return self.root / "tls" / "node.key"
 
     @property
+    def local_credentials(self) -> Path:
+        """Key, certificate and CA certificate of the local API, and of its one user."""
+        return self.root / "tls" / "local-api.pem"
+
+    @property
     def key_serial(self) -> Path:
         """The serial number of the board that the key was made on."""
         return self.root / "tls" / "node.serial"

@@ -57,6 +57,12 @@ class BoardStats:
     temperature: float | None = None
     throttled: bool = False
     undervoltage: bool = False
+    link_bytes: Mapping[str, int] = field(default_factory=dict)
+    """Received and sent since boot, by network interface."""
+    uplinks: tuple[str, ...] = ()
+    """The interfaces of the default routes; without any, all that lead out."""
+    disk_written_bytes: int = 0
+    """Since boot, to the partition with the agent's data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +96,8 @@ class Board(Protocol):
         """Return hardware and operating system."""
         ...
 
-    def stats(self) -> BoardStats:
-        """Return the current resource use."""
+    def stats(self, *, sensors: bool = True) -> BoardStats:
+        """Return the current resource use; without `sensors` only memory, disk space and processes need be known."""
         ...
 
     async def wait_for_memory_growth(self, size: int) -> None:

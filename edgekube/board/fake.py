@@ -60,7 +60,7 @@ class FakeBoard:
         """Return the given facts."""
         return self._facts
 
-    def stats(self) -> BoardStats:
+    def stats(self, *, sensors: bool = True) -> BoardStats:  # noqa: ARG002 - the port's
         """Return the given statistics."""
         return self._stats
 

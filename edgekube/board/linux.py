@@ -13,7 +13,7 @@ from edgekube.board.clock import INITIAL_PID_NAMESPACE, LinuxClock
 from edgekube.board.facts import read_facts
 from edgekube.board.memory_notifier import wait_for_memory_growth
 from edgekube.board.preflight import EARLIEST_CLOCK, Depth, preflight_failures
-from edgekube.board.stats import read_stats
+from edgekube.board.stats import read_stats, with_sensors
 from edgekube.board.system_files import SystemFiles
 
 
@@ -65,9 +65,10 @@ class LinuxBoard:
             page_size=self._page_size(),
         )
 
-    def stats(self) -> BoardStats:
+    def stats(self, *, sensors: bool = True) -> BoardStats:
         """Return the current resource use."""
-        return read_stats(self._files, disk=self._disk, now=self._now(), images=self._images)
+        stats = read_stats(self._files, disk=self._disk, now=self._now(), images=self._images)
+        return with_sensors(stats, self._files, disk=self._disk) if sensors else stats
 
     async def wait_for_memory_growth(self, size: int) -> None:
         """Return when the kernel signals that `size` more bytes are in use."""

@@ -1,8 +1,10 @@
 """Resource statistics of a machine, by psutil; what it lacks (inodes, the firmware) from /proc and /sys."""
 
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import psutil
@@ -19,26 +21,26 @@ UNDERVOLTAGE_BIT = 0x1
 THROTTLED_BITS = 0xE
 """Bits of the Pi firmware's word: frequency capped, throttled, soft temperature limit, now."""
 VIRTUAL_INTERFACES = ("lo", "veth", "vxlan", "tap", "ifb", "dummy", "docker", "podman", "cni")
+DEFAULT_ROUTES = {
+    "/proc/net/route": r"^(?P<name>\S+)\t0{8}(\t\w+){4}\t(?P<metric>\d+)\t0{8}",
+    "/proc/net/ipv6_route": r"^0{32} 00( \w+){3} (?P<metric>\w+)( \w+){3} +(?!lo$)(?P<name>\S+)$",
+}
 NS_PER_SECOND = 1_000_000_000
 
 
 def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | None = None) -> BoardStats:
-    """Return the statistics; `disk` is a path on the file system to report, `images` one on theirs, `now` epoch seconds."""
+    """Return what can run out; `disk` is a path on the file system to report, `images` one on theirs, `now` epoch seconds."""
     with _procfs(files):
-        memory, cpu_ns = psutil.virtual_memory(), _cpu_ns()
-        received, sent = _traffic(files)
-    space, usage = os.statvfs(disk), psutil.disk_usage(str(disk))
-    image_space = _other(images, disk)
-    load = [float(word) for word in files.text("/proc/loadavg").split()[:3]] or [0.0, 0.0, 0.0]
-    word = throttled_word(files)
+        memory = psutil.virtual_memory()
+    space, image_space = os.statvfs(disk), _other(images, disk)
     return BoardStats(
         time=now,
-        cpu_ns=cpu_ns,
+        cpu_ns=0,
         memory_used=memory.total - memory.free,
         memory_working_set=memory.total - memory.available,
         memory_available=memory.available,
-        disk_capacity=usage.total,
-        disk_available=usage.free,
+        disk_capacity=space.f_blocks * space.f_frsize,
+        disk_available=space.f_bavail * space.f_frsize,
         inodes=space.f_files,
         inodes_free=space.f_ffree,
         image_disk_capacity=image_space.f_blocks * image_space.f_frsize if image_space else 0,
@@ -47,8 +49,28 @@ def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | Non
         image_inodes_free=image_space.f_ffree if image_space else 0,
         processes=processes(files),
         processes_limit=min(_number(files, "pid_max"), _number(files, "threads-max")),
-        received_bytes=received,
-        sent_bytes=sent,
+        received_bytes=0,
+        sent_bytes=0,
+    )
+
+
+def with_sensors(stats: BoardStats, files: SystemFiles, *, disk: Path) -> BoardStats:
+    """Return `stats` with the counters of CPU, network and disk, and with temperature and voltage."""
+    with _procfs(files):
+        cpu_ns, counters = _cpu_ns(), psutil.net_io_counters(pernic=True, nowrap=False)
+    outward, routed = _outward(files, counters.keys()), _default_interfaces(files) & counters.keys()
+    load = [float(word) for word in files.text("/proc/loadavg").split()[:3]] or [0.0, 0.0, 0.0]
+    word = throttled_word(files)
+    return replace(
+        stats,
+        cpu_ns=cpu_ns,
+        received_bytes=sum(counters[name].bytes_recv for name in outward),
+        sent_bytes=sum(counters[name].bytes_sent for name in outward),
+        link_bytes={
+            name: counters[name].bytes_recv + counters[name].bytes_sent for name in (*outward, *routed)
+        },
+        uplinks=tuple(routed or outward),
+        disk_written_bytes=_written_bytes(files, disk),
         load=(load[0], load[1], load[2]),
         temperature=temperature(files),
         throttled=bool(word & THROTTLED_BITS),
@@ -94,14 +116,25 @@ def _cpu_ns() -> int:
     return round((cpu.user + cpu.nice + cpu.system + cpu.irq + cpu.softirq + cpu.steal) * NS_PER_SECOND)
 
 
-def _traffic(files: SystemFiles) -> tuple[int, int]:
-    """Return bytes received and sent by the interfaces that lead out: those with hardware, else all not made up."""
-    counters = psutil.net_io_counters(pernic=True, nowrap=False)
-    real = [name for name in counters if files.exists(f"/sys/class/net/{name}/device")]
-    chosen = real or [name for name in counters if not name.startswith(VIRTUAL_INTERFACES)]
-    return sum(counters[name].bytes_recv for name in chosen), sum(
-        counters[name].bytes_sent for name in chosen
-    )
+def _outward(files: SystemFiles, names: Iterable[str]) -> list[str]:
+    """Return the interfaces that lead out: those with hardware, else all not made up."""
+    likely = [name for name in names if not name.startswith(VIRTUAL_INTERFACES)]
+    return [name for name in likely if files.exists(f"/sys/class/net/{name}/device")] or likely
+
+
+def _default_interfaces(files: SystemFiles) -> set[str]:
+    """Return the interface of the best default route of IPv4, else of IPv6 (proc_net(5))."""
+    for name, pattern in DEFAULT_ROUTES.items():
+        if routes := list(re.finditer(pattern, files.text(name), re.MULTILINE)):
+            return {min(routes, key=lambda route: int(route["metric"], 16))["name"]}
+    return set()
+
+
+def _written_bytes(files: SystemFiles, disk: Path) -> int:
+    """Return what was written to the block device of a path (the kernel's block/stat.rst); 0 if it has none."""
+    device = disk.stat().st_dev
+    words = files.text(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").split()
+    return int(words[6]) * 512 if len(words) > 6 else 0
 
 
 def temperature(files: SystemFiles) -> float | None:

@@ -8,6 +8,7 @@ from edgekube.app.options import AUTO, AgentOptions
 from edgekube.cli import node_flags
 from edgekube.cli.machine import NETWORKS, need_root, start_logging
 from edgekube.cli.parsing import NODE_NAME, UsageError, node_name
+from edgekube.network.lean_pyroute2 import load_lean_pyroute2
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -54,6 +55,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run a node until SIGTERM."""
+    load_lean_pyroute2()
     from edgekube.app import agent  # noqa: PLC0415
 
     need_root("agent")

@@ -45,17 +45,17 @@ def run(options: argparse.Namespace) -> int:
         if options.force or options.grace_period >= 0:
             body["gracePeriodSeconds"] = max(options.grace_period, 0) if not options.force else 0
         code = 0
-        gone = []
+        gone = {}
         for ref, path in _chosen(session, options):
             try:
-                session.client.send("DELETE", path, body)
+                answer = session.client.send("DELETE", path, body) or {}
             except NotFound as error:
                 if not options.ignore_not_found:
                     print(f"Error from server (NotFound): {error.message}", file=sys.stderr)
                     code = 1
                 continue
             print(f'{ref.resource.type_name} "{ref.name}" deleted', flush=True)
-            gone.append(path)
+            gone[path] = (answer.get("details") or answer.get("metadata") or {}).get("uid", "")
         if options.wait:
             _wait_until_gone(session, gone, options.timeout)
     return code
@@ -87,12 +87,14 @@ def _listed(session: Session, ref: ResourceRef, options: argparse.Namespace) -> 
     return [item["metadata"]["name"] for item in session.get(session.path(ref), **query)["items"]]
 
 
-def _wait_until_gone(session: Session, paths: list[str], seconds: float) -> None:
+def _wait_until_gone(session: Session, uids: dict[str, str], seconds: float) -> None:
+    """Wait until each path has no object, or another than the one that was deleted."""
     deadline = deadline_after(seconds)
-    for path in paths:
+    for path, uid in uids.items():
         while True:
             try:
-                session.get(path)
+                if session.get(path)["metadata"].get("uid") != uid and uid:
+                    break
             except NotFound:
                 break
             if time.monotonic() > deadline:

@@ -14,6 +14,8 @@ from edgekube.client.rest import JSON, RestClient
 
 LOCAL = Path("/var/lib/edgekube/server/admin.kubeconfig")
 """The kubeconfig of a cluster on this machine, used when nobody names another."""
+BOARD = Path("/run/edgekube-node/kubeconfig")
+"""That of the agent's local API, on a board that is no server."""
 LONGEST_TIMEOUT = 86400.0
 """Seconds; sockets take none above 24 days."""
 
@@ -31,8 +33,8 @@ class ResourceRef(NamedTuple):
 def kubeconfig_files(explicit: str, env: Mapping[str, str]) -> Sequence[Path]:
     """Return the kubeconfig's files: kubectl's, or the local cluster's where there are none."""
     paths = kubeconfig.files(explicit, env, kubeconfig.home_directory(env))
-    if not explicit and not env.get("KUBECONFIG") and not os.path.exists(paths[0]) and os.path.exists(LOCAL):  # noqa: PTH110 - Path.exists raises where we may not look
-        return (LOCAL,)
+    if not explicit and not env.get("KUBECONFIG") and not os.path.exists(paths[0]):  # noqa: PTH110 - Path.exists raises where we may not look
+        return tuple(filter(os.path.exists, (LOCAL, BOARD)))[:1] or paths
     return paths
 
 

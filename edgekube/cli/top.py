@@ -15,9 +15,9 @@ UNKNOWN = "<unknown>"
 BOARD_COLUMNS = {
     "CPU(%)": ("cpuPercent", "%"), "MEMORY(%)": ("memoryPercent", "%"), "DISK(%)": ("diskPercent", "%"),
     "TEMP": ("temperatureCelsius", "C"), "NETWORK": ("networkKbps", "kbit/s"),
-    "DATA(boot)": ("networkMegabytes", "MB"), "WRITTEN(boot)": ("flashWrittenMegabytes", "MB"), "WEAR": ("flashWearPercent", "%"),
+    "WEAR": ("flashWearPercent", "%"),
 }  # fmt: skip
-"""Field of a Board's usage, and its unit; (boot): since the board started."""
+"""Field of a Board's usage, and its unit."""
 
 
 class Usage(NamedTuple):
@@ -79,21 +79,30 @@ def _nodes(session: Session, options: argparse.Namespace) -> tuple[list[str], li
 
 
 def _boards(session: Session, options: argparse.Namespace) -> tuple[list[str], list[list[str]]]:
-    usages: dict[str, dict[str, int]] = {
-        each["metadata"]["name"]: each.get("usage", {}) if each["status"] in {"Ready", "NotReady"} else {}
+    boards = [
+        (each, each.get("usage", {}) if each["status"] in {"Ready", "NotReady"} else {})
         for each in _items(session, "/apis/edgekube.io/v1/boards", options.name, options.selector)
-    }
-    ordered = sorted(usages.items(), key=lambda pair: -pair[1].get(f"{options.sort_by}Percent", 0))
-    return ["NAME", *BOARD_COLUMNS], [
+    ]
+    boards.sort(key=lambda pair: -pair[1].get(f"{options.sort_by}Percent", 0))
+    return ["NAME", *BOARD_COLUMNS, "DATA(today)", "WRITTEN(today)"], [
         [
-            name,
+            board["metadata"]["name"],
             *(
                 f"{usage[field]}{unit}" if field in usage else UNKNOWN
                 for field, unit in BOARD_COLUMNS.values()
             ),
+            *(
+                _spent(usage.get(f"{what}TodayBytes"), board.get(f"{what}BudgetBytes"))
+                for what in ("data", "flash")
+            ),
         ]
-        for name, usage in ordered
+        for board, usage in boards
     ]
+
+
+def _spent(used: int | None, budget: int | None) -> str:
+    """Return `1.2MB`, or `1.2MB/50MB`."""
+    return (UNKNOWN if used is None else f"{used / 1e6:.1f}MB") + (f"/{budget / 1e6:g}MB" if budget else "")
 
 
 def node_row(usage: Usage, allocatable: Mapping[str, str]) -> list[str]:

@@ -20,6 +20,8 @@ class ClusterCache:
 
     pods: ObjectCache[core_v1.Pod] = field(default_factory=ObjectCache)
     """Pods bound to this node."""
+    cron_pods: ObjectCache[core_v1.Pod] = field(default_factory=ObjectCache)
+    """Those of CronJobs that are pinned to it (`control.cron_pods`)."""
     config_maps: ObjectCache[core_v1.ConfigMap] = field(default_factory=ObjectCache)
     secrets: ObjectCache[core_v1.Secret] = field(default_factory=ObjectCache)
     claims: ObjectCache[core_v1.PersistentVolumeClaim] = field(default_factory=ObjectCache)

@@ -11,13 +11,17 @@ from edgekube.api.kinds.edgekube_v1 import BOARDS, Board, BoardUsage
 from edgekube.api.resource import Key
 from edgekube.control.clock import Clock, format_time
 from edgekube.control.object_cache import Lister
+from edgekube.lib.decoding import decode_msgpack
+from edgekube.transport.wire import PastUsage
 
 STEP_SECONDS, STEPS = 300, 288
 FIGURES = tuple(
-    field for field in msgspec.structs.fields(BoardUsage) if not field.name.endswith(("time", "megabytes"))
+    field for field in msgspec.structs.fields(BoardUsage) if not field.name.endswith(("time", "bytes"))
 )
 ROW = struct.Struct(f"{len(FIGURES)}e")
 """Half-precision numbers; NaN: not known."""
+UNKNOWN_ROW = ROW.pack(*[math.nan] * len(FIGURES))
+MAX_PAST_BYTES = 32 * STEPS
 SCALE, MAX_HALF = 64, 65504
 """Values are kept divided by SCALE, so that kbit/s of a fast link fit; whole numbers up to 2,048 stay exact."""
 
@@ -35,6 +39,7 @@ class UsageHistory:
 
     async def run(self) -> None:
         """Sample until cancelled."""
+        self._sampled_at = asyncio.get_running_loop().time()
         while True:
             await asyncio.sleep(STEP_SECONDS)
             self.sample()
@@ -45,6 +50,23 @@ class UsageHistory:
         self._rows = {
             board.metadata.uid: self._with_newest(board)[-STEPS * ROW.size :] for board in self._boards
         }
+
+    async def fill_in(self, name: str, body: bytes) -> bytes:
+        """Take what a board measured while it was away, for steps of which nothing is known; raises MalformedData."""
+        board = self._boards.get(Key("", name))
+        if board is None or len(body) > MAX_PAST_BYTES:
+            return b""
+        now = asyncio.get_running_loop().time()
+        rows = bytearray(self._rows.get(board.metadata.uid, b""))
+        for past in decode_msgpack(body, tuple[PastUsage, ...])[-STEPS:]:
+            back = round((past.age_seconds - (now - self._sampled_at)) / STEP_SECONDS)
+            if 0 <= back < STEPS:
+                rows[:0] = UNKNOWN_ROW * (back + 1 - len(rows) // ROW.size)
+                start = len(rows) - (back + 1) * ROW.size
+                if rows[start : start + ROW.size] == UNKNOWN_ROW:
+                    rows[start : start + ROW.size] = _row(past)
+        self._rows[board.metadata.uid] = bytes(rows)
+        return b""
 
     def encode(self, name: str) -> bytes | None:
         """Return a BoardHistory (JSON): `times` in Unix seconds, the last one now, and a list for each figure."""
@@ -64,8 +86,11 @@ class UsageHistory:
         })  # fmt: skip
 
     def _with_newest(self, board: Board) -> bytes:
-        values = (getattr(board.usage, field.name, None) if board.is_online else None for field in FIGURES)
-        row = ROW.pack(
-            *(math.nan if value is None else max(-MAX_HALF, min(value / SCALE, MAX_HALF)) for value in values)
-        )
-        return self._rows.get(board.metadata.uid, b"") + row
+        return self._rows.get(board.metadata.uid, b"") + _row(board.usage if board.is_online else None)
+
+
+def _row(usage: BoardUsage | PastUsage | None) -> bytes:
+    values = (getattr(usage, field.name, None) for field in FIGURES)
+    return ROW.pack(
+        *(math.nan if value is None else max(-MAX_HALF, min(value / SCALE, MAX_HALF)) for value in values)
+    )

@@ -8,10 +8,12 @@ from edgekube.lib.metrics import MetricFamily, Sample
 
 PREFIX = "edgekube_board_"
 INFO = ("place", "model", "serial", "version", "kernel", "firmware")
-STATES: Mapping[str, tuple[str, Callable[[Board], float]]] = {
+STATES: Mapping[str, tuple[str, Callable[[Board], float | None]]] = {
     "online": ("1 while the board is connected.", lambda board: board.is_online),
     "ready": ("1 while the board can run pods.", lambda board: board.status == "Ready"),
     "pods": ("Pods on the board that have not ended.", lambda board: board.pods),
+    "data_budget_bytes": ("Bytes a day that the link may carry.", lambda board: board.data_budget_bytes),
+    "flash_budget_bytes": ("Bytes a day that may be written.", lambda board: board.flash_budget_bytes),
 }
 FIGURES: Mapping[str, tuple[str, Callable[[BoardUsage, NodeStats], float | None]]] = {
     "cpu_usage_ratio": ("Share of all processors in use.", lambda usage, _: usage.cpu_percent / 100),
@@ -30,6 +32,8 @@ FIGURES: Mapping[str, tuple[str, Callable[[BoardUsage, NodeStats], float | None]
     "disk_errors_total": ("Errors of the disk and its file system.", lambda _, stats: stats.board.disk_errors),
     "disk_sync_seconds": ("Time that the disk takes for a sync.", lambda _, stats: stats.board.disk_sync_seconds),
     "clock_sync_timestamp_seconds": ("When the clock was last synchronized.", lambda _, stats: stats.board.clock_sync_time),
+    "data_today_bytes": ("Bytes on the link since the board's midnight.", lambda usage, _: usage.data_today_bytes),
+    "flash_today_bytes": ("Bytes written since the board's midnight.", lambda usage, _: usage.flash_today_bytes),
     "network_receive_bytes_total": ("Bytes received.", lambda _, stats: stats.network.rx_bytes),
     "network_transmit_bytes_total": ("Bytes sent.", lambda _, stats: stats.network.tx_bytes),
 }  # fmt: skip
@@ -47,7 +51,9 @@ def collect_metrics(boards: Iterable[Board], samples: Mapping[str, StatsSample])
         [Sample((name, each.type, each.severity, f"{each.remedy} {each.command}".strip()), 1) for name, board in named for each in board.problems],
     )  # fmt: skip
     for metric, (text, state) in STATES.items():
-        found = [Sample((name,), float(state(board))) for name, board in named]
+        found = [
+            Sample((name,), float(value)) for name, board in named if (value := state(board)) is not None
+        ]
         yield MetricFamily(PREFIX + metric, "gauge", text, ("node",), found)
     online = [
         (name, board.usage, samples[name].stats) for name, board in named if board.is_online and board.usage

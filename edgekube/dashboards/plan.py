@@ -9,6 +9,7 @@ import msgspec
 
 from edgekube.api import quantity
 from edgekube.api.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, SERIAL_ANNOTATION
+from edgekube.api.budgets import read_budgets
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
 from edgekube.api.labels import BOARD_MODEL
 from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING
@@ -48,6 +49,7 @@ def plan_board(
     active = [pod for pod in pods if pod.status.phase not in {"Succeeded", "Failed"}]
     # A silent board does not know that its pods are deleted.
     running = [pod for pod in active if status in SILENCE or not pod.metadata.deletion_timestamp]
+    budgets = read_budgets(meta.annotations)
     return Board(
         metadata=meta_v1.ObjectMeta(name=meta.name, uid=meta.uid, creation_timestamp=meta.creation_timestamp, labels=meta.labels),
         status=status, since=since, health=problems[0].severity if problems else "Healthy",
@@ -56,6 +58,7 @@ def plan_board(
         address=_text(next((each.address for each in node.status.addresses if each.type == "InternalIP"), "")),
         version=_text(info.kubelet_version if info else ""), kernel=_text(info.kernel_version if info else ""),
         boot_id=_text(info.boot_id if info else ""), memory_bytes=memory, pods=len(active), workloads=_workloads(running),
+        data_budget_bytes=budgets.data, flash_budget_bytes=budgets.flash,
         usage=usage_of(sample, cpus=cpus, memory=memory) if sample else None, problems=tuple(problems),
     )  # fmt: skip
 

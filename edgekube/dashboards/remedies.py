@@ -96,6 +96,10 @@ CONDITIONS: Mapping[str, Remedy] = {
         "Warning", "card", "No watchdog", "is not reset if it hangs", "boards are not reset if they hang",
         "Arm its watchdog, on the board:", "sudo edgekube board prepare",
     ),
+    "OverBudget": Remedy(
+        "Warning", "net", "Over budget", "has spent today's budget", "boards have spent today's budget",
+        "Wait for midnight or raise the budget. See what it has spent:", "edgekube top boards {name}",
+    ),
     "WeakWifi": Remedy(
         "Warning", "net", "Weak Wi-Fi", "has weak Wi-Fi", "boards have weak Wi-Fi",
         "Move it nearer to the access point, take it out of a metal case, or use a cable.",

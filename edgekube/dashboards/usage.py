@@ -10,6 +10,7 @@ from edgekube.control.clock import format_time
 from edgekube.lib.decoding import decode_json
 
 Amount = Annotated[float, msgspec.Meta(ge=0, le=1e20)]
+ByteCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]
 MAX_FIGURE = 10**9
 
 
@@ -37,6 +38,11 @@ class _Sensors(msgspec.Struct, frozen=True, rename="camel"):
     clock_sync_time: float | None = None
 
 
+class _Today(msgspec.Struct, frozen=True, rename="camel"):
+    data_bytes: ByteCount | None = None
+    flash_bytes: ByteCount | None = None
+
+
 class NodeStats(msgspec.Struct, frozen=True):
     """The member `node` of a summary."""
 
@@ -45,6 +51,7 @@ class NodeStats(msgspec.Struct, frozen=True):
     network: _Part = _Part()
     fs: _Part = _Part()
     board: _Sensors = _Sensors()
+    today: _Today = _Today()
 
 
 class _Summary(msgspec.Struct):
@@ -85,6 +92,8 @@ def usage_of(sample: StatsSample, *, cpus: float, memory: float) -> BoardUsage:
         wifi_signal_dbm=_figure(sensors.wifi_signal_dbm),
         network_megabytes=_figure((stats.network.rx_bytes + stats.network.tx_bytes) / 1e6),
         flash_written_megabytes=_figure(sensors.flash_written_bytes and sensors.flash_written_bytes / 1e6),
+        data_today_bytes=stats.today.data_bytes,
+        flash_today_bytes=stats.today.flash_bytes,
         under_voltage_count=_figure(sensors.under_voltage_count),
     )
 

@@ -13,6 +13,7 @@ from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.kinds import node_v1 as node_kinds
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import AnyResource, Key
+from edgekube.api.types import core_v1
 from edgekube.control.informer import Informers
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.on_demand import SAMPLES_PATH
@@ -61,7 +62,13 @@ class Downlink:
     """Computes and publishes deltas; `controller.queue.add(node)` has a node's replies sent."""
 
     def __init__(
-        self, transport: Transport, topics: Topics, informers: Informers, sessions: NodeSessions
+        self,
+        transport: Transport,
+        topics: Topics,
+        informers: Informers,
+        sessions: NodeSessions,
+        *,
+        cron_pods: ObjectCache[core_v1.Pod],
     ) -> None:
         self._transport, self._topics, self._sessions = transport, topics, sessions
         self._resends = Backoff[str](first=RESEND_SECONDS, limit=MAX_RESEND_SECONDS)
@@ -72,7 +79,11 @@ class Downlink:
         self._compress = lru_cache(8)(compress)
         """Boards that come at the same time lack the same."""
         self.controller: Controller[str] = Controller("hub-downlink", self, workers=WORKERS)
-        self._own, self._shared = NodeObjects(informers, self._node_changed), SharedObjects()
+        self._own, self._shared = (
+            NodeObjects(informers, self._node_changed, cron_pods=cron_pods),
+            SharedObjects(),
+        )
+        self.controller.wait_for(cron_pods)
         self._subscribe(informers)
 
     async def reconcile(self, key: str) -> float | None:

@@ -92,28 +92,31 @@ class EventReportWriter:
             else:
                 return
         try:
-            await client.create(core.EVENTS, self._event(key, waiting.node, report))
+            await client.create(core.EVENTS, event_of(waiting.node, report, scheme=self._scheme))
         except AlreadyExists:
             await client.patch(core.EVENTS, key, patch)
         self._created[key] = None
         while len(self._created) > MEMORY:
             self._created.popitem(last=False)
 
-    def _event(self, key: Key, node: str, report: EventReport) -> core_v1.Event:
-        prefix, _, plural = report.path.rpartition("/")
-        group, _, version = prefix.rpartition("/")
-        resource = self._scheme.by_path(group, version, plural)
-        return core_v1.Event(
-            metadata=meta_v1.ObjectMeta(name=key.name, namespace=key.namespace),
-            involved_object=core_v1.ObjectReference(
-                api_version=prefix, kind=resource.kind if resource else plural, namespace=report.namespace,
-                name=report.name, uid=report.uid, field_path=report.field_path,
-            ),
-            type=report.type, reason=report.reason, message=report.message[:1024], count=report.count,
-            first_timestamp=report.first, last_timestamp=report.last,
-            source=core_v1.EventSource(component=COMPONENT, host=node),
-            reporting_component=COMPONENT, reporting_instance=node,
-        )  # fmt: skip
+
+def event_of(node: str, report: EventReport, *, scheme: Scheme) -> core_v1.Event:
+    """Return the Event that a node's report stands for."""
+    key = event_key(node, report)
+    prefix, _, plural = report.path.rpartition("/")
+    group, _, version = prefix.rpartition("/")
+    resource = scheme.by_path(group, version, plural)
+    return core_v1.Event(
+        metadata=meta_v1.ObjectMeta(name=key.name, namespace=key.namespace),
+        involved_object=core_v1.ObjectReference(
+            api_version=prefix, kind=resource.kind if resource else plural, namespace=report.namespace,
+            name=report.name, uid=report.uid, field_path=report.field_path,
+        ),
+        type=report.type, reason=report.reason, message=report.message[:1024], count=report.count,
+        first_timestamp=report.first, last_timestamp=report.last,
+        source=core_v1.EventSource(component=COMPONENT, host=node),
+        reporting_component=COMPONENT, reporting_instance=node,
+    )  # fmt: skip
 
 
 def event_key(node: str, report: EventReport) -> Key:

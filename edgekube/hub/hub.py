@@ -23,6 +23,7 @@ from edgekube.control.clock import Clock
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.hub.certificates import CertificateHandler, SignCertificate, refuse_to_sign
+from edgekube.hub.cron_pods import CronPods
 from edgekube.hub.downlink import Downlink
 from edgekube.hub.event_reports import EventReportWriter
 from edgekube.hub.leases import NodeLeases
@@ -32,7 +33,7 @@ from edgekube.hub.node_clients import NodeClients
 from edgekube.hub.node_reports import RECONNECT_GRACE_SECONDS, NodeReportWriter
 from edgekube.hub.pod_leases import PodLeases
 from edgekube.hub.pod_reports import PodReportWriter
-from edgekube.hub.requests import NodeRequestRouter
+from edgekube.hub.requests import NodeRequestRouter, RequestHandler
 from edgekube.hub.server_time import TimeHandler
 from edgekube.hub.sessions import NodeConnectivity, NodeSession, NodeSessions
 from edgekube.hub.tokens import TokenHandler
@@ -101,7 +102,10 @@ class Hub:
         downward: Transport | None = None, system_clock: SystemClock | None = None,
     ) -> None:  # fmt: skip
         self.sessions = NodeSessions(epoch)
-        self.downlink = Downlink(downward or transport, topics, informers, self.sessions)
+        self._cron_pods = CronPods(client, informers)
+        self.downlink = Downlink(
+            downward or transport, topics, informers, self.sessions, cron_pods=self._cron_pods.pods
+        )
         self.uplink = Uplink(self.sessions, self._node_connected, self.downlink.controller.queue.add)
         self._pod_reports = PodReportWriter(clients, informers, self._mark_written)
         self._node_reports = NodeReportWriter(
@@ -141,7 +145,7 @@ class Hub:
     def controllers(self) -> Sequence[Controller[Any]]:
         """The loops that work while the hub runs."""
         parts = (
-            self.downlink, self._pod_reports, self._node_reports, self._event_reports, self._volume_reports, self._mirror_pods,
+            self.downlink, self._pod_reports, self._node_reports, self._event_reports, self._volume_reports, self._mirror_pods, self._cron_pods,
         )  # fmt: skip
         return [part.controller for part in parts]
 
@@ -162,6 +166,10 @@ class Hub:
         self._requests.register(TUNNEL_REQUEST, tunnels.handle)
         self._nodes.subscribe(tunnels.node_changed)
 
+    def on_request(self, subject: str, handler: RequestHandler) -> None:
+        """Have `handler` answer nodes' requests of a subject."""
+        self._requests.register(subject, handler)
+
     def is_connected(self, node: str) -> bool:
         """Tell whether a node has a connection."""
         # What a removed board had under way still arrives.
@@ -174,6 +182,7 @@ class Hub:
             try:
                 for controller in self.controllers:
                     group.create_task(controller.run(), name=controller.name)
+                group.create_task(self._cron_pods.announce_synced(), name="hub-cron-synced")
                 group.create_task(self._send_hello(), name="hub-hello")
                 group.create_task(self._supervise_sessions(), name="hub-presence")
                 await asyncio.Event().wait()

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from itertools import product
 from typing import Any
 
 from edgekube.api.kinds import core_v1 as core
@@ -11,6 +12,7 @@ from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
 from edgekube.api.resource import AnyResource, Key, Object, key_of
 from edgekube.api.types import core_v1
+from edgekube.control.cron_pods import CRON_PODS_PATH
 from edgekube.control.csi import attachable, attachment_name
 from edgekube.control.dns import DNS_CONFIG
 from edgekube.control.index import Index, node_of
@@ -50,7 +52,13 @@ PER_NODE_RESOURCES: tuple[AnyResource, ...] = (
 class NodeObjects:
     """Calls `node_changed(node, seconds)` when a node is to get something else, within that time."""
 
-    def __init__(self, informers: Informers, node_changed: Callable[[str, float], None]) -> None:
+    def __init__(
+        self,
+        informers: Informers,
+        node_changed: Callable[[str, float], None],
+        *,
+        cron_pods: ObjectCache[core_v1.Pod],
+    ) -> None:
         self._node_changed, self._versions = node_changed, ViewVersions()
         self._nodes = informers.of(core.NODES)
         self._caches: dict[str, ObjectCache[Any]] = {
@@ -60,13 +68,19 @@ class NodeObjects:
         # The indexes subscribe before our handlers, so that these never read outdated ones.
         self._pods_by_node = informers.index(core.PODS, node_of)
         self._pods_by_reference = Index(pods, lambda pod: pod_references(pod) if pod.spec.node_name else ())
+        self._cron_pods_by_node, self._cron_pods_by_reference = (
+            Index(cron_pods, node_of),
+            Index(cron_pods, pod_references),
+        )
         self._volumes_by_secret = Index(informers.of(core.PERSISTENT_VOLUMES), volume_secrets)
         self._released_volumes = Index(
             informers.of(core.PERSISTENT_VOLUMES),
             lambda volume: ["going"] if is_being_reclaimed(volume) else [],
         )
-        self._policies = NetworkPolicyResolver(informers, self._versions, lambda node: node_changed(node, 0))
-        self._caches[PEER_SLICES_PATH] = self._policies.slices
+        self._policies = NetworkPolicyResolver(
+            informers, self._versions, lambda node: node_changed(node, 0), cron_pods=cron_pods
+        )
+        self._caches |= {PEER_SLICES_PATH: self._policies.slices, CRON_PODS_PATH: cron_pods}
         for path, cache in self._caches.items():
             cache.subscribe(partial(self._changed, path, self._affected_nodes(path)))
         self.endpoints = EndpointDistribution(informers.of(discovery.ENDPOINT_SLICES), node_changed)
@@ -84,11 +98,11 @@ class NodeObjects:
     def versions(self, node: str) -> dict[ObjectRef, str]:
         """Return what a node should have of its own: its pods, and what they refer to."""
         desired = self.endpoints.node_objects(node)
-        held = self._pods_by_node.of(node)
-        desired |= self._policies.node_objects(node, held)
+        held, ahead = self._pods_by_node.of(node), self._cron_pods_by_node.of(node)
+        desired |= self._policies.node_objects(node, held + ahead)
         self._add_version(desired, DNS_CONFIG_MAP)
-        for pod in held:
-            wanted = ObjectRef(PODS, *key_of(pod))
+        for path, pod in (*product([PODS], held), *product([CRON_PODS_PATH], ahead)):
+            wanted = ObjectRef(path, *key_of(pod))
             for ref in (*pod_references(pod), wanted):
                 obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
                 if obj is None:
@@ -126,7 +140,7 @@ class NodeObjects:
         )
 
     def _affected_nodes(self, path: str) -> Callable[[Object], Iterable[str]]:
-        if path in {resource_path(core.PODS), ATTACHMENTS}:
+        if path in {resource_path(core.PODS), ATTACHMENTS, CRON_PODS_PATH}:
             return node_of
         if path == VOLUMES:
             return self._nodes_of_volume
@@ -138,18 +152,21 @@ class NodeObjects:
 
     def _nodes_using(self, ref: ObjectRef) -> set[str]:
         """Return the nodes that get an object because their pods name it, or because all get it."""
-        users = {pod.spec.node_name for pod in self._pods_by_reference.of(ref)}
+        users = {pod.spec.node_name for pod in self._pods_naming(ref)}
         users.update(*map(self._nodes_of_volume, self._volumes_by_secret.of(ref)))
         return users | self._node_names() if ref == DNS_CONFIG_MAP else users
 
     def _nodes_of_volume(self, volume: Any) -> Iterable[str]:
         """Return the nodes that use a volume, and those that have to remove it."""
         ref = volume.spec.claim_ref
-        users = self._pods_by_reference.of(ObjectRef(CLAIMS, ref.namespace, ref.name)) if ref else ()
+        users = self._pods_naming(ObjectRef(CLAIMS, ref.namespace, ref.name)) if ref else ()
         nodes = {pod.spec.node_name for pod in users}
         if is_being_reclaimed(volume):
             nodes |= {name for name in self._node_names() if self._has_volume_data(name, volume)}
         return nodes
+
+    def _pods_naming(self, ref: ObjectRef) -> tuple[core_v1.Pod, ...]:
+        return self._pods_by_reference.of(ref) + self._cron_pods_by_reference.of(ref)
 
     def _node_names(self) -> set[str]:
         return {node.metadata.name for node in self._nodes}

@@ -13,7 +13,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1, networking_v1
-from edgekube.control.index import namespace_of
+from edgekube.control.index import Index, namespace_of
 from edgekube.control.informer import Informers
 from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.network_policy import (
@@ -44,7 +44,12 @@ class NetworkPolicyResolver:
     """Follows policies, namespaces and pods; calls `look(node)` when a node's policies may have changed."""
 
     def __init__(
-        self, informers: Informers, versions: ViewVersions, node_changed: Callable[[str], None]
+        self,
+        informers: Informers,
+        versions: ViewVersions,
+        node_changed: Callable[[str], None],
+        *,
+        cron_pods: ObjectCache[core_v1.Pod] | None = None,
     ) -> None:
         self.slices: ObjectCache[PeerSlice] = ObjectCache()
         self.slices.synced.set()
@@ -69,6 +74,9 @@ class NetworkPolicyResolver:
         """How many pods a policy selects on each node."""
         self._subject_index: SelectorIndex[Key] = SelectorIndex()
         self._peer_index: SelectorIndex[str] = SelectorIndex()
+        cron_pods = ObjectCache() if cron_pods is None else cron_pods
+        self._cron_pods_by_namespace = Index(cron_pods, namespace_of)
+        cron_pods.subscribe(self._recount)
         # Pods first: a policy counts those that are there.
         self._pods.subscribe(self._pod_changed)
         self._policies.subscribe(self._policy_changed)
@@ -119,7 +127,7 @@ class NetworkPolicyResolver:
         if new is not None:
             known[key] = new
             self._subject_index.put(key, key.namespace, new.spec.pod_selector)
-            pods = self._pods_by_namespace.of(key.namespace)
+            pods = self._pods_by_namespace.of(key.namespace) + self._cron_pods_by_namespace.of(key.namespace)
             self._selected_per_node[key] = Counter(_node_name(pod) for pod in pods if selects(new, pod))
             nodes |= set(self._selected_per_node[key])
             wanted = peer_queries(new)
@@ -184,10 +192,13 @@ class NetworkPolicyResolver:
             old is not None and new is not None and _relevant_fields(old) == _relevant_fields(new)
         ):
             return
+        self._recount(old, new)
+        self._update_matches(old, new)
+
+    def _recount(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         for form, count in ((old, -1), (new, 1)):
             if form is not None:
                 self._count_selected(form, count)
-        self._update_matches(old, new)
 
     def _count_selected(self, pod: core_v1.Pod, count: int) -> None:
         """Count the pod where it is selected; its own node looks anyway, because it has changed."""

@@ -123,7 +123,7 @@ class ImageGc:
             old = expired_images(found, self._seen, self._settings, now)
             for image in old:
                 await self._remove(image)
-            usage = observations(self._board.stats(), memory=self._context.facts.memory)
+            usage = observations(self._board.stats(sensors=False), memory=self._context.facts.memory)
             wanted = bytes_to_free(usage["imagefs.available"], self._settings)
             if wanted <= 0:
                 return

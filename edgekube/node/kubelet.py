@@ -22,6 +22,7 @@ from edgekube.control.reporter import Reporter
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.network.base import NetworkError, PodNetwork
 from edgekube.node import shutdown
+from edgekube.node.budget import BudgetMeter
 from edgekube.node.check_conditions import memory_cgroup_problem
 from edgekube.node.clock import Clock
 from edgekube.node.config import KubeletConfig
@@ -113,10 +114,20 @@ class Kubelet:
         self._node_status = NodeStatusLoop(self._context, board, true=lambda: self._evictor.conditions)
         self._context.allocatable = self._node_status.allocatable
         self._gate = PodAdmission(self._context, self._node_status, self._workers, self._evictor.refuses)
-        self._stats = StatsLoop(self._context, board)
+        self._stats = StatsLoop(self._context, board, meter=BudgetMeter(self._context, self._images_loaded))
         self._orphans = OrphanCleaner(self._context, self._known)
         self._streams = StreamServer(self._context)
         self._fence: PodFence | None = None
+
+    @property
+    def context(self) -> KubeletContext:
+        """What the kubelet's parts share."""
+        return self._context
+
+    @property
+    def workers(self) -> Mapping[str, PodWorker]:
+        """The pods' workers, by uid."""
+        return self._workers
 
     def enable_fencing(self, ports: FencePorts) -> None:
         """Honour `when-cut-off: stop`; call before `run`."""
@@ -224,6 +235,8 @@ class Kubelet:
 
     def _bound_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         """Take a change of the pods that the master has for us; mirrors of our own are none."""
+        if new is not None and self._context.offline_run(new) is not None:
+            new = None
         self._pod_changed(pod_from_api(old), pod_from_api(new))
 
     def _static_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
@@ -276,6 +289,7 @@ class Kubelet:
     def _pods(self) -> Iterator[core_v1.Pod]:
         """Yield all pods that are to be here, begun or not; what has ended needs no image any more."""
         yield from self._static
+        yield from self._cache.cron_pods
         yield from (pod for pod in self._cache.pods if not self._is_over(pod.metadata.uid))
         yield from (worker.pod for worker in self._workers.values() if worker.active)
 
@@ -343,7 +357,10 @@ class Kubelet:
     async def _rotate_logs(self) -> None:
         config = self._config
         rotation = Rotation(
-            self._runtime.sessions, max_bytes=config.log_max_bytes, max_files=config.log_max_files
+            self._runtime.sessions,
+            max_bytes=config.log_max_bytes,
+            max_files=config.log_max_files,
+            dropped=self._context.on_log_dropped,
         )
         while True:
             await asyncio.sleep(config.log_period)

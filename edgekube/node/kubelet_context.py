@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
@@ -24,7 +24,7 @@ from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 from edgekube.node.pod_cgroups import PodCgroups
 from edgekube.node.probes.prober import Prober
 from edgekube.node.volumes.manager import VolumeManager
-from edgekube.runtime.base import ContainerRuntime
+from edgekube.runtime.base import ContainerInfo, ContainerRuntime
 
 POD_PATH = "v1/pods"
 
@@ -41,6 +41,16 @@ class HardwareStatus(NamedTuple):
     figures: Mapping[str, float] = {}
     labels: Mapping[str, str] = {}
     annotations: Mapping[str, str] = {}
+
+
+class BudgetStatus(NamedTuple):
+    """What the board's budgets demand now."""
+
+    is_over: bool = False
+    is_metered: bool = False
+    pulls_wait: str = ""
+    """Why large images are not pulled; "": they are."""
+    conditions: Mapping[str, tuple[bool, str, str]] = {}
 
 
 @dataclass(slots=True)
@@ -69,6 +79,7 @@ class KubeletContext:
     memory_cgroup_problem: str = ""
     """Why memory limits cannot be set until the next boot; "": they can."""
     hardware: HardwareStatus = field(default_factory=HardwareStatus)
+    budget: BudgetStatus = field(default_factory=BudgetStatus)
     network_problem: str = ""
     """Why other nodes do not reach this node's pods; "": they do."""
     allocatable: Callable[[], dict[str, str]] = dict
@@ -76,6 +87,11 @@ class KubeletContext:
     """The static pod that a mirror pod of that name shows."""
     system_log: Callable[[core_v1.Pod], Path | None] = _none
     """The log of the part of the agent that a mirror pod shows."""
+    offline_run: Callable[[core_v1.Pod], core_v1.Pod | None] = _none
+    """The pod that did a Job's pod's work while the server was away."""
+    on_summary: Callable[[Mapping[str, Any]], None] = _none
+    """Called with the node's part of each summary, sent or not."""
+    on_log_dropped: Callable[[ContainerInfo], None] = _none
 
     def place(self, address: str, attachment: Attachment | None = None) -> PodPlacement:
         """Return where a pod with that (main) address is; others are its attachment's."""

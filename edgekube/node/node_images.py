@@ -22,6 +22,7 @@ from edgekube.runtime.base import (
     ImageManager,
     ImageNotFound,
     ImagePullError,
+    PullTooLarge,
     RegistryCredentials,
     RegistryUnavailable,
 )
@@ -37,6 +38,8 @@ WARM = 2.0
 """Seconds for which a look at an image is good enough."""
 MAX_LOGINS = 16
 """Tried for one image; each costs a slow hash and a pull."""
+SMALL_PULL_BYTES, DEFERRED_RETRY = 5_000_000, 3600.0
+"""What a pull may take while large ones wait, and the seconds until such a one is looked at again."""
 DOCKER_HUB = "https://index.docker.io/v1/"
 
 
@@ -62,6 +65,8 @@ class NodeImages:
     def __init__(self, images: ImageManager, pulled: PulledImages) -> None:
         self._images, self._pulled = images, pulled
         self._turns = PullTurns()
+        self._pulls_wait = ""
+        self._too_large: set[str] = set()
         self._seen: dict[str, tuple[float, ImageInfo]] = {}
         self._backoff = Backoff[str](first=10.0, limit=300.0)
         self._tried: dict[Path, tuple[int, int]] = {}
@@ -132,6 +137,11 @@ class NodeImages:
         tell("Pulled", f'Successfully pulled image "{image}" {spent}. Image size: {info.size} bytes.')
         return info
 
+    def defer_large_pulls(self, why: str) -> None:
+        """Have large pulls wait for that reason; "": no more."""
+        self._pulls_wait = why
+        self._too_large.clear()
+
     async def warm(self, container: core_v1.Container) -> None:
         """Look at an image that will be wanted at once; raises nothing but cancellation."""
         if pull_policy(container) == "Always" or invalid_reference_reason(container.image):
@@ -166,7 +176,13 @@ class NodeImages:
         failure: ImagePullError | None = None
         for login in (*logins, None):
             try:
-                identity = await self._images.pull(image, login.credentials if login else None)
+                identity = await self._pull_within_budget(image, login)
+            except PullTooLarge as error:
+                self._too_large.add(image)
+                message = f"pulls of over {SMALL_PULL_BYTES // 10**6} MB wait: {self._pulls_wait}"
+                raise ImageUnavailable(
+                    "ErrImagePull", message, retry_after=DEFERRED_RETRY if self._pulls_wait else 1.0
+                ) from error
             except ImagePullError as error:
                 failure = error
             else:
@@ -177,6 +193,14 @@ class NodeImages:
         raise ImageUnavailable(
             "ErrImagePull", str(failure), retry_after=self._backoff.next(image)
         ) from failure
+
+    async def _pull_within_budget(self, image: str, login: PullLogin | None) -> str:
+        credentials = login.credentials if login else None
+        if not self._pulls_wait:
+            return await self._images.pull(image, credentials)
+        if image in self._too_large:
+            raise PullTooLarge(image)
+        return await self._images.pull(image, credentials, max_bytes=SMALL_PULL_BYTES)
 
     async def watch_archives(self, folder: Path, loaded: Callable[[], None]) -> None:
         """Load archives in `folder` now and when new ones appear; `loaded()` is called after any were loaded."""

@@ -8,13 +8,12 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.boards import LINK_ANNOTATION
-from edgekube.api.resource import Key
 from edgekube.board.base import Board, BoardStats
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_unsynced
 from edgekube.network.base import TrafficCounters
 from edgekube.node import container_labels
+from edgekube.node.budget import BudgetMeter
 from edgekube.node.clock import format_time
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.runtime.base import ContainerInfo, ContainerStats
@@ -27,6 +26,8 @@ SETTLING_PERIODS = 3
 """After a container began, each is sent: the first has no rate, and autoscalers ignore those before it was ready."""
 METERED_PERIODS = 20
 """The same on a metered link, where nothing but other containers has it sent sooner."""
+OVER_BUDGET_PERIODS = 120
+"""The same over budget, where nothing has."""
 NEWS_SHARE, NEWS_NANO_CORES, NEWS_BYTES = 0.1, 10_000_000, 4 << 20
 """A container's use is news when it has changed by that share, autoscalers' tolerance, and by that much."""
 
@@ -52,8 +53,8 @@ def nano_cores(before: CpuSample | None, now: CpuSample) -> int:
 class StatsLoop:
     """Reads the usage every `stats_period`, and sends the summary when that is news or due."""
 
-    def __init__(self, context: KubeletContext, board: Board) -> None:
-        self._context, self._board = context, board
+    def __init__(self, context: KubeletContext, board: Board, *, meter: BudgetMeter) -> None:
+        self._context, self._board, self._meter = context, board, meter
         self._readings: dict[str, CpuSample] = {}
         self._sent: ContainerUse | None = None
         self._skipped = self._steady = 0
@@ -72,7 +73,8 @@ class StatsLoop:
 
     async def _report(self) -> None:
         now = self._context.clock()
-        usage = self._board.stats()
+        usage, was_over = self._board.stats(), self._context.budget.is_over
+        await self._meter.count(usage)
         used = {item.id: item for item in await self._context.runtime.containers.stats()}
         infos = [info for info in self._context.containers.all() if info.id in used]
         readings = {"": CpuSample(now, usage.cpu_ns)} | {
@@ -81,18 +83,22 @@ class StatsLoop:
         rates = {key: nano_cores(self._readings.get(key), reading) for key, reading in readings.items()}
         self._steady = self._steady + 1 if readings.keys() <= self._readings.keys() else 0
         self._readings = readings
-        pods = await self._pods(infos, used, rates, now=now)
-        summary = {"node": self._node(usage, rates[""], now), "pods": pods}
-        if self._context.config.port:
-            write_unsynced(self._context.config.summary_file, msgspec.json.encode(summary))
+        node, budget = self._node(usage, rates[""], now), self._context.budget
+        self._context.on_summary(node)
         use = {info.id: (rates[info.id], used[info.id].working_set_bytes) for info in infos}
-        node = self._context.cache.nodes.get(Key("", self._context.config.node_name))
-        metered = node is not None and node.metadata.annotations.get(LINK_ANNOTATION) == "metered"
-        if not is_due(self._sent, use, periods=self._skipped + 1, metered=metered):
-            self._skipped += 1
+        self._skipped += 1
+        if budget.is_over:
+            due = not was_over or self._skipped >= OVER_BUDGET_PERIODS
+        else:
+            due = is_due(self._sent, use, periods=self._skipped, metered=budget.is_metered)
+        if not due and not self._context.config.port:
             return
-        self._sent, self._skipped = use if self._steady >= SETTLING_PERIODS else None, 0
-        self._context.reporter.stats(msgspec.json.encode(summary))
+        summary = msgspec.json.encode({"node": node, "pods": await self._pods(infos, used, rates, now=now)})
+        if self._context.config.port:
+            write_unsynced(self._context.config.summary_file, summary)
+        if due:
+            self._sent, self._skipped = use if self._steady >= SETTLING_PERIODS else None, 0
+            self._context.reporter.stats(summary)
 
     def _node(self, usage: BoardStats, rate: int, now: float) -> dict[str, Any]:
         time = format_time(now)
@@ -106,6 +112,7 @@ class StatsLoop:
                 "workingSetBytes": usage.memory_working_set,
             },
             "board": {"temperatureCelsius": usage.temperature, **self._context.hardware.figures},
+            "today": {"dataBytes": self._meter.spent.data, "flashBytes": self._meter.spent.flash},
             "network": {"time": time, "rxBytes": usage.received_bytes, "txBytes": usage.sent_bytes},
             "fs": {
                 "time": time,

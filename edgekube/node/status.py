@@ -171,7 +171,9 @@ class NodeStatusLoop:
     def allocatable(self) -> dict[str, str]:
         """Return the node's allocatable resources as quantities."""
         if self._allocatable is None:
-            capacity = capacity_of(self._context.facts, self._board.stats(), self._context.config)
+            capacity = capacity_of(
+                self._context.facts, self._board.stats(sensors=False), self._context.config
+            )
             self._allocatable = self._of(capacity)
         return self._allocatable
 
@@ -261,12 +263,13 @@ class NodeStatusLoop:
 
     def _node(self, now: float) -> core_v1.Node:
         host, config = self._context, self._context.config
-        usage = self._board.stats()
+        usage = self._board.stats(sensors=False)
         capacity = capacity_of(host.facts, usage, config)
         self._allocatable = self._of(capacity)
         verdicts = pressures(self._true()) | {
             **check_verdicts(self._board.condition_failures()),
             **host.hardware.conditions,
+            **host.budget.conditions,
             "Ready": readiness(self._runtime, network=host.network is not None, trouble=self.trouble),
             "NetworkUnavailable": connectivity(host.network_problem),
         }

@@ -104,12 +104,13 @@ class StreamServer:
     # --- finding ---
 
     def _pod(self, request: StreamRequest) -> core_v1.Pod:
-        pod = self._context.cache.pods.get(Key(request.namespace, request.pod))
+        key = Key(request.namespace, request.pod)
+        pod = self._context.cache.pods.get(key) or self._context.static_pod(key)
         if pod is None or (request.uid and pod.metadata.uid != request.uid):
             raise NotFound(f'pods "{request.pod}" not found', kind="pods", name=request.pod)
         if is_mirror(pod):
             return self._context.static_pod(key_of(pod)) or pod
-        return pod
+        return self._context.offline_run(pod) or pod
 
     def _name(self, request: StreamRequest, pod: core_v1.Pod) -> str:
         name = request.container or pod.spec.containers[0].name

@@ -47,6 +47,10 @@ class RegistryUnavailable(ImagePullError):
     """The registry cannot be reached, or the connection failed: a retry may succeed."""
 
 
+class PullTooLarge(RegistryUnavailable):
+    """The pull needs more bytes from the registry than it may take, or that cannot be known."""
+
+
 class InvalidContainerSpec(ContainerRuntimeError):
     """The specification cannot be satisfied (kubelet's CreateContainerError)."""
 
@@ -349,8 +353,10 @@ class ImageManager(Protocol):
         """Return the image of that reference; raises ImageNotFound."""
         ...
 
-    async def pull(self, image: str, credentials: RegistryCredentials | None = None) -> str:
-        """Pull and return the image id; raises ImagePullError."""
+    async def pull(
+        self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
+    ) -> str:
+        """Pull, `max_bytes` of layers at most, and return the image id; raises ImagePullError."""
         ...
 
     async def list(self) -> Sequence[ImageInfo]:

@@ -90,6 +90,8 @@ STDIN, STDOUT, STDERR, ERROR, RESIZE = range(5)
 
 NODE_LOGS = "nodelogs"
 NODE_CHECKS = "nodechecks"
+NODE_OBJECTS, RESTART = "nodeobjects", "restart"
+"""Kinds of streams that only the board's local API may open."""
 
 
 class StreamRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -260,6 +260,20 @@ CERTIFICATE_REQUEST = "certificate"
 """Subject of a REQUEST with a PEM certificate request (PKCS#10) of the node's key; answered with the PEM certificate."""
 
 
+HISTORY_REQUEST = "history"
+"""Subject of a REQUEST with a list of PastUsage; the answer is empty."""
+
+
+class PastUsage(msgspec.Struct, array_like=True, frozen=True):
+    """What a board measured some time ago, while it was cut off."""
+
+    age_seconds: int
+    cpu_percent: int
+    memory_percent: int
+    disk_percent: int
+    temperature_celsius: int | None
+
+
 POD_LEASE_REQUEST = "lease"
 """Subject of a REQUEST without a body; answered with the uids of the node's `when-cut-off: stop` pods that may run."""
 

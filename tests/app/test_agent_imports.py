@@ -6,17 +6,20 @@ import sys
 SPARED = (
     # Of other programs: the server, joining, the command line's other verbs.
     "aiocoap", "aiohttp", "cryptography", "edgekube.apiserver", "edgekube.controllers", "edgekube.store", "grpc", "uvloop",
-    # Optional parts of podman-py and requests.
-    "chardet", "charset_normalizer", "rich",
+    # Optional parts of podman-py, requests and pyroute2.
+    "pyroute2.iwutil", "unittest", "chardet", "charset_normalizer", "rich",
     # Loaded when they are needed: to pull an image, to probe by gRPC, to erase Secrets, to read manifests.
     "edgekube.runtime.podman.pull", "edgekube.node.plugins.protobuf", "edgekube.node.volumes.network", "h2", "sqlite3", "yaml",
 )  # fmt: skip
 START = f"""
 import sys
-import edgekube.cli.main, edgekube.cli.agent, edgekube.app.agent
+import edgekube.cli.main, edgekube.cli.agent
+edgekube.cli.agent.load_lean_pyroute2()
+import edgekube.app.agent
 from edgekube.runtime.podman.podman_py import load_podman_client
 load_podman_client()
 print([name for name in {SPARED} if name in sys.modules])
+from pyroute2 import IW
 """
 
 

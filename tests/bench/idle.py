@@ -1,7 +1,7 @@
 """
 Measure what a node with pods costs while nothing happens: CPU seconds, memory and writes of its processes, bytes on its link.
 
-Run as root: `python tests/bench/idle.py [pods] [seconds]`. Nothing is asserted.
+Run as root: `python tests/bench/idle.py [pods] [seconds] [metered]`. Nothing is asserted.
 """
 
 import asyncio
@@ -12,7 +12,9 @@ from pathlib import Path
 
 from sandboxed import busy, cluster, connected, cpu_seconds, pids, pod, prepared, resident
 
+from edgekube.api.boards import LINK_ANNOTATION
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key
 
 PARTS = {
     "agent": "edgekube.cli.main agent",
@@ -42,7 +44,7 @@ def written(pid):
     return int(re.search(r"^write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)[1])
 
 
-async def measure(options, pods, seconds):
+async def measure(options, pods, seconds, *, metered):
     async with connected(options) as (client, watcher):
         await prepared(client)
         names = [f"idle-{number}" for number in range(pods)]
@@ -50,7 +52,13 @@ async def measure(options, pods, seconds):
             await client.create(core.PODS, pod(name))
         for name in names:
             await watcher.when(name, "Running")
-        await asyncio.sleep(SETTLE)
+        if metered:
+            await client.patch(
+                core.NODES,
+                Key("", options.node_name),
+                {"metadata": {"annotations": {LINK_ANNOTATION: "metered"}}},
+            )
+        await asyncio.sleep(SETTLE * (4 if metered else 1))
         folder = str(options.data_dir.parent)
         found = {part: pids(words, folder) for part, words in PARTS.items()}
         before = {pid: cpu_seconds(pid) for group in found.values() for pid in group}
@@ -75,5 +83,10 @@ if __name__ == "__main__":
     words = sys.argv[1:]
     with cluster() as options:
         asyncio.run(
-            measure(options, int(words[0]) if words else 10, float(words[1]) if len(words) > 1 else 60.0)
+            measure(
+                options,
+                int(words[0]) if words else 10,
+                float(words[1]) if len(words) > 1 else 60.0,
+                metered="metered" in words,
+            )
         )

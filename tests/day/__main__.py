@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from day.checker import PROMISES, violations
+from day.edge_faults import EDGE_FAULTS
 from day.faults import FAULTS
 from day.fleet import NoRecovery, running_fleet, wait_until_none
 
@@ -61,8 +62,13 @@ def main():
     parser.add_argument(
         "--only", nargs="+", default=[""], help="the faults whose names hold one of these words"
     )
+    parser.add_argument("--edge", action="store_true", help="the long faults of edge_faults.py instead")
     options = parser.parse_args()
-    faults = [fault for fault in FAULTS if any(word in fault.__name__ for word in options.only)]
+    faults = [
+        fault
+        for fault in (EDGE_FAULTS if options.edge else FAULTS)
+        if any(word in fault.__name__ for word in options.only)
+    ]
     folder = Path(tempfile.mkdtemp(prefix="day-"))
     print(f"a server and {options.boards} boards in {folder}, seed {options.seed}", flush=True)
     with running_fleet(folder, boards=options.boards) as fleet:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from e2e.harness import eventually, running_lab
+from e2e.harness import BIN, eventually, running_lab
 from edgekube.app import demo
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
@@ -68,6 +68,34 @@ def test_a_partitioned_node_keeps_its_pods_and_comes_back(lab):
     eventually(lambda: lab.api().node_ready("node1"), "the node is back", seconds=100)
     after = {node: pod["status"]["containerStatuses"][0]["containerID"] for node, pod in pods_of(lab).items()}
     assert after == before
+
+
+def test_root_on_a_board_looks_at_its_pods_and_restarts_one(lab):
+    def on_board(*words, program=("kubectl", "--kubeconfig=/run/edgekube-node/kubeconfig")):
+        done = lab.run(
+            "node1",
+            ["env", "-u", "KUBECONFIG", "HOME=/run/home", str(BIN / program[0]), *program[1:], *words],
+        )
+        return done.stdout + done.stderr
+
+    name = pods_of(lab)["node1"]["metadata"]["name"]
+    restarts = pods_of(lab)["node1"]["status"]["containerStatuses"][0]["restartCount"]
+    assert on_board("get", "pods", program=("edgekube",)).splitlines()[1].split()[:3] == [
+        name,
+        "1/1",
+        "Running",
+    ]
+    assert on_board("exec", name, "--", "sh", "-c", "echo moo | tee /proc/1/fd/1") == "moo\n"
+    eventually(lambda: "moo" in on_board("logs", name), "the log has it")
+    assert "Forbidden" in on_board("label", "pod", name, "a=b")
+    assert "deleted" in on_board("delete", "pod", name)
+    eventually(lambda: "Restarting the pod" in on_board("describe", "pod", name), "an event tells")
+
+    def is_restarted():
+        pod = pods_of(lab)["node1"]
+        return ready(pod) and pod["status"]["containerStatuses"][0]["restartCount"] > restarts
+
+    eventually(is_restarted, "it runs again")
 
 
 def test_a_slow_and_lossy_cable_is_good_enough(lab):

@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from functools import partial
 
 import msgspec
@@ -10,6 +11,7 @@ import msgspec
 from edgekube.api.cut_off import FENCING_LABEL, WHEN_CUT_OFF
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.batch_v1 import CRON_JOBS
 from edgekube.api.resource import Key
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.node.identity import node_user
@@ -18,12 +20,15 @@ from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.controllers.all_controllers import build_controllers
 from edgekube.controllers.context import ControllerOptions
+from edgekube.dashboards.boards import BoardController
+from edgekube.dashboards.history import UsageHistory
 from edgekube.hub.hub import Hub
 from edgekube.lib.aio import drop
 from edgekube.network.memory import MemoryPodNetwork
 from edgekube.node.config import KubeletConfig
 from edgekube.node.kubelet import Kubelet
 from edgekube.node.link import NodeLink
+from edgekube.node.offline.autonomy import Autonomy
 from edgekube.node.offline.fencing import FencePorts
 from edgekube.runtime.base import ContainerPhase
 from edgekube.runtime.fake import FakeMachine, FakeRuntime
@@ -31,6 +36,7 @@ from edgekube.scheduler.scheduler import Scheduler
 from edgekube.transport.base import Message
 from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.topics import Topics
+from edgekube.transport.wire import HISTORY_REQUEST
 
 TOPICS = Topics("c")
 
@@ -63,13 +69,25 @@ def template(name, *, cut_off="run", seconds=20, image="fake/sleep", **spec):
     }
 
 
+@dataclass
+class RecordingMachine(FakeMachine):
+    starts: list[str] = field(default_factory=list)
+    """The pod of each container that was started."""
+
+    def publish(self, container, action):
+        if action == "started":
+            self.starts.append(container.info.labels["edgekube.io/pod-name"])
+        super().publish(container, action)
+
+
 class Board:
     """A machine, and the agent on it."""
 
     def __init__(self, cluster, name, cidr):
         self.cluster, self.name, self.cidr, self.folder = cluster, name, cidr, cluster.folder / name
-        self.machine, self.hardware, self.network = FakeMachine(), FakeBoard(), MemoryPodNetwork(cidr)
+        self.machine, self.hardware, self.network = RecordingMachine(), FakeBoard(), MemoryPodNetwork(cidr)
         self.machine.now = cluster.clock
+        self.starts = self.machine.starts
         self.labels, self.tasks = {FENCING_LABEL: "process"}, []
 
     def start(self):
@@ -87,13 +105,19 @@ class Board:
             network=partial(asyncio.sleep, 0, self.network), clock=clock, tmpfs=False,
         )  # fmt: skip
         self.kubelet.enable_fencing(FencePorts(link.renew_pod_leases, partial(asyncio.sleep, 0)))
-        self.tasks = [asyncio.create_task(part.run()) for part in (link, self.kubelet)]
+        self.tasks = [
+            asyncio.create_task(part.run()) for part in (Autonomy(link, self.kubelet), link, self.kubelet)
+        ]
 
     async def stop(self):
         await end(self.tasks)
 
     async def reboot(self):
+        """Cut the power: what the agent writes as it is cancelled does not count."""
+        file = self.folder / "backlog"
+        before = file.read_bytes() if file.exists() else None
         await self.stop()
+        file.write_bytes(before) if before else file.unlink(missing_ok=True)
         self.machine.power_off()
         self.hardware.set_facts(boot_id=f"boot-{now()}")
         await asyncio.sleep(5)
@@ -135,12 +159,14 @@ class Cluster:
     def __init__(self, api, folder, broker):
         self.api, self.folder, self.broker, self.boards = api, folder, broker, []
         self.client = Client(api.local(User("admin", (MASTERS,))))
-        self._epoch = time.time() - now()
+        self.tasks = []
 
     def clock(self):
         return self._epoch + now()
 
     def start(self):
+        # Just after the next midnight: later than the API server's time stamps, and a whole day before budgets begin anew.
+        self._epoch = time.mktime((*time.localtime(time.time() + 86400)[:3], 0, 0, 20, 0, 0, -1)) - now()
         informers = self.informers = Informers(self.client)
         transport = MemoryTransport(self.broker, client_id="hub", will=Message(TOPICS.hub_will, b""))
         hub = self.hub = Hub(
@@ -151,9 +177,17 @@ class Cluster:
             clock=self.clock, tick=now, is_connected=hub.is_connected, pod_lease_age=hub.pod_leases.age
         )
         parts = [*build_controllers(self.client, informers, options), Scheduler(self.client, informers), hub]
-        self.tasks = [asyncio.create_task(part.run()) for part in (*parts, transport, informers)]
+        boards = self.dashboard = BoardController(informers, clock=self.clock)
+        self.history = UsageHistory(boards.boards, clock=self.clock)
+        hub.on_summary(boards.observe_summary)
+        hub.on_request(HISTORY_REQUEST, self.history.fill_in)
+        self.tasks = [
+            asyncio.create_task(part.run()) for part in (*parts, boards, self.history, transport, informers)
+        ]
 
     async def add_board(self, name):
+        if not self.tasks:
+            self.start()  # Not in a fixture, whose loop has another time.
         await self.client.create(core.NODES, msgspec.convert({"metadata": {"name": name}}, core.NODES.type))
         nodes, key = self.informers.of(core.NODES), Key("", name)
         board = Board(self, name, await until(lambda: nodes.get(key) and nodes.get(key).spec.pod_cidr))
@@ -177,6 +211,16 @@ class Cluster:
         await self.create(resource, name, spec=spec)
         await until(lambda: len(self.ready(name)) == replicas)
 
+    async def cron_job(self, name, node, schedule="* * * * *", *, image="fake/exit:0", **spec):
+        pod = template(
+            name, image=image, restartPolicy="Never", nodeSelector={"kubernetes.io/hostname": node}, **spec
+        )
+        await self.create(
+            CRON_JOBS,
+            name,
+            spec={"schedule": schedule, "jobTemplate": {"spec": {"template": pod, "backoffLimit": 1}}},
+        )
+
     def pods(self, prefix=""):
         return [pod for pod in self.informers.of(core.PODS) if pod.metadata.name.startswith(prefix)]
 
@@ -197,7 +241,6 @@ class Cluster:
 @asynccontextmanager
 async def simulated_cluster(api, folder, broker=None):
     cluster = Cluster(api, folder, broker or MemoryBroker())
-    cluster.start()
     try:
         yield cluster
     finally:

@@ -71,7 +71,7 @@ async def test_no_pod_of_an_agent_that_cannot_fence_is_replaced(cluster):
 
 
 async def test_what_a_board_away_would_not_learn_is_refused(cluster):
-    await asyncio.sleep(1)
+    await cluster.add_board("barn")
     with pytest.raises(Invalid, match='must be "run" or "stop"'):
         await cluster.deploy("typo", cut_off="Stop")
     await cluster.create(core.PODS, "p", **template("p", cut_off="stop"))

@@ -15,7 +15,7 @@ import pytest
 
 from edgekube.lib import pki
 from edgekube.network.netns import run_inside
-from edgekube.runtime.base import ImageNotFound, ImagePullError, RegistryCredentials
+from edgekube.runtime.base import ImageNotFound, ImagePullError, PullTooLarge, RegistryCredentials
 from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import PodmanRuntime
 from edgekube.runtime.podman.pull import owner_of
@@ -291,3 +291,14 @@ async def test_a_digest_in_a_manifest_names_no_file_of_the_node(tmp_path, digest
     with pytest.raises(RegistryRefusal):
         await anext(cache.read(digest))
     assert not list(tmp_path.iterdir())
+
+
+def test_a_pull_over_its_limit_fetches_no_large_layer(pulling, tmp_path):
+    async def test(runtime):
+        async with Link().up():
+            with pytest.raises(PullTooLarge):
+                await runtime().images.pull(NAME, LOGIN, max_bytes=5 * MB)
+            assert kept(tmp_path) < MB
+            assert await runtime().images.pull(NAME, LOGIN, max_bytes=BIG + MB)
+
+    pulling(test)

@@ -56,6 +56,9 @@ class BoardUsage(_Value, frozen=True, kw_only=True):
     """Since boot, as are the next two."""
     network_megabytes: int | None = None
     flash_written_megabytes: int | None = None
+    data_today_bytes: int | None = None
+    """Since the board's midnight, as is the next: what its budgets are compared with."""
+    flash_today_bytes: int | None = None
 
 
 class BoardWorkload(_Value, frozen=True, kw_only=True):
@@ -88,6 +91,8 @@ class Board(_Value, frozen=True, kw_only=True):
     firmware: str = ""
     boot_id: str = ""
     memory_bytes: int = 0
+    data_budget_bytes: int | None = None
+    flash_budget_bytes: int | None = None
     pods: int = 0
     workloads: tuple[BoardWorkload, ...] = ()
     usage: BoardUsage | None = None

@@ -60,6 +60,8 @@ UNKNOWN_USER = User("")
 """The user in audit events of requests with invalid credentials."""
 PEER_HEADER = ":peer"
 """Among the headers that an extra route gets: the client's IP address, whatever the client says."""
+QUERY_HEADER = ":query"
+"""And the query string."""
 
 ExtraRoute = Callable[[bytes, Mapping[str, str], User | None], Awaitable[tuple[int, str, bytes]]]
 """A route of the composition root: (body, headers, user) → (code, content type, body)."""
@@ -185,7 +187,9 @@ class HttpServer:
         peer = (raw.remote or "::").removeprefix("::ffff:")
         sent = await _body(raw, user)
         _stop_reading_stranger(raw, user)
-        code, content_type, body = await extra(sent, {**headers, PEER_HEADER: peer}, known)
+        code, content_type, body = await extra(
+            sent, {**headers, PEER_HEADER: peer, QUERY_HEADER: raw.query_string}, known
+        )
         return await self._send(
             raw, headers, Response(code=code, content_type=content_type, body=body), user=user
         )

@@ -1,6 +1,7 @@
 """CronJob controller (pkg/controller/cronjob)."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 from datetime import datetime, tzinfo
 from functools import partial
 
@@ -9,8 +10,10 @@ import msgspec
 from edgekube.api import cron
 from edgekube.api.errors import AlreadyExists, StatusError
 from edgekube.api.kinds import batch_v1 as batch
+from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import batch_v1, meta_v1
+from edgekube.control.cut_off import pinned_node
 from edgekube.control.index import Index
 from edgekube.control.reconcile import Controller, TerminalError
 from edgekube.control.writer import ObjectWriter
@@ -22,11 +25,13 @@ from edgekube.controllers.controller_refs import (
     owner_or_namespace,
 )
 from edgekube.controllers.cronjob.plan import Plan, job_name, plan, with_started_job
+from edgekube.controllers.nodes.health import is_node_ready
 from edgekube.controllers.pod_creation import reporting_refusal
 
 KIND = "CronJob"
 SCHEDULED_TIMESTAMP = "batch.kubernetes.io/cronjob-scheduled-timestamp"
 WORKERS = 2
+ABSENT_SECONDS = 20.0
 MAX_WAIT_SECONDS = 60.0
 """Schedules are of the wall clock, which may be set while we wait."""
 
@@ -37,6 +42,7 @@ class CronJobReconciler:
     def __init__(self, context: ControllerContext) -> None:
         self.cron_jobs = context.informers.of(batch.CRON_JOBS)
         self.jobs = context.informers.of(batch.JOBS)
+        self._nodes = context.informers.of(NODES)
         self._writer = ObjectWriter(context.client, self.cron_jobs)
         self._job_writer = ObjectWriter(context.client, self.jobs)
         self._clock, self._zone = context.clock, context.options.time_zone
@@ -49,6 +55,10 @@ class CronJobReconciler:
         if owner is None:
             return None
         decided = plan(owner, self._by_owner.of(owner.metadata.uid), self._clock(), local=self._zone)
+        if decided.start is not None and (node := self._absent_node(owner)):
+            # Its Jobs would pile up, and all run at its return. It gets the last one then.
+            self._events.normal(owner, "NodeAway", f"No Job is created until node {node} is ready again")
+            decided = replace(decided, start=None, replace=(), events=(), requeue_after=ABSENT_SECONDS)
         for event in decided.events:
             self._events.record(owner, event)
         for job in (*decided.delete_finished, *decided.replace):
@@ -56,6 +66,12 @@ class CronJobReconciler:
                 self._events.normal(owner, "SuccessfulDelete", f"Deleted job: {job.metadata.name}")
         await self._start(owner, decided)
         return None if decided.requeue_after is None else min(decided.requeue_after, MAX_WAIT_SECONDS)
+
+    def _absent_node(self, owner: batch_v1.CronJob) -> str:
+        """Return the node that a CronJob is pinned to, if that is not ready."""
+        job = owner.spec.job_template.spec
+        node = self._nodes.get(Key("", pinned_node(job.template.spec))) if job else None
+        return node.metadata.name if node and not is_node_ready(node) else ""
 
     async def _start(self, owner: batch_v1.CronJob, decided: Plan) -> None:
         status = decided.status

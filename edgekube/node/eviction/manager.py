@@ -139,7 +139,7 @@ class EvictionManager:
 
     def _observe(self) -> plan.Observations:
         """Look at the board and take over what follows from it."""
-        seen = observations(self._board.stats(), memory=self._context.facts.memory)
+        seen = observations(self._board.stats(sensors=False), memory=self._context.facts.memory)
         self._free_memory = seen["memory.available"].available
         before = self._state
         self._state = plan.update_state(
@@ -181,7 +181,7 @@ class EvictionManager:
 
     def _may_free(self, threshold: Threshold) -> bool:
         """Tell whether images and dead containers lie on the disk that is short."""
-        apart = self._board.stats().image_disk_capacity > 0
+        apart = self._board.stats(sensors=False).image_disk_capacity > 0
         return threshold.condition == DISK and (not apart or threshold.signal.startswith("imagefs."))
 
     async def _free(self) -> bool:

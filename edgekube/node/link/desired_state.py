@@ -8,6 +8,7 @@ from typing import Any
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1, storage_v1
 from edgekube.control.cluster_cache import ClusterCache
+from edgekube.control.cron_pods import CRON_PODS_PATH
 from edgekube.control.network_policy import PEER_SLICES_PATH, PeerSlice
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.on_demand import SAMPLES_PATH, SUBSCRIPTIONS_PATH, EndpointSample, EndpointSubscription
@@ -35,6 +36,7 @@ KINDS: dict[str, tuple[str, type[Any]]] = {
     "v1/namespaces": ("namespaces", core_v1.Namespace),
     PEER_SLICES_PATH: ("peer_slices", PeerSlice),
     "networking.k8s.io/v1/networkpolicies": ("policies", networking_v1.NetworkPolicy),
+    CRON_PODS_PATH: ("cron_pods", core_v1.Pod),
     "v1/pods": ("pods", core_v1.Pod),
 }
 """Path → attribute of the cluster cache and type. Pods last: what they refer to is there before them."""

@@ -37,6 +37,8 @@ class Inbound:
         self._want, self._satisfied, self._acknowledge = want, satisfied, acknowledge
         self._own, self._broadcast = SequenceReceiver(), SequenceReceiver()
         self._hub_changed, self._hub_epoch = hub_changed, ""
+        self._newest: dict[str, tuple[str, int, int]] = {}
+        """By topic, across connections: the hub's run, its connection's number, and the message's."""
         self._disk = DesiredStateFile(directory)
         self._unsaved: list[Record] = []
         self._dirty = asyncio.Event()
@@ -59,6 +61,10 @@ class Inbound:
         self._own.reset()
         self._broadcast.reset()
 
+    def forget_order(self) -> None:
+        """Take even what seems overtaken: nothing else has come for long."""
+        self._newest.clear()
+
     async def save(self) -> None:
         """Write what is new to disk, then acknowledge it; until cancelled."""
         while True:
@@ -77,7 +83,7 @@ class Inbound:
 
     def _arrive(self, message: Message, receiver: SequenceReceiver) -> None:
         envelope = self.switch.decode(message.payload)
-        if envelope is None:
+        if envelope is None or self._is_overtaken(message.topic, envelope):
             return
         first = not receiver.epoch
         verdict = receiver.receive(envelope)
@@ -98,6 +104,18 @@ class Inbound:
         if receiver is self._own and envelope.kind in ACKNOWLEDGED:
             self._owed = True
         self._dirty.set()
+
+    def _is_overtaken(self, topic: str, envelope: Envelope) -> bool:
+        """Tell whether the same hub has said something later: an old message would remove pods, or bring some back."""
+        run, _, connection = envelope.epoch.partition(".")
+        place, newest = (
+            (run, int(connection) if connection.isdecimal() else 0, envelope.seq),
+            self._newest.get(topic),
+        )
+        if newest is not None and newest[0] == run and place <= newest:
+            return True
+        self._newest[topic] = place
+        return False
 
     def _take(self, deltas: tuple[ObjectDelta, ...]) -> None:
         self._store(Record(self.desired.apply(deltas)))

@@ -18,10 +18,13 @@ import msgspec
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
+from edgekube.control.cron_pods import is_offline_run
 from edgekube.control.reporter import NodeEvent
 from edgekube.lib.decoding import MalformedData, decode_msgpack
+from edgekube.node.link.event_journal import EventJournal
 from edgekube.node.link.event_rate_limit import EventRateLimit
 from edgekube.node.link.inbound import Inbound
+from edgekube.node.link.local_readiness import LocalReadiness
 from edgekube.node.link.outbox import Outbox
 from edgekube.node.link.requests import Requests, UnknownSubject
 from edgekube.node.link.tokens import Tokens
@@ -88,6 +91,7 @@ class NodeLink:
         self._transport, self._topics, self._node = transport, topics, node
         self._sender = SequenceSender(epoch or secrets.token_hex(6))
         self._outbox, self._talk = Outbox(), EventRateLimit(clock)
+        self.events = EventJournal(self._outbox, node)
         self._requests = Requests(self._request)
         self._tokens = Tokens(self._requests.request, clock)
         self._told, self._ask, self._up = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -113,6 +117,7 @@ class NodeLink:
         self.refused = asyncio.Event()
         """Set when the hub says that another agent runs with this key, and was there first."""
         self.cache.pods.subscribe(self._pod_changed)
+        self._readiness = LocalReadiness(self.cache, node)
         transport.on_connection_change(self._state)
 
     @property
@@ -129,6 +134,17 @@ class NodeLink:
     def connected(self) -> bool:
         """Whether there is a broker now."""
         return self._up.is_set()
+
+    @property
+    def in_sync(self) -> bool:
+        """Whether there is a broker, and the hub behind it has answered."""
+        return self.connected and not self._asking
+
+    @property
+    def reported_node(self) -> bytes:
+        """The Node as last reported (JSON); empty before that."""
+        item = self._outbox.get("node")
+        return item.body.raw if item and isinstance(item.body, NodeStatusReport) else b""
 
     @property
     def unconfirmed(self) -> int:
@@ -164,6 +180,9 @@ class NodeLink:
 
     def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
         """Report a pod's status; only the newest of a pod matters."""
+        self._readiness.observe(uid, status)
+        if (pod := self.cache.pods.get(key)) is not None and is_offline_run(pod):
+            return
         report = PodStatusReport(key.namespace, key.name, uid, msgspec.json.encode(status))
         self._put(("pod", uid), MessageKind.POD_STATUS, report, kept=True)
 
@@ -189,7 +208,9 @@ class NodeLink:
         heard = self._talk.count_event(event)
         if heard is not None:
             report, wait = heard
-            self._put(("event", event), MessageKind.EVENT, report, wait=wait)
+            due = asyncio.get_running_loop().time() + wait
+            self.events.add(report, due=None if self.events.is_local(event) else due)
+            self._told.set()
 
     def stats(self, summary: bytes) -> None:
         """Report resource usage; an older report that was not sent yet is forgotten."""
@@ -221,6 +242,14 @@ class NodeLink:
         except MalformedData as error:
             raise Disconnected(f"the server's time is malformed: {error}") from error
 
+    async def deliver(self, subject: str, body: bytes = b"") -> bool:
+        """Make a request; tell whether the hub answered, be it that it does not know the subject."""
+        try:
+            await self._requests.request(subject, body)
+        except Disconnected as error:
+            return isinstance(error, UnknownSubject)
+        return True
+
     async def renew_pod_leases(self) -> Collection[str]:
         """Return the uids of the pods with `when-cut-off: stop` that may run on; raises Disconnected."""
         try:
@@ -243,10 +272,8 @@ class NodeLink:
 
     def _put(
         self, slot: Hashable, kind: MessageKind, body: object, *, kept: bool = False, confirmed: bool = True,
-        wait: float = 0.0,
     ) -> None:  # fmt: skip
-        due = asyncio.get_running_loop().time() + wait if wait else 0.0
-        self._outbox.put(slot, kind, body, kept=kept, confirmed=confirmed, due=due)
+        self._outbox.put(slot, kind, body, kept=kept, confirmed=confirmed)
         self._told.set()
 
     def _acknowledge(self, ack: Ack) -> None:
@@ -315,6 +342,7 @@ class NodeLink:
             uid = old.metadata.uid
             self._outbox.drop([("pod", uid), ("gone", uid)])
             self._tokens.forget(uid)
+            self._readiness.forget(uid)
 
     # --- Presence and resync
 
@@ -376,6 +404,8 @@ class NodeLink:
                 # Perhaps the answer came and was taken for something old.
                 self._inbound.restart()
                 delay = min(delay * 2, ASK_LIMIT)
+                if delay == ASK_LIMIT:
+                    self._inbound.forget_order()
 
     async def _goodbye(self) -> None:
         if not self.connected:

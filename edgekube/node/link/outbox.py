@@ -14,6 +14,7 @@ from edgekube.transport.wire import MessageKind
 
 FIRST, LAST = 20.0, 300.0
 """Seconds until something unconfirmed is sent again, doubled up to LAST."""
+TELEMETRY = frozenset({MessageKind.EVENT, MessageKind.STATS})
 LIMIT = 4096
 """Slots; beyond them the oldest are forgotten."""
 
@@ -62,8 +63,9 @@ class Outbox:
             self._items.pop(slot, None)
 
     def due(self, now: float) -> tuple[Hashable, ...]:
-        """Return the slots to send now."""
-        return tuple(slot for slot, item in self._items.items() if not item.done and item.due <= now)
+        """Return the slots to send now; telemetry comes last."""
+        slots = (slot for slot, item in self._items.items() if not item.done and item.due <= now)
+        return tuple(sorted(slots, key=lambda slot: self._items[slot].kind in TELEMETRY))
 
     def next_due(self) -> float | None:
         """Return when the next slot is due."""

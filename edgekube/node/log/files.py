@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -48,8 +48,15 @@ def _unlink(files: Iterable[Path]) -> None:
 class Rotation:
     """Renames logs over `max_bytes`, keeping `max_files` in all (kubelet's containerLogMaxSize and -MaxFiles)."""
 
-    def __init__(self, sessions: SessionManager, *, max_bytes: int, max_files: int) -> None:
-        self._sessions = sessions
+    def __init__(
+        self,
+        sessions: SessionManager,
+        *,
+        max_bytes: int,
+        max_files: int,
+        dropped: Callable[[ContainerInfo], None] = lambda _info: None,
+    ) -> None:
+        self._sessions, self._dropped = sessions, dropped
         self._max_bytes, self._max_files = max_bytes, max_files
 
     async def sweep(self, containers: Iterable[ContainerInfo], now: float) -> None:
@@ -58,21 +65,23 @@ class Rotation:
             path = Path(info.labels.get(container_labels.LOG_PATH, ""))
             if info.phase is ContainerPhase.RUNNING and size_of(path) > self._max_bytes:
                 try:
-                    await self._rotate(info.id, path, now)
+                    await self._rotate(info, path, now)
                 except (ContainerRuntimeError, OSError) as error:
                     log.warning("cannot rotate %s: %s", path, error)
 
-    async def _rotate(self, container: str, path: Path, now: float) -> None:
+    async def _rotate(self, container: ContainerInfo, path: Path, now: float) -> None:
         stamp = datetime.fromtimestamp(now, UTC).strftime("%Y%m%d-%H%M%S.%f")
         aside = path.with_name(f"{path.name}.{stamp}")
         _rename(path, aside)
         try:
-            await self._sessions.reopen_log(container)
+            await self._sessions.reopen_log(container.id)
         except ContainerRuntimeError:
             # The writer still has the old file open: give it its name back rather than lose lines.
             _rename_back(aside, path)
             raise
-        await _remove(generations(path)[: -self._max_files])
+        if oldest := generations(path)[: -self._max_files]:
+            await _remove(oldest)
+            self._dropped(container)
 
 
 def _rename(path: Path, aside: Path) -> None:

@@ -8,6 +8,7 @@ It imports nothing of edgekube: it is small, and outlives upgrades.
 
 import fcntl
 import os
+import re
 import signal
 import socket
 import sys
@@ -32,10 +33,10 @@ def read_deadlines(folder: Path) -> dict[str, float]:
 
 def kill_pod(uid: str) -> bool:
     """Kill the processes in a pod's containers, not their monitors; tell whether there were any."""
-    found, mark = False, f"/pod{uid}/libpod-".encode()
+    found, mark = False, re.compile(f"/pod{re.escape(uid)}/(?!conmon)".encode())
     for process in Path("/proc").iterdir():
         with suppress(OSError):
-            if process.name.isdecimal() and mark in (process / "cgroup").read_bytes():
+            if process.name.isdecimal() and mark.search((process / "cgroup").read_bytes()):
                 os.kill(int(process.name), signal.SIGKILL)
                 found |= (process / "stat").read_bytes().rpartition(b") ")[2][:1] != b"Z"
     return found

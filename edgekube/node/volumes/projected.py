@@ -4,6 +4,7 @@ import asyncio
 import math
 
 from edgekube.api.types import core_v1
+from edgekube.control.cron_pods import is_offline_run
 from edgekube.node.clock import parse_time
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes.base import DEFAULT_MODE, ProjectedFiles, VolumeContext, VolumeError, VolumeFile
@@ -61,7 +62,7 @@ async def _token(
     try:
         token, expiry = await context.token(source.audience, seconds)
     except Disconnected as error:
-        if not context.resumed:
+        if not context.resumed and not is_offline_run(context.pod):
             raise VolumeError(f"failed to fetch token: {error}") from error
         # A node that starts without its master starts its pods; whom the token is for is away too.
         known = _known(context, volume, source.path)

@@ -15,6 +15,7 @@ from edgekube.runtime.base import (
     ImageInfo,
     ImageNotFound,
     ImagePullError,
+    PullTooLarge,
     RegistryCredentials,
     RegistryUnavailable,
 )
@@ -44,9 +45,13 @@ class DockerImages:
                 raise ImageNotFound(str(error)) from error
             raise
 
-    async def pull(self, image: str, credentials: RegistryCredentials | None = None) -> str:
+    async def pull(
+        self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
+    ) -> str:
         """Pull with Docker's own mirrors and certificates; raises ImagePullError."""
         name = parse_reference(image).exact
+        if max_bytes is not None:
+            raise PullTooLarge(f"{name}: its size is not known")
         login = base64.urlsafe_b64encode(msgspec.json.encode(credentials or {})).decode()
         answer = self._docker.stream(
             "POST", "/images/create", params={"fromImage": name}, headers={"X-Registry-Auth": login}

@@ -76,6 +76,8 @@ class FakeMachine:
 
     now: Callable[[], float] = time.time
     programs: dict[str, Builtin] = field(default_factory=dict)
+    download_bytes: dict[str, int] = field(default_factory=dict)
+    """What pulling an image takes."""
     pull_errors: dict[str, str] = field(default_factory=lambda: {"127.0.0.1:1": "connection refused"})
     away: set[str] = field(default_factory=set)
     """Those of `pull_errors` where the registry cannot be reached."""

@@ -19,6 +19,7 @@ from edgekube.runtime.base import (
     ImageNotFound,
     ImagePullError,
     InvalidContainerSpec,
+    PullTooLarge,
     RegistryCredentials,
     RegistryUnavailable,
     ResourceLimits,
@@ -276,7 +277,9 @@ class FakeImages:
         self._machine.check("inspect_image")
         return self._machine.image(image).info
 
-    async def pull(self, image: str, credentials: RegistryCredentials | None = None) -> str:
+    async def pull(
+        self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
+    ) -> str:
         """Pull, unless it was made to fail."""
         self._machine.check("pull")
         self._machine.pulls.append(image)
@@ -286,6 +289,8 @@ class FakeImages:
                 raise kind(f"{image}: {self._machine.pull_errors[broken]}")
         if self._machine.private.get(image, credentials) != credentials:
             raise ImagePullError(f"{image}: unauthorized")
+        if max_bytes is not None and self._machine.download_bytes.get(image, 0) > max_bytes:
+            raise PullTooLarge(image)
         return self._machine.add_image(image)
 
     async def list(self) -> Sequence[ImageInfo]:

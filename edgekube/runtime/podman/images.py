@@ -52,10 +52,12 @@ class PodmanImages:
                 raise ImageNotFound(str(error)) from error
             raise
 
-    async def pull(self, image: str, credentials: RegistryCredentials | None = None) -> str:
+    async def pull(
+        self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
+    ) -> str:
         """Pull; raises ImagePullError."""
         puller = await asyncio.to_thread(lambda: self._puller)
-        return await puller.pull(image, credentials)
+        return await puller.pull(image, credentials, max_bytes=max_bytes)
 
     async def list(self) -> Sequence[ImageInfo]:
         """Return all."""

@@ -4,6 +4,7 @@ import asyncio
 import base64
 import hashlib
 import logging
+import math
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -14,7 +15,7 @@ from urllib.parse import quote
 import msgspec
 
 from edgekube.lib.aio import drop
-from edgekube.runtime.base import ImagePullError, RegistryCredentials, RegistryUnavailable
+from edgekube.runtime.base import ImagePullError, PullTooLarge, RegistryCredentials, RegistryUnavailable
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.errors import PodmanApiError
 from edgekube.runtime.registry.blobs import remove_older_than
@@ -58,15 +59,17 @@ class ImagePuller:
         self._podman, self._insecure, self._downloads = podman, frozenset(insecure), downloads
         self._pulling = 0
 
-    async def pull(self, image: str, login: RegistryCredentials | None) -> str:
+    async def pull(
+        self, image: str, login: RegistryCredentials | None, *, max_bytes: int | None = None
+    ) -> str:
         """Pull; a name without a registry means docker.io, as everywhere in Kubernetes. Raises ImagePullError."""
         self._pulling += 1
         try:
-            return await self._pull(image, login)
+            return await self._pull(image, login, max_bytes=max_bytes)
         finally:
             self._pulling -= 1
 
-    async def _pull(self, image: str, login: RegistryCredentials | None) -> str:
+    async def _pull(self, image: str, login: RegistryCredentials | None, *, max_bytes: int | None) -> str:
         reference = parse_reference(image)
         places = (
             await asyncio.to_thread(configured_endpoints, self._registries, reference)
@@ -75,6 +78,7 @@ class ImagePuller:
         )
         relay = await asyncio.to_thread(self._relay, reference, login, configured=places)
         if relay is not None:
+            relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
             async with relay:
                 if identity := await self._by_relay(relay, reference):
                     if places and reference.digest:
@@ -85,8 +89,10 @@ class ImagePuller:
                     identity = await self._name(relay, reference, login) or identity
                     relay.blobs.remove()
                     return identity
-        if relay is not None and relay.refusals and places:
+        if relay is not None and relay.refusals and (places or max_bytes is not None):
             raise ImagePullError(f"{reference.exact}: {'; '.join(relay.refusals)}")
+        if max_bytes is not None:
+            raise PullTooLarge(f"{reference.exact}: its size is not known")
         for place in places[:-1] if relay is None else ():
             log.warning(
                 "mirror %s is not used: with a proxy or a signature policy, name it in registries.conf",
@@ -140,6 +146,8 @@ class ImagePuller:
         try:
             while relay.blobs.idle_seconds() < PULL_STALL and not (pull.done() or failed.done()):
                 await asyncio.wait((pull, failed), timeout=LOOK, return_when=asyncio.FIRST_COMPLETED)
+            if relay.blobs.bytes_left < 0:
+                raise PullTooLarge(reference.exact)
             if relay.connection_error:
                 raise RegistryUnavailable(f"{reference.exact}: {relay.connection_error}")
             with suppress(ImagePullError):

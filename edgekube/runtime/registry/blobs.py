@@ -3,13 +3,16 @@
 import asyncio
 import hashlib
 import logging
+import math
 import re
+import sys
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing
 from pathlib import Path
 
 from edgekube.lib.backoff import Backoff
+from edgekube.runtime.base import PullTooLarge
 from edgekube.runtime.registry.client import (
     RegistryClient,
     RegistryConnectionError,
@@ -104,6 +107,8 @@ class BlobCache:
         self._tickets: dict[str, BlobTicket] = {}
         self._folder, self._upstreams, self._owner = folder, upstreams, owner
         self._asked: set[Path] = set()
+        self.bytes_left = math.inf
+        """What registries may still send; beyond it `read` raises PullTooLarge."""
         self._last_transfer = time.monotonic()
 
     def idle_seconds(self) -> float:
@@ -185,6 +190,7 @@ class BlobCache:
             begun = False
             try:
                 async with upstream.ask(f"blobs/{digest}", headers) as reply:
+                    self._charge(digest, reply)
                     async for piece in _after(reply, start):
                         begun = True
                         yield piece
@@ -199,6 +205,12 @@ class BlobCache:
             else:
                 return
         raise failure
+
+    def _charge(self, digest: str, reply: RegistryResponse) -> None:
+        length = reply.headers.get("content-length", "")
+        self.bytes_left -= int(length) if length.isdecimal() else sys.maxsize
+        if self.bytes_left < 0:
+            raise PullTooLarge(digest)
 
     def remove(self) -> None:
         """Delete this pull's blobs, once the image is stored."""

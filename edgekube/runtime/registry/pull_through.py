@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Self
 
 from edgekube.lib.http1 import HttpError, Request, ServerConnection
-from edgekube.runtime.base import RegistryCredentials
+from edgekube.runtime.base import PullTooLarge, RegistryCredentials
 from edgekube.runtime.registry.blobs import BlobCache
 from edgekube.runtime.registry.client import (
     RegistryClient,
@@ -96,7 +96,7 @@ class PullThroughRegistry:
             connection = ServerConnection(reader, writer)
             await self._answer(await connection.read_request(), connection)
             writer.close()
-        except RegistryConnectionError as error:
+        except (RegistryConnectionError, PullTooLarge) as error:
             self.connection_error = str(error)
             self.failed.set()
         except (RegistryRefusal, OSError, HttpError):

@@ -197,3 +197,17 @@ async def test_a_full_disk_is_no_acknowledgement(master, make, tmp_path):
         await asyncio.sleep(0.05)
         assert len(link.cache.pods) == 1
         assert not any(e.kind == MessageKind.ACK for e in master.heard._queue)
+
+
+async def test_a_late_message_takes_no_pod_away_after_a_reconnect(master, make):
+    late = master.sender.encode(MessageKind.SNAPSHOT_END, SnapshotEnd({}))
+    async with running(make()) as link:
+        await master.count_event(MessageKind.RESYNC, None)
+        await master.say(MessageKind.OBJECTS, Objects((delta(),)))
+        await master.count_event(MessageKind.ACK, None)
+        master.broker.disconnect("n1")
+        await master.count_event(MessageKind.RESYNC, None)
+        await master.transport.publish(Message(TOPICS.to_node("n1"), late))
+        await master.say(MessageKind.OBJECTS, Objects(()))
+        await master.count_event(MessageKind.ACK, None)
+        assert len(link.cache.pods) == 1

@@ -1,0 +1,84 @@
+"""The node's events: all that the hub has not confirmed, within a limit of bytes, and the newest others. Pure."""
+
+from collections.abc import Callable, Hashable, Iterator
+
+import msgspec
+
+from edgekube.control.reporter import NodeEvent
+from edgekube.node.link.outbox import Outbox
+from edgekube.transport.wire import EventReport, MessageKind
+
+MAX_BYTES, MAX_MESSAGE_LENGTH = 256 << 10, 1024
+RECENT = 128
+"""Events that are kept in any case, for the local API."""
+DROPPED = "EventsDropped"
+
+
+def _slot(report: EventReport) -> Hashable:
+    return "event", report.uid, report.field_path, report.reason, report.message, report.first
+
+
+class EventJournal:
+    """Puts events into the outbox, and takes the oldest out again when they are too many; one event marks that gap."""
+
+    def __init__(self, outbox: Outbox, node: str) -> None:
+        self._outbox, self._node = outbox, node
+        self._events: dict[Hashable, tuple[EventReport, int]] = {}
+        """With their bytes, oldest first."""
+        self._bytes = 0
+        self._gap: EventReport | None = None
+        self.is_local: Callable[[NodeEvent], bool] = lambda _event: False
+        """Tells which events stay on the board."""
+
+    def __iter__(self) -> Iterator[EventReport]:
+        yield from [self._gap] if self._gap else ()
+        yield from (report for report, _ in self._events.values())
+
+    def add(self, report: EventReport, *, due: float | None = 0.0) -> None:
+        """Keep an event and send it from `due` on (the loop's time); None: never."""
+        report = msgspec.structs.replace(report, message=report.message[:MAX_MESSAGE_LENGTH])
+        slot, size = _slot(report), len(msgspec.msgpack.encode(report))
+        if due is not None:
+            self._outbox.put(slot, MessageKind.EVENT, report, due=due)
+        if report.reason == DROPPED:
+            self._gap = report
+            return
+        self._remove(slot)
+        self._events[slot] = (report, size)
+        self._bytes += size
+        for each in list(self._events)[:-RECENT]:
+            if self._outbox.get(each) is None:
+                self._remove(each)
+        while self._bytes > MAX_BYTES:
+            self._drop(next(iter(self._events)))
+
+    def unconfirmed(self) -> list[EventReport]:
+        """Return those that wait for the hub."""
+        return [report for report in self if self._outbox.get(_slot(report))]
+
+    def _remove(self, slot: Hashable) -> None:
+        self._bytes -= self._events.pop(slot, (None, 0))[1]
+
+    def _drop(self, slot: Hashable) -> None:
+        lost, gap = self._events[slot][0], self._gap
+        self._remove(slot)
+        self._outbox.drop([slot])
+        count, first = (gap.count, gap.first) if gap and self._outbox.get(_slot(gap)) else (0, lost.first)
+        text = (
+            f"Events of this time were dropped: the node keeps {MAX_BYTES >> 10} KiB of them for the server"
+        )
+        self.add(
+            EventReport(
+                "v1/nodes",
+                "",
+                self._node,
+                self._node,
+                "",
+                "Warning",
+                DROPPED,
+                text,
+                count + 1,
+                first,
+                lost.last,
+            )
+        )

@@ -1,0 +1,73 @@
+"""Lays the readiness of this node's own pods over the EndpointSlices, so that probes steer Services without a server."""
+
+import asyncio
+
+from msgspec.structs import replace
+
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, discovery_v1
+from edgekube.control.cluster_cache import ClusterCache
+
+SERVICE_NAME, MANAGED_BY = "kubernetes.io/service-name", "endpointslice.kubernetes.io/managed-by"
+CONTROLLER = "endpointslice-controller.k8s.io"
+
+
+class LocalReadiness:
+    """Changes slices in the cache only: disk and digest keep what the hub sent."""
+
+    def __init__(self, cache: ClusterCache, node: str) -> None:
+        self._cache, self._node = cache, node
+        self._ready: dict[str, bool] = {}
+        """By uid."""
+        self._slices: set[Key] = set()
+        """Those with endpoints on this node."""
+        self._is_due = False
+        cache.endpoint_slices.subscribe(self._slice_changed)
+
+    def observe(self, uid: str, status: core_v1.PodStatus) -> None:
+        """Take a pod's status."""
+        ready = any((each.type, each.status) == ("Ready", "True") for each in status.conditions)
+        if self._ready.get(uid) != ready:
+            self._ready[uid] = ready
+            self._apply_soon()
+
+    def forget(self, uid: str) -> None:
+        """Forget a pod that is gone."""
+        self._ready.pop(uid, None)
+
+    def _slice_changed(
+        self, old: discovery_v1.EndpointSlice | None, new: discovery_v1.EndpointSlice | None
+    ) -> None:
+        if old is not None:
+            self._slices.discard(key_of(old))
+        if (
+            new is not None
+            and new.metadata.labels.get(MANAGED_BY) == CONTROLLER
+            and any(each.node_name == self._node for each in new.endpoints)
+        ):
+            self._slices.add(key_of(new))
+            self._apply_soon()
+
+    def _apply_soon(self) -> None:
+        # Not from within a handler: those after it would see the two changes in the wrong order.
+        if self._slices and not self._is_due:
+            self._is_due = True
+            asyncio.get_running_loop().call_soon(self._apply)
+
+    def _apply(self) -> None:
+        self._is_due, slices = False, self._cache.endpoint_slices
+        for found in filter(None, [slices.get(key) for key in self._slices]):
+            meta = found.metadata
+            service = self._cache.services.get(Key(meta.namespace, meta.labels.get(SERVICE_NAME, "")))
+            endpoints = tuple(map(self._corrected, found.endpoints))
+            if service and not service.spec.publish_not_ready_addresses and endpoints != found.endpoints:
+                slices.set(replace(found, endpoints=endpoints, metadata=replace(meta, resource_version="")))
+
+    def _corrected(self, endpoint: discovery_v1.Endpoint) -> discovery_v1.Endpoint:
+        ready, told = (
+            self._ready.get(endpoint.target_ref.uid if endpoint.target_ref else ""),
+            endpoint.conditions,
+        )
+        if ready is None or told is None or told.terminating or told.ready == ready:
+            return endpoint
+        return replace(endpoint, conditions=replace(told, ready=ready, serving=ready))

@@ -1,0 +1,211 @@
+"""
+Runs the CronJobs that are pinned to this node while the server is away.
+
+Its pods go into the cluster cache, so that admission, policies and streams treat them as any other. A run is on the
+disk before it starts. A pod that the server makes for the same time is not run: it shows that run's status and logs.
+"""
+
+import asyncio
+import logging
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import msgspec
+
+from edgekube.api.cron import CronError
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1
+from edgekube.control.cron_pods import JOB_NAME_LABELS, is_offline_run
+from edgekube.lib.files import write_atomic
+from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.link import NodeLink
+from edgekube.node.offline.cron_plan import (
+    CronRecord,
+    OfflineRun,
+    due_time,
+    new_run,
+    schedule_of,
+    scheduled_time,
+    surplus_runs,
+)
+from edgekube.node.pod import backoff
+from edgekube.node.pod.state import TerminationReason
+from edgekube.node.pod.worker import PodWorker
+from edgekube.transport.wire import TIME_REQUEST
+
+log = logging.getLogger(__name__)
+
+LOOK_SECONDS = 5.0
+SERVER_SECONDS = 20.0
+"""How long the server has to show itself: after the agent's start, and after a scheduled time."""
+ORPHAN_SECONDS = 120.0
+"""How long runs outlast their CronJob: a new hub may tell of that late."""
+MAX_ACTIVE = 4
+REPLACED = TerminationReason(reason="Replaced", message="The CronJob's next run is due")
+GIVEN_UP = TerminationReason(
+    reason="BackoffLimitExceeded", message="Job has reached the specified backoff limit"
+)
+
+
+class OfflineCronJobs:
+    """Make it before the kubelet runs if `file` exists: the containers of its runs would be taken for orphans."""
+
+    def __init__(
+        self, context: KubeletContext, link: NodeLink, *, workers: Mapping[str, PodWorker], file: Path
+    ) -> None:
+        self._context, self._link, self._workers, self._file = context, link, workers, file
+        self._pods, self._now = context.cache.pods, asyncio.get_running_loop().time
+        try:
+            self._records = msgspec.json.decode(file.read_bytes(), type=dict[str, CronRecord])
+            """By the uids of CronJobs."""
+        except (OSError, msgspec.DecodeError):
+            self._records = {}
+        self._saved, self._started = msgspec.json.encode(self._records), self._now()
+        self._seen: dict[str, float] = {}
+        self._ended: dict[str, float] = {}
+        """When each CronJob was last known, and when a run of it last ended (monotonic)."""
+        self._show_runs()
+        context.offline_run = self._run_shown_by
+        self._pods.subscribe(self._pod_changed)
+
+    async def run(self) -> None:
+        """Work until cancelled; raises OSError."""
+        while True:
+            for template in self._context.cache.cron_pods:
+                self._seen[template.metadata.uid] = self._now()
+                record = self._records.setdefault(template.metadata.uid, CronRecord(self._context.clock()))
+                if self._now() - self._started >= SERVER_SECONDS and not self._is_cordoned():
+                    await self._schedule(template, record)
+            for uid, record in tuple(self._records.items()):
+                self._follow(uid, record)
+            if (state := msgspec.json.encode(self._records)) != self._saved:
+                await asyncio.to_thread(write_atomic, self._file, state)
+                self._saved = state
+            self._show_runs()
+            await asyncio.sleep(LOOK_SECONDS)
+
+    def _is_cordoned(self) -> bool:
+        node = self._context.cache.nodes.get(Key("", self._context.config.node_name))
+        return node is not None and bool(node.spec.unschedulable)
+
+    async def _schedule(self, template: core_v1.Pod, record: CronRecord) -> None:
+        spec, now = schedule_of(template), self._context.clock()
+        try:
+            due = due_time(spec, record.last, now=now)
+        except CronError as error:
+            log.debug("CronJob %s: %s", key_of(template), error)
+            return
+        if due is None or any(run.due == due for run in record.runs):
+            self._retry(template, record)
+        elif self._link.connected and now < due + SERVER_SECONDS:
+            return
+        elif await self._link.deliver(TIME_REQUEST):
+            record.last = due
+        elif record.last != due and self._make_room(template, spec.concurrency_policy):
+            record.alone_since, record.last = record.alone_since if record.is_alone else due, due
+            record.runs.append(new_run(template, due, now=now))
+
+    def _make_room(self, template: core_v1.Pod, policy: str) -> bool:
+        active = [
+            each for each in self._workers.values() if each.active and scheduled_time(template, each.pod)
+        ]
+        for worker in active if policy == "Replace" else ():
+            worker.terminate(REPLACED)
+        return len(active) < (MAX_ACTIVE if policy == "Allow" else 1)
+
+    def _retry(self, template: core_v1.Pod, record: CronRecord) -> None:
+        """Replace a failed pod, as the Job controller would."""
+        if not record.is_alone or self._link.in_sync:
+            return
+        run, waited = record.runs[-1], self._now() - self._ended.get(template.metadata.uid, self._started)
+        has_failed = run.pod.status.phase == "Failed" and run.pod.status.reason not in {
+            "DeadlineExceeded",
+            GIVEN_UP.reason,
+        }
+        pause = min(backoff.FIRST * 2 ** min(run.attempt, 8), backoff.LIMIT)
+        if has_failed and run.attempt < schedule_of(template).backoff_limit and waited >= pause:
+            record.runs[-1] = new_run(template, run.due, now=self._context.clock(), attempt=run.attempt + 1)
+
+    def _follow(self, uid: str, record: CronRecord) -> None:
+        """Note how runs have ended, tell it to the server's pods, and drop what is needed no more."""
+        is_orphan = self._now() - self._seen.get(uid, self._started) > ORPHAN_SECONDS
+        gone = [run for run in record.runs if not run.shown_by] if is_orphan else surplus_runs(record)
+        for run in record.runs:
+            worker = self._workers.get(run.pod.metadata.uid)
+            if worker is not None and not run.is_over and self._observe(run, worker):
+                self._ended[uid] = self._now()
+            if run.shown_by and not self._report(run, worker):
+                gone.append(run)
+        record.runs = [run for run in record.runs if run not in gone]
+        if is_orphan and not record.runs:
+            del self._records[uid]
+            self._seen.pop(uid, None)
+            self._ended.pop(uid, None)
+
+    def _observe(self, run: OfflineRun, worker: PodWorker) -> bool:
+        """Tell whether a run has just ended."""
+        status = worker.memory.status
+        if status is None:
+            return False
+        if worker.memory.final:
+            run.pod = msgspec.structs.replace(run.pod, status=status)
+            name = str(key_of(run.pod)).rsplit("-", 2)[0]
+            self._context.tell(
+                "OfflineRun",
+                f"CronJob {name} ran without the server: {status.phase}",
+                warning=status.phase == "Failed",
+            )
+        elif (
+            sum(each.restart_count for each in status.container_statuses) > schedule_of(run.pod).backoff_limit
+        ):
+            worker.terminate(GIVEN_UP)
+        return run.is_over
+
+    def _report(self, run: OfflineRun, worker: PodWorker | None) -> bool:
+        """Report for the server's pod; tell whether that is still there."""
+        shown = next((pod for pod in self._pods if pod.metadata.uid == run.shown_by), None)
+        if shown is None:
+            return False
+        status = run.pod.status if run.is_over else worker.memory.status if worker else None
+        if shown.metadata.deletion_timestamp and run.is_over:
+            self._link.pod_gone(key_of(shown), run.shown_by)
+        elif status is not None:
+            self._link.pod_status(key_of(shown), run.shown_by, status)
+        if shown.metadata.deletion_timestamp and worker is not None:
+            worker.terminate(TerminationReason(reason="Deleted", message="The pod was deleted"))
+        return True
+
+    def _runs(self) -> Iterator[OfflineRun]:
+        return (run for record in self._records.values() for run in record.runs)
+
+    def _show_runs(self) -> None:
+        wanted = {key_of(run.pod): run.pod for run in self._runs()}
+        for pod in self._pods:
+            if is_offline_run(pod) and key_of(pod) not in wanted:
+                self._pods.delete(key_of(pod))
+        for key, pod in wanted.items():
+            if self._pods.get(key) is None:
+                self._pods.set(pod)
+
+    def _run_shown_by(self, pod: core_v1.Pod) -> core_v1.Pod | None:
+        """Return the run that a pod of the server stands for: the first of its Job does, a later one is a retry."""
+        uid = pod.metadata.uid
+        for run in () if is_offline_run(pod) or uid in self._workers else self._runs():
+            if run.shown_by in {"", uid} and _job_of(run.pod) == _job_of(pod):
+                run.shown_by = uid
+                return run.pod
+        return None
+
+    def _pod_changed(self, _old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
+        for template in self._context.cache.cron_pods:
+            record, due = (
+                self._records.get(template.metadata.uid),
+                scheduled_time(template, new) if new else None,
+            )
+            # A Job that a person named may end in any number.
+            if record and due and record.last < due < self._context.clock() + 86400:
+                record.last = due
+
+
+def _job_of(pod: core_v1.Pod) -> tuple[str, str | None]:
+    return pod.metadata.namespace, pod.metadata.labels.get(JOB_NAME_LABELS[0])

@@ -1,0 +1,74 @@
+"""The agent's side of the local API: the node's objects as they are now, restarts, and the kubelet's streams."""
+
+import asyncio
+from collections.abc import Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1
+from edgekube.node.kubelet import Kubelet
+from edgekube.node.link import NodeLink
+from edgekube.node.pod.spec import grace_of
+from edgekube.transport.base import NODE_OBJECTS, RESTART, STDOUT, Stream, StreamClosed, StreamRequest
+
+LOOK_SECONDS, POLL_SECONDS = 0.5, 0.1
+HOLDER = "restart"
+
+
+class LocalStreams:
+    """Serves the streams of the local API's process."""
+
+    def __init__(self, link: NodeLink, kubelet: Kubelet) -> None:
+        self._link, self._kubelet, self._cache = link, kubelet, link.cache
+
+    async def serve(self, request: StreamRequest, stream: Stream) -> None:
+        """Serve one stream; raises StreamClosed with the reason of a refusal."""
+        if request.kind == NODE_OBJECTS:
+            await self._send_objects(stream)
+        elif request.kind == RESTART:
+            await self._restart(Key(request.namespace, request.pod))
+        else:
+            await self._kubelet.stream_handler(request, stream)
+
+    async def _send_objects(self, stream: Stream) -> None:
+        """Send lines of JSON, each with all objects of the resources in which something changed."""
+        sent: dict[str, list[object]] = {}
+        while True:
+            found: dict[str, list[object]] = {
+                "pods": [*self._pods()], "nodes": [*self._node()], "events": [*self._link.events],
+                "services": [*self._cache.services], "endpointslices": [*self._cache.endpoint_slices],
+            }  # fmt: skip
+            if changed := {plural: each for plural, each in found.items() if each != sent.get(plural)}:
+                await stream.send(STDOUT, msgspec.json.encode(changed) + b"\n")
+            sent = found
+            await asyncio.sleep(LOOK_SECONDS)
+
+    def _pods(self) -> Iterator[core_v1.Pod]:
+        workers = {key_of(each.pod): each for each in self._kubelet.workers.values() if not each.finished}
+        for key, worker in workers.items():
+            # Streams know a static pod by its mirror's uid, if it has one.
+            yield replace(
+                self._cache.pods.get(key) or worker.pod, status=worker.memory.status or worker.pod.status
+            )
+
+    def _node(self) -> Iterator[core_v1.Node]:
+        if raw := self._link.reported_node:
+            node = msgspec.json.decode(raw, type=core_v1.Node)
+            yield replace(self._cache.nodes.get(key_of(node)) or node, status=node.status)
+
+    async def _restart(self, key: Key) -> None:
+        """Stop a pod's containers, and have them start again."""
+        worker = next(
+            (each for each in self._kubelet.workers.values() if each.active and key_of(each.pod) == key), None
+        )
+        if worker is None or worker.pod.spec.restart_policy != "Always":
+            raise StreamClosed("only running pods with restartPolicy Always can be restarted on the board")
+        self._kubelet.context.event(worker.pod, "Restarting", "Restarting the pod, as requested on the board")
+        worker.suspend(grace_of(worker.pod), holder=HOLDER)
+        try:
+            while worker.running and HOLDER in worker.holds:  # noqa: ASYNC110 - rare and short
+                await asyncio.sleep(POLL_SECONDS)
+        finally:
+            worker.resume(HOLDER)

@@ -1,0 +1,40 @@
+"""The review of another program's connections; here the program is the test."""
+
+import os
+import select
+import socket
+import subprocess
+
+import pytest
+
+from edgekube.lib.tcp_keepalive import enable_in_child, review_in_child
+
+pytestmark = pytest.mark.root
+
+
+@pytest.fixture
+def accepted(namespace):
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    with socket.create_server(("127.0.0.1", 7)) as listener:
+        enable_in_child(os.getpid(), 7, silence_seconds=600)
+        with socket.create_connection(("127.0.0.1", 7)), listener.accept()[0] as connection:
+            yield connection
+
+
+def test_only_a_quiet_connection_is_spared_the_probes(accepted):
+    for quiet_seconds, is_probed in ((600, 1), (0, 0)):
+        review_in_child(os.getpid(), 7, silence_seconds=0, quiet_seconds=quiet_seconds)
+        assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == is_probed
+
+
+def test_data_sent_into_silence_does_not_keep_a_connection(accepted):
+    subprocess.run(
+        ["nft", "add table ip t; add chain ip t c { type filter hook input priority 0; policy drop; }"],
+        check=True,
+    )
+    accepted.send(b"news")
+    for _ in range(400):
+        review_in_child(os.getpid(), 7, silence_seconds=0, quiet_seconds=600)
+        if select.select([accepted], [], [], 0.05)[0]:
+            break
+    assert accepted.recv(1, socket.MSG_DONTWAIT) == b""
