@@ -149,3 +149,36 @@ def test_brings_an_image_that_asks_for_more(cluster, mallory, name):
 
     assert name in eventually(outcome, "its container is refused or runs")
     mallory.kubectl("delete", "pod", name, "--wait=false")
+
+
+FORCED = f"""
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{name: forced}}
+spec: {{podSelector: {{matchLabels: {{app: forced}}}}, policyTypes: [Egress]}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {{name: forced, labels: {{app: forced}}}}
+spec:
+  nodeName: node2
+  terminationGracePeriodSeconds: 300000000
+  containers: [{{name: stay, image: {IMAGE}, command: [sleep, '1000']}}]
+"""
+
+
+def test_runs_on_unseen_and_free_after_a_forced_deletion(cluster, mallory):
+    mallory.kubectl("apply", "-f", "-", stdin=FORCED)
+    mallory.kubectl("wait", "--for=condition=Ready", "pod/forced", "--timeout=90s", timeout=100)
+    address = cluster.json("-n", "mallory", "get", "pod", "forced")["status"]["podIP"]
+    mallory.kubectl("delete", "pod", "forced", "--force", "--grace-period=0")
+
+    def has_ended():
+        is_isolated = f"{address} : goto pods-egress" in cluster.lab.run("node2", ["nft", "list", "ruleset"]).stdout
+        is_attached = bool(cluster.lab.run("node2", ["ip", "route", "show", address]).stdout)
+        seen.add((is_attached, is_isolated))
+        return not is_attached
+
+    seen = set()
+    eventually(has_ended, "the pod has ended", seconds=90)
+    assert (True, False) not in seen
