@@ -14,8 +14,12 @@ ANNOUNCED_BY = "edgekube.io/announced-by"
 """Annotation of a Service: the node that answers for its load balancer's addresses on the LAN."""
 BALANCE = "edgekube.io/balance"
 """Annotation of a Service: "random" selects backends randomly instead of round-robin."""
-DNS_LISTEN_PORT = 10053
-"""Where the node's DNS server listens. A socket at port 53 of any address would keep Pi-hole from binding 0.0.0.0:53."""
+DNS_LISTEN_PORT = 253
+"""
+Where the node's DNS server listens. A socket at port 53 of any address would keep Pi-hole from binding 0.0.0.0:53.
+
+From 1024 on, any account could take the port while the agent restarts, and answer all pods; from 512 on, NFS clients take theirs.
+"""
 _NOT_PROXIED = frozenset({"service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"})
 """Labels of Services that kube-proxy does not watch."""
 _AFFINITY_SECONDS = 10800

@@ -174,7 +174,9 @@ def test_runs_on_unseen_and_free_after_a_forced_deletion(cluster, mallory):
     mallory.kubectl("delete", "pod", "forced", "--force", "--grace-period=0")
 
     def has_ended():
-        is_isolated = f"{address} : goto pods-egress" in cluster.lab.run("node2", ["nft", "list", "ruleset"]).stdout
+        is_isolated = (
+            f"{address} : goto pods-egress" in cluster.lab.run("node2", ["nft", "list", "ruleset"]).stdout
+        )
         is_attached = bool(cluster.lab.run("node2", ["ip", "route", "show", address]).stdout)
         seen.add((is_attached, is_isolated))
         return not is_attached

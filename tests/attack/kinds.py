@@ -248,6 +248,7 @@ KINDS = (
         "leaves its NetworkPolicy by a forced deletion",
         "proxy/test_network_policies.py::TestNodePolicies::test_a_pod_that_is_deleted_by_force_stays_isolated_while_it_runs",
     ),
+    (USER, "answers pods' DNS with an account on the board", "proxy/dns/test_port.py"),
     (POD, "hides its files, its processes or /proc", "runtime/test_hiding.py"),
     (
         POD,

@@ -260,4 +260,4 @@ class TestServiceProxy:
         cache.services.set(service())
         async with running(ServiceProxy(cache, rules, "here", own_addresses=["10.96.0.10"])):
             dns = [(at.port, *rule.backends[0][:2]) for at, rule in rules.rules.items() if at != WEB]
-            assert dns == [(53, "10.96.0.10", 10053)] * 2
+            assert dns == [(53, "10.96.0.10", 253)] * 2
