@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
 
 from edgekube.api.types import meta_v1
@@ -32,9 +33,13 @@ class Key(NamedTuple):
         return f"{self.namespace}/{self.name}" if self.namespace else self.name
 
 
+_recent_key = lru_cache(64)(Key)
+"""All caches and indexes that take up an object keep one key of it."""
+
+
 def key_of(obj: Object) -> Key:
     """Return the key of a typed object."""
-    return Key(obj.metadata.namespace, obj.metadata.name)
+    return _recent_key(obj.metadata.namespace, obj.metadata.name)
 
 
 class Durability(Enum):

@@ -17,6 +17,11 @@ INCLUDES = ("", "Metadata", "Object", "None")
 LISTS = frozenset({"list", "deletecollection"})
 
 
+class _EncodedList(msgspec.Struct):
+    metadata: Tree
+    items: list[msgspec.Raw]
+
+
 class ResponseTransformer:
     """Transforms responses as the Accept header's `as=…` asks for."""
 
@@ -35,12 +40,26 @@ class ResponseTransformer:
         if response.events is not None:
             response.events = self._events(row, response.events, transform, include, version=version)
             return response
+        if context.verb == "list" and (transform, include, version) == ("Table", "", META):
+            response.body = self._long_table(row, response.body)
+            return response
         tree = msgspec.json.decode(response.body)
         if tree.get("kind") == "Status":
             return response
         shaped = self._shape(row, tree, transform, include, listed=context.verb in LISTS)
         response.body = msgspec.json.encode(_in_version(shaped, version))
         return response
+
+    def _long_table(self, row: AnyResource, body: bytes) -> bytes:
+        """Return what `kubectl get` asks for, one row at a time: 500 decoded pods would set off the cycle collector."""
+        listing, printer, now = msgspec.json.decode(body, type=_EncodedList), printer_of(row), self._now()
+        rows = [
+            msgspec.Raw(
+                msgspec.json.encode({"cells": printer.cells(item, now), "object": _row_metadata(item)})
+            )
+            for item in map(msgspec.json.Decoder(printer.shape).decode, listing.items)
+        ]
+        return msgspec.json.encode(self.table(row, [], listing.metadata, "") | {"rows": rows})
 
     def _shape(self, row: AnyResource, tree: Tree, transform: str, include: str, *, listed: bool) -> Tree:
         items = tree["items"] if listed else [tree]

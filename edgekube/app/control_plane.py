@@ -14,7 +14,7 @@ from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.bootstrap import advertise, bootstrap
 from edgekube.apiserver.server import ApiServer
 from edgekube.apiserver.upstreams import SummarySource
-from edgekube.app import credentials, dns_service
+from edgekube.app import credentials, dns_service, single_heap
 from edgekube.app.addons import Addons
 from edgekube.app.board_access import BoardAccess
 from edgekube.app.broker import Broker, limit_connections
@@ -141,6 +141,7 @@ class ControlPlane:
         await self.access.load(self.manager)
         group.create_task(self.api.serve(listening_sockets(options), context), name="http")
         group.create_task(self.access.controller.run(), name="board-access")
+        group.create_task(single_heap.keep_trimmed(), name="heap")
         renewal = CertificateRenewal(options, self.paths, context, self.broker.reload)
         group.create_task(renewal.run(), name="renewal")
         group.create_task(serve_discovery(self.joining, lambda: renewal.options), name="discovery")

@@ -8,7 +8,7 @@ import signal
 
 import uvloop
 
-from edgekube.app import credentials, open_files
+from edgekube.app import credentials, open_files, single_heap
 from edgekube.app.control_plane import ControlPlane
 from edgekube.app.credentials import Credentials
 from edgekube.app.options import ServerOptions
@@ -38,6 +38,8 @@ quarter of the CPU time of creating 4,000 pods.
 def run(options: ServerOptions) -> int:
     """Run until SIGTERM or SIGINT."""
     gc.set_threshold(*COLLECT)
+    gc.freeze()  # Modules and their tables stay.
+    single_heap.share_between_threads()
     open_files.raise_limit()
     os.umask(0o077)
     close_to_others(options.data_dir)

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 QUEUE_SIZE = 1000
 CONCURRENT_WRITES = 64
 """Events written at the same time: a store takes them as one batch."""
-CACHE_SIZE = 4096
+CACHE_SIZE = 1024
 WINDOW_SECONDS = 600.0
 """Seconds after which the same event is a new one."""
 MAX_SIMILAR = 10

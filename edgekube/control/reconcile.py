@@ -25,8 +25,8 @@ K = TypeVar("K", bound=Hashable)
 K_contra = TypeVar("K_contra", bound=Hashable, contravariant=True)
 T = TypeVar("T", bound=Object)
 
-MAX_PROMPT_OBJECTS, GATHER_SECONDS_PER_OBJECT, MAX_GATHER_SECONDS = 100, 0.0005, 1.0
-"""So a key takes about 1 % of a core however fast its objects change, up to 2,000 of them."""
+MAX_PROMPT_OBJECTS, GATHER_SECONDS_PER_OBJECT, MAX_GATHER_SECONDS = 100, 0.001, 1.0
+"""So a key takes about 1 % of a core for a thousand objects, however fast they change."""
 
 
 class TerminalError(EdgekubeError):

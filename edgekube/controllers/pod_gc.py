@@ -97,6 +97,10 @@ class PodGcReconciler:
         )
         return [ALL] if stray or pod.status.phase in TERMINATED_PHASES else []
 
+    def is_missed(self, node: str) -> bool:
+        """Tell whether pods wait for a deleted node to come back."""
+        return node in self._missing
+
     async def reconcile(self, _key: str) -> float | None:
         """Delete the pods in question."""
         now = self._tick()
@@ -145,8 +149,8 @@ def build(context: ControllerContext) -> Controller[str]:
     logic = PodGcReconciler(context)
     controller = Controller("pod-gc", logic)
 
-    def node_changed(old: core_v1.Node | None, new: core_v1.Node | None) -> None:
-        if old is None or new is None or is_out_of_service(new):
+    def node_changed(_old: core_v1.Node | None, new: core_v1.Node | None) -> None:
+        if new is None or is_out_of_service(new) or logic.is_missed(new.metadata.name):
             controller.gather(ALL, len(logic.pods))
 
     controller.watch(logic.pods, logic.keys_of_pod, size=lambda _key: len(logic.pods))

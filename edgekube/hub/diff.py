@@ -23,9 +23,10 @@ class ObjectDiff:
 
 def diff_versions(desired: Mapping[ObjectRef, str], known: Mapping[ObjectRef, str]) -> ObjectDiff:
     """Compare versions by object."""
-    changed = [ref for ref, version in desired.items() if known.get(ref) != version]
+    differing = {ref for ref, _version in desired.items() ^ known.items()}
+    changed = [ref for ref in differing if ref in desired]
     changed.sort(key=lambda ref: (SEND_ORDER.get(ref.path, 5), ref))
-    return ObjectDiff(tuple(changed), tuple(ref for ref in known if ref not in desired))
+    return ObjectDiff(tuple(changed), tuple(sorted(differing.difference(changed))))
 
 
 def split_messages(deltas: Iterable[ObjectDelta]) -> Iterator[tuple[ObjectDelta, ...]]:

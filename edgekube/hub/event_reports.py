@@ -1,5 +1,6 @@
 """Writes nodes' events as core/v1 Events; repeats increase the count of the existing one."""
 
+import time
 from collections import OrderedDict
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -12,11 +13,14 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.reconcile import Controller
 from edgekube.hub.mark_written import MarkWritten, PendingLimit
 from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
+from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
 from edgekube.transport.wire import EventReport
 
 MAX_PENDING_PER_NODE = 500
 """Unwritten events of one node; more wait for the node to repeat them."""
-MEMORY = 4096
+MEMORY = 1024
+ROUTINE_REASONS = frozenset({"Pulling", "Pulled", "Created", "Started", "Killing"})
+"""What a pod's status says as well. In a large rollout most are dropped: they would displace all other Events."""
 COMPONENT = "kubelet"
 ATTEMPTS, ATTEMPT_SECONDS = 5, 2.0
 """How often, and after how long, a forbidden event is tried: a static pod's first ones come before its mirror pod."""
@@ -40,11 +44,18 @@ class EventReportWriter:
         self._scheme = scheme or Scheme()
         self._pending: dict[Key, _PendingReport] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
+        self._routine = SourceRateLimit(
+            each=TokenBucket(10, MAX_PENDING_PER_NODE), total=TokenBucket(30, 2000)
+        )
         self._created: OrderedDict[Key, None] = OrderedDict()
         self.controller: Controller[Key] = Controller("hub-events", self, workers=8)
 
     def enqueue(self, node: str, seq: int, report: EventReport) -> None:
         """Queue an event."""
+        is_routine = report.type == "Normal" and report.reason in ROUTINE_REASONS
+        if is_routine and not self._routine.take(node, time.monotonic()):
+            self._mark_written(node, (seq,))
+            return
         key = event_key(node, report)
         waiting = self._pending.get(key)
         if waiting is None:

@@ -36,6 +36,7 @@ from edgekube.hub.pod_reports import PodReportWriter
 from edgekube.hub.requests import NodeRequestRouter, RequestHandler
 from edgekube.hub.server_time import TimeHandler
 from edgekube.hub.sessions import NodeConnectivity, NodeSession, NodeSessions
+from edgekube.hub.summaries import NodeSummaries
 from edgekube.hub.tokens import TokenHandler
 from edgekube.hub.tunnels import TunnelDirectory, TunnelRelay
 from edgekube.hub.uplink import Uplink
@@ -124,8 +125,7 @@ class Hub:
                 **({TIME_REQUEST: TimeHandler(system_clock).handle} if system_clock else {}),
             }
         )
-        self.stats: dict[str, bytes] = {}
-        """The newest summary of each node (kubelet summary API shape, JSON)."""
+        self.stats = NodeSummaries()
         self._summary_handlers: list[Callable[[str, bytes], None]] = []
         self._open_requests: set[tuple[str, str, int]] = set()
         self._request_places = PendingLimit(MAX_REQUESTS_PER_NODE)

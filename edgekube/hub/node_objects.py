@@ -1,7 +1,7 @@
 """The objects that each node gets of its own: its pods, what they refer to, policies and endpoints."""
 
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from itertools import product
 from typing import Any
 
@@ -60,6 +60,9 @@ class NodeObjects:
         cron_pods: ObjectCache[core_v1.Pod],
     ) -> None:
         self._node_changed, self._versions = node_changed, ViewVersions()
+        self._references: dict[str, tuple[core_v1.Pod, frozenset[ObjectRef]]] = {}
+        """By uid. Replicas share one set."""
+        self._shared = lru_cache(64)(frozenset[ObjectRef])
         self._nodes = informers.of(core.NODES)
         self._caches: dict[str, ObjectCache[Any]] = {
             resource_path(r): informers.of(r) for r in PER_NODE_RESOURCES
@@ -67,7 +70,9 @@ class NodeObjects:
         pods: Informer[core_v1.Pod] = informers.of(core.PODS)
         # The indexes subscribe before our handlers, so that these never read outdated ones.
         self._pods_by_node = informers.index(core.PODS, node_of)
-        self._pods_by_reference = Index(pods, lambda pod: pod_references(pod) if pod.spec.node_name else ())
+        self._pods_by_reference = Index(
+            pods, lambda pod: self._references_of(pod) if pod.spec.node_name else ()
+        )
         self._cron_pods_by_node, self._cron_pods_by_reference = (
             Index(cron_pods, node_of),
             Index(cron_pods, pod_references),
@@ -103,7 +108,7 @@ class NodeObjects:
         self._add_version(desired, DNS_CONFIG_MAP)
         for path, pod in (*product([PODS], held), *product([CRON_PODS_PATH], ahead)):
             wanted = ObjectRef(path, *key_of(pod))
-            for ref in (*pod_references(pod), wanted):
+            for ref in (*self._references_of(pod), wanted):
                 obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
                 if obj is None:
                     continue
@@ -115,6 +120,14 @@ class NodeObjects:
             if self._has_volume_data(node, volume):
                 self._add_version(desired, ObjectRef(VOLUMES, *key_of(volume)))
         return desired
+
+    def _references_of(self, pod: core_v1.Pod) -> frozenset[ObjectRef]:
+        known, found = self._references.get(pod.metadata.uid, (None, frozenset()))
+        if known is not pod:
+            if known is None or known.spec != pod.spec or pod.spec.resource_claims:
+                found = self._shared(pod_references(pod))
+            self._references[pod.metadata.uid] = (pod, found)
+        return found
 
     def _behind_claim(self, node: str, claim: core_v1.PersistentVolumeClaim) -> Iterable[ObjectRef]:
         """Yield a claim's volume and what it is mounted with; anybody may name another's volume in a claim."""
@@ -172,9 +185,11 @@ class NodeObjects:
         return {node.metadata.name for node in self._nodes}
 
     def _changed(self, path: str, affected: Callable[[Object], Iterable[str]], old: Any, new: Any) -> None:
-        if new is None:
+        if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
+            self._references.pop(old.metadata.uid, None)
             self._versions.forget(ObjectRef(path, *key_of(old)))
         elif path == PODS and old is not None and is_same_to_node(old, new):
+            self._versions.keep(ObjectRef(path, *key_of(new)), old, new=new)
             return
         for node in {node for obj in (old, new) if obj is not None for node in affected(obj)}:
             self._node_changed(node, 0)

@@ -43,8 +43,13 @@ FLAPPING = (
 
 @dataclass(slots=True)
 class _PendingReport:
-    node: core_v1.Node
+    raw: bytes
     seqs: list[int] = field(default_factory=list)
+
+    @property
+    def node(self) -> core_v1.Node:
+        """It is kept for as long as the node is, and takes three times the memory when decoded."""
+        return decode_json(self.raw, core_v1.Node)
 
 
 class NodeReportWriter:
@@ -68,13 +73,13 @@ class NodeReportWriter:
     def enqueue(self, name: str, seq: int, raw: bytes) -> None:
         """Queue a report; a malformed one is dropped."""
         try:
-            node = decode_json(raw, core_v1.Node)
+            decode_json(raw, core_v1.Node)
         except MalformedData as error:
             self._refusals.add(name, error)
             self._mark_written(name, (seq,))
             return
         known = self._pending.get(name)
-        self._pending[name] = _PendingReport(node, [*(known.seqs if known else ()), seq])
+        self._pending[name] = _PendingReport(raw, [*(known.seqs if known else ()), seq])
         self.controller.queue.add(name)
 
     def trigger(self, name: str, *, after: float = 0.0) -> None:

@@ -129,17 +129,23 @@ VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {
 
 @dataclass(slots=True)
 class ViewVersions:
-    """Versions of looks, remembered by resourceVersion."""
+    """Versions of objects as nodes see them, remembered by resourceVersion, which never repeats."""
 
     _known: dict[ObjectRef, tuple[str, str]] = field(default_factory=dict)
 
     def version(self, ref: ObjectRef, obj: Object) -> str:
         """Return the version of `obj` as a node sees it."""
-        now = f"{obj.metadata.uid}/{obj.metadata.resource_version}"
+        now = obj.metadata.resource_version
         known = self._known.get(ref)
         if known is None or known[0] != now:
             known = self._known[ref] = (now, content_version(ref.path, obj))
         return known[1]
+
+    def keep(self, ref: ObjectRef, old: Object, *, new: Object) -> None:
+        """Note that an object changed in nothing that nodes see."""
+        known = self._known.get(ref)
+        if known is not None and known[0] == old.metadata.resource_version:
+            self._known[ref] = (new.metadata.resource_version, known[1])
 
     def forget(self, ref: ObjectRef) -> None:
         """Drop what is gone."""

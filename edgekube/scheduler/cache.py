@@ -22,6 +22,7 @@ class SchedulerCache:
         self._images: Counter[str] = Counter()
         self._waiting: dict[str, dict[str, PodInfo]] = {}
         self._where: dict[str, str] = {}
+        self._anti_affine: set[str] = set()
         self._assumed: set[str] = set()
         self._nominated: dict[str, dict[str, PodInfo]] = {}
         self.namespaces: dict[str, Mapping[str, str]] = {}
@@ -37,7 +38,15 @@ class SchedulerCache:
     def snapshot(self) -> Snapshot:
         """Return the current state; valid until the next update."""
         nominated = {name: tuple(pods.values()) for name, pods in self._nominated.items()}
-        return Snapshot(self._order, self.namespaces, self.storage, nominated, self._images, self.devices)
+        return Snapshot(
+            self._order,
+            self.namespaces,
+            self.storage,
+            nominated,
+            self._images,
+            self.devices,
+            bool(self._anti_affine),
+        )
 
     def node(self, name: str) -> NodeInfo | None:
         """Return one node."""
@@ -120,6 +129,7 @@ class SchedulerCache:
     def remove_pod(self, uid: str) -> None:
         """Remove a pod and free its resources."""
         self._assumed.discard(uid)
+        self._anti_affine.discard(uid)
         name = self._where.pop(uid, None)
         if name is None:
             return
@@ -137,6 +147,8 @@ class SchedulerCache:
         if assumed:
             self._assumed.add(pod.uid)
         self._where[pod.uid] = name
+        if pod.anti_affinity:
+            self._anti_affine.add(pod.uid)
         if name in self._nodes:
             self._nodes[name].add(pod)
         else:

@@ -257,14 +257,16 @@ class Snapshot:
     images: Mapping[str, int] = field(default_factory=dict)
     """Number of nodes that have an image, by image name."""
     devices: DeviceState = field(default_factory=DeviceState)
+    has_anti_affinity: bool = True
+    """Whether any pod may have required anti-affinity."""
 
     def pods_with_anti_affinity(self) -> Iterable[tuple[NodeInfo, PodInfo]]:
         """Yield pods with required anti-affinity, with their nodes."""
-        for node in self.nodes:
+        for node in self.nodes if self.has_anti_affinity else ():
             for pod in node.pods_with_anti_affinity.values():
                 yield node, pod
 
     def replace_node(self, node: NodeInfo) -> "Snapshot":
         """Return the snapshot with a changed version of one node."""
         nodes = tuple(node if known.name == node.name else known for known in self.nodes)
-        return replace(self, nodes=nodes)
+        return replace(self, nodes=nodes, has_anti_affinity=True)

@@ -14,6 +14,7 @@ from edgekube.control.clock import Clock, format_time
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.control.resource_claims import are_claims_generated, pod_resource_claims
+from edgekube.lib.rate_limit import TokenBucket
 from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.devices.allocator import AllocationError
 from edgekube.scheduler.devices.binder import ClaimBinder
@@ -54,6 +55,8 @@ class Scheduler:
         self._sink = EventBroadcaster(client, clock)
         self._events = {name: self._sink.recorder(name) for name in self._profiles}
         self._slots = asyncio.Semaphore(MAX_BINDINGS)
+        self._successes = TokenBucket(10, 1000)
+        """Limits the event Scheduled, which in a large rollout would displace all others."""
         self._start = 0
         self._memory = EquivalenceCache()
         self._follower = EventHandlers(informers, self.cache, self.queue, self._ours)
@@ -148,7 +151,8 @@ class Scheduler:
             events.warning(pod.pod, "FailedScheduling", f"binding rejected: {error}")
         else:
             self.queue.mark_scheduled(pod.uid)
-            events.normal(pod.pod, "Scheduled", f"Successfully assigned {pod.key} to {found.node}")
+            if self._successes.take(time.monotonic()):
+                events.normal(pod.pod, "Scheduled", f"Successfully assigned {pod.key} to {found.node}")
 
     def _failed(self, pod: PodInfo) -> None:
         self.cache.forget(pod.uid)

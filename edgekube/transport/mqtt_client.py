@@ -14,6 +14,7 @@ from typing import Any, Self
 
 import aiomqtt
 from paho.mqtt.client import Client as PahoClient
+from paho.mqtt.client import MQTTv5, MQTTv311
 from paho.mqtt.enums import MessageType, MQTTErrorCode
 from paho.mqtt.properties import VariableByteIntegers
 
@@ -57,10 +58,14 @@ class _PropertylessClient(PahoClient):
         # Topic, packet identifier, properties, payload (MQTT 5.0, section 3.3.2).
         packet = self._in_packet["packet"]
         start = 2 + int.from_bytes(packet[:2]) + (2 if self._in_packet["command"] & _QOS_BITS else 0)
-        if packet[start]:
-            length, digits = VariableByteIntegers.decode(packet[start : start + 4])  # type: ignore[no-untyped-call]  # paho has no types here
-            packet[start : start + digits + length] = b"\0"
-        return super()._handle_publish()
+        length, digits = VariableByteIntegers.decode(packet[start : start + 4])  # type: ignore[no-untyped-call]  # paho has no types here
+        del packet[start : start + digits + length]
+        # What is left is a packet of MQTT 3.1.1, which paho reads in half the time.
+        self._protocol = MQTTv311
+        try:
+            return super()._handle_publish()
+        finally:
+            self._protocol = MQTTv5
 
     def loop_misc(self) -> MQTTErrorCode:
         """Notice a reset connection, too; called every second."""

@@ -112,7 +112,12 @@ def encode(epoch: str, seq: int, kind: MessageKind, body: object = None) -> byte
 
 def compress(kind: int, raw: bytes) -> tuple[int, bytes]:
     """Return kind and body as they travel."""
-    return (-kind, zlib.compress(raw, 6)) if len(raw) > COMPRESSION_THRESHOLD_BYTES else (int(kind), raw)
+    if len(raw) <= COMPRESSION_THRESHOLD_BYTES:
+        return int(kind), raw
+    # Tables of the body's size: setting up the largest takes longer than packing a pod.
+    bits = min((len(raw) + 262).bit_length(), zlib.MAX_WBITS)
+    packer = zlib.compressobj(6, wbits=bits, memLevel=bits - 7)
+    return -kind, packer.compress(raw) + packer.flush()
 
 
 def decode(payload: bytes, *, limit: int = MAX_BODY_BYTES) -> Envelope:

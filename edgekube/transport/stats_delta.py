@@ -14,7 +14,7 @@ from edgekube.transport.wire import StatsDelta
 
 MAX_VALUES, MAX_VALUE_BYTES, MAX_SUMMARY_BYTES = 8192, 40, 256 << 10
 """Larger summaries travel whole: a small message must not cost the hub much."""
-_VALUE = re.compile(rb'(?<=":)(-?\d[\d.e+-]{0,30}|"\d{4}-\d\d-\d\dT[\d:.]{8,18}Z")')
+_VALUE = re.compile(rb'":(-?\d[\d.e+-]{0,30}|"\d{4}-\d\d-\d\dT[\d:.]{8,18}Z")')
 _INTEGER = re.compile(rb"0|-?[1-9]\d{0,17}")
 
 
@@ -47,4 +47,5 @@ def apply_delta(before: bytes, delta: StatsDelta) -> bytes:
         ]
     except ValueError as error:
         raise MalformedData("the changes do not fit the summary before") from error
+    parts[1::2] = [b'":' + value for value in parts[1::2]]
     return b"".join(parts)

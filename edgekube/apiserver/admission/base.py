@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from time import perf_counter
-from typing import Any, Protocol, cast
+from typing import Any, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -79,6 +79,9 @@ class Attributes(msgspec.Struct, kw_only=True):
                 await more
 
 
+T = TypeVar("T")
+
+
 class ObjectReader(Protocol):
     """Read access to stored objects, as admission plug-ins have it."""
 
@@ -92,6 +95,10 @@ class ObjectReader(Protocol):
 
     def is_empty(self, row: AnyResource) -> bool:
         """Whether the resource has no objects, as far as is known without waiting."""
+        ...
+
+    async def find_as(self, row: AnyResource, key: Key, *, shape: type[T]) -> T | None:
+        """Return those parts of an object that a Struct names."""
         ...
 
     async def find_shared(self, row: AnyResource, key: Key) -> Mapping[str, Any] | None:

@@ -3,11 +3,13 @@
 from collections.abc import Callable, Iterable, Mapping
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
+import msgspec
+
 from edgekube.api import budgets
 from edgekube.api.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.node_labels import forbidden_labels
-from edgekube.api.resource import Key
+from edgekube.api.resource import AnyResource, Key
 from edgekube.api.validation import names
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.node.identity import PREFIX, node_of
@@ -28,6 +30,17 @@ NOT_REPORTED = (
     ("status", "resourceClaimStatuses"), ("status", "extendedResourceClaimStatus"),
 )  # fmt: skip
 """What a write of a pod's status could change, and controllers act on: a Job's index, a deletion cost, claims."""
+
+
+class _Placement(msgspec.Struct, frozen=True):
+    """What is read of a Node's or a pod's spec, for each report."""
+
+    node_name: str | None = msgspec.field(default=None, name="nodeName")
+    pod_cidrs: list[str] | None = msgspec.field(default=None, name="podCIDRs")
+
+
+class _Placed(msgspec.Struct, frozen=True):
+    spec: _Placement | None = None
 
 
 class NodeRestriction:
@@ -96,8 +109,7 @@ class NodeRestriction:
         claimed = _pod_ips(attributes.obj)
         if (attributes.obj.get("spec") or {}).get("hostNetwork") or claimed <= _pod_ips(attributes.old or {}):
             return
-        found = await self._objects.find_shared(NODES, Key("", node)) or {}
-        ranges = [ip_network(cidr) for cidr in (found.get("spec") or {}).get("podCIDRs") or ()]
+        ranges = [ip_network(cidr) for cidr in (await self._spec_of(NODES, Key("", node))).pod_cidrs or ()]
         foreign = [ip for ip in claimed if ranges and not _is_in(ranges, ip)]
         if foreign:
             raise attributes.forbid(f'node "{node}" has no pods at {", ".join(sorted(foreign))}')
@@ -109,11 +121,14 @@ class NodeRestriction:
             if about.get("kind") == "Node" and about.get("name") == node:
                 continue
             key = Key(about.get("namespace", ""), about.get("name", ""))
-            pod = await self._objects.find_shared(PODS, key) if about.get("kind") == "Pod" else None
-            if pod is None or (pod.get("spec") or {}).get("nodeName") != node:
+            if about.get("kind") != "Pod" or (await self._spec_of(PODS, key)).node_name != node:
                 raise attributes.forbid(
                     f'node "{node}" can only write events about itself and the pods on it'
                 )
+
+    async def _spec_of(self, row: AnyResource, key: Key) -> _Placement:
+        found = await self._objects.find_as(row, key, shape=_Placed)
+        return found.spec if found and found.spec else _Placement()
 
     async def _owned_by(self, attributes: Attributes, node: str) -> None:
         """A mirror pod may have one owner, the node itself."""

@@ -37,6 +37,8 @@ class Printer:
 
     columns: Sequence[Column]
     cells: Callable[[Tree, datetime], list[Any]]
+    shape: Any = Tree
+    """A TypedDict of all that `cells` and the rows' metadata need, for kinds with many large objects."""
 
 
 NAME = Column("Name", format="name")

@@ -1,8 +1,10 @@
 """The printer of Pods (printPod in pkg/printers/internalversion)."""
 
 from datetime import datetime
-from typing import Any, NamedTuple
+from types import GenericAlias
+from typing import Any, NamedTuple, TypedDict, cast
 
+from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.apiserver.printers.base import (
     AGE,
     NONE,
@@ -108,12 +110,14 @@ def _main(pod: Tree, start: _Tally) -> _Tally:
 def _tally(pod: Tree) -> _Tally:
     phase = status(pod).get("phase", "Unknown")
     reason = status(pod).get("reason") or phase
-    if _condition(pod, "PodScheduled", reason="SchedulingGated"):
+    if not spec(pod).get("nodeName") and _condition(pod, "PodScheduled", reason="SchedulingGated"):
         reason = "SchedulingGated"
     sidecars = {
         c["name"] for c in spec(pod).get("initContainers") or () if c.get("restartPolicy") == "Always"
     }
-    tally, side = _init(pod, reason, sidecars)
+    tally = side = _Tally(reason, 0, 0, "")
+    if status(pod).get("initContainerStatuses"):
+        tally, side = _init(pod, reason, sidecars)
     if not tally.initializing or _condition(pod, "Initialized"):
         tally = _main(pod, side)
     if "deletionTimestamp" in pod["metadata"]:
@@ -145,4 +149,23 @@ def cells(pod: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-PRINTERS = {"pods": Printer(columns("Ready", "Status", Column("Restarts"), AGE, wide=WIDE), cells)}
+def _only(names: str, **nested: Any) -> Any:
+    """Return the type of an object of which only these members are decoded."""
+    members = dict.fromkeys(names.split(), Any) | {name: kind | None for name, kind in nested.items()}
+    return cast("Any", TypedDict)("Members", members, total=False)
+
+
+def _each(names: str) -> Any:
+    return GenericAlias(list, _only(names))
+
+
+SHAPE = _only(
+    "",
+    metadata=_only(" ".join(ObjectMeta.__struct_encode_fields__)),
+    spec=_only("nodeName readinessGates", containers=_each(""), initContainers=_each("name restartPolicy")),
+    status=_only(
+        "phase reason podIP podIPs nominatedNodeName initContainerStatuses",
+        conditions=_each("type status reason"), containerStatuses=_each("ready restartCount state lastState"),
+    ),
+)  # fmt: skip
+PRINTERS = {"pods": Printer(columns("Ready", "Status", Column("Restarts"), AGE, wide=WIDE), cells, SHAPE)}

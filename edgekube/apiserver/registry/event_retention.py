@@ -10,8 +10,8 @@ EVENT_SECONDS = 3600.0
 """How long an Event is kept after its last change (kube-apiserver's --event-ttl); longer where no new one comes."""
 EVENT_BYTES = 16 * 1024 * 1024
 """Bytes of all Events together."""
-OVERHEAD_BYTES = 1024
-"""What an Event costs besides its JSON."""
+OVERHEAD_BYTES = 3072
+"""What an Event costs besides its JSON: the copy in the watch cache, selectable fields, keys."""
 
 
 class RetainedEvent(NamedTuple):

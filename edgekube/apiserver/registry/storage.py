@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -30,6 +30,7 @@ class StoredObject(msgspec.Struct, frozen=True, gc=False):
         return tree
 
 
+T = TypeVar("T")
 ReadOnlyTree = Mapping[str, Any]
 """A decoded object that is shared, and so must not be changed."""
 SHARED_LIMIT = 256
@@ -64,6 +65,11 @@ class ObjectStorage:
     async def revision(self, row: AnyResource) -> int:
         """Return the revision of the newest change of a resource's objects."""
         return (await self._caches.fresh(row)).revision
+
+    async def find_as(self, row: AnyResource, key: Key, *, shape: type[T]) -> T | None:
+        """Return those parts of an object that a Struct names."""
+        stored = await self.read(row, key)
+        return None if stored is None else msgspec.json.decode(stored.body, type=shape)
 
     async def find_shared(self, row: AnyResource, key: Key) -> ReadOnlyTree | None:
         """Return a read-only decoded object, shared between callers; cheaper than `find`."""

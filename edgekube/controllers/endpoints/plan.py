@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import groupby
+from operator import attrgetter
 
 import msgspec
 
@@ -38,8 +40,8 @@ def plan(
 ) -> Plan:
     """Plan the slices of one address family; `existing` are those that this controller manages."""
     wanted: dict[Ports, dict[tuple[str, ...], discovery_v1.Endpoint]] = {}
-    for backend in backends:
-        wanted.setdefault(backend.ports, {})[backend.endpoint.addresses] = backend.endpoint
+    for ports, alike in groupby(backends, attrgetter("ports")):
+        wanted.setdefault(ports, {}).update({each.endpoint.addresses: each.endpoint for each in alike})
     create: list[Slice] = []
     update: list[Slice] = []
     delete: list[Slice] = []
@@ -63,14 +65,16 @@ def plan(
 def pack_slices(
     wanted: dict[tuple[str, ...], discovery_v1.Endpoint], pieces: Sequence[Slice]
 ) -> list[tuple[discovery_v1.Endpoint, ...]]:
-    """Distribute endpoints over slices with few writes: each stays in its slice, new ones fill up the fullest."""
+    """Distribute endpoints over slices with few writes: each stays in its slice, new ones fill up those that change anyway, then the fullest."""
     left = dict(wanted)
     fills: list[list[discovery_v1.Endpoint]] = []
     for piece in pieces:
         kept = [left.pop(e.addresses) for e in piece.endpoints if e.addresses in left]
         fills.append(kept)
     fresh = list(left.values())
-    for fill in sorted(fills, key=len, reverse=True):
+    for fill, _piece in sorted(
+        zip(fills, pieces, strict=True), key=lambda pair: (tuple(pair[0]) == pair[1].endpoints, -len(pair[0]))
+    ):
         # Only slices that stay, and as few writes as can be.
         while fresh and 0 < len(fill) < MAX_ENDPOINTS_PER_SLICE:
             fill.append(fresh.pop(0))

@@ -2,6 +2,7 @@
 
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.api.validation.service_traffic import special_address
@@ -10,6 +11,8 @@ from edgekube.control.selectors import has_labels
 from edgekube.controllers.pods import TERMINATED_PHASES, ready_since
 
 Ports = tuple[discovery_v1.EndpointPort, ...]
+_shared_ports = lru_cache(64)(tuple[discovery_v1.EndpointPort, ...])
+"""Most pods of a Service have the same."""
 ZONE = "topology.kubernetes.io/zone"
 
 
@@ -60,7 +63,7 @@ def endpoint_ports(service: core_v1.Service, pod: core_v1.Pod) -> Ports:
                     app_protocol=port.app_protocol,
                 )
             )
-    return tuple(found)
+    return _shared_ports(tuple(found))
 
 
 def _number(port: core_v1.ServicePort, pod: core_v1.Pod) -> int | None:
