@@ -35,6 +35,18 @@ from edgekube.transport.topics import Topics
 from edgekube.transport.wire import HISTORY_REQUEST
 
 
+def build_hub(
+    options: ServerOptions, secret: Credentials, *, api: ApiServer, informers: Informers, transport: Transport,
+    downward: Transport,
+) -> Hub:  # fmt: skip
+    """Return a hub that reads and writes through this server's API."""
+    return Hub(
+        transport, component_client(api, "system:edgekube-hub"), informers, Topics(options.cluster), epoch=secrets.token_hex(6),
+        clients=lambda node: Client(api.local(node_user(node)), field_manager="kubelet"), sign_certificate=board_renewer(secret.authorities),
+        downward=downward, system_clock=LinuxClock(),
+    )  # fmt: skip
+
+
 class Leader:
     """The leader's parts for one term; the caller runs the hub's connections, `transport` and `downward`."""
 
@@ -43,11 +55,9 @@ class Leader:
         transport: Transport, downward: Transport,
     ) -> None:  # fmt: skip
         manager = component_client(api, "system:kube-controller-manager")
-        self.hub = hub = Hub(
-            transport, component_client(api, "system:edgekube-hub"), informers, Topics(options.cluster), epoch=secrets.token_hex(6),
-            clients=lambda node: Client(api.local(node_user(node)), field_manager="kubelet"), sign_certificate=board_renewer(secret.authorities),
-            downward=downward, system_clock=LinuxClock(),
-        )  # fmt: skip
+        self.hub = hub = build_hub(
+            options, secret, api=api, informers=informers, transport=transport, downward=downward
+        )
         relay = RelayProcess(options.broker_port)
         hub.serve_tunnels(relay)
         self._scheduler = Scheduler(

@@ -82,6 +82,8 @@ class ServerOptions:
     """Among the servers; "": the host name."""
     virtual_ip: str = ""
     """The address that the leader of several servers holds."""
+    cells: bool = False
+    """Whether each of several servers runs a hub for the boards at its own broker."""
     tls_san: tuple[str, ...] = ()
     etcd_port: int = 2379
     is_replicated: bool = False

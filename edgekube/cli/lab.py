@@ -30,6 +30,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     up = _action(actions, "up", "start a lab and wait until its nodes are Ready")
     up.add_argument("--nodes", type=int, default=3)
     up.add_argument("--masters", type=int, default=1, help="three go on when any one is lost; needs etcd")
+    up.add_argument(
+        "--cells", action="store_true", help="with --masters: each serves its own share of the nodes"
+    )
     up.add_argument("--lan", type=int, default=1, metavar="NUMBER", help="of LANs, joined by a router")
     up.add_argument(
         "--sites",
@@ -158,7 +161,7 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
     images = (*sorted((directory / "images").glob("*.tar")), *(image.absolute() for image in options.image))
     lab = Lab(
         LabOptions(
-            directory=directory, name=options.name or NAME, nodes=options.nodes, masters=options.masters, lans=options.lan, sites=options.sites, port=options.port,
+            directory=directory, name=options.name or NAME, nodes=options.nodes, masters=options.masters, cells=options.cells, lans=options.lan, sites=options.sites, port=options.port,
             network=options.network, families=options.families, images=images,
         )
     )  # fmt: skip

@@ -38,6 +38,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="a free address of the servers' LAN, which the leader holds",
     )
     group.add_argument(
+        "--cells",
+        action="store_true",
+        help="for thousands of boards: each server serves those at its own broker",
+    )
+    group.add_argument(
         "--tls-san",
         action="append",
         default=[],

@@ -59,7 +59,7 @@ class Informer(ObjectCache[T], Generic[T]):
 
     def set(self, obj: T) -> None:
         """Store `obj`; in a large cache it shares what it can with its former self, or with a sibling."""
-        if self._shares_parts and len(self) >= PAGE_SIZE and self.synced.is_set():
+        if self._shares_parts and len(self) >= PAGE_SIZE:
             old = self.get(key_of(obj))
             if old is None or old.metadata.resource_version != obj.metadata.resource_version:
                 self._share(obj, old)
@@ -144,6 +144,13 @@ class Informer(ObjectCache[T], Generic[T]):
         if known is not None and known.metadata.uid == uid:
             self.delete(key)
 
+    async def _take_early(self, page: Iterable[T]) -> None:
+        """Take a page of the first list: 10,000 objects in one turn of the event loop would cost a server its lease."""
+        for obj in () if self.synced.is_set() else page:
+            if key_of(obj) not in self._ahead:
+                self.set(obj)
+        await asyncio.sleep(0)
+
     async def _list(self) -> str:
         items: list[T] = []
         page = await self._client.list(
@@ -151,6 +158,7 @@ class Informer(ObjectCache[T], Generic[T]):
         )
         items += page.items
         while page.continue_:
+            await self._take_early(page.items)
             page = await self._client.list(
                 self.resource,
                 labels=self._labels,
@@ -159,8 +167,6 @@ class Informer(ObjectCache[T], Generic[T]):
                 continue_=page.continue_,
             )
             items += page.items
-            for obj in page.items if self._shares_parts else ():
-                self._share(obj, None)
         self._seen = _number(page.resource_version)
         self._ahead = {
             k: o for k, o in self._ahead.items() if _number(o.metadata.resource_version) > self._seen

@@ -117,7 +117,7 @@ class Hub:
         self._mirror_pods = MirrorPodWriter(clients, informers, self._mark_written)
         self._leases = NodeLeases(clients, informers, clock=clock)
         self.pod_leases = PodLeases(informers)
-        self._requests = NodeRequestRouter(
+        self.requests = NodeRequestRouter(
             {
                 TOKEN_REQUEST: TokenHandler(clients).handle,
                 POD_LEASE_REQUEST: self.pod_leases.handle,
@@ -161,19 +161,20 @@ class Hub:
 
     def serve_tunnels(self, relay: TunnelRelay) -> None:
         """Let nodes of different sites reach each other through `relay`."""
-        notify = partial(self._notify, message=(MessageKind.TUNNEL_CHANGED, TunnelChanged()))
+        notify = partial(self.notify, message=(MessageKind.TUNNEL_CHANGED, TunnelChanged()))
         tunnels = TunnelDirectory(relay, is_connected=self.is_connected, notify=notify)
-        self._requests.register(TUNNEL_REQUEST, tunnels.handle)
+        self.requests.register(TUNNEL_REQUEST, tunnels.handle)
         self._nodes.subscribe(tunnels.node_changed)
 
     def on_request(self, subject: str, handler: RequestHandler) -> None:
         """Have `handler` answer nodes' requests of a subject."""
-        self._requests.register(subject, handler)
+        self.requests.register(subject, handler)
 
     def is_connected(self, node: str) -> bool:
-        """Tell whether a node has a connection."""
+        """Tell whether a node has a connection, to this hub or to that of another cell."""
         # What a removed board had under way still arrives.
-        return self.sessions.is_connected(node) and self._nodes.get(Key("", node)) is not None
+        has_session = self.sessions.is_connected(node) or bool(self.sessions.elsewhere.cells_of(node))
+        return has_session and self._nodes.get(Key("", node)) is not None
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -235,10 +236,14 @@ class Hub:
         try:
             self.observe_summary(node, apply_delta(self.stats.get(node, b""), body))
         except MalformedData:
-            self._notify(node, (MessageKind.STATS_WANTED, StatsWanted()))
+            self.notify(node, (MessageKind.STATS_WANTED, StatsWanted()))
 
-    def _notify(self, node: str, message: tuple[MessageKind, object]) -> None:
-        replies = self.sessions.get_or_create(node).pending_replies
+    def notify(self, node: str, message: tuple[MessageKind, object]) -> None:
+        """Send a node a notice whose body is empty."""
+        self.sessions.elsewhere.notify(node, message[0])
+        if (session := self.sessions.get(node)) is None:
+            return
+        replies = session.pending_replies
         # The first may be on its way already.
         if message not in replies[1:]:
             replies.append(message)
@@ -276,7 +281,7 @@ class Hub:
             if self._nodes.get(Key("", node)) is None:
                 reply = Reply(request.id, f"there is no node {node}", b"")
             else:
-                reply = await self._requests.handle(node, request)
+                reply = await self.requests.handle(node, request)
         finally:
             self._open_requests.discard(key)
             self._request_places.free(node)

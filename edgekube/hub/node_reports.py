@@ -100,7 +100,8 @@ class NodeReportWriter:
         """Write the report of a node that is there, or that nobody knows of one that is not."""
         session, report = self._sessions.get(name), self._pending.get(name)
         node = self._nodes.get(Key("", name))
-        if session is None:
+        has_moved = not self._sessions.is_connected(name) and self._sessions.elsewhere.cells_of(name)
+        if session is None or has_moved:
             return None
         epoch, now = session.receiver.epoch, asyncio.get_running_loop().time()
         if session.connectivity is not NodeConnectivity.CONNECTED:

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
+from edgekube.hub.cells import OtherCells
 from edgekube.hub.duplicates import DuplicateDetector
 from edgekube.hub.flap_damping import FlapDamper
 from edgekube.hub.object_refs import ObjectRef
@@ -30,7 +31,7 @@ class NodeSession:
     agents: DuplicateDetector = field(default_factory=DuplicateDetector)
     flaps: FlapDamper = field(default_factory=FlapDamper)
     connectivity: NodeConnectivity = NodeConnectivity.CONNECTED
-    has_reported: bool = True
+    has_reported: bool = False
     """Whether it said anything since our own connection came up."""
     is_synced: bool = False
     """Whether `known` is what it has; else nothing is sent until it asks for a resync."""
@@ -55,6 +56,7 @@ class NodeSessions:
         self._base, self._generation = epoch, 0
         self.epoch = epoch
         self.broadcast_sender = SequenceSender(epoch)
+        self.elsewhere = OtherCells()
         self._sessions: dict[str, NodeSession] = {}
 
     def __iter__(self) -> Iterator[tuple[str, NodeSession]]:

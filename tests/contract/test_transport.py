@@ -146,6 +146,28 @@ async def test_messages_arrive_in_order_at_every_subscriber_that_wants_them(lab)
         assert own.empty()
 
 
+async def test_a_busy_subscriber_reads_more_than_one_message_a_turn(tmp_path):
+    lab, this_turn, caught_up = MqttLab(tmp_path), [], asyncio.Event()
+
+    def take_slowly(message):
+        if this_turn:
+            caught_up.set()
+        elif not caught_up.is_set():
+            time.sleep(0.05)
+        this_turn.append(message)
+        asyncio.get_running_loop().call_soon(this_turn.clear)
+
+    await lab.start_broker()
+    hub, node = lab.open("hub"), lab.open("n1")
+    hub.subscribe("ek/c/n/+/up", take_slowly)
+    try:
+        async with running(hub, node):
+            await asyncio.gather(*(node.publish(Message("ek/c/n/n1/up", b"")) for _ in range(50)))
+            await asyncio.wait_for(caught_up.wait(), WAIT)
+    finally:
+        await lab.kill_broker()
+
+
 async def test_a_subscription_made_while_connected_works(lab):
     hub, node = lab.open("hub"), lab.open("n1")
     async with running(hub, node):

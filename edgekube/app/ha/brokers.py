@@ -56,6 +56,8 @@ class BrokerLinks:
                 known, alive = election.known, election.alive
                 # A server without a lease is about to stop its broker: a stream through it would break again.
                 used = alive if transport is self._streams else known
+                if self._options.cells and transport is not self._streams:
+                    used = [election.identity]
                 transport.set_brokers(list(map(self.url_of, used)), alive=list(map(self.url_of, alive)))
                 await election.changed.until_changed(lambda: (election.known, election.alive), (known, alive))
 

@@ -15,6 +15,7 @@ from edgekube.app.control_plane import ControlPlane
 from edgekube.app.credentials import Credentials
 from edgekube.app.ha import joining
 from edgekube.app.ha.brokers import BrokerLinks
+from edgekube.app.ha.cell import Cell
 from edgekube.app.ha.leadership import Leadership
 from edgekube.app.ha.peer_service import PeerService
 from edgekube.app.ha.roster import Roster
@@ -69,6 +70,7 @@ class Replica:
         )
         roster = Roster(options, durable, election=election, generation=state.generation)
         self._leadership = Leadership(plane, store, election=election, brokers=self._brokers, roster=roster)
+        self._cell = Cell(plane, state.name)
         handler = ReplicatedHandler(plane.api.handler, plane.api.caches, store=store, catch_up=self._catch_up)
         plane.api.handler.serve = handler.serve
         plane.api.readiness["etcd"] = lambda: store.has_leader and election.has_lease
@@ -76,7 +78,7 @@ class Replica:
         tokens = ServerTokens(plane.manager, secret.authorities.server)
         plane.routes.update(server_routes(roster, tokens, election=election, peers=peers))
         peers.methods |= {
-            **store.methods, **handler.methods,
+            **store.methods, **handler.methods, **self._cell.methods,
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
             "join": (joining.ServerJoinRequest, lambda _peer, request: roster.admit(request)),
             "leave": (str, lambda _peer, name: roster.remove(name)),
@@ -160,7 +162,8 @@ class Replica:
         async def follow(leader: ServerIdentity) -> None:
             while True:
                 with suppress(StoreUnavailable):
-                    await self._store.follow(await self._peers.connect(leader), self.state.name)
+                    connection = await self._peers.connect(leader)
+                    await race(self._store.follow(connection, self.state.name), self._cell.run(connection))
                 await asyncio.sleep(RETRY_SECONDS)
 
         while True:

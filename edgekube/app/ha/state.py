@@ -29,6 +29,7 @@ SETTINGS = (
     *FIXED_SETTINGS,
     "virtual_ip",
     "tls_san",
+    "cells",
     "external_ip_cidr",
     "network",
     "cloud",
@@ -99,6 +100,8 @@ def settings_of(options: ServerOptions) -> dict[str, Any]:
 
 def flag_of(name: str, value: Any) -> str:
     """Return a setting as it is written on the command line."""
+    if value is True:
+        return f"--{name.replace('_', '-')}"
     if value is False:
         return f"--no-{name.replace('_', '-')}"
     return " ".join(

@@ -149,8 +149,9 @@ class Lab:
         """Start a node's machine (again, after a power cut); without its cable if not `plugged`."""
         folder = self._machines.folder(node)
         self._place_images(folder / "agent" / "images")
+        master = self.masters[self.names.index(node) % len(self.masters) if self.options.cells else 0]
         agent = (
-            *self.programs.get(node, PROGRAM), "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{in_url(self.places['master'].address)}:6443",
+            *self.programs.get(node, PROGRAM), "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{in_url(self.places[master].address)}:6443",
             "--await-token-file", "--token-file", str(self.server_paths.node_token), "--node-name", node, "--node-interface", NODE_INTERFACE,
             "--cgroup-root", self._machines.cgroup(node), *SHARED_DISK,
         )  # fmt: skip
@@ -247,7 +248,7 @@ class Lab:
             return ()
         address, token = virtual_ip(self.options), self._machines.folder("master") / SERVER_TOKEN
         if master == "master" and (self.server_paths.member.exists() or not token.exists()):
-            return "--cluster-init", "--virtual-ip", address
+            return "--cluster-init", "--virtual-ip", address, *(("--cells",) if self.options.cells else ())
         return "--server", f"https://{in_url(address)}:6443", "--token-file", str(token)
 
     def _join_masters(self, masters: Sequence[str]) -> None:

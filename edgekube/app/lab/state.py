@@ -41,12 +41,13 @@ class LabState(msgspec.Struct):
     images: list[str]
     machines: dict[str, MachineState]
     masters: int = 1
+    cells: bool = False
     sites: int = 0
 
     def options(self, directory: Path) -> LabOptions:
         """Return the options again."""
         return LabOptions(
-            directory=directory, name=self.name, nodes=self.nodes, masters=self.masters, lans=self.lans, port=self.port,
+            directory=directory, name=self.name, nodes=self.nodes, masters=self.masters, cells=self.cells, lans=self.lans, port=self.port,
             sites=self.sites, network=self.network, families=self.families, images=tuple(Path(image) for image in self.images),
         )  # fmt: skip
 
@@ -54,7 +55,7 @@ class LabState(msgspec.Struct):
 def fresh(options: LabOptions, names: list[str]) -> LabState:
     """Return the state of a lab of which nothing runs yet."""
     return LabState(
-        name=options.name, nodes=options.nodes, masters=options.masters, lans=options.lans, port=options.port, network=options.network,
+        name=options.name, nodes=options.nodes, masters=options.masters, cells=options.cells, lans=options.lans, port=options.port, network=options.network,
         sites=options.sites, families=options.families, images=[str(image) for image in options.images], machines={name: MachineState() for name in names},
     )  # fmt: skip
 

@@ -45,6 +45,7 @@ class LabOptions:
     name: str = "lab"
     nodes: int = 3
     masters: int = 1
+    cells: bool = False
     """More than one share etcd, the virtual IP, and `port`."""
     lans: int = 1
     sites: int = 0

@@ -1,0 +1,77 @@
+"""What keeps a hub cheap when boards are many, and right when it is one of several."""
+
+from collections import Counter
+
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.kinds.coordination_v1 import LEASES
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.control.informer import Informers
+from edgekube.control.reporter import NodeEvent
+from edgekube.hub.cells import CellAnswer, CellReport, OtherCells
+from edgekube.hub.event_reports import EventReportWriter
+from edgekube.hub.leases import NodeLeases
+from edgekube.transport.wire import EventReport, MessageKind
+from hub.conftest import TOPICS, until
+from hub.test_uplink import POD_A, RUNNING, node_object, node_of
+
+
+async def test_reports_of_one_moment_are_one_message(world):
+    uid = (await world.pod("a")).metadata.uid
+    async with world.hub_running(), world.node_running() as link:
+        await until(lambda: world.settled("n1"))
+        world.said.clear()
+        link.pod_status(POD_A, uid, RUNNING)
+        link.event(NodeEvent("v1/pods", POD_A, uid, "Normal", "Started", "Started container main"))
+        await until(lambda: not link.unconfirmed)
+        assert set(world.kinds(TOPICS.from_node("n1"))) - {MessageKind.RESYNC, MessageKind.ACK} == {
+            MessageKind.BUNDLE
+        }
+        assert (await world.get("a")).status.phase == "Running"
+        assert len((await world.client.list(core.EVENTS)).items) == 1
+
+
+async def test_leases_take_turns_and_last_until_their_next(world, monkeypatch):
+    monkeypatch.setattr("edgekube.hub.leases.RENEWED_PER_ROUND", 2)
+    informers, names, calls = Informers(world.client), [f"n{number}" for number in range(6)], Counter()
+    for name in names:
+        informers.of(core.NODES).set(core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, uid=name)))
+    leases = NodeLeases(lambda name: calls.update([name]) or world.client, informers)
+    for _ in range(3):
+        await leases.renew_some(names)
+    assert calls == dict.fromkeys(names, 2)  # A patch, and a create.
+    assert [each.spec.lease_duration_seconds for each in (await world.client.list(LEASES)).items] == [120] * 6
+
+
+async def test_a_flood_of_routine_events_is_thinned_out_and_warnings_are_not():
+    dropped = []
+    writer = EventReportWriter(None, lambda _node, seqs: dropped.extend(seqs))
+    for seq in range(8000):
+        kind = ("Warning", "Failed") if seq % 2 else ("Normal", "Started")
+        writer.enqueue(
+            f"n{seq % 99}", seq, EventReport("v1/pods", "a", f"p{seq}", "u", "", *kind, "", 1, "", "")
+        )
+    assert {seq % 2 for seq in dropped} == {0}
+
+
+async def test_a_board_that_went_to_another_cell_is_not_called_lost(world, monkeypatch):
+    monkeypatch.setattr("edgekube.hub.cells.SILENCE_SECONDS", 3600)
+    async with world.hub_running() as hub:
+        async with world.node_running() as link:
+            link.node_status(node_object())
+            await until(lambda: not link.unconfirmed)
+            hub.sessions.elsewhere.answer(CellReport("other", frozenset({"n1"})), hub.is_connected)
+        await until(lambda: not hub.sessions.is_connected("n1"))
+        await until(
+            lambda: not any(each.queue.metrics.queued or each.queue.metrics.taken for each in hub.controllers)
+        )
+        assert hub.is_connected("n1")
+        assert (await node_of(world)).status.conditions[0].status == "True"
+
+
+async def test_a_cell_hears_of_its_boards_and_counts_only_while_it_reports(monkeypatch):
+    cells, report = OtherCells(), CellReport("a", frozenset({"n1"}), frozenset({"moved", "dead"}))
+    cells.answer(report, bool)
+    cells.notify("n1", MessageKind.TUNNEL_CHANGED)
+    monkeypatch.setattr("edgekube.hub.cells.SILENCE_SECONDS", 0)
+    assert cells.answer(report, "moved".__eq__) == CellAnswer({"moved"}, {("n1", MessageKind.TUNNEL_CHANGED)})
+    assert not cells.cells_of("n1")
