@@ -12,7 +12,8 @@ from typing import TypeVar
 import pytest
 
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
-SSH = ("ssh", "-oBatchMode=yes", "-oCompression=no", "-oConnectTimeout=30", "-oServerAliveInterval=10")
+# As long as sshd's LoginGraceTime: logins that were given up earlier pile up on a busy board, and keep it busy.
+SSH = ("ssh", "-oBatchMode=yes", "-oCompression=no", "-oConnectTimeout=120", "-oServerAliveInterval=10")
 
 Answer = TypeVar("Answer")
 

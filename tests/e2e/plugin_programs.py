@@ -73,8 +73,10 @@ def publish(request):
 
 def run_driver(name):
     socket, registrar = ROOT / "plugins" / f"{name}.sock", ROOT / "plugins_registry" / f"{name}-reg.sock"
+    # As in Kubernetes, no node may label itself below k8s.io; csi-driver-smb has no topology.
+    topology = None if name.endswith(".k8s.io") else csi.Topology({f"{name}/room": "cellar"})
     node = {
-        "NodeGetInfo": (Message, lambda _: csi.NodeGetInfoResponse("nas-client-1", 9, csi.Topology({f"{name}/room": "cellar"}))),
+        "NodeGetInfo": (Message, lambda _: csi.NodeGetInfoResponse("nas-client-1", 9, topology)),
         "NodeGetCapabilities": (Message, lambda _: csi.NodeGetCapabilitiesResponse((csi.NodeServiceCapability(csi.RPC(1)),))),
         "NodeStageVolume": (csi.NodeStageVolumeRequest, stage),
         "NodePublishVolume": (csi.NodePublishVolumeRequest, publish),
