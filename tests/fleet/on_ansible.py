@@ -36,6 +36,8 @@ TRACES = re.compile(
     r"/(home/pi|root)/\.ansible|/run/(sudo|agetty)|/var/lib/(sudo|apt)/|/var/cache/|/var/log/(apt|dpkg|alternatives|wtmp)|.*-old$"
     # Of Debian's packages and the journal, until the next boot.
     r"|/run/(adduser|haproxy|mosquitto|podman|issue\.d)$|/run/log/journal/"
+    # Of the two units that Debian 13's netavark starts when it is installed, until the next boot as well.
+    r"|/run/podman/nv-proxy\.|/run/containers(/networks(/firewall(/firewall-reload\.lock)?)?)?$"
     # An idle podman's own: a service that ends by itself, and empty folders.
     r"|netavark-dhcp-proxy\.service$|/var/lib/(cni(/networks)?|containers(/storage(/tmp)?)?)$"
 )
