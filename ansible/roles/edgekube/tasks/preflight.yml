@@ -35,7 +35,10 @@
 
     - name: Check the bundle, and edgekube on the control node
       ansible.builtin.command:
-        argv: "{{ [edgekube_program] + (['bundle', '--verify', item] if (item ~ '/install.sh') is file else ['--version']) }}"
+        # A host's facts can set its variables: no agent may name a program for the control node.
+        argv: >-
+          {{ [hostvars[edgekube_primary].edgekube_program | default('edgekube')]
+             + (['bundle', '--verify', item] if (item ~ '/install.sh') is file else ['--version']) }}
       loop: "{{ ansible_play_hosts | map('extract', hostvars, ['edgekube_files', 'folder']) | unique }}"
       delegate_to: localhost
       vars:
