@@ -8,6 +8,7 @@ decoding (it is known only after the write).
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
+from itertools import repeat
 from typing import Any
 
 import msgspec
@@ -16,7 +17,7 @@ from edgekube.api.custom_resources import CustomKind
 from edgekube.api.errors import BadRequest, UnsupportedMediaType
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Normalised, Schemas
-from edgekube.apiserver.request import Tree
+from edgekube.apiserver.request import Response, Tree
 from edgekube.lib import yaml
 
 OBJECT_META = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
@@ -276,6 +277,20 @@ def list_parts(row: AnyResource, items: Sequence[bytes], metadata: Tree) -> Sequ
     parts[0] = b"".join((head[:-1], b',"items":[', parts[0]))
     parts[-1] += b"]}"
     return parts
+
+
+def omit_item_types(response: Response, row: AnyResource) -> None:
+    """Leave kind and apiVersion out of a list's items, as Kubernetes does for built-in kinds."""
+    prefix = msgspec.json.encode({"kind": row.kind, "apiVersion": row.api_version})[:-1] + b","
+    first, *rest = response.parts
+    if rest and all(map(bytes.startswith, rest, repeat(prefix))):
+        response.parts = (first.replace(b'"items":[' + prefix, b'"items":[{', 1), *rest)
+        response.item_prefix = len(prefix)
+        return
+    members = msgspec.json.decode(response.body, type=dict[str, msgspec.Raw])
+    items = msgspec.json.decode(members["items"], type=list[dict[str, msgspec.Raw]])
+    bare = [{name: item[name] for name in item if name not in {"kind", "apiVersion"}} for item in items]
+    response.body = msgspec.json.encode({**members, "items": bare})
 
 
 def encode_status(status: Tree) -> bytes:

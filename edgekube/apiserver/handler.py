@@ -22,7 +22,7 @@ from edgekube.api.warnings import DEPRECATED
 from edgekube.apiserver import reviews
 from edgekube.apiserver.audit.auditor import AuditContext, Auditor
 from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.codec import encode_status, yaml_of
+from edgekube.apiserver.codec import encode_status, omit_item_types, yaml_of
 from edgekube.apiserver.converted_selection import selecting
 from edgekube.apiserver.field_selectors import convert_selector
 from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher
@@ -30,7 +30,7 @@ from edgekube.apiserver.kubelet import resource_metrics
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.negotiation import PROTOBUF, YAML, choose, not_acceptable
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.representation import ResponseTransformer
+from edgekube.apiserver.representation import LISTS, ResponseTransformer
 from edgekube.apiserver.request import Request, Response
 from edgekube.apiserver.request_context import (
     WHOLE_OBJECT_SUBRESOURCES,
@@ -161,6 +161,10 @@ class ApiHandler:
         except StoreUnavailable as error:
             raise ServiceUnavailable(f"the store does not answer: {error}", retry_after=1) from error
         response = self._transformer.present(context, response)
+        if context.verb in LISTS and not (
+            context.media.transform or context.target.row.custom or request.is_in_process
+        ):
+            omit_item_types(response, context.target.row)
         if context.media.type == YAML and response.events is None:
             response.body, response.content_type = yaml_of(response.body), YAML
         elif context.media.type == PROTOBUF:

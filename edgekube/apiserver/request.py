@@ -32,7 +32,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 class Response:
     """One response: a body, or the events of a watch."""
 
-    __slots__ = ("code", "content_type", "events", "headers", "parts")
+    __slots__ = ("code", "content_type", "events", "headers", "item_prefix", "parts")
 
     def __init__(
         self, *, code: int = 200, body: bytes | Sequence[bytes] = b"", content_type: str = JSON,
@@ -41,6 +41,8 @@ class Response:
         self.code = code
         self.parts: Sequence[bytes] = (body,) if isinstance(body, bytes) else body
         """What the body is made of, with commas in between: a long list need never be in memory as a whole."""
+        self.item_prefix = 0
+        """Bytes at the beginning of every part but the first that are sent as a plain `{`."""
         self.content_type = content_type
         self.headers = headers or []
         self.events = events
@@ -48,17 +50,19 @@ class Response:
     @property
     def body(self) -> bytes:
         """The whole body."""
-        return self.parts[0] if len(self.parts) == 1 else b",".join(self.parts)
+        return self.parts[0] if len(self.parts) == 1 else self._joined(0, len(self.parts))
 
     @body.setter
     def body(self, body: bytes) -> None:
-        self.parts = (body,)
+        self.parts, self.item_prefix = (body,), 0
 
     @property
     def length(self) -> int:
         """Content-Length of the body."""
         parts = self.parts
-        return len(parts[0]) if len(parts) == 1 else sum(map(len, parts)) + len(parts) - 1
+        if len(parts) == 1:
+            return len(parts[0])
+        return sum(map(len, parts)) + (len(parts) - 1) * (2 - self.item_prefix if self.item_prefix else 1)
 
     def slices(self, count: int) -> Iterator[bytes | memoryview]:
         """Yield the body in about so many slices, each joined just before it is sent."""
@@ -69,8 +73,14 @@ class Response:
             return
         step = -(-len(self.parts) // count)
         for start in range(0, len(self.parts), step):
-            more = (b"",) if start + step < len(self.parts) else ()
-            yield b",".join((*self.parts[start : start + step], *more))
+            yield self._joined(start, start + step)
+
+    def _joined(self, start: int, end: int) -> bytes:
+        """Return some parts, each with the separator before it."""
+        first, rest = b"" if start else self.parts[0], self.parts[max(start, 1) : end]
+        if skip := self.item_prefix:
+            return b",{".join([first, *[part[skip:] for part in rest]])
+        return b",".join((first, *rest))
 
 
 def truthy(value: str | None) -> bool:

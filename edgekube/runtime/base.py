@@ -105,6 +105,8 @@ class ContainerSecurityContext:
 
     user: str = ""
     groups: tuple[int, ...] = ()
+    prefers_login_group: bool = False
+    """The gid in `user` is only for a user that the image's /etc/passwd does not know."""
     privileged: bool = False
     read_only_root: bool = False
     no_new_privileges: bool = False

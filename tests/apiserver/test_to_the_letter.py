@@ -30,6 +30,16 @@ async def test_a_status_is_written_as_go_writes_it(api):
     await api.get(f"{MAPS}?timeout=1m0s")
 
 
+async def test_items_of_lists_have_no_kind(api, config_map):
+    made = []
+    for name in "abc":
+        one = await api.post(MAPS, config_map(name))
+        made.append({"metadata": one["metadata"]})
+        listed = await api.send("GET", MAPS)
+        assert msgspec.json.decode(listed.body)["items"] == made
+        assert (b"".join(listed.slices(2)), listed.length) == (listed.body, len(listed.body))
+
+
 async def test_strict_decoding_names_fields_in_the_order_of_the_document(api):
     body = b'{"spec":{"unknownField":"foo","replicas":2,"replicas":3,"other":1,"other":2}}'
     found = await api.post(f"{APPS}/deployments?fieldValidation=Strict", body, 400)

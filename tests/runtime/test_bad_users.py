@@ -8,7 +8,7 @@ import pytest
 from edgekube.lib.mounts import mount_overlay, unmount
 from edgekube.runtime.base import ContainerRuntimeError, ContainerSecurityContext, InvalidContainerSpec, Mount
 from edgekube.runtime.podman import oci_runtime
-from edgekube.runtime.podman.image_users import MAX_BYTES, home_of
+from edgekube.runtime.podman.image_users import MAX_BYTES, account_of
 from edgekube.runtime.podman.translate import image
 from runtime.test_podman import SLEEP, node, text
 
@@ -24,10 +24,10 @@ def test_an_images_links_lead_to_a_small_file_or_nowhere(tmp_path, name, target)
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "huge").write_bytes(bytes(MAX_BYTES + 1))
     (tmp_path / "loop").symlink_to("loop")
-    assert home_of(tmp_path, "") == "/"
+    assert account_of(tmp_path, "").home == "/"
     (tmp_path / "etc" / name).symlink_to(target)
     with pytest.raises(OSError, match=f"/etc/{name} "):
-        home_of(tmp_path, "")
+        account_of(tmp_path, "")
 
 
 def test_a_home_is_found_by_name_or_number_through_links_and_many_layers(tmp_path):
@@ -38,10 +38,10 @@ def test_a_home_is_found_by_name_or_number_through_links_and_many_layers(tmp_pat
     (layers[-1] / "users").write_text("root:x:0:0::/root:\napp:x:7:7::/app:\n")
     mount_overlay(tmp_path / "root", list(map(str, layers)))
     try:
-        homes = [home_of(tmp_path / "root", user) for user in ("", "app:x", "7", "8")]
+        homes = [account_of(tmp_path / "root", user) for user in ("", "app:x", "7", "8")]
     finally:
         unmount(tmp_path / "root")
-    assert homes == ["/root", "/app", "/app", "/"]
+    assert homes == [("/root", "0"), ("/app", "7"), ("/app", "7"), ("/", "")]
 
 
 async def test_an_image_with_a_pipe_is_refused(node):
@@ -103,3 +103,13 @@ async def test_a_runtime_that_is_held_up_is_given_up(node, tmp_path, monkeypatch
     finally:
         node.machine.service.configure()
     assert len(await node.runtime.containers.list()) == 1
+
+
+async def test_a_user_gets_its_login_group_and_no_other_of_the_image(node):
+    made, _ = await node.ended(
+        "sh", "-c", "echo app:x:7:8::/: >> /etc/passwd; echo more:x:50:app >> /etc/group"
+    )
+    node.machine.podman("commit", "-q", made.id, "localhost/groups:1")
+    strict = ContainerSecurityContext(user="7:0", groups=(9,), prefers_login_group=True)
+    info, said = await node.ended("id", "-G", image="localhost/groups:1", security=strict)
+    assert (said, info.user.uid, info.user.gid) == ("8 9\n", 7, 8)

@@ -28,6 +28,12 @@ from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.derived_writes import may_be_deferred
 from edgekube.apiserver.registry.metadata import timestamp
 from edgekube.apiserver.registry.object_limits import check_object
+from edgekube.apiserver.registry.preconditions import (
+    check_identity,
+    check_namespace,
+    check_preconditions,
+    metadata_of,
+)
 from edgekube.apiserver.registry.storage import ObjectStorage, StoredObject
 from edgekube.apiserver.registry.strategy import durability_of, prepare_create, strategy_of
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
@@ -107,7 +113,7 @@ class Registry:
         row = action.target.row
         found = self._normalise(action, tree)
         obj = found.tree
-        _check_namespace(obj, action.target)
+        check_namespace(obj, action.target)
         generated = not obj["metadata"].get("name")
         version = obj["metadata"].pop("resourceVersion", "")
         if version.isdecimal() and version.strip("0"):
@@ -165,14 +171,14 @@ class Registry:
     ) -> WriteResult:
         """Replace an object; without resourceVersion unconditionally. Raises Conflict, NotFound, Invalid."""
         target = action.target
-        _check_namespace(tree, target)
-        sent = _fields(tree).get("name", "")
+        check_namespace(tree, target)
+        sent = metadata_of(tree).get("name", "")
         if sent and sent != target.name:
             raise errors.wrong_name(sent, target.name)
         creates = part is WHOLE_OBJECT and strategy_of(target.row).allow_create_on_update
         if creates and await self.storage.read(target.row, target.key) is None:
             before_create()
-            _fields(tree)["name"] = target.name
+            metadata_of(tree)["name"] = target.name
             return await self.create(action, tree)
         return await self.guaranteed_update(action, tree, part=part)
 
@@ -193,7 +199,7 @@ class Registry:
             desired = update if isinstance(update, dict) else update(stored.tree(versioned=True))
             if not isinstance(desired, dict):
                 desired = await desired
-            self._check_identity(target, desired, old, stored)
+            check_identity(target, desired, old, stored)
             found = self._normalise(action, desired)
             return await self._replace(action, found, old, stored, part=part)
 
@@ -299,7 +305,7 @@ class Registry:
         async def attempt() -> WriteResult:
             stored = await self.stored(target)
             old = stored.tree()
-            _check_preconditions(target, options, old, stored)
+            check_preconditions(target, options, old, stored)
             return await self._delete(action, options, old, stored)
 
         return await self._retry.run(target, attempt)
@@ -368,51 +374,3 @@ class Registry:
             said = {cause.field for cause in causes}
             lacking = [cause for cause in lacking if cause.field not in said]
             raise errors.invalid(row.kind, row.group, name, (*lacking, *causes))
-
-    def _check_identity(self, target: RequestTarget, desired: Tree, old: Tree, stored: StoredObject) -> None:
-        """Check name, namespace, UID and resourceVersion against the stored object."""
-        fields = _fields(desired)
-        _check_namespace(desired, target)
-        if fields.setdefault("name", target.name) != target.name:
-            raise errors.wrong_name(fields["name"], target.name)
-        if target.namespace:
-            fields["namespace"] = target.namespace
-        version = fields.get("resourceVersion") or ""
-        if version not in {"", "0", str(stored.revision)}:
-            raise errors.conflict(target.row, target.name)
-        if not version and not strategy_of(target.row).allow_unconditional_update:
-            message = "Invalid value: 0x0: must be specified for an update"
-            cause = Cause("FieldValueInvalid", message, "metadata.resourceVersion")
-            raise errors.invalid(target.row.kind, target.row.group, target.name, [cause])
-        uid = fields.get("uid")
-        if uid and uid != old["metadata"]["uid"]:
-            raise errors.precondition(target.row, target.name, uid, old["metadata"]["uid"])
-
-
-def _fields(tree: Tree) -> Tree:
-    """Return the metadata of a tree that no schema has seen yet; raises BadRequest."""
-    fields = tree.get("metadata")
-    if fields is None:
-        fields = tree["metadata"] = {}
-    if not isinstance(fields, dict):
-        raise BadRequest("metadata: must be an object")
-    return fields
-
-
-def _check_namespace(tree: Tree, target: RequestTarget) -> None:
-    sent = _fields(tree).get("namespace")
-    if sent and target.row.namespaced and sent != target.namespace:
-        raise errors.wrong_namespace()
-
-
-def _check_preconditions(
-    target: RequestTarget, options: DeleteOptions, old: Tree, stored: StoredObject
-) -> None:
-    if options.uid and options.uid != old["metadata"]["uid"]:
-        raise errors.precondition(target.row, target.name, options.uid, old["metadata"]["uid"])
-    if options.resource_version and options.resource_version != str(stored.revision):
-        why = (
-            f"Precondition failed: ResourceVersion in precondition: {options.resource_version}, "
-            f"ResourceVersion in object meta: {stored.revision}"
-        )
-        raise errors.conflict(target.row, target.name, why)

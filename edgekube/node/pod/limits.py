@@ -84,12 +84,14 @@ def security_of(
         _check_non_root(container.name, image, user)
     capabilities = own.capabilities or core_v1.Capabilities()
     groups = (*general.supplemental_groups, *((general.fs_group,) if general.fs_group is not None else ()))
-    if general.supplemental_groups_policy == "Strict" and group is None:
+    needs_group = general.supplemental_groups_policy == "Strict" and group is None
+    if needs_group:
         # With a group given the runtime adds none of those that the image's /etc/group names.
         group = _group_of(image)
     return ContainerSecurityContext(
         user=_user(user, group, image),
         groups=groups,
+        prefers_login_group=needs_group and ":" not in image.user,
         privileged=bool(own.privileged),
         read_only_root=bool(own.read_only_root_filesystem),
         no_new_privileges=own.allow_privilege_escalation is False and not own.privileged,

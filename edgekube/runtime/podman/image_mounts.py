@@ -14,9 +14,9 @@ from edgekube.lib.mounts import mount_overlay, unmount
 from edgekube.runtime.base import ContainerSpec, InvalidContainerSpec, Mount
 from edgekube.runtime.podman.client import PodmanClientPool
 from edgekube.runtime.podman.errors import PodmanApiError, port_error
-from edgekube.runtime.podman.image_users import home_of
+from edgekube.runtime.podman.image_users import Account, account_of
 
-KNOWN_HOMES = 256
+KNOWN_ACCOUNTS = 256
 
 
 class ImageMounts:
@@ -24,45 +24,52 @@ class ImageMounts:
 
     def __init__(self, podman: PodmanClientPool, folder: Path) -> None:
         self._podman, self._folder = podman, folder
-        self._homes: dict[tuple[str, str], Mapping[str, str]] = {}
-        """By image id and user: HOME, unless the image sets it."""
+        self._accounts: dict[tuple[str, str], Account] = {}
+        """By image id and user; without a home if the image sets HOME."""
 
     async def resolve(self, spec: ContainerSpec) -> ContainerSpec:
-        """Add HOME, and replace mounts of parts of images by bind mounts; raises InvalidContainerSpec, ImageNotFound."""
-        spec = replace(spec, env={**await self._home(spec), **spec.env})
+        """Add HOME and the login group, and replace mounts of parts of images by bind mounts; raises InvalidContainerSpec, ImageNotFound."""
+        account, security = await self._account(spec), spec.security
+        if security.prefers_login_group and account.gid:
+            security = replace(security, user=f"{security.user.partition(':')[0]}:{account.gid}")
+        spec = replace(
+            spec, security=security, env={"HOME": account.home, **spec.env} if account.home else spec.env
+        )
         if not any(mount.sub_path for mount in spec.mounts):
             return spec
         found = [await self._bind_mount(mount) if mount.sub_path else mount for mount in spec.mounts]
         return replace(spec, mounts=tuple(found))
 
-    async def _home(self, spec: ContainerSpec) -> Mapping[str, str]:
+    async def _account(self, spec: ContainerSpec) -> Account:
         user = spec.security.user
-        if (known := self._homes.get((spec.image_id, user))) is not None:
+        if (known := self._accounts.get((spec.image_id, user))) is not None:
             return known
         try:
             item = await self._podman.call(
                 lambda client: client.images.get(spec.image_id or spec.image).attrs
             )
             if item["GraphDriver"]["Name"] != "overlay":
-                return {}  # Somebody else's podman.
-            home = await asyncio.to_thread(self._read_home, item["GraphDriver"]["Data"], user or item["User"])
+                return Account("")  # Somebody else's podman.
+            found = await asyncio.to_thread(
+                self._read_account, item["GraphDriver"]["Data"], user or item["User"]
+            )
         except PodmanApiError as error:
             raise port_error(error, spec.name) from error
         except OSError as error:
             raise InvalidContainerSpec(f'image "{spec.image}": {error.strerror}') from error
-        if len(self._homes) >= KNOWN_HOMES:
-            self._homes.clear()
+        if len(self._accounts) >= KNOWN_ACCOUNTS:
+            self._accounts.clear()
         has_own = any(entry.startswith("HOME=") for entry in item["Config"].get("Env") or ())
-        return self._homes.setdefault((item["Id"], user), {} if has_own else {"HOME": home})
+        return self._accounts.setdefault((item["Id"], user), found._replace(home="") if has_own else found)
 
-    def _read_home(self, layers: Mapping[str, str], user: str) -> str:
+    def _read_account(self, layers: Mapping[str, str], user: str) -> Account:
         folders = _folders(layers)
         if len(folders) == 1:
-            return home_of(Path(folders[0]), user)
+            return account_of(Path(folders[0]), user)
         root = Path(tempfile.mkdtemp(dir=self._folder.parent, prefix="image-"))
         try:
             mount_overlay(root, folders)
-            return home_of(root, user)
+            return account_of(root, user)
         finally:
             unmount(root)
             root.rmdir()

@@ -8,8 +8,10 @@ place (translate.py), runs no exec (oci_session.py), and the OCI runtime need no
 
 import errno
 import os
+import re
 import stat
 from pathlib import Path
+from typing import NamedTuple
 
 from edgekube.lib.beneath import MAX_LINKS
 
@@ -18,15 +20,24 @@ LINKED_LATER = "mtab"
 """A link that podman adds before it reads."""
 
 
-def home_of(root: Path, user: str) -> str:
-    """Return the home of "name[:group]" or "uid[:gid]" in the image at `root`; raises OSError for files unfit to read."""
+class Account(NamedTuple):
+    """A line of /etc/passwd; `gid` is "" for an unknown user."""
+
+    home: str = "/"
+    gid: str = ""
+
+
+def account_of(root: Path, user: str) -> Account:
+    """Return the account of "name[:group]" or "uid[:gid]" in the image at `root`; raises OSError for files unfit to read."""
     passwd, _ = _read(root, "/etc/passwd"), _read(root, "/etc/group")
     name = user.partition(":")[0] or "0"
     for line in passwd.decode(errors="replace").splitlines():
         fields = line.strip().split(":")
         if len(fields) > 5 and fields[2 if name.isdecimal() else 0] == name:
-            return fields[5][:4096] or "/"
-    return "/"
+            return Account(
+                fields[5][:4096] or "/", fields[3] if re.fullmatch("[0-9]{1,9}", fields[3]) else ""
+            )
+    return Account()
 
 
 def _read(root: Path, path: str) -> bytes:

@@ -1,0 +1,60 @@
+"""Checks that a write means the stored object: name, namespace, UID and resourceVersion."""
+
+from edgekube.api.errors import BadRequest, Cause
+from edgekube.apiserver.registry import errors
+from edgekube.apiserver.registry.deletion import DeleteOptions
+from edgekube.apiserver.registry.storage import StoredObject
+from edgekube.apiserver.registry.strategy import strategy_of
+from edgekube.apiserver.request import Tree
+from edgekube.apiserver.request_info import RequestTarget
+
+
+def check_identity(target: RequestTarget, desired: Tree, old: Tree, stored: StoredObject) -> None:
+    """Check name, namespace, UID and resourceVersion against the stored object."""
+    fields = metadata_of(desired)
+    check_namespace(desired, target)
+    if fields.setdefault("name", target.name) != target.name:
+        raise errors.wrong_name(fields["name"], target.name)
+    if target.namespace:
+        fields["namespace"] = target.namespace
+    version = fields.get("resourceVersion") or ""
+    if version not in {"", "0", str(stored.revision)}:
+        raise errors.conflict(target.row, target.name)
+    if not version and not strategy_of(target.row).allow_unconditional_update:
+        message = "Invalid value: 0x0: must be specified for an update"
+        cause = Cause("FieldValueInvalid", message, "metadata.resourceVersion")
+        raise errors.invalid(target.row.kind, target.row.group, target.name, [cause])
+    uid = fields.get("uid")
+    if uid and uid != old["metadata"]["uid"]:
+        raise errors.precondition(target.row, target.name, uid, old["metadata"]["uid"])
+
+
+def metadata_of(tree: Tree) -> Tree:
+    """Return the metadata of a tree that no schema has seen yet; raises BadRequest."""
+    fields = tree.get("metadata")
+    if fields is None:
+        fields = tree["metadata"] = {}
+    if not isinstance(fields, dict):
+        raise BadRequest("metadata: must be an object")
+    return fields
+
+
+def check_namespace(tree: Tree, target: RequestTarget) -> None:
+    """Raise BadRequest for an object of another namespace than the request's."""
+    sent = metadata_of(tree).get("namespace")
+    if sent and target.row.namespaced and sent != target.namespace:
+        raise errors.wrong_namespace()
+
+
+def check_preconditions(
+    target: RequestTarget, options: DeleteOptions, old: Tree, stored: StoredObject
+) -> None:
+    """Raise Conflict unless the object is the one that a deletion means."""
+    if options.uid and options.uid != old["metadata"]["uid"]:
+        raise errors.precondition(target.row, target.name, options.uid, old["metadata"]["uid"])
+    if options.resource_version and options.resource_version != str(stored.revision):
+        why = (
+            f"Precondition failed: ResourceVersion in precondition: {options.resource_version}, "
+            f"ResourceVersion in object meta: {stored.revision}"
+        )
+        raise errors.conflict(target.row, target.name, why)
