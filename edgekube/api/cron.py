@@ -17,6 +17,8 @@ SEARCH_YEARS = 5
 """How far a schedule is searched: `0 0 30 2 *` never comes, `0 0 29 2 *` may need four years (eight over 2100)."""
 DIGITS = 9
 """Of a number in a field."""
+MAX_LENGTH = 1024
+"""Of a schedule; to list every value of every field takes half of that."""
 MINUTE = 60.0
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
@@ -92,6 +94,8 @@ class Schedule:
 
 def parse(text: str, zone: str = "", *, local: tzinfo = UTC) -> Schedule:
     """Read a schedule; `zone` is an IANA name, "" is `local`; raises CronError."""
+    if len(text) > MAX_LENGTH:
+        raise CronError(f"must have at most {MAX_LENGTH} characters")
     where = _zone(zone) if zone else local
     text = text.strip()
     if text.startswith(("TZ=", "CRON_TZ=")):

@@ -18,6 +18,8 @@ LABEL_VALUE = re.compile(r"(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?")
 SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
 INTEGER = re.compile(r"[+-]?[0-9]+")
 NAME_LENGTH, PREFIX_LENGTH = 63, 253
+MAX_REQUIREMENTS, MAX_COMMAS = 256, 4096
+"""Of a selector in a query, which is tried on every object of a list and on every event of a watch."""
 
 NAME_RULE = (
     "name part must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an "
@@ -169,7 +171,11 @@ ANY_FIELDS = FieldMatcher()
 
 def parse_labels(text: str) -> LabelMatcher:
     """Read a label selector; "" matches everything. Raises BadRequest."""
-    return _conjunction(_Parser(text).requirements())
+    if text.count(",") > MAX_COMMAS or len(found := _Parser(text).requirements()) > MAX_REQUIREMENTS:
+        raise BadRequest(
+            f"labelSelector: must have at most {MAX_REQUIREMENTS} requirements and {MAX_COMMAS} values"
+        )
+    return _conjunction(found)
 
 
 def label_matcher(selector: meta_v1.LabelSelector | None) -> LabelMatcher:
@@ -312,6 +318,8 @@ def _tokens(text: str) -> list[str]:
 
 def parse_fields(text: str) -> FieldMatcher:
     r"""Read a field selector; values escape `,`, `=` and `\` with a backslash. Raises BadRequest."""
+    if text.count(",") >= MAX_REQUIREMENTS:
+        raise BadRequest(f"fieldSelector: must have at most {MAX_REQUIREMENTS} requirements")
     terms = [_term(part, text) for part in _split(text) if part]
     return FieldMatcher(tuple(sorted(dict.fromkeys(terms), key=lambda t: (t.key, t.negated, t.value))))
 

@@ -8,7 +8,7 @@ decoding (it is known only after the write).
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from itertools import repeat
+from itertools import islice, repeat
 from typing import Any
 
 import msgspec
@@ -17,11 +17,17 @@ from edgekube.api.custom_resources import CustomKind
 from edgekube.api.errors import BadRequest, UnsupportedMediaType
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Normalised, Schemas
+from edgekube.apiserver.body_limits import SMALL_BYTES, check_json, check_tree
 from edgekube.apiserver.request import Response, Tree
 from edgekube.lib import yaml
+from edgekube.lib.decoding import has_more_values
 
 OBJECT_META = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
 ACCEPTED_TYPES = "application/json, application/yaml, application/vnd.kubernetes.protobuf"
+MAX_FAULTS, MAX_SHOWN_PATH = 100, 2048
+"""Duplicate and unknown fields that are named (as by sigs.k8s.io/json), and characters of the way to each."""
+MAX_YAML_VALUES = 20_000
+"""Of an answer in block style, which costs a hundred times as much as JSON."""
 
 
 class StrictDecodingError(BadRequest):
@@ -43,7 +49,7 @@ class DuplicateFieldBody(Tree):
 
     def with_unknown(self, paths: Iterable[str]) -> Sequence[str]:
         """Return the messages of duplicate and of unknown fields, in the order of a JSON body (sigs.k8s.io/json)."""
-        return list(dict.fromkeys(_faults(self.members, "", frozenset(paths))))
+        return list(dict.fromkeys(islice(_faults(self.members, "", frozenset(paths)), MAX_FAULTS)))
 
     def strictly(self) -> Sequence[str]:
         """Return the duplicates as strict decoding words them."""
@@ -56,9 +62,12 @@ NO_DUPLICATES = DuplicateFieldBody()
 
 
 def from_json(body: bytes) -> Any:
-    """Decode JSON; raises BadRequest."""
+    """Decode JSON; raises BadRequest or RequestEntityTooLarge."""
+    check_json(body)
     try:
         tree = msgspec.json.decode(body)
+        if len(body) > SMALL_BYTES:
+            check_tree(tree)
         # What says each field once is, without its blanks, as long as what it says: that spares the search.
         if not isinstance(tree, dict) or (said := len(msgspec.json.encode(tree))) == len(body):
             return tree
@@ -113,7 +122,7 @@ def _faults(node: Any, path: str, unknown: frozenset[str]) -> Iterator[str]:
             if name in seen:
                 yield f'duplicate field "{here}"'
             seen.add(name)
-            yield from _faults(value, here, unknown)
+            yield from _faults(value, here[:MAX_SHOWN_PATH], unknown)
     elif isinstance(node, list):
         for number, item in enumerate(node):
             yield from _faults(item, f"{path}[{number}]", unknown)
@@ -125,7 +134,8 @@ def from_yaml(body: bytes) -> Any:
         tree, duplicates = yaml.load_strict(body)
     except yaml.YamlError as error:
         raise BadRequest(f"error decoding: yaml: {error}") from error
-    told = [f'line {line}: key "{key}" already set in map' for line, key in duplicates]
+    check_tree(tree)
+    told = [f'line {line}: key "{key}" already set in map' for line, key in duplicates[:MAX_FAULTS]]
     return _sent(tree, told, yaml=True) if isinstance(tree, dict) else tree
 
 
@@ -133,7 +143,10 @@ def from_protobuf(body: bytes) -> Any:
     """Decode an envelope that starts with `k8s` and a zero byte; raises BadRequest."""
     from edgekube.api import protobuf  # noqa: PLC0415 - its tables are only needed for a few commands
 
-    return protobuf.decode(body, table=field_table())
+    tree = protobuf.decode(body, table=field_table())
+    if len(body) > SMALL_BYTES:
+        check_tree(tree)
+    return tree
 
 
 @cache
@@ -166,7 +179,9 @@ def decode(body: bytes, content_type: str) -> Tree:
 
 
 def yaml_of(body: bytes) -> bytes:
-    """Return JSON as YAML."""
+    """Return JSON as YAML; much of it stays as it is, which is YAML in flow style."""
+    if has_more_values(body, MAX_YAML_VALUES):
+        return body
     return yaml.dump(msgspec.json.decode(body)).encode()
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.errors import BadRequest, StatusError
+from edgekube.api.errors import BadRequest, RequestEntityTooLarge, StatusError
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.resource import AnyResource, Resource, Scope
 from edgekube.api.types import authentication_v1, authorization_v1, core_v1
@@ -30,6 +30,8 @@ from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.subresources import bind_pod
 
 Answer = Callable[[RequestContext, Tree], Awaitable[Response]]
+SELF_REVIEW_BYTES = 8 << 10
+"""Of the only bodies that somebody without any right has decoded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,8 @@ class ReviewResource:
         return {"create": self._create}
 
     async def _create(self, context: RequestContext) -> Response:
+        if self.row.kind.startswith("Self") and len(context.request.body) > SELF_REVIEW_BYTES:
+            raise RequestEntityTooLarge(f"a {self.row.kind} may have {SELF_REVIEW_BYTES} bytes")
         tree = check_body(context, context.tree(), self.row.api_version, self.row.kind)
         return await self.answer(context, tree)
 

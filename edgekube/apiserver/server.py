@@ -34,6 +34,7 @@ from edgekube.apiserver.admission.service_addresses import (
     ServiceAddressAllocation,
     ServiceAddressRegistration,
 )
+from edgekube.apiserver.admission.size_limits import SizeLimits
 from edgekube.apiserver.admission.storage import (
     ClaimResize,
     DefaultIngressClass,
@@ -302,6 +303,7 @@ class ApiServer:
         return AdmissionChain((
             NamespaceLifecycle(self._storage),
             ProtectedNames(),
+            SizeLimits(),
             escalation,
             certificates,
             ServiceAccount(self._storage),

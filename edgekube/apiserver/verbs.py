@@ -10,6 +10,7 @@ from edgekube.api import patch
 from edgekube.api.errors import BadRequest, Cause, MethodNotAllowed, UnsupportedMediaType
 from edgekube.api.validation.field_errors import shown
 from edgekube.apiserver import apply
+from edgekube.apiserver.body_limits import check_tree
 from edgekube.apiserver.codec import StrictDecodingError, from_json, list_parts
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
@@ -99,7 +100,11 @@ def apply_patch(context: RequestContext, tree: Tree, api_version: str, kind: str
         raise _unaccepted(PATCH_TYPES)
     change = from_json(context.request.body)
     if media == PATCH_TYPES[0]:
-        return _object(patch.json_patch(tree, change))
+        result = _object(patch.json_patch(tree, change))
+        # Operations copy values, and put them below long keys.
+        if any(each["op"] not in {"remove", "test"} for each in change):
+            check_tree(result)
+        return result
     if not isinstance(change, dict):
         raise BadRequest("error decoding patch: a patch of this type is an object")
     if media == PATCH_TYPES[1]:

@@ -106,4 +106,5 @@ class Addons:
         from edgekube.app.ingress import serve_ingresses  # noqa: PLC0415 - many clusters have no Ingress
 
         proxy = ProxyOptions(directory=INGRESS_RUN / "server", ipv6=has_ipv6())
-        await serve_ingresses(self._client, proxy, addresses=lambda: (address(),))
+        ranges = f"{self._options.cluster_cidr},{self._options.service_cidr}".split(",")
+        await serve_ingresses(self._client, proxy, addresses=lambda: (address(),), cluster_cidrs=ranges)

@@ -29,6 +29,8 @@ class IngressOptions:
     addresses: tuple[str, ...]
     """Published in the Ingresses' status."""
     proxy: ProxyOptions
+    cluster_cidrs: tuple[str, ...] = ()
+    """Where no externalName may lead."""
 
 
 def run(options: IngressOptions) -> int:
@@ -46,11 +48,20 @@ async def serve(options: IngressOptions) -> None:
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     async with HttpsTransport(options.access) as transport:
-        await serve_ingresses(Client(transport), options.proxy, addresses=lambda: options.addresses)
+        await serve_ingresses(
+            Client(transport),
+            options.proxy,
+            addresses=lambda: options.addresses,
+            cluster_cidrs=options.cluster_cidrs,
+        )
 
 
 async def serve_ingresses(
-    client: Client, options: ProxyOptions, *, addresses: Callable[[], Sequence[str]]
+    client: Client,
+    options: ProxyOptions,
+    *,
+    addresses: Callable[[], Sequence[str]],
+    cluster_cidrs: Sequence[str],
 ) -> None:
     """Run controller and proxy until cancelled."""
     informers, now = Informers(client), datetime.now(UTC)
@@ -66,6 +77,7 @@ async def serve_ingresses(
         addresses=addresses,
         clock=time.time,
         resolve=resolve_allowed,
+        cluster_cidrs=cluster_cidrs,
         default_certificate=pair.certificate + pair.key,
     )
     async with asyncio.TaskGroup() as group:

@@ -1,6 +1,7 @@
 """`edgekube ingress`."""
 
 import argparse
+from ipaddress import ip_network
 from pathlib import Path
 
 from edgekube.cli.machine import own_address
@@ -33,6 +34,10 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=[],
         help="published in Ingresses; again for more; default: this machine's",
     )
+    parser.add_argument(
+        "--cluster-cidr", action="append", default=[], type=ip_network, metavar="CIDR",
+        help="a range of pods or Services, to which no ExternalName may lead; again for more; default: what is in use",
+    )  # fmt: skip
     parser.add_argument("-v", "--verbose", action="store_true")
 
 
@@ -50,5 +55,6 @@ def run(options: argparse.Namespace) -> int:
         ingress.IngressOptions(
             access=access._replace(server=options.server or access.server), addresses=tuple(options.address) or (own_address(),),
             proxy=ProxyOptions(directory=options.run_dir, http=options.http, https=options.https, ipv6=has_ipv6()),
+            cluster_cidrs=tuple(map(str, options.cluster_cidr)),
         )
     )  # fmt: skip

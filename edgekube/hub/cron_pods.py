@@ -26,7 +26,8 @@ ADMIT_SECONDS, REFUSED_SECONDS = 900.0, 60.0
 """Until admission is asked again."""
 FIRST_ROUND_SECONDS, POLL_SECONDS = 2.0, 0.05
 """How long nodes wait for these pods at the hub's start: a webhook may need those nodes."""
-MAX_PER_NODE, MAX_POD_BYTES = 32, 32 << 10
+MAX_PER_NODE, MAX_PER_NAMESPACE, MAX_POD_BYTES = 48, 32, 32 << 10
+"""On one node; no namespace has all places."""
 
 
 def draft(owner: batch_v1.CronJob) -> core_v1.Pod | None:
@@ -116,8 +117,14 @@ class CronPods:
         # Whoever joins may have any free name: the other labels count, too.
         if node is None or not matches_node(pod.spec, node.metadata.name, node.metadata.labels):
             return None
-        others = sum(key_of(each) != key for each in self._on_node.of(pod.spec.node_name))
-        if others >= MAX_PER_NODE or len(body) > MAX_POD_BYTES:
+        others = [
+            each.metadata.namespace for each in self._on_node.of(pod.spec.node_name) if key_of(each) != key
+        ]
+        if (
+            len(others) >= MAX_PER_NODE
+            or others.count(key.namespace) >= MAX_PER_NAMESPACE
+            or len(body) > MAX_POD_BYTES
+        ):
             return None
         request = ApiRequest(
             verb="create", resource=PODS, namespace=key.namespace, query={"dryRun": "All"}, body=body

@@ -19,7 +19,7 @@ from edgekube.api.types import core_v1, meta_v1, networking_v1, resource_v1
 from edgekube.control.device_taints import device_id, results_of
 from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
 from edgekube.control.taints import TO_BE_DELETED
-from edgekube.hub.object_refs import CLAIMS, NAMESPACES, PODS, POLICIES, VOLUMES, ObjectRef
+from edgekube.hub.object_refs import CLAIMS, NAMESPACES, PODS, POLICIES, SLICES, VOLUMES, ObjectRef
 from edgekube.transport.wire import ObjectDelta
 
 replace = msgspec.structs.replace
@@ -30,6 +30,8 @@ KUBELET_CONDITIONS = frozenset({
     "AllContainersRestarting",
 })  # fmt: skip
 """Pod conditions that the node reports itself."""
+SHARED_CHARACTERS = 1024
+READ_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/")
 FINAL_PHASES = frozenset({"Succeeded", "Failed"})
 
 
@@ -79,6 +81,24 @@ def _node(node: core_v1.Node) -> core_v1.Node:
     )
 
 
+def _shared(obj: Any) -> Any:
+    """Return a Service or an EndpointSlice with little metadata: every board keeps them, whoever wrote them."""
+    meta = obj.metadata
+    kept = replace(
+        meta, labels=_few(meta.labels), annotations=_few(meta.annotations), finalizers=(), owner_references=()
+    )
+    return replace(obj, metadata=kept)
+
+
+def _few(pairs: Mapping[str, str]) -> dict[str, str]:
+    """Return what fits into SHARED_CHARACTERS, first what agents may read."""
+    kept, left = {}, SHARED_CHARACTERS
+    for name in sorted(pairs, key=lambda name: not name.startswith(READ_PREFIXES)):
+        if (size := len(name) + len(pairs[name])) <= left:
+            kept[name], left = pairs[name], left - size
+    return kept
+
+
 def _policy(policy: networking_v1.NetworkPolicy) -> networking_v1.NetworkPolicy:
     """Return what is enforced."""
     meta = policy.metadata
@@ -116,6 +136,8 @@ def _resource_claim(claim: resource_v1.ResourceClaim) -> ClaimedDevices:
 
 SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     NODES: _node,
+    "v1/services": _shared,
+    SLICES: _shared,
     POLICIES: _policy,
     NAMESPACES: _namespace,
     RESOURCE_CLAIMS_PATH: _resource_claim,

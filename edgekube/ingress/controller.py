@@ -87,10 +87,10 @@ class IngressController:
 
     def __init__(
         self, client: Client, informers: Informers, proxy: Proxy, *, addresses: Addresses, clock: Clock,
-        resolve: Resolve | None = None, default_certificate: bytes = b"",
+        resolve: Resolve | None = None, default_certificate: bytes = b"", cluster_cidrs: Iterable[str] = (),
     ) -> None:  # fmt: skip
         self._default_certificate = default_certificate
-        self._external_names = ExternalNames(client, resolve)
+        self._external_names = ExternalNames(client, resolve, cluster_cidrs=cluster_cidrs)
         self.ingresses = informers.of(networking.INGRESSES)
         self.classes = informers.of(networking.INGRESS_CLASSES)
         self.services = informers.of(core.SERVICES)

@@ -26,9 +26,11 @@ Resolve = Callable[[str, int], Awaitable[str]]
 
 
 class ExternalNames:
-    """Resolves names, new ones first; one without an answer keeps the address it had."""
+    """Resolves names in turn; one without an answer keeps the address it had. `cluster_cidrs` cover nodes to come."""
 
-    def __init__(self, client: Client, resolve: Resolve | None) -> None:
+    def __init__(self, client: Client, resolve: Resolve | None, *, cluster_cidrs: Iterable[str] = ()) -> None:
+        self._cluster_ranges = [ip_network(cidr.strip(), strict=False) for cidr in cluster_cidrs]
+        self._asked_at: dict[str, float] = {}
         self._client, self._resolve = client, resolve
         self._known: dict[str, str] = {}
         self._pod_ranges: list[IPv4Network | IPv6Network] = []
@@ -37,11 +39,13 @@ class ExternalNames:
     async def look_up(self, names: Collection[str], services: Iterable[core_v1.Service]) -> dict[str, str]:
         """Return the addresses that may be used, by name; raises StatusError."""
         known = self._known = {name: at for name, at in self._known.items() if name in names}
+        asked_at = self._asked_at = {name: self._asked_at.get(name, -math.inf) for name in names}
         if self._resolve is None or not names:
             return {}
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LOOKUP_SECONDS):
-                for name in sorted(names, key=lambda name: name in known):
+                for name in sorted(names, key=asked_at.__getitem__):
+                    asked_at[name] = asyncio.get_running_loop().time()
                     with contextlib.suppress(EdgekubeError):
                         known[name] = await self._resolve(name, 80)
         if (now := asyncio.get_running_loop().time()) >= self._listed_at + POD_RANGES_SECONDS:
@@ -57,4 +61,6 @@ class ExternalNames:
         address = ip_address(text)
         if isinstance(address, IPv6Address):
             address = address.ipv4_mapped or address
-        return str(address) not in cluster_ips and not any(address in each for each in self._pod_ranges)
+        return str(address) not in cluster_ips and not any(
+            address in each for each in (*self._cluster_ranges, *self._pod_ranges)
+        )

@@ -18,6 +18,7 @@ T = TypeVar("T")
 
 _REFUSALS = (msgspec.MsgspecError, ValueError, RecursionError, OverflowError, MemoryError)
 _NOT_MARKS = bytes(byte for byte in range(256) if byte not in b'[]{}"')
+_NOT_SEPARATORS = bytes(byte for byte in range(256) if byte not in b'[{,"')
 _STEPS = bytes(1 if byte in b"[{" else 255 if byte in b"]}" else 0 for byte in range(256))
 """What each bracket changes of the depth, as a signed byte."""
 
@@ -62,7 +63,18 @@ def is_nested_deeper(data: bytes, levels: int) -> bool:
     """Tell whether valid JSON has arrays and objects within each other for more than `levels`."""
     if data.count(b"{") + data.count(b"[") <= levels:
         return False
-    # Without escaped backslashes and quotes, every second piece between quotes is outside of texts.
-    marks = data.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, _NOT_MARKS)
-    steps = b"".join(marks.replace(b'""', b"").split(b'"')[::2]).translate(_STEPS)
+    steps = _outside_of_texts(data, _NOT_MARKS).translate(_STEPS)
     return max(accumulate(memoryview(steps).cast("b")), default=0) > levels
+
+
+def has_more_values(data: bytes, most: int) -> bool:
+    """Tell, without decoding it, whether JSON has more values than `most`; empty arrays and objects count twice."""
+    if len(data) <= most or sum(map(data.count, b"[{,")) <= most:
+        return False
+    return len(_outside_of_texts(data, _NOT_SEPARATORS)) > most
+
+
+def _outside_of_texts(data: bytes, dropped: bytes) -> bytes:
+    # Without escaped backslashes and quotes, every second piece between quotes is outside of texts.
+    marks = data.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, dropped)
+    return b"".join(marks.replace(b'""', b"").split(b'"')[::2])

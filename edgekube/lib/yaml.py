@@ -14,6 +14,10 @@ from edgekube.lib.errors import EdgekubeError
 
 EXPANSION_LIMIT = 4 * 1024 * 1024
 """Bytes that a document may grow by when its aliases are written out."""
+NODE_BYTES = 64
+"""What a key or a value counts towards that, besides its text."""
+MAX_NODES = 200_000
+"""Keys and values of one document; each takes half a kilobyte while it is read."""
 TIMESTAMP = "tag:yaml.org,2002:timestamp"
 UNREADABLE = (ValueError, TypeError, LookupError, AttributeError, OverflowError)
 """What PyYAML's constructors raise for values that are not of their tag, such as `!!bool x`."""
@@ -95,7 +99,7 @@ def _text_of(key: object) -> str:
 
 
 @cache
-def _loader() -> type[Any]:
+def _loader() -> type[Any]:  # noqa: C901 - a class, whose base is imported late
     import yaml  # noqa: PLC0415
 
     base: type[Any] = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
@@ -111,12 +115,20 @@ def _loader() -> type[Any]:
         def __init__(self, text: str | bytes) -> None:
             super().__init__(text)
             self.duplicates: list[DuplicateKey] = []
+            self.nodes = 0
             anchor, alias = ("&", "*") if isinstance(text, str) else (b"&", b"*")
             self.limit = len(text) + EXPANSION_LIMIT if anchor in text and alias in text else 0  # type: ignore[operator]
 
+        def descend_resolver(self, _parent: Any, _index: Any) -> None:
+            """Count a node: the only call by which libyaml's composer can be stopped."""
+            self.nodes += 1
+            if self.nodes > MAX_NODES:
+                raise YamlError(f"document has more than {MAX_NODES} keys and values")
+
         def construct_document(self, node: Any) -> Any:
+            written, self.nodes = self.nodes, 0
             if self.limit:
-                _expanded_size(node, {}, self.limit)
+                _expanded_size(node, {}, self.limit + written * NODE_BYTES)
             try:
                 return super().construct_document(node)
             except UNREADABLE as error:
@@ -145,7 +157,7 @@ def _expanded_size(node: Any, sizes: dict[int, int], limit: int) -> int:
         raise YamlError("an alias refers to a value that it is part of")
     if size is None:
         sizes[id(node)] = 0
-        size = 2
+        size = NODE_BYTES
         if isinstance(node.value, str):
             size += len(node.value)
         else:

@@ -13,6 +13,8 @@ from edgekube.scheduler.schedule_pod import NodeFilters, Unschedulable, run_filt
 
 MIN_CANDIDATES, CANDIDATE_SHARE = 100, 10
 """The search ends after this many nodes, or after this share (1/n) of a larger cluster."""
+MAX_MATCHES = 3_000_000
+"""It also ends after so many tries of a term on a pod: affinity and spreading look at all pods for each victim."""
 _BIAS = 2**31
 """Added to each victim's priority so that sums grow with every victim, even one of negative priority."""
 TERMINATING_VICTIMS = "not eligible due to a terminating pod on the nominated node."
@@ -47,8 +49,13 @@ def find_preemption(
     checks = run_pre_filters(pod, snapshot, plugins)
     if isinstance(checks, Unschedulable):
         return None
+    trial = _DryRun(
+        pod, snapshot, plugins, checks, recounts=MAX_MATCHES // _matches_of_recount(pod, snapshot)
+    )
     for node in candidates:
-        harm = _select_victims_on_node(_DryRun(pod, snapshot, plugins, checks), node, budgets)
+        harm = _select_victims_on_node(trial, node, budgets)
+        if trial.recounts < 0:
+            break
         if harm is not None:
             found.append(harm)
             if len(found) >= limit:
@@ -56,7 +63,16 @@ def find_preemption(
     return min(found, key=_by_disruption, default=None)
 
 
-@dataclass(frozen=True, slots=True)
+def _matches_of_recount(pod: PodInfo, snapshot: Snapshot) -> int:
+    spec = pod.pod.spec
+    near = spec.affinity.pod_affinity if spec.affinity else None
+    terms = len(pod.anti_affinity) + len(spec.topology_spread_constraints)
+    terms += len(near.required_during_scheduling_ignored_during_execution) if near else 0
+    others = sum(len(other.anti_affinity) for _, other in snapshot.pods_with_anti_affinity())
+    return 1 + others + terms * sum(1 + len(node.pods) for node in snapshot.nodes)
+
+
+@dataclass(slots=True)
 class _DryRun:
     """Runs the filters against a node without its victims."""
 
@@ -64,17 +80,25 @@ class _DryRun:
     snapshot: Snapshot
     plugins: Plugins
     checks: NodeFilters
+    recounts: int
+    """How often it may yet look at the whole cluster; once that is negative, its answers are void."""
 
     def fits(self, node: NodeInfo) -> bool:
         checks = self.checks
         if any(row.cluster_wide for row, _ in checks):
+            local = [(row, check) for row, check in checks if not row.cluster_wide]
+            if run_filters(self.pod, node, local, self.snapshot) is not None:
+                return False
+            self.recounts -= 1
+            if self.recounts < 0:
+                return False
             crowd = self.snapshot.replace_node(node)
             anew = run_pre_filters(
                 self.pod, crowd, Plugins([row for row in self.plugins.filters if row.cluster_wide], ())
             )
             if isinstance(anew, Unschedulable):
                 return False
-            checks = [*((row, check) for row, check in checks if not row.cluster_wide), *anew]
+            checks = anew
         return run_filters(self.pod, node, checks, self.snapshot) is None
 
 

@@ -43,3 +43,8 @@ def test_a_page_is_not_unpacked_beyond_the_limit():
 def test_a_page_does_not_cost_the_square_of_its_length(rest):
     """Each would outlast the test's time limit."""
     assert LINKS.page(b"&#x; <a href=/a>" + rest) == f"&#x; <a href={PREFIX}/a>".encode() + rest
+
+
+def test_megabytes_of_links_are_neither_parsed_nor_multiplied():
+    rest = b" " * (1 << 20) + b"<a href=/a>" * 1000
+    assert len(LINKS.page(b"<a href=/a>" + rest)) == len(f"<a href={PREFIX}/a>") + len(rest)

@@ -220,7 +220,16 @@ KINDS = (
         USER,
         "has the ingress call others' pods",
         "ingress/test_controller.py::test_an_external_name_leads_to_no_pod_and_no_service",
+        "ingress/test_controller.py::test_an_external_name_waits_for_no_node_to_come_and_holds_up_no_other",
     ),
+    (USER, "sends a body that multiplies when it is read", "apiserver/test_body_limits.py"),
+    (
+        USER,
+        "has large fields tried on all pods, nodes or rules",
+        "apiserver/test_size_limits.py",
+        "scheduler/test_preemption.py::test_terms_are_not_tried_on_all_pods_for_every_victim_of_every_node",
+    ),
+    (USER, "fills or reboots boards", "edge/test_bad_users.py"),
     (POD, "has the node mount its own /proc", "node/test_network_volumes.py"),
     (
         BOARD,

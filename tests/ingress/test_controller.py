@@ -141,3 +141,15 @@ async def test_an_external_name_leads_to_no_pod_and_no_service(api_client):
     names = ("10.244.1.5", "::ffff:10.244.1.5", "10.96.0.7", "192.0.2.9")
     found = await ExternalNames(api_client, resolve_allowed).look_up(names, [service])
     assert found == {"192.0.2.9": "192.0.2.9"}
+
+
+async def test_an_external_name_waits_for_no_node_to_come_and_holds_up_no_other(api_client):
+    async def resolve(name, _port):
+        if name == "silent":
+            raise TimeoutError
+        return name
+
+    names = ExternalNames(api_client, resolve, cluster_cidrs=["10.244.0.0/14"])
+    for _ in range(2):
+        found = await names.look_up(("silent", "10.245.7.2", "192.0.2.9"), [])
+    assert found == {"192.0.2.9": "192.0.2.9"}

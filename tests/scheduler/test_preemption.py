@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1, meta_v1, policy_v1
 from edgekube.control.clock import format_time
+from edgekube.scheduler import preemption
 from edgekube.scheduler.node_info import pod_info
 from edgekube.scheduler.plugins import Plugins
 from edgekube.scheduler.preemption import find_preemption, has_terminating_victims
@@ -162,3 +163,14 @@ def test_after_it_the_pod_fits_and_nobody_went_in_vain(make_any, crowd, cpu, pri
         cache.set_pod(victim.pod)
         assert isinstance(schedule_pod(wish, cache.snapshot(), PLUGINS), Unschedulable)
         cache.remove_pod(victim.uid)
+
+
+def test_terms_are_not_tried_on_all_pods_for_every_victim_of_every_node(make, monkeypatch):
+    nodes = [make.node(f"n{n}", cpu="1") for n in range(10)]
+    cache = make.cache(*nodes, pods=[small(make, f"p{n}", f"n{n}", priority=9 - n) for n in range(10)])
+    terms = (core_v1.PodAffinityTerm(topology_key="zone", label_selector=meta_v1.LabelSelector()),) * 50
+    apart = core_v1.PodAntiAffinity(required_during_scheduling_ignored_during_execution=terms)
+    pod = make.info(requests={"cpu": "1"}, priority=10, affinity=core_v1.Affinity(pod_anti_affinity=apart))
+    assert names(room(pod, cache)) == ("n9", ["p9"])
+    monkeypatch.setattr(preemption, "MAX_MATCHES", 3500)
+    assert names(room(pod, cache)) == ("n2", ["p2"])

@@ -15,6 +15,8 @@ from edgekube.lib.errors import EdgekubeError
 
 EXPRESSION_LIMIT = 16 * 1024
 """Characters of an expression; evaluation cannot be interrupted, so what is evaluated is bounded."""
+LONG_EXPRESSION = 1024
+"""Characters from which on fewer programs are kept."""
 STANDARD = frozenset({
     "size", "startsWith", "endsWith", "contains", "matches", "int", "uint", "double", "string", "bytes", "bool", "type",
     "dyn", "duration", "timestamp", "getFullYear", "getMonth", "getDate", "getDayOfMonth", "getDayOfWeek",
@@ -166,9 +168,12 @@ def compile_with(text: str, known: Collection[str]) -> Program:
     return program
 
 
-@lru_cache(maxsize=512)
 def compile_expression(text: str) -> Program:
     """Compile; raises CelError with the place of the mistake."""
+    return _compile_long(text) if len(text) > LONG_EXPRESSION else _compile_short(text)
+
+
+def _compile(text: str) -> Program:
     if not text.strip():
         raise CelError("expression is empty")
     if len(text) > EXPRESSION_LIMIT:
@@ -181,8 +186,11 @@ def compile_expression(text: str) -> Program:
         compiled = engine().compile(changed)
         program = Program(text, compiled, EXTRA_FUNCTIONS.intersection(compiled.functions()))
     except (ValueError, TypeError, RuntimeError) as error:
-        raise CelError(f"compilation failed: {error}") from error
+        raise CelError(f"compilation failed: {str(error)[: 2 * EXPRESSION_LIMIT]}") from error
     for name in sorted(program.calls()):
         if name[0] not in "_@!-" and name not in FUNCTIONS and name not in STANDARD:
             raise CelError(f"compilation failed: undeclared reference to '{name}' (in container '')")
     return program
+
+
+_compile_short, _compile_long = lru_cache(maxsize=512)(_compile), lru_cache(maxsize=64)(_compile)

@@ -17,6 +17,8 @@ from urllib.parse import unquote, urljoin, urlsplit
 
 PAGE_LIMIT = 4 << 20
 """Bytes of HTML that are kept to rewrite its links."""
+PARSED_LIMIT = 512 << 10
+"""Links are looked for so far into a page: the parser holds up all other requests."""
 LINK_ATTRIBUTES: Mapping[str, frozenset[str]] = {
     "a": frozenset({"href"}),
     "applet": frozenset({"codebase"}),
@@ -92,7 +94,7 @@ class LinkRewriter:
     def page(self, html: bytes) -> bytes:
         """Return an HTML page with its links rewritten; every other byte stays."""
         # One character a byte: no encoding to guess, and markup is ASCII in all that are in use.
-        text = html.decode("latin-1")
+        text = html[:PARSED_LIMIT].decode("latin-1")
         finder = _Tags()
         # No close(): it reads an unfinished tag or comment again from each `<` in it (CVE-2025-6069).
         finder.feed(text)
@@ -105,7 +107,7 @@ class LinkRewriter:
             begin = lines[line - 1] + column
             kept += text[at:begin], ATTRIBUTE.sub(partial(self._attribute, LINK_ATTRIBUTES[tag]), written)
             at = begin + len(written)
-        return "".join((*kept, text[at:])).encode("latin-1")
+        return "".join((*kept, text[at:])).encode("latin-1") + html[PARSED_LIMIT:]
 
     def packed(self, encoding: str, body: bytes) -> bytes:
         """Rewrite a compressed page; unchanged for encodings that are not supported, and over PAGE_LIMIT."""

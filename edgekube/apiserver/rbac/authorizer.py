@@ -1,17 +1,15 @@
 """The RBAC authorizer: role bindings indexed by subject, from the watch caches."""
 
+import functools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, RESOURCES, ROLE_BINDINGS, ROLES
-from edgekube.api.resource import AnyResource
 from edgekube.api.selectors import label_matcher
 from edgekube.api.types.rbac_v1 import (
     ClusterRole,
-    ClusterRoleBinding,
     PolicyRule,
     Role,
     RoleBinding,
@@ -20,101 +18,120 @@ from edgekube.api.types.rbac_v1 import (
 )
 from edgekube.apiserver.authn.user import SERVICE_ACCOUNT_PREFIX, User
 from edgekube.apiserver.authz import AccessRequest
+from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.rbac.rules import allows
 from edgekube.apiserver.watch_caches import WatchCaches
 
 Rules = tuple[PolicyRule, ...]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class BoundRules:
-    """The rules a subject has in one namespace, or everywhere ("")."""
+    """The rules that a binding gives to one of its subjects."""
 
-    namespace: str
     rules: Rules
-    source: str
-    """The binding it comes from, in words."""
+    binding: RoleBinding
+    subject: Subject
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class SubjectRules:
-    """Rules by subject; keys are `("User", name)` and `("Group", name)`."""
+    """The roles of subjects in one namespace, or everywhere; keys are `("User", name)` and `("Group", name)`."""
 
-    by_subject: dict[tuple[str, str], list[BoundRules]] = field(default_factory=dict)
-
-    def of(self, user: User, namespace: str) -> Iterator[PolicyRule]:
-        """Yield the rules that apply to `user` in `namespace` ("": only cluster-wide ones)."""
-        for grant in self.grants(user, namespace):
-            yield from grant.rules
-
-    def grants(self, user: User, namespace: str) -> Iterator[BoundRules]:
-        """Yield those rules with the binding they come from."""
-        for subject in (("User", user.name), *(("Group", group) for group in user.groups)):
-            for grant in self.by_subject.get(subject, ()):
-                if grant.namespace in {"", namespace}:
-                    yield grant
+    revisions: tuple[int, ...] = ()
+    """Of all that it was made of."""
+    by_subject: dict[tuple[str, str], dict[RoleRef, BoundRules]] = field(default_factory=dict)
 
 
 class RbacAuthorizer:
-    """Authorizes by Roles and bindings; also resolves rules for reviews and the escalation check."""
+    """
+    Authorizes by Roles and bindings; also resolves rules for reviews and the escalation check.
+
+    What a namespace's administrator writes costs only requests in that namespace.
+    """
 
     def __init__(self, caches: WatchCaches) -> None:
         self._caches = caches
         self._seen: tuple[int, ...] = ()
-        self._grants = SubjectRules()
+        self._cluster_roles: tuple[int, dict[str, Rules]] = (-1, {})
+        self._scopes: dict[str, SubjectRules] = {}
+        """By namespace, for those with bindings; "" is the cluster."""
+        self._fresh: set[str] = set()
 
     def allows(self, user: User, access: AccessRequest) -> bool | None:
         """Return True, or None: RBAC never denies."""
-        return (
-            True if any(allows(rule, access) for rule in self._current().of(user, access.namespace)) else None
-        )
+        return True if self._allowing(user, access) else None
 
     def reason(self, user: User, access: AccessRequest) -> str:
         """Return the binding that allows the request; "" when none does."""
-        for grant in self._current().grants(user, access.namespace):
-            if any(allows(rule, access) for rule in grant.rules):
-                return f"RBAC: allowed by {grant.source}"
-        return ""
+        grant = self._allowing(user, access)
+        return f"RBAC: allowed by {_source(grant.binding, grant.subject)}" if grant else ""
 
     def rules(self, user: User, namespace: str) -> list[PolicyRule]:
         """Return every rule that applies to `user` in `namespace`."""
-        return list(self._current().of(user, namespace))
+        return [rule for grant in self._grants(user, namespace) for rule in grant.rules]
 
     def role(self, ref: RoleRef, namespace: str) -> Rules | None:
         """Return the rules of the role that a binding in `namespace` refers to; None when there is no such role."""
-        return self._roles().get((ref.kind, namespace if ref.kind == "Role" else "", ref.name))
+        if ref.kind == "Role":
+            entry = self._caches.of(ROLES).get(namespace, ref.name)
+            return msgspec.json.decode(entry.raw, type=Role).rules if entry else None
+        cache = self._caches.of(CLUSTER_ROLES)
+        if cache.revision != self._cluster_roles[0]:
+            roles = [msgspec.json.decode(entry.raw, type=ClusterRole) for entry in cache.page().entries]
+            self._cluster_roles = (
+                cache.revision,
+                {role.metadata.name: _aggregated(role, roles) for role in roles},
+            )
+        return self._cluster_roles[1].get(ref.name) if ref.kind == "ClusterRole" else None
 
-    def _current(self) -> SubjectRules:
+    def _allowing(self, user: User, access: AccessRequest) -> BoundRules | None:
+        for grant in self._grants(user, access.namespace):
+            for rule in grant.rules:
+                if allows(rule, access):
+                    return grant
+        return None
+
+    def _grants(self, user: User, namespace: str) -> Iterator[BoundRules]:
+        """Yield each role of a user once, however often it is bound; those of the cluster first."""
+        self._notice_changes()
+        subjects = dict.fromkeys((("User", user.name), *(("Group", group) for group in user.groups)))
+        for scope in ("", namespace) if namespace else ("",):
+            if scope in self._scopes:
+                by_subject = self._current(scope).by_subject
+                grants: dict[RoleRef, BoundRules] = {}
+                for subject in subjects:
+                    grants.update(by_subject.get(subject, ()))
+                yield from grants.values()
+
+    def _notice_changes(self) -> None:
         seen = tuple(self._caches.of(row).revision for row in RESOURCES)
         if seen != self._seen:
-            self._grants, self._seen = self._build(), seen
-        return self._grants
+            scopes = {"", *(entry.namespace for entry in self._caches.of(ROLE_BINDINGS).page().entries)}
+            self._scopes = {scope: self._scopes.get(scope) or SubjectRules() for scope in scopes}
+            self._seen, self._fresh = seen, set()
 
-    def _build(self) -> SubjectRules:
-        roles, grants = self._roles(), SubjectRules()
-        bindings: list[ClusterRoleBinding | RoleBinding] = [
-            *self._objects(CLUSTER_ROLE_BINDINGS, ClusterRoleBinding),
-            *self._objects(ROLE_BINDINGS, RoleBinding),
-        ]
-        for binding in bindings:
-            namespace, ref = binding.metadata.namespace, binding.role_ref
-            rules = roles.get((ref.kind, namespace if ref.kind == "Role" else "", ref.name))
-            for subject in binding.subjects if rules else ():
-                grant = BoundRules(namespace, rules or (), _source(binding, subject))
-                grants.by_subject.setdefault(_subject(subject, namespace), []).append(grant)
-        return grants
+    def _current(self, scope: str) -> SubjectRules:
+        if scope not in self._fresh:
+            of = self._caches.of
+            bindings = of(ROLE_BINDINGS if scope else CLUSTER_ROLE_BINDINGS).page(scope).entries
+            roles = of(ROLES).page(scope).entries if scope else ()
+            revisions = (of(CLUSTER_ROLES).revision, *(entry.revision for entry in (*bindings, *roles)))
+            if revisions != self._scopes[scope].revisions:
+                self._scopes[scope] = self._build(bindings, revisions)
+            self._fresh.add(scope)
+        return self._scopes[scope]
 
-    def _roles(self) -> dict[tuple[str, str, str], Rules]:
-        cluster = list(self._objects(CLUSTER_ROLES, ClusterRole))
-        found = {("ClusterRole", "", role.metadata.name): _aggregated(role, cluster) for role in cluster}
-        for role in self._objects(ROLES, Role):
-            found["Role", role.metadata.namespace, role.metadata.name] = role.rules
-        return found
-
-    def _objects(self, row: AnyResource, kind: type[T]) -> Iterator[T]:
-        for entry in self._caches.of(row).page().entries:
-            yield msgspec.json.decode(entry.raw, type=kind)
+    def _build(self, bindings: Sequence[CacheEntry], revisions: tuple[int, ...]) -> SubjectRules:
+        built, role = SubjectRules(revisions), functools.cache(self.role)
+        for entry in bindings:
+            # A ClusterRoleBinding has the same fields.
+            binding = msgspec.json.decode(entry.raw, type=RoleBinding)
+            if rules := role(binding.role_ref, entry.namespace):
+                for subject in binding.subjects:
+                    grants = built.by_subject.setdefault(_subject(subject, entry.namespace), {})
+                    grants.setdefault(binding.role_ref, BoundRules(rules, binding, subject))
+        return built
 
 
 def _aggregated(
@@ -134,7 +151,7 @@ def _aggregated(
     return tuple(rule for other in chosen for rule in _aggregated(other, others, above))
 
 
-def _source(binding: ClusterRoleBinding | RoleBinding, subject: Subject) -> str:
+def _source(binding: RoleBinding, subject: Subject) -> str:
     namespace, ref = binding.metadata.namespace, binding.role_ref
     kind = "RoleBinding" if namespace else "ClusterRoleBinding"
     name = f"{binding.metadata.name}/{namespace}" if namespace else binding.metadata.name

@@ -19,6 +19,8 @@ VERBS = {True: "escalate", False: "bind"}
 """The verb on the role that allows it all the same: by whether a role itself is written."""
 MAX_PERMISSIONS = 20_000
 """That are compared one by one; four lists of a hundred words are a hundred million."""
+MAX_COMPARISONS, WORDS_PER_COMPARISON = 2_000_000, 32
+"""Of a permission with a rule of the writer, who can give themselves any number of rules."""
 EVERYTHING = (
     PolicyRule(verbs=("*",), api_groups=("*",), resources=("*",)),
     PolicyRule(verbs=("*",), non_resource_urls=("*",)),
@@ -54,9 +56,14 @@ class EscalationCheck:
         if wanted is None:
             # Whoever makes the role later decides what this binding gives: only `bind` allows that.
             raise NotFound(f'{plural}.{GROUP} "{name}" not found', group=GROUP, kind=plural, name=name)
-        if count_permissions(wanted) > MAX_PERMISSIONS:
+        held = frozenset(owned)
+        wanted = tuple(rule for rule in wanted if rule not in held)
+        each = 1 + sum(
+            1 + sum(map(len, msgspec.structs.astuple(rule))) // WORDS_PER_COMPARISON for rule in owned
+        )
+        if count_permissions(wanted) > (most := min(MAX_PERMISSIONS, MAX_COMPARISONS // each)):
             raise attributes.forbid(
-                f"the role has more than {MAX_PERMISSIONS} combinations of verb, group, resource and name: "
+                f"the role has more than {most} combinations of verb, group, resource and name: "
                 f'split it, or ask for the verb "{asked.verb}" on it'
             )
         missing = uncovered_rules(owned, wanted)

@@ -7,6 +7,8 @@ from edgekube.api.resource import AnyResource
 
 MODIFIED = "the object has been modified; please apply your changes to the latest version and try again"
 
+MAX_CAUSES = 1000
+
 
 def not_found(row: AnyResource, name: str) -> NotFound:
     """No such object."""
@@ -36,7 +38,7 @@ def precondition(row: AnyResource, name: str, wanted: str, found: str) -> Confli
 
 def invalid(kind: str, group: str, name: str, causes: Sequence[Cause]) -> Invalid:
     """The object breaks rules."""
-    unique = tuple(dict.fromkeys(causes))
+    unique = tuple(dict.fromkeys(causes[:MAX_CAUSES]))
     texts = [f"{cause.field}: {cause.message}" if cause.field else cause.message for cause in unique]
     listed = texts[0] if len(texts) == 1 else f"[{', '.join(texts)}]"
     subject = f"{kind}.{group}" if group else kind

@@ -31,15 +31,19 @@ def read_deadlines(folder: Path) -> dict[str, float]:
     return {uid: at for uid, at in found.items() if time.monotonic() < at + LINGER_SECONDS}
 
 
-def kill_pod(uid: str) -> bool:
-    """Kill the processes in a pod's containers, not their monitors; tell whether there were any."""
-    found, mark = False, re.compile(f"/pod{re.escape(uid)}/(?!conmon)".encode())
-    for process in Path("/proc").iterdir():
+def kill_pod(uid: str, proc: Path = Path("/proc")) -> bool:
+    """
+    Kill the processes in a pod's containers, not their monitors; tell whether they are stuck in the kernel.
+
+    Those that only wait for their turn to exit are not: with a limit of 1m CPU anybody could have the board rebooted.
+    """
+    states, mark = set(), re.compile(f"/pod{re.escape(uid)}/(?!conmon)".encode())
+    for process in proc.iterdir():
         with suppress(OSError):
             if process.name.isdecimal() and mark.search((process / "cgroup").read_bytes()):
                 os.kill(int(process.name), signal.SIGKILL)
-                found |= (process / "stat").read_bytes().rpartition(b") ")[2][:1] != b"Z"
-    return found
+                states.add((process / "stat").read_bytes().rpartition(b") ")[2][:1])
+    return b"D" in states and b"R" not in states
 
 
 def feed_watchdog() -> None:

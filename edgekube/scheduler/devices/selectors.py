@@ -13,6 +13,8 @@ from edgekube.scheduler.devices.pools import PoolDevice
 
 CEL_TURNS, CEL_SECONDS = 5_000, 0.05
 """What one pod's selectors may cost on all nodes together: the scheduler shares its thread with the API."""
+COMPILED_PER_TURN, EVALUATED_PER_TURN = 4, 256
+"""Characters of an expression that count as a turn."""
 MAX_DOMAINS = 16
 _DOMAIN = re.compile(r"""(?:attributes|capacity)\s*\[\s*["']([-\w.]{1,63})["']""")
 
@@ -23,6 +25,7 @@ class DeviceSelectors:
     def __init__(self) -> None:
         self._budget = Budget(CEL_TURNS, seconds=CEL_SECONDS)
         self._verdicts: dict[tuple[str, bytes], bool] = {}
+        self._compiled: set[str] = set()
         self.error = ""
         """Why a selector could not be evaluated for some device, which then is not selected."""
 
@@ -35,6 +38,12 @@ class DeviceSelectors:
         looks = (device.id.driver, spec.attributes, spec.capacity, spec.allow_multiple_allocations)
         key = (text, msgspec.msgpack.encode(looks))
         if key not in self._verdicts:
+            self._budget.turns -= len(text) // (
+                EVALUATED_PER_TURN if text in self._compiled else COMPILED_PER_TURN
+            )
+            if self._budget.turns <= 0:
+                raise CostExceeded("the selectors are too long")
+            self._compiled.add(text)
             try:
                 variables = {"device": _variable(device, text)}
                 self._verdicts[key] = compile_expression(text).holds(variables, budget=self._budget)

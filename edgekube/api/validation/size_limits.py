@@ -1,0 +1,122 @@
+"""
+Limits on the fields of namespaced objects whose cost multiplies: by pods, by nodes, or by each other.
+
+Kubernetes has none of them; here one thread serves all namespaces. What is stored already may stay, and shrink.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from edgekube.api.errors import Cause
+
+Tree = dict[str, Any]
+
+
+class SizeLimit(NamedTuple):
+    """The field at `path` may have `most` of `unit`, a key of MEASURES."""
+
+    path: str
+    most: int
+    unit: str = "values"
+
+
+def _values(field: Any) -> list[Any]:
+    """Return all that is in a field, at any depth."""
+    found = [field]
+    for value in found:
+        if type(value) is dict:
+            found += value.values()
+        elif type(value) is list:
+            found += value
+    return found[1:]
+
+
+def _objects(field: Any) -> list[Tree]:
+    return [value for value in _values(field) if type(value) is dict]
+
+
+def _peer_queries(spec: Tree) -> int:
+    """Return how many questions about all pods a NetworkPolicy asks, at most."""
+    return sum(
+        max(sum("ipBlock" not in peer for peer in rule.get(peers, ())), 1)
+        * (1 + sum(isinstance(port.get("port"), str) for port in rule.get("ports", ())))
+        for direction, peers in (("ingress", "from"), ("egress", "to"))
+        for rule in spec.get(direction, ())
+    )
+
+
+def _length_of(name: str) -> Callable[[Any], int]:
+    return lambda field: sum(
+        len(each[name]) for each in _objects(field) if isinstance(each.get(name), (str, list))
+    )
+
+
+MEASURES: Mapping[str, Callable[[Any], int]] = {
+    "items": len,
+    "values": lambda field: len(_values(field)),
+    "terms and expressions": lambda field: len(_objects(field)),
+    "matchExpressions": _length_of("matchExpressions"),
+    "characters of CEL": _length_of("expression"),
+    "exceptions": _length_of("except"),
+    "combinations of peer and named port": _peer_queries,
+}
+MAX_VALUES = 20_000
+_METADATA = (
+    SizeLimit("metadata.labels", 1024, "items"),
+    SizeLimit("metadata.finalizers", 256, "items"),
+    SizeLimit("metadata.ownerReferences", 2048, "items"),
+)
+_SPEC, _SELECTOR = SizeLimit("spec", MAX_VALUES), SizeLimit("spec.selector", 256)
+_CLAIM = (_SPEC, SizeLimit("spec", 16 << 10, "characters of CEL"))
+_DATA = tuple(SizeLimit(name, MAX_VALUES, "items") for name in ("data", "binaryData"))
+
+
+def _pod(spec: str) -> Iterator[SizeLimit]:
+    yield _SPEC
+    yield SizeLimit(f"{spec}.affinity.nodeAffinity", 256, "terms and expressions")
+    yield SizeLimit(f"{spec}.affinity.nodeAffinity", 4096)
+    yield SizeLimit(f"{spec}.affinity.podAffinity", 256)
+    yield SizeLimit(f"{spec}.affinity.podAntiAffinity", 256)
+    yield SizeLimit(f"{spec}.topologySpreadConstraints", 128)
+    yield SizeLimit(f"{spec}.tolerations", 128, "items")
+
+
+LIMITS: Mapping[str, Sequence[SizeLimit]] = {
+    "Pod": tuple(_pod("spec")),
+    **dict.fromkeys(
+        ("Deployment", "ReplicaSet", "ReplicationController", "StatefulSet", "DaemonSet", "Job"),
+        (*_pod("spec.template.spec"), _SELECTOR),
+    ),
+    "CronJob": tuple(_pod("spec.jobTemplate.spec.template.spec")),
+    "Service": (_SPEC, _SELECTOR, SizeLimit("spec.ports", 2048, "items"), SizeLimit("spec.loadBalancerSourceRanges", 1024, "items")),
+    "NetworkPolicy": (
+        _SPEC, SizeLimit("spec", 512, "combinations of peer and named port"), SizeLimit("spec", 256, "exceptions"),
+        SizeLimit("spec", 512, "matchExpressions"),
+    ),
+    "HorizontalPodAutoscaler": (_SPEC, SizeLimit("spec.metrics", 128, "items")),
+    "ResourceClaim": _CLAIM,
+    "ResourceClaimTemplate": _CLAIM,
+    "Role": (SizeLimit("rules", MAX_VALUES),),
+    "RoleBinding": (SizeLimit("subjects", MAX_VALUES),),
+    "ServiceAccount": (SizeLimit("secrets", 1024, "items"), SizeLimit("imagePullSecrets", 256, "items")),
+    "ConfigMap": _DATA,
+    "Secret": _DATA,
+}  # fmt: skip
+
+
+def oversized(kind: str, tree: Tree, *, old: Tree | None) -> Cause | None:
+    """Return the first field of a normalised, built-in object that grows beyond its limit."""
+    for path, most, unit in (*_METADATA, *LIMITS.get(kind, (_SPEC, _SELECTOR))):
+        if (field := _at(tree, path)) and (size := MEASURES[unit](field)) > most:
+            before = _at(old, path)
+            if not before or size > MEASURES[unit](before):
+                return Cause("FieldValueTooMany", f"Too many: {size}: must have at most {most} {unit}", path)
+    return None
+
+
+def _at(tree: Any, path: str) -> Any:
+    for name in path.split("."):
+        if not tree:
+            return None
+        tree = tree.get(name)
+    return tree

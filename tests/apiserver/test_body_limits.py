@@ -1,0 +1,50 @@
+"""Bodies that would take far more memory and time than their bytes."""
+
+import pytest
+
+from edgekube.lib import yaml
+
+from .conftest import JOE
+
+MAPS = "/api/v1/namespaces/default/configmaps"
+REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+TWICE = b",".join(b'"%d":0,"%d":0' % (n, n) for n in range(2000))
+LONG_KEY = b'"%s"' % (b"k" * 20_000)
+
+
+async def test_without_rights_only_small_bodies_are_read(api):
+    body = {"spec": {"nonResourceAttributes": {"path": "/", "verb": "get"}}}
+    await api.post(REVIEWS, body, user=JOE)
+    await api.post(REVIEWS, body | {"more": [0] * 5000}, 413, user=JOE)
+
+
+async def test_a_long_key_is_not_repeated_for_all_that_is_below_it(api):
+    assert (await api.send("POST", MAPS, b"{%s:{%s}}" % (LONG_KEY, TWICE))).code == 413
+    # The last value counts, so the tree shows nothing of the first.
+    hidden = b'{"data":{%s:{%s}},"data":{}}' % (LONG_KEY, TWICE)
+    answer = await api.send("POST", f"{MAPS}?fieldValidation=Strict", hidden)
+    assert (answer.code, len(answer.body) >> 20) == (400, 0)
+
+
+async def test_values_are_counted_but_not_commas_in_texts(api, config_map):
+    await api.post(MAPS, config_map("text", a='\\",[{' * 60_000))
+    await api.post(MAPS, config_map("many") | {"more": [0] * 160_000}, 413)
+    copies = [
+        {"op": "add", "path": "/a", "value": [0] * 999},
+        *[{"op": "copy", "from": "/a", "path": "/a/-"}] * 8,
+    ]
+    await api.patch(f"{MAPS}/text", copies, 413, kind="json-patch+json")
+
+
+def test_yaml_is_counted_while_it_is_read(monkeypatch):
+    monkeypatch.setattr(yaml, "MAX_NODES", 1000)
+    with pytest.raises(yaml.YamlError, match="keys and values"):
+        yaml.load("[" + "a," * 1000 + "never closed")
+    assert len(yaml.load_all(f"--- [{'a,' * 600}]\n" * 2)) == 2
+    with pytest.raises(yaml.YamlError, match="aliasing"):
+        yaml.load(f"a: &a [{'[],' * 400}]\nb: [{'*a,' * 400}]")
+
+
+async def test_a_large_answer_is_yaml_in_flow_style(api, config_map):
+    await api.post(MAPS, config_map("wide", **{f"k{n}": "" for n in range(10_000)}))
+    assert (await api.send("GET", MAPS, accept="application/yaml")).body[:1] == b"{"
