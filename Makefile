@@ -51,8 +51,8 @@ day: $(VENV)/test.stamp
 # Boards on bad links: a day away in virtual time, a boot without network, a partition, 50 power cuts; then an idle hour.
 .PHONY: edge
 edge: $(VENV)/test.stamp
-	tools/install-packages gcc libc6-dev
-	$(BIN)/pytest --capture=no tests/edge/in_virtual_time.py tests/edge/on_lab.py
+	tools/install-packages gcc libc6-dev $(FLEET_PACKAGES)
+	$(BIN)/pytest --capture=no tests/edge/in_virtual_time.py tests/edge/on_*.py
 	PYTHONPATH=tests unshare --mount $(BIN)/python -m day --edge --boards 2 $(DAY)
 	$(BIN)/python tests/bench/comeback.py
 	$(BIN)/python tests/bench/idle.py 10 600 metered

@@ -55,7 +55,9 @@ def run(options: argparse.Namespace) -> int:
                     code = 1
                 continue
             print(f'{ref.resource.type_name} "{ref.name}" deleted', flush=True)
-            gone[path] = (answer.get("details") or answer.get("metadata") or {}).get("uid", "")
+            gone[path] = answer.get("details" if answer.get("kind") == "Status" else "metadata", {}).get(
+                "uid", ""
+            )
         if options.wait:
             _wait_until_gone(session, gone, options.timeout)
     return code

@@ -18,6 +18,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
+from day import workloads
 from day.checker import PROMISES, violations
 from day.edge_faults import EDGE_FAULTS
 from day.faults import FAULTS
@@ -69,6 +70,10 @@ def main():
         for fault in (EDGE_FAULTS if options.edge else FAULTS)
         if any(word in fault.__name__ for word in options.only)
     ]
+    if options.edge:
+        # Restarts are counted: none may come from a machine that is busy booting others.
+        for probe in workloads.PROBES.values():
+            probe.update(periodSeconds=10, timeoutSeconds=30)
     folder = Path(tempfile.mkdtemp(prefix="day-"))
     print(f"a server and {options.boards} boards in {folder}, seed {options.seed}", flush=True)
     with running_fleet(folder, boards=options.boards) as fleet:

@@ -100,6 +100,7 @@ def fifty_power_cuts(fleet, dice):
                 machine.power_on()
                 cuts[machine.name] += 1
             fleet.recover()
+        print(cuts.total(), end=" ", flush=True)
     return f"{dict(cuts)}; no container restarted on another board"
 
 
