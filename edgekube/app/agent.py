@@ -190,7 +190,8 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         group.create_task(_server_search(options, transport, brokers).run(), name="server-search")
         group.create_task(stop_when_refused(link.refused, paths, agent=itself), name="duplicate")
         group.create_task(
-            autonomy.connect(link, kubelet, transport=transport, options=options)(), name="autonomy"
+            autonomy.connect(link, kubelet, proxy=proxy, transport=transport, options=options)(),
+            name="autonomy",
         )
         group.create_task(link.run(), name="link")
         group.create_task(nodecertificate.keep(link, paths), name="certificate")

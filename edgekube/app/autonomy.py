@@ -1,23 +1,28 @@
 """Composition of what lets a board spend little on its link, and do without it."""
 
+import asyncio
 from functools import partial
 
 from edgekube.api.boards import LINK_ANNOTATION
 from edgekube.api.types import core_v1
+from edgekube.app import single_heap
 from edgekube.app.local_api.activation import serve_on_demand
 from edgekube.app.options import AgentOptions
 from edgekube.app.paths import AgentPaths
-from edgekube.lib.aio import Loop, keep_running, race
+from edgekube.lib.aio import Loop, keep_running
 from edgekube.node.kubelet import Kubelet
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.autonomy import Autonomy
 from edgekube.node.offline.fencing import FencePorts
 from edgekube.node.offline.guard_process import start_guard
 from edgekube.node.offline.local_streams import LocalStreams
+from edgekube.proxy.services import ServiceProxy
 from edgekube.transport.mqtt import MqttTransport
 
 
-def connect(link: NodeLink, kubelet: Kubelet, *, transport: MqttTransport, options: AgentOptions) -> Loop:
+def connect(
+    link: NodeLink, kubelet: Kubelet, *, proxy: ServiceProxy, transport: MqttTransport, options: AgentOptions
+) -> Loop:
     """Connect the parts before they run; return what is to run beside them."""
     name = kubelet.context.config.node_name
 
@@ -28,6 +33,7 @@ def connect(link: NodeLink, kubelet: Kubelet, *, transport: MqttTransport, optio
     link.serve_streams(kubelet.stream_handler)
     link.cache.nodes.subscribe(follow_metering)
     kubelet.enable_fencing(FencePorts(link.renew_pod_leases, start_guard))
+    kubelet.services_ready = proxy.programmed
     autonomy = Autonomy(link, kubelet)
     local_api = partial(
         serve_on_demand,
@@ -36,4 +42,11 @@ def connect(link: NodeLink, kubelet: Kubelet, *, transport: MqttTransport, optio
         credentials=AgentPaths(options.data_dir).local_credentials,
         run_dir=options.run_dir,
     )
-    return lambda: race(autonomy.run(), keep_running(local_api, "local-api"))
+
+    async def run() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(autonomy.run(), name="offline")
+            group.create_task(keep_running(local_api, "local-api"), name="local-api")
+            group.create_task(single_heap.keep_trimmed(), name="heap")
+
+    return run

@@ -34,7 +34,7 @@ from edgekube.node.image_gc import ImageGc
 from edgekube.node.kubelet_context import HardwareStatus, KubeletContext
 from edgekube.node.log.files import Rotation
 from edgekube.node.node_images import NodeImages
-from edgekube.node.offline.boot_order import hold_for_boot, start_in_order
+from edgekube.node.offline.boot_order import start_in_order
 from edgekube.node.offline.fencing import FencePorts, PodFence
 from edgekube.node.orphans import OrphanCleaner
 from edgekube.node.plugins.manager import PluginManager
@@ -118,6 +118,8 @@ class Kubelet:
         self._orphans = OrphanCleaner(self._context, self._known)
         self._streams = StreamServer(self._context)
         self._fence: PodFence | None = None
+        self.services_ready: asyncio.Event | None = None
+        """What pods wait for after a boot."""
 
     @property
     def context(self) -> KubeletContext:
@@ -176,7 +178,9 @@ class Kubelet:
             self._group = group
             group.create_task(self._static.run(), name="static-pods")
             self._cache.pods.subscribe(self._bound_changed)
-            group.create_task(start_in_order(hold_for_boot(host, self._workers.values())), name="boot-order")
+            group.create_task(
+                start_in_order(host, self._workers.values(), services=self.services_ready), name="boot-order"
+            )
             self._cache.config_maps.subscribe(self._config_map_changed)
             self._cache.resource_claims.subscribe(lambda _old, _new: self._plugins_changed())
             self._cache.secrets.subscribe(self._secret_changed)

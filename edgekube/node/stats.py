@@ -20,7 +20,7 @@ from edgekube.runtime.base import ContainerInfo, ContainerStats
 
 log = logging.getLogger(__name__)
 
-AT_LEAST = 4
+AT_LEAST = 8
 """Periods after which the summary is sent though hardly anything changed."""
 SETTLING_PERIODS = 3
 """After a container began, each is sent: the first has no rate, and autoscalers ignore those before it was ready."""

@@ -85,6 +85,8 @@ class ServiceProxy:
         )
         self.health = HealthCheckServer(self.own, own_port=health_port)
         self._desired = DesiredRules()
+        self.programmed = asyncio.Event()
+        """Set once the rules have been written."""
         self._desired.put(_DNS, plan_dns(self._here.own_addresses))
         self._programmed: dict[Frontend, ForwardingRule] | None = None
         """None: unknown, so everything must be written."""
@@ -236,6 +238,7 @@ class ServiceProxy:
             self._looked = now
         if not self._dirty:
             self.own.written()
+            self.programmed.set()
             if self._usage is not None:
                 self._usage.rules_written()
         return self._check

@@ -8,6 +8,7 @@ import asyncio
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from sandboxed import busy, cluster, connected, cpu_seconds, pids, pod, prepared, resident
@@ -44,6 +45,11 @@ def written(pid):
     return int(re.search(r"^write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)[1])
 
 
+def changed_files(folder, since):
+    files = (each for each in folder.rglob("*") if each.is_file() and each.stat().st_mtime > since)
+    return sorted(each.relative_to(folder) for each in files) or ["no file"]
+
+
 async def measure(options, pods, seconds, *, metered):
     async with connected(options) as (client, watcher):
         await prepared(client)
@@ -64,6 +70,7 @@ async def measure(options, pods, seconds, *, metered):
         before = {pid: cpu_seconds(pid) for group in found.values() for pid in group}
         agent = max(found["agent"], key=resident)
         link, disk = link_counters(agent), {pid: written(pid) for pid in before}
+        begun = time.time()
         await asyncio.sleep(seconds)
         payload, segments = (
             (new - old) / seconds for old, new in zip(link, link_counters(agent), strict=True)
@@ -74,6 +81,7 @@ async def measure(options, pods, seconds, *, metered):
             print(
                 f"{part:7} {used:6.2f} CPU s ({used / seconds:6.2%})  {sum(map(resident, group)):6.1f} MiB  {sum(written(pid) - disk[pid] for pid in group)} bytes written"
             )
+        print("changed", *changed_files(options.data_dir, begun))
         print(
             f"link    {payload:.1f} B/s of TCP payload, {payload + HEADER_BYTES * segments:.1f} B/s with headers"
         )

@@ -153,11 +153,12 @@ def test_a_cold_boot_without_server_broker_and_cable(cluster):
         f"local API: {processes(lab, 'node1', 'local_api')[0].memory_info().rss >> 20} MiB",
     )
     assert [on_board("logs", name) for name in ("cow-0", finished_runs()[0])] == ["hay\n"] * 2
-    on_board("exec", "hay-0", "--", "mv", "/tmp/index.html", "/tmp/away")
+    on_board("exec", "hay-0", "--", "rm", "/tmp/index.html")
     eventually(
-        lambda: "refused" in on_board("exec", "cow-0", "--", "wget", "-qO-", "hay"), "the probe takes it out"
+        lambda: "refused" in on_board("exec", "cow-0", "--", "wget", "-qO-", "hay"),
+        "the probe takes it out",
     )
-    on_board("exec", "hay-0", "--", "mv", "/tmp/away", "/tmp/index.html")
+    on_board("exec", "hay-0", "--", "touch", "/tmp/index.html")
     before = processes(lab, "node1", "sleep 9999")
     lab.start_master()
     lab.plug("node1")

@@ -24,7 +24,7 @@ def test_a_guard_that_hangs_reboots_the_machine():
         machine.run(f"{START}; sleep 20; systemctl is-active edgekube-fence; rm /run/f/uid")
         machine.run("while systemctl is-active edgekube-fence; do sleep 1; done; test -d /run/f")
         machine.run(
-            f"{START}; systemctl stop edgekube.slice; {START}; sleep 3; systemctl kill -s STOP edgekube-fence"
+            f"{START}; systemctl stop edgekube-fence; {START}; sleep 3; systemctl kill -s STOP edgekube-fence"
         )
         begun = time.monotonic()
         while machine.attempt("test -d /run/f").returncode == 0:

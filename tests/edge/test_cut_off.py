@@ -113,6 +113,10 @@ async def test_after_a_boot_pods_start_by_priority(cluster):
     await cluster.deploy("db", priorityClassName="system-cluster-critical", containers=slow)
     barn.cut_off()
     await barn.reboot()
+    services = barn.kubelet.services_ready = asyncio.Event()
+    await asyncio.sleep(5)
+    assert not barn.running()
+    services.set()
     await until(lambda: barn.running("app"))
     first, second = (max(each.started_at for each in barn.containers(name)) for name in ("db", "app"))
     assert 8 <= second - first < 25

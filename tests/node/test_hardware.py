@@ -110,7 +110,10 @@ async def test_health_becomes_conditions_events_and_figures(rig, pi):
     ]
     assert told == [("Warning", "SupplyVoltageLow"), ("Normal", "NoUnderVoltage")]
     await rig.until(
-        lambda: rig.notes.summaries and rig.notes.summaries[-1]["node"]["board"].get("underVoltageCount") == 1
+        lambda: (
+            rig.notes.summaries and rig.notes.summaries[-1]["node"]["board"].get("underVoltageCount") == 1
+        ),
+        150,
     )
 
 

@@ -47,7 +47,7 @@ def test_changes_that_do_not_fit_are_refused(changes):
 @pytest.mark.parametrize(
     ("use", "periods", "metered", "due"),
     [
-        ({"a": (530_000_000, 1)}, 3, False, False), ({"a": (530_000_000, 1)}, 4, False, True), ({"a": (600_000_000, 0)}, 1, False, True),
+        ({"a": (530_000_000, 1)}, 7, False, False), ({"a": (530_000_000, 1)}, 8, False, True), ({"a": (600_000_000, 0)}, 1, False, True),
         ({"a": (0, 0)}, 19, True, False), ({"a": (0, 0)}, 20, True, True), ({}, 1, True, True),
     ],
 )  # fmt: skip

@@ -1,9 +1,10 @@
-"""Start order after a boot: pods of a higher priority first, as they are the last to stop at a shutdown."""
+"""Start order after a boot: Services, then pods of a higher priority, which are the last to stop at a shutdown."""
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
 from itertools import pairwise
+from typing import Any
 
 from edgekube.node.container_labels import BOOT_ID
 from edgekube.node.kubelet_context import KubeletContext
@@ -15,27 +16,31 @@ GROUP_SECONDS, TOTAL_SECONDS = 30.0, 90.0
 POLL_SECONDS = 0.2
 
 
-def hold_for_boot(context: KubeletContext, workers: Iterable[PodWorker]) -> list[list[PodWorker]]:
-    """Return the pods that a boot interrupted, by falling priority; all but the first group are suspended."""
+def start_in_order(
+    context: KubeletContext, workers: Iterable[PodWorker], *, services: asyncio.Event | None
+) -> Coroutine[Any, Any, None]:
+    """Suspend the pods that a boot interrupted, before their workers run; return what resumes them."""
     groups: dict[int, list[PodWorker]] = {}
     for worker in workers:
         boots = {info.labels.get(BOOT_ID) for info in context.containers.of_pod(worker.pod.metadata.uid)}
         if boots and context.facts.boot_id not in boots and not worker.running:
             groups.setdefault(worker.pod.spec.priority or 0, []).append(worker)
     ordered = [groups[priority] for priority in sorted(groups, reverse=True)]
-    for group in ordered[1:]:
+    for group in ordered if services else ordered[1:]:
         for worker in group:
             worker.suspend(GROUP_SECONDS, holder=HOLDER)
-    return ordered
+    return _resume(ordered, services)
 
 
-async def start_in_order(groups: Sequence[Sequence[PodWorker]]) -> None:
+async def _resume(groups: Sequence[Sequence[PodWorker]], services: asyncio.Event | None) -> None:
     """Resume each group when the one before it is ready."""
     now = asyncio.get_running_loop().time
     deadline = now() + TOTAL_SECONDS
-    for before, group in pairwise(groups):
+    for before, group in pairwise([(), *groups]):
         with suppress(TimeoutError):
             async with asyncio.timeout_at(min(deadline, now() + GROUP_SECONDS)):
+                if services is not None and not before:
+                    await services.wait()
                 while any(map(_is_starting, before)):  # noqa: ASYNC110 - only at a boot
                     await asyncio.sleep(POLL_SECONDS)
         for worker in group:

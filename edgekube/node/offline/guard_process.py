@@ -15,7 +15,7 @@ from edgekube.node.reboot import reboot_command
 
 AS_SERVICE = (
     "systemd-run", "--quiet", "--collect", "--unit=edgekube-fence", "--description=edgekube guard of pods that stop when cut off",
-    "--slice=edgekube.slice", "--nice=-10", "--property=OOMScoreAdjust=-1000", "--property=WatchdogSec=15",
+    "--nice=-10", "--property=OOMScoreAdjust=-1000", "--property=WatchdogSec=15",
     "--property=WatchdogSignal=SIGKILL", "--property=TimeoutStopSec=1", "--property=FailureAction=reboot-force",
 )  # fmt: skip
 AS_PROCESS = ("setsid", "--fork")
