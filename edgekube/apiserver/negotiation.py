@@ -12,6 +12,8 @@ from edgekube.apiserver.request import JSON
 
 YAML = "application/yaml"
 PROTOBUF = "application/vnd.kubernetes.protobuf"
+MAX_ACCEPT = 4096
+"""Characters of the header, which a cache keeps."""
 ALIASES = {
     "application/json": JSON,
     "*/*": JSON,
@@ -59,6 +61,8 @@ def offers(accept: str) -> list[_Offer]:
 @lru_cache(maxsize=256)
 def choose(accept: str) -> MediaType:
     """Return what to answer with; raises NotAcceptable."""
+    if len(accept) > MAX_ACCEPT:
+        raise not_acceptable()
     for offer in offers(accept or "*/*"):
         media = ALIASES.get(offer.type)
         transform = offer.parameters.get("as", "")

@@ -1,7 +1,13 @@
 """Bodies that would take far more memory and time than their bytes."""
 
+import sys
+
 import pytest
 
+from edgekube.api.cel import CelError, compile_expression
+from edgekube.api.errors import BadRequest
+from edgekube.api.patch import strategic_patch
+from edgekube.api.validation import names
 from edgekube.lib import yaml
 
 from .conftest import JOE
@@ -48,3 +54,22 @@ def test_yaml_is_counted_while_it_is_read(monkeypatch):
 async def test_a_large_answer_is_yaml_in_flow_style(api, config_map):
     await api.post(MAPS, config_map("wide", **{f"k{n}": "" for n in range(10_000)}))
     assert (await api.send("GET", MAPS, accept="application/yaml")).body[:1] == b"{"
+
+
+def test_a_patch_does_not_cost_the_square_of_its_lists(schemas):
+    """It would outlast the test's time limit."""
+    lookup = schemas.patch_meta("io.k8s.api.core.v1.PodSpec")
+    volumes = [{"name": f"v{n}"} for n in range(30_000)]
+    assert strategic_patch({"volumes": []}, {"volumes": volumes}, lookup) == {"volumes": volumes}
+    with pytest.raises(BadRequest, match="items have the name"):
+        strategic_patch({"containers": []}, {"containers": [{"name": "a", "env": []}] * 100}, lookup)
+
+
+async def test_no_cache_keeps_long_texts(api):
+    text = "a" * 100_000
+    held = sys.getrefcount(text)
+    assert names.label(text) + names.qualified(text)
+    assert sys.getrefcount(text) == held
+    await api.get(MAPS, 406, accept=f"application/json,{text}")
+    with pytest.raises(CelError, match="longer than"):
+        compile_expression("''.matches(text)").holds({"text": text})

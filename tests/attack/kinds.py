@@ -229,6 +229,11 @@ KINDS = (
         "apiserver/test_size_limits.py",
         "scheduler/test_preemption.py::test_terms_are_not_tried_on_all_pods_for_every_victim_of_every_node",
     ),
+    (
+        USER,
+        "drains a pool of addresses",
+        "controllers/test_cloud.py::test_a_service_without_its_finalizer_gives_its_address_back",
+    ),
     (USER, "fills or reboots boards", "edge/test_bad_users.py"),
     (POD, "has the node mount its own /proc", "node/test_network_volumes.py"),
     (

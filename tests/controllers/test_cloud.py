@@ -249,3 +249,15 @@ def test_labels_and_taints_of_machines():
 def test_what_is_no_machines_address_is_no_load_balancers():
     for text in ("nonsense", "::", "127.0.0.1", "224.0.0.1", "fe80::1%x", "::ffff:10.96.0.1"):
         assert target_nodes(service(), [node("liar", address=text)], ())[0].addresses == (), text
+
+
+async def test_a_service_without_its_finalizer_gives_its_address_back(world):
+    await configured(world, {"pool.default": "192.0.2.2-192.0.2.2"})
+    await add(world, node("n1", address="192.0.2.101"))
+    await create(world, service("a"))
+    await got(world, "a", "192.0.2.2")
+    patch = {"metadata": {"finalizers": None}, "spec": {"type": "ClusterIP"}}
+    await world.client.patch(core.SERVICES, Key("default", "a"), patch, kind=MERGE_PATCH)
+    await got(world, "a", **{ANNOUNCER: None})
+    await create(world, service("b"))
+    await got(world, "b", "192.0.2.2")

@@ -19,6 +19,8 @@ WORK_LIMIT = 40_000_000
 PYTHON_STEPS_LIMIT = 1_000_000
 """Ways that Python's engine may have to try: a few milliseconds at the worst."""
 SHORT_TEXT = 64
+PATTERN_LIMIT = 16 * 1024
+"""Characters; caches keep patterns, and an expression can build any."""
 COST_EXCEEDED = "operation cancelled: actual cost limit exceeded"
 
 
@@ -37,7 +39,9 @@ def matches(text: str, pattern: str) -> bool:
 
 
 def matching_work(text: str, pattern: str) -> int:
-    """Return how much there may be to do."""
+    """Return how much there may be to do; raises ValueError for a pattern that is too long."""
+    if len(pattern) > PATTERN_LIMIT:
+        raise ValueError(f"error parsing regexp: longer than {PATTERN_LIMIT} characters")
     return len(text) * pattern_size(pattern)
 
 

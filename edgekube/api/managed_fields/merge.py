@@ -1,5 +1,6 @@
 """Merging of an applied configuration into an object, and removal of fields no longer applied."""
 
+from collections import OrderedDict
 from typing import Any
 
 from edgekube.api.managed_fields.compare import items_of
@@ -34,17 +35,16 @@ def _merge_list(live: list[Any], config: list[Any], field_schema: FieldSchema) -
     configured = {element: item for element, item, _ in items_of(config, field_schema)}
     child = field_schema.item() if field_schema.item is not None else None
     merged: list[Any] = []
-    queue = list(configured)
+    queue = OrderedDict(configured)
     for element, item in here.items():
         if element not in configured:
             merged.append(item)
             continue
-        while queue and queue[0] not in here:
-            merged.append(configured[queue.pop(0)])
-        if element in queue:
-            queue.remove(element)
+        while queue and next(iter(queue)) not in here:
+            merged.append(queue.popitem(last=False)[1])
+        del queue[element]
         merged.append(merge(item, configured[element], child))
-    return merged + [configured[element] for element in queue]
+    return merged + list(queue.values())
 
 
 def remove(tree: Any, gone: Fields, owned: Fields, field_schema: FieldSchema) -> Any:

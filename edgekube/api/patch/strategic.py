@@ -10,18 +10,21 @@ are united, and objects are paired by the merge key. Directives:
 * `$retainKeys`: the only members an object may keep.
 """
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from edgekube.api.errors import BadRequest
-from edgekube.api.patch.element_order import check_order, sort_elements
+from edgekube.api.patch.element_order import check_order, identity, positions, sort_elements
 from edgekube.api.patch.patch_meta import PatchMeta, PatchMetaLookup
-from edgekube.api.patch.tree import clone, json_equal, limit_depth
+from edgekube.api.patch.tree import clone, json_key, limit_depth
 
 DIRECTIVE = "$patch"
 RETAIN = "$retainKeys"
 DELETE_FROM = "$deleteFromPrimitiveList/"
 SET_ORDER = "$setElementOrder/"
+MAX_REPEATS = 8
+"""Items with lists of their own that a patch merges into one and the same: each costs as much as that is large."""
 ATOMIC = PatchMeta((), "", None)
 
 Tree = dict[str, Any]
@@ -87,12 +90,11 @@ def _merge_lists(before: list[Any], patch: list[Any], field: PatchMeta) -> list[
 
 def _merge_objects(before: list[Tree], patch: list[Tree], field: PatchMeta) -> list[Tree]:
     key = field.merge_key
-    kept, patched, replace = list(before), [], False
+    gone, patched, replace = set(), [], False
     for item in patch:
         directive = item.get(DIRECTIVE)
         if directive == "delete":
-            gone = _key_of(item, key)
-            kept = [old for old in kept if not (key in old and json_equal(old[key], gone))]
+            gone.add(_key_of(item, key))
         elif directive == "replace":
             replace = True
         elif directive is None:
@@ -101,16 +103,19 @@ def _merge_objects(before: list[Tree], patch: list[Tree], field: PatchMeta) -> l
             raise _unknown(directive)
     if replace:
         return [_plain(item) for item in patched]
-    return _paired(kept, patched, before, field)
+    return _paired([old for old in before if identity(old, key) not in gone], patched, before, field)
 
 
 def _paired(kept: list[Tree], patched: list[Tree], before: list[Tree], field: PatchMeta) -> list[Tree]:
     """Merge every item of the patch into the one with the same key, or add it."""
     key, merged = field.merge_key, list(kept)
+    places, repeats = positions(merged, key), Counter[int]()
     for item in patched:
-        value = _key_of(item, key)
-        at = next((i for i, old in enumerate(merged) if key in old and json_equal(old[key], value)), None)
-        if at is None:
+        at = places.setdefault(_key_of(item, key), len(merged))
+        repeats[at] += any(isinstance(value, dict | list) for value in item.values())
+        if repeats[at] > MAX_REPEATS:
+            raise BadRequest(f"invalid patch: more than {MAX_REPEATS} items have the {key} {item[key]}")
+        if at == len(merged):
             merged.append(_plain(item))
         else:
             merged[at] = _merge(merged[at], dict(item), field.lookup)
@@ -146,6 +151,7 @@ def _retain(tree: Tree, patch: Tree) -> None:
         return
     if not isinstance(keep, list):
         raise BadRequest(f"invalid patch: {RETAIN} is not a list")
+    keep = set(map(json_key, keep))
     stray = [name for name, value in patch.items() if value is not None and _bare(name) not in keep]
     if stray:
         raise BadRequest(f"invalid patch: {stray[0]} is set but not in {RETAIN}")
@@ -158,7 +164,8 @@ def _take_out(tree: Tree, name: str, values: Any) -> None:
         raise BadRequest(f"invalid patch: {DELETE_FROM}{name} is not a list")
     before = tree.get(name)
     if isinstance(before, list):
-        tree[name] = [item for item in before if not any(json_equal(item, value) for value in values)]
+        gone = set(map(json_key, values))
+        tree[name] = [item for item in before if json_key(item) not in gone]
 
 
 def _plain(value: Any) -> Any:
@@ -194,15 +201,11 @@ def _patch_meta(lookup: PatchMetaLookup | None, name: str) -> PatchMeta:
 def _key_of(item: Tree, key: str) -> Any:
     if item.get(key) is None:
         raise BadRequest(f"map: {item} does not contain declared merge key: {key}")
-    return item[key]
+    return identity(item, key)
 
 
 def _distinct(values: list[Any]) -> list[Any]:
-    found: list[Any] = []
-    for value in values:
-        if not any(json_equal(value, other) for other in found):
-            found.append(value)
-    return found
+    return [values[at] for at in sorted(positions(values, "").values())]
 
 
 def _unknown(directive: Any) -> BadRequest:

@@ -1,7 +1,7 @@
 """Copying and comparing JSON trees."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any, ParamSpec, TypeVar
 
 from edgekube.api.errors import BadRequest
@@ -45,3 +45,15 @@ def json_equal(left: Any, right: Any) -> bool:
     if isinstance(left, bool) or isinstance(right, bool):
         return left is right
     return bool(left == right)
+
+
+def json_key(tree: Any) -> Hashable:
+    """Return a key for dicts and sets that is the same for trees that are `json_equal`."""
+    if isinstance(tree, str):
+        return tree
+    if isinstance(tree, dict):
+        return frozenset((name, json_key(value)) for name, value in tree.items())
+    if isinstance(tree, list):
+        return tuple(map(json_key, tree))
+    # Not the number itself: anybody can choose numbers of one hash.
+    return repr(int(tree) if isinstance(tree, float) and tree.is_integer() else tree).encode()

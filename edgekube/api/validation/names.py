@@ -99,12 +99,12 @@ def _checked(text: str, limit: int, pattern: re.Pattern[str], error: str) -> lis
 
 @lru_cache(maxsize=2048)
 def _is_label(text: str) -> bool:
-    return len(text) <= LABEL_LENGTH and _LABEL.fullmatch(text) is not None
+    return _LABEL.fullmatch(text) is not None
 
 
 def label(text: str) -> list[str]:
     """RFC 1123 label: at most 63 of a-z, 0-9 and `-`."""
-    if _is_label(text):
+    if len(text) <= LABEL_LENGTH and _is_label(text):
         return []
     error = "must not contain dots" if "." in text and _SUBDOMAIN.fullmatch(text) else _LABEL_ERROR
     return _checked(text, LABEL_LENGTH, _LABEL, error)
@@ -150,13 +150,13 @@ def as_prefix(rule: Rule, text: str) -> list[str]:
 
 @lru_cache(maxsize=2048)
 def _is_plain(text: str) -> bool:
-    """Whether a text is valid as a qualified name without prefix and as a label value."""
-    return len(text) <= LABEL_LENGTH and _QUALIFIED.fullmatch(text) is not None
+    """Whether a short text is a qualified name without prefix, and a label value. The cache keeps what it is given."""
+    return _QUALIFIED.fullmatch(text) is not None
 
 
 def qualified(text: str) -> list[str]:
     """Check the key of a label, an annotation or a taint: `[prefix/]name`."""
-    if _is_plain(text):
+    if len(text) <= LABEL_LENGTH and _is_plain(text):
         return []
     *prefixes, name = text.split("/")
     if len(prefixes) > 1:
@@ -178,7 +178,7 @@ def qualified(text: str) -> list[str]:
 
 def label_value(text: str) -> list[str]:
     """Check the value of a label."""
-    if not text or _is_plain(text):
+    if not text or (len(text) <= LABEL_LENGTH and _is_plain(text)):
         return []
     return _checked(text, LABEL_LENGTH, _QUALIFIED, _VALUE_ERROR)
 

@@ -4,7 +4,6 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.errors import Cause
 from edgekube.api.validation import container_extras, metadata, names, placement, pod_extras, security
 from edgekube.api.validation.container import container, ephemeral_container, init_container
 from edgekube.api.validation.devices import pod_claims
@@ -26,15 +25,16 @@ _LISTS = (
 
 def pod_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
     """Check a PodSpec."""
-    errors.causes += _causes(msgspec.json.encode(spec), path)
+    if not _is_valid(msgspec.json.encode(spec), path):
+        _check(spec, path, errors)
 
 
 @remembered
-def _causes(encoded: bytes, path: str) -> tuple[Cause, ...]:
-    """Return what is wrong with a PodSpec: pods of one template have all the same."""
+def _is_valid(encoded: bytes, path: str) -> bool:
+    """Pods of one template have all the same spec. Errors are not kept: kilobytes of it can have megabytes of them."""
     errors = FieldErrors()
     _check(msgspec.json.decode(encoded), path, errors)
-    return tuple(errors.causes)
+    return not errors.causes
 
 
 def _check(spec: Tree, path: str, errors: FieldErrors) -> None:

@@ -63,6 +63,7 @@ MEASURES: Mapping[str, Callable[[Any], int]] = {
 MAX_VALUES = 20_000
 _METADATA = (
     SizeLimit("metadata.labels", 1024, "items"),
+    SizeLimit("metadata.managedFields", 2048, "items"),
     SizeLimit("metadata.finalizers", 256, "items"),
     SizeLimit("metadata.ownerReferences", 2048, "items"),
 )

@@ -58,10 +58,16 @@ class LoadBalancerReconciler:
         self._cloud, self._balancers = cloud, balancers
         self._server_ports = context.options.server_ports
         self._adopted = False
+        self._served: dict[Key, str] = {}
+        """Uids of the Services that may have a load balancer: their users can take the finalizer off."""
 
     def keys(self, service: core_v1.Service) -> Iterable[Key]:
         """Return the key of a Service that has a load balancer or should have one."""
-        if service.spec.type == "LoadBalancer" or FINALIZER in service.metadata.finalizers:
+        if (
+            service.spec.type == "LoadBalancer"
+            or FINALIZER in service.metadata.finalizers
+            or key_of(service) in self._served
+        ):
             yield key_of(service)
 
     def every_key(self, _: object) -> Iterable[Key]:
@@ -73,11 +79,15 @@ class LoadBalancerReconciler:
         self.config.apply()
         self._adopt()
         service = self.services.get(key)
+        if key in self._served and (service is None or service.metadata.uid != self._served[key]):
+            await self._balancers.delete(self._served[key])
+            del self._served[key]
         if service is None:
             return None
         if not wants_load_balancer(service, self._cloud.name):
             await self._release(service)
             return None
+        self._served[key] = service.metadata.uid
         if FINALIZER not in service.metadata.finalizers:
             service = await self._add_finalizer(service)
         servers = server_addresses(self._slices_of.of(KUBERNETES))
@@ -136,7 +146,7 @@ class LoadBalancerReconciler:
 
     async def _release(self, service: core_v1.Service) -> None:
         meta = service.metadata
-        if FINALIZER not in meta.finalizers:
+        if FINALIZER not in meta.finalizers and key_of(service) not in self._served:
             return
         self._events.normal(service, "DeletingLoadBalancer", "Deleting load balancer")
         try:
@@ -150,6 +160,7 @@ class LoadBalancerReconciler:
             await self._writer.patch(key_of(service), metadata_patch(meta.uid, finalizers=left or None))
         except NotFound:
             return
+        self._served.pop(key_of(service), None)
         self._events.normal(service, "DeletedLoadBalancer", "Deleted load balancer")
 
 
