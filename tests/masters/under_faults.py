@@ -1,7 +1,7 @@
 """
 Three masters fail in turn while clients work: ROUNDS faults, at instants drawn from SEED; FAULTS=a,b chooses kinds.
 
-The first pass through the kinds hits the leader, the next a follower (that with the followed pod's board, if any), and so on.
+The first pass through the kinds hits the leader, the next a follower (that with the followed pod's board), and so on.
 FAULT_SECONDS makes each last longer.
 """
 
@@ -13,7 +13,7 @@ import time
 
 import pytest
 
-from e2e.harness import running_lab
+from e2e.harness import eventually, running_lab
 from masters.cluster import Masters
 from masters.faults import FAULTS, small_disk
 from masters.history import LONGEST_SILENCE, silence, violations
@@ -38,6 +38,15 @@ def ready_conditions(masters):
         each for node in masters.call("", "/api/v1/nodes")["items"] for each in node["status"]["conditions"]
     ]
     return [(each["status"], each["lastTransitionTime"]) for each in conditions if each["type"] == "Ready"]
+
+
+def follower_with_board(masters, leader):
+    """Return the follower whose broker node1 uses, after driving it from the leader's."""
+    if leader in masters.brokers_of("node1"):
+        with FAULTS["broker-killed"](masters, leader):
+            time.sleep(3)
+        masters.wait_logs()
+    return eventually(lambda: masters.brokers_of("node1"), "node1 has a broker")[0]
 
 
 def one_round(workload, kind, victim, seconds):
@@ -71,9 +80,7 @@ def test_every_promise_is_kept(masters):
         for number in range(int(os.environ.get("ROUNDS", "10"))):
             time.sleep(chance.uniform(1, 3))
             turn, kind, leader = number // len(kinds), kinds[number % len(kinds)], masters.leader()
-            followers = [name for name in masters.names if name != leader]
-            used = [name for name in masters.brokers_of("node1") if name in followers]
-            victim = chance.choice(used or followers) if turn % 2 else leader
+            victim = follower_with_board(masters, leader) if turn % 2 else leader
             # Longer than clients may wait: none of them is saved by the fault's end.
             rounds.append(
                 (
