@@ -82,7 +82,8 @@ class Cgroups:
 
 def slice_of(path: str) -> str:
     """Return the slice that stands for a cgroup's tree where systemd makes the cgroups; a dash would nest it (systemd.slice(5))."""
-    return (path.strip("/").partition("/")[0].replace("-", "_") or "system") + ".slice"
+    # Not edgekube.slice: server and agent run there, and all that is in this one is killed with the pods.
+    return path.strip("/").partition("/")[0].replace("-", "_") + "_pods.slice"
 
 
 def _fields(file: Path) -> dict[str, int]:

@@ -7,7 +7,12 @@ import pytest
 from adapters.dockerd import DockerMachine
 from contract.test_runtime import *  # noqa: F403 - the suite, with the fixtures below
 from contract.test_runtime import World, records, served_world, until
-from edgekube.runtime.base import POD_UID_LABEL, ContainerRuntimeError, ContainerSecurityContext
+from edgekube.runtime.base import (
+    POD_UID_LABEL,
+    ContainerRuntimeError,
+    ContainerSecurityContext,
+    ImagePullError,
+)
 from edgekube.runtime.docker import open_runtime
 from edgekube.runtime.docker.translate import LOG_PATH
 from edgekube.runtime.image_archive import write_archive
@@ -83,3 +88,22 @@ async def test_capabilities_are_dropped_and_added(world: World, added):
         )
     )
     assert int(log.partition(b"CapEff:")[2].split()[0], 16) == len(added) << 13
+
+
+async def test_an_image_is_pulled_by_tag_and_by_digest(world: World, machine, tmp_path):
+    name, images = "127.0.0.1:5000/pulled:1", world.runtime.images
+    (tmp_path / "registry.yml").write_text(
+        "{version: 0.1, storage: {inmemory: {}}, http: {addr: '127.0.0.1:5000'}}"
+    )
+    serve = f"docker-registry serve {tmp_path}/registry.yml >/dev/null 2>&1 & until ss -ltn | grep -q :5000; do sleep 0.1; done"
+    subprocess.run([*machine.enter, "sh", "-c", serve], check=True, timeout=60)
+    write_archive(tmp_path / "pulled.tar", name, files={"file": b"pulled"}, command=("sh",))
+    for words in (("load", "--input", f"{tmp_path}/pulled.tar"), ("push", name), ("rmi", name)):
+        machine.docker(*words)
+    found = await images.inspect(await images.pull(name))
+    assert found.names == (name,) and found.id in [image.id for image in await images.list()]
+    await images.remove(found.id)
+    assert await images.pull(found.digests[0]) == found.id
+    await images.remove(found.id)
+    with pytest.raises(ImagePullError, match="not found"):
+        await images.pull(name + "0")

@@ -1,6 +1,6 @@
 """A request on three masters beside one on SQLite: latency, CPU of all servers and members, memory, idle disk writes.
 
-PYTHONPATH=tests python -m masters.figures [idle seconds]
+PYTHONPATH=tests python -m masters.figures [idle seconds [numbers of masters]]
 """
 
 import contextlib
@@ -53,7 +53,13 @@ def idle(programs, seconds):
         for name in programs
         for each in programs[name]
     ]
-    time.sleep(seconds)
+    minutes = []
+    for minute in range(0, int(seconds), 60):
+        time.sleep(min(60, seconds - minute))
+        minutes.append(
+            sum(each.io_counters().write_bytes - written for _, each, written, _ in everybody) - sum(minutes)
+        )
+    print(f"  idle, bytes to all disks in each minute: {minutes}")
     for name, each, written, used in everybody:
         print(
             f"  idle {name}: {each.memory_info().rss >> 20} MiB, {(cpu([each]) - used) / seconds:.1%} of a core, "
@@ -61,8 +67,8 @@ def idle(programs, seconds):
         )
 
 
-def main(idle_seconds):
-    for number in (1, 3):
+def main(idle_seconds, numbers):
+    for number in numbers:
         with (
             tempfile.TemporaryDirectory() as folder,
             running_lab(Path(folder), name="bench", masters=number, nodes=1) as tools,
@@ -90,4 +96,4 @@ def main(idle_seconds):
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]) if len(sys.argv) > 1 else 20)
+    main(float(sys.argv[1]) if len(sys.argv) > 1 else 20, list(map(int, sys.argv[2:])) or (1, 3))

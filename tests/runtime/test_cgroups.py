@@ -1,7 +1,7 @@
 import pytest
 
 from edgekube.runtime.base import ContainerStats
-from edgekube.runtime.cgroups import Cgroups
+from edgekube.runtime.cgroups import Cgroups, slice_of
 from edgekube.runtime.podman.oom import OomWatcher
 
 V1 = {
@@ -98,3 +98,7 @@ async def test_v2_a_new_start_begins_anew(tmp_path, v2):
     assert not await tracker.killed("c", 137)
     tracker.forget("c")
     assert list((tmp_path / "state").iterdir()) == []
+
+
+def test_pods_have_a_slice_apart_from_that_of_our_services():
+    assert slice_of("/edgekube/burstable/pod-1") == slice_of("/edgekube") != "edgekube.slice"
