@@ -20,7 +20,7 @@ async def evicted(patient):
     await lives(patient, PLAIN, ["one-0", "two-0"])
     short = replace(USAGE, memory_available=50 << 20)
     # The pressure is over as soon as the first container has ended; the pod goes all the same.
-    rig.board.stats = lambda: short if _running(rig) == 2 else USAGE
+    rig.board.stats = lambda **_: short if _running(rig) == 2 else USAGE
     await patient.until(lambda: rig.notes.last().phase == "Failed")
     await patient.sleep(30)
     assert (rig.notes.last().phase, rig.notes.last().reason) == ("Failed", "Evicted")

@@ -161,7 +161,7 @@ async def test_a_full_disk_is_freed_before_anybody_is_evicted(rig, pod_of):
     await asyncio.sleep(400)
     full = replace(USAGE, disk_available=GI)
 
-    def usage():
+    def usage(**_):
         gone = all("example.org/big:1" not in image.info.names for image in rig.machine.images.values())
         return replace(full, disk_available=10 * GI) if gone else full
 
@@ -184,7 +184,7 @@ async def test_a_full_disk_evicts_the_largest_user(rig, pod_of):
     folder = rig.folder / "pods" / "default_writer_uid-writer" / ".volumes" / "data"
     (folder / "much").write_bytes(bytes(4 * MI))
     full = replace(USAGE, disk_available=GI)
-    rig.board.stats = lambda: full if (folder / "much").exists() else USAGE
+    rig.board.stats = lambda **_: full if (folder / "much").exists() else USAGE
     await phase(rig, writer, "Failed")
     assert "low on resource: ephemeral-storage" in rig.notes.last("uid-writer").message
     await asyncio.sleep(60)
@@ -335,7 +335,9 @@ async def test_the_next_pod_is_spared_until_the_first_has_given_back_its_space(r
     for size, path in enumerate(files, 1):
         path.write_bytes(bytes(size * MI))
     free = {3: GI, 2: 2 * GI, 1: 8 * GI}
-    rig.board.stats = lambda: replace(USAGE, disk_available=free.get(sum(f.exists() for f in files), 20 * GI))
+    rig.board.stats = lambda **_: replace(
+        USAGE, disk_available=free.get(sum(f.exists() for f in files), 20 * GI)
+    )
     await phase(rig, pod_of(name="two", uid="uid-two"), "Failed")
     await asyncio.sleep(120)
     assert [f.exists() for f in files] == [True, False, False]
@@ -351,7 +353,7 @@ async def test_a_lack_of_processes_evicts_by_priority(rig, pod_of):
         await running(rig, pod)
     free = replace(USAGE, processes=100, processes_limit=1000)
     short = replace(free, processes=950)
-    rig.board.stats = lambda: (
+    rig.board.stats = lambda **_: (
         short if container_of(rig, "uid-plain").info.phase is ContainerPhase.RUNNING else free
     )
     await phase(rig, plain, "Failed")
