@@ -82,7 +82,7 @@ hardware: $(VENV)/test.stamp
 .PHONY: sites
 sites: $(VENV)/test.stamp
 	$(BIN)/pytest --capture=no --verbose tests/e2e/test_sites.py tests/e2e/sites_under_faults.py
-	VM_MEMORY=2048 tools/vm '$(BIN)/pytest --capture=no --verbose tests/network/on_wireguard.py tests/e2e/test_sites.py'
+	VM_MEMORY=1024 tools/vm '$(BIN)/pytest --noconftest tests/network/on_wireguard.py'
 
 # Ten applications as they are written for k3s; then a NAS (NFS, SMB, iSCSI) in a virtual machine.
 .PHONY: homelab

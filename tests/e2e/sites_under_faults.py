@@ -1,10 +1,16 @@
 """Two dual-stack sites while routers, boards and the server fail (`make sites`). The tests are one story; figures are printed."""
 
 import contextlib
+import hashlib
+import io
+import json
 import re
 import subprocess
+import sys
+import tarfile
 import time
 import urllib.request
+from random import Random
 
 import pytest
 
@@ -14,13 +20,18 @@ from e2e.two_sites import ALL, two_sites
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
+REGISTRY, LAYER_BYTES = "10.50.0.250:5000", 8_000_000
 HOME = {"node1", "node3"}
 
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory):
-    with two_sites(tmp_path_factory.mktemp("sites"), families="IPv4,IPv6") as made:
-        yield made
+    folder = tmp_path_factory.mktemp("sites")
+    (folder / "registries.conf").write_text(f'[[registry]]\nlocation = "{REGISTRY}"\ninsecure = true\n')
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("CONTAINERS_REGISTRIES_CONF", str(folder / "registries.conf"))
+        with two_sites(folder, families="IPv4,IPv6") as made:
+            yield made
 
 
 @contextlib.contextmanager
@@ -38,6 +49,10 @@ def forwarding_rule(world, router, rule):
         yield
     finally:
         world.lab.run(router, ["nft", "delete table inet fault"])
+
+
+def counted_bytes(world, router):
+    return int(re.search(r"bytes (\d+)", world.lab.run(router, ["nft", "list table inet fault"]).stdout)[1])
 
 
 def test_the_first_connection_opens_the_tunnel_and_is_not_lost(world):
@@ -69,6 +84,68 @@ def test_large_transfers_pass_and_so_do_logs_and_port_forward(world):
                 assert answer.read() == b"node2\n"
         finally:
             forward.kill()
+
+
+def publish_image(folder):
+    """Write an image of one layer as the files of a registry."""
+    root, packed, entry = folder / "v2" / "big", io.BytesIO(), tarfile.TarInfo("data")
+    entry.size = LAYER_BYTES
+    with tarfile.open(fileobj=packed, mode="w") as archive:
+        archive.addfile(entry, io.BytesIO(Random(1).randbytes(LAYER_BYTES)))
+    for part in ("blobs", "manifests"):
+        (root / part).mkdir(parents=True)
+
+    def blob(kind, data):
+        digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
+        (root / "blobs" / digest).write_bytes(data)
+        return {"mediaType": f"application/vnd.oci.image.{kind}", "digest": digest, "size": len(data)}
+
+    layer = blob("layer.v1.tar", packed.getvalue())
+    config = {"os": "linux", "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]}}
+    manifest = {
+        "schemaVersion": 2,
+        "config": blob("config.v1+json", json.dumps(config).encode()),
+        "layers": [layer],
+    }
+    (root / "manifests" / "1").write_text(json.dumps(manifest))
+
+
+SERVE = """
+import http.server as h, os, sys
+os.chdir(sys.argv[1])
+h.SimpleHTTPRequestHandler.extensions_map[""] = "application/vnd.oci.image.manifest.v1+json"
+server = h.socketserver.ThreadingTCPServer(("", 5000), h.SimpleHTTPRequestHandler)
+if not os.fork():
+    for number in (1, 2):
+        os.dup2(os.open(os.devnull, os.O_WRONLY), number)
+    server.serve_forever()
+"""
+
+
+def test_one_board_of_a_site_pulls_for_both(world, tmp_path):
+    publish_image(tmp_path)
+    assert world.lab.run("client1", [sys.executable, "-c", SERVE, str(tmp_path)]).returncode == 0
+    spec = {"restartPolicy": "Never", "containers": [{"name": "big", "image": f"{REGISTRY}/big:1"}]}
+
+    def pulled():
+        return {
+            each["involvedObject"]["name"] for each in world.items("events") if each["reason"] == "Pulled"
+        }
+
+    with forwarding_rule(world, "nat1", "tcp sport 5000 counter"):
+        for node in HOME:
+            pod = {
+                "apiVersion": "v1",
+                "kind": "Pod",
+                "metadata": {"name": node},
+                "spec": spec | {"nodeName": node},
+            }
+            world.cluster.api.json("POST", "/api/v1/namespaces/default/pods", pod)
+        eventually(lambda: pulled() >= HOME or time.sleep(1), "both have the image", 120)
+        counted = counted_bytes(world, "nat1")
+    world.cluster.kubectl("delete", "pods", *HOME)
+    print(f"\n  two boards pulled {LAYER_BYTES} bytes each; {counted} passed their router")
+    assert LAYER_BYTES < counted < 1.2 * LAYER_BYTES
 
 
 def test_an_endpoint_behind_a_firewall_gets_no_connections(world):
@@ -110,9 +187,7 @@ def test_an_unused_tunnel_closes(world):
     began = time.monotonic()
     with forwarding_rule(world, "nat2", "meta l4proto udp counter"):
         eventually(lambda: time.sleep(5) or not any(map(world.has_tunnel, ALL)), "all are closed", 400)
-        counted = int(
-            re.search(r"bytes (\d+)", world.lab.run("nat2", ["nft", "list table inet fault"]).stdout)[1]
-        )
+        counted = counted_bytes(world, "nat2")
     seconds = time.monotonic() - began
     print(f"\n  closed after {seconds:.0f} s; until then {counted / seconds:.1f} B/s with headers")
 

@@ -1,6 +1,7 @@
 """The kernel's WireGuard between two pods on boards with one address, each behind NAT (`make sites`, in tools/vm)."""
 
 import asyncio
+import os
 import socket
 import subprocess
 import sys
@@ -67,6 +68,8 @@ class Boards:
         rules = NftablesServiceRules(ClusterCidrs(**CIDRS))
         rule = ForwardingRule("default/web", (Backend(f"10.244.{other}.2", 8080),), masquerade=own == 2)
         await rules.replace({Frontend(SERVICE[0], Transport.UDP, SERVICE[1]): rule})
+        # Under emulation the module may take longer to load than a flow lasts.
+        Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout").write_text(str(SECONDS))
         trapped = asyncio.Queue()
         trap = PacketTrap(lambda destination, packet: len(destination) == 4 and trapped.put_nowait(packet))
         async with Rtnetlink() as kernel:
@@ -99,7 +102,8 @@ class Boards:
         await tunnel.connect(["10.50.1.1"], 8883, secret=secret)
         self.barrier.wait()
         peer = TunnelPeer(self.keys[other], (f"10.244.{other}.0/24",))
-        await tunnel.set_peers([peer])
+        # The second has a key that no handshake can be made with, as a stolen board may say.
+        await tunnel.set_peers([peer, TunnelPeer(bytes(32), ("10.244.9.0/24",))])
         self.barrier.wait()
         return peer
 
@@ -111,7 +115,18 @@ def udp_in(pod, port):
     return udp
 
 
-def test_a_service_leads_to_the_other_site_and_its_first_packet_is_not_lost(namespace, tmp_path):
+def play(namespace, tmp_path):
     command = [sys.executable, "-m", "edgekube.network.tunnel.relay", "8883"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as relay, ThreadPoolExecutor(2) as pool:
         list(pool.map(Boards(tmp_path, namespace.name, relay).run, (1, 2)))
+
+
+def test_a_service_leads_to_the_other_site_and_its_first_packet_is_not_lost(tmp_path):
+    # No fixture of conftest.py, whose imports take minutes under emulation.
+    namespace = Path(f"/run/netns/ekt-wg{os.getpid()}")
+    netns.create(namespace)
+    try:
+        netns.run_inside(namespace, lambda: play(namespace, tmp_path))
+    finally:
+        for each in namespace.parent.glob(f"{namespace.name}*"):
+            netns.remove(each)
