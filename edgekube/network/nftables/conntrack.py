@@ -86,13 +86,15 @@ def delete_pod_flows(address: str) -> int:
         return _delete_in_bulk(
             socket.AF_INET6, lambda flow: packed in (_end(flow, way, _SOURCE6)[0] for way in (_ORIGINAL, _REPLY))
         )  # fmt: skip
-    pod = NFCTAttrTuple(saddr=address)
-    with _connection() as connection:
-        return sum(
-            _delete(connection, flow)
-            for way in ("tuple_orig", "tuple_reply")
-            for flow in _flows(connection, **{way: pod})
-        )
+    return sum(_delete_from(socket.inet_aton(address), way) for way in (_ORIGINAL, _REPLY))
+
+
+def _delete_from(source: bytes, way: int) -> int:
+    """Delete the IPv4 flows with that source in one direction, undecoded: a busy pod leaves thousands."""
+    ends = attribute(way | _NESTED, attribute(1 | _NESTED, attribute(_SOURCE, source)))
+    wanted = ends + attribute(_FILTER | _NESTED, attribute(way, _BY_SOURCE))
+    # Kernels before 5.8 ignore the filter.
+    return _delete_in_bulk(socket.AF_INET, lambda flow: _end(flow, way, _SOURCE)[0] == source, wanted=wanted)
 
 
 def delete_unanswered_flows(cidrs: Collection[str]) -> int:
@@ -143,6 +145,8 @@ def _delete(connection: Any, flow: Any) -> bool:
 _LIST, _DELETE = 1 << 8 | 1, 1 << 8 | 2
 _ORIGINAL, _REPLY, _STATUS, _ID = 1, 2, 3, 12
 _SEEN_REPLY = 2
+_FILTER, _BY_SOURCE = 25, struct.pack("=I", 1)
+"""CTA_FILTER, and its flag CTA_FILTER_F_CTA_IP_SRC."""
 _SOURCE, _TARGET, _SOURCE6, _TARGET6 = 1, 2, 3, 4
 _SOURCE_PORT, _TARGET_PORT = 2, 3
 _NESTED = 0x8000
@@ -153,10 +157,10 @@ Flow = Mapping[int, bytes]
 """A flow's attributes (ctattr_type), packed."""
 
 
-def _delete_in_bulk(family: int, is_stale: Callable[[Flow], bool]) -> int:
+def _delete_in_bulk(family: int, is_stale: Callable[[Flow], bool], *, wanted: bytes = b"") -> int:
     header = _HEADER.pack(family, 0, 0)
     with NetfilterSocket(buffer=8 << 20) as netlink:
-        found = (attributes(body, _HEADER.size) for body in netlink.dump("flows", _LIST, header))
+        found = (attributes(body, _HEADER.size) for body in netlink.dump("flows", _LIST, header + wanted))
         stale = [flow for flow in found if is_stale(flow)]
         for flow in stale:
             which = attribute(_ORIGINAL | _NESTED, flow[_ORIGINAL]) + attribute(_ID, flow[_ID])
