@@ -31,7 +31,7 @@ KUBELET_CONDITIONS = frozenset({
 })  # fmt: skip
 """Pod conditions that the node reports itself."""
 SHARED_CHARACTERS = 1024
-READ_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/")
+READ_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/", "endpointslice.kubernetes.io/")
 FINAL_PHASES = frozenset({"Succeeded", "Failed"})
 
 

@@ -29,8 +29,8 @@ HANDLER_GRACE_SECONDS = 5.0
 """Seconds a handler has to return after the other side ended the stream; then it is cancelled."""
 MAX_RESETS = 256
 """Unknown streams whose peers are being told at once; others are told at their next frame."""
-MAX_STREAMS = 256
-"""Streams a node serves at once."""
+MAX_STREAMS, MAX_NAMESPACE_STREAMS = 256, 192
+"""Streams a node serves at once, and to the pods of one namespace."""
 
 
 class _StreamMultiplexer:
@@ -159,6 +159,7 @@ class StreamServer(_StreamMultiplexer):
 
     def __init__(self, transport: Transport, topics: Topics, node: str, handler: StreamHandler) -> None:
         super().__init__(transport)
+        self._namespaces: dict[FramedStream, str] = {}
         self._topics, self._node, self._handler = topics, node, handler
         transport.subscribe(topics.stream_to_node(node, "+"), self._handle_message)
         transport.subscribe(
@@ -187,6 +188,7 @@ class StreamServer(_StreamMultiplexer):
             if len(self._streams) > MAX_STREAMS:
                 raise StreamClosed("too many streams")  # noqa: TRY301 - reported like the handler's own
             request = decode_msgpack(raw, StreamRequest)
+            self._admit(line, request.namespace)
             await line.send_frame(FrameType.ACCEPT)
             await self._handle(request, line)
         except asyncio.CancelledError:
@@ -197,7 +199,13 @@ class StreamServer(_StreamMultiplexer):
         except Exception as error:  # noqa: BLE001 - whatever a handler raises reaches the other side
             reason = str(error) or type(error).__name__
         finally:
+            self._namespaces.pop(line, None)
             await line.close(reason)
+
+    def _admit(self, line: FramedStream, namespace: str) -> None:
+        if sum(each == namespace for each in self._namespaces.values()) >= MAX_NAMESPACE_STREAMS:
+            raise StreamClosed("too many streams of this namespace")
+        self._namespaces[line] = namespace
 
     async def _handle(self, request: StreamRequest, line: FramedStream) -> None:
         """Call the handler; when the other side is gone and the handler does not notice, cancel it."""

@@ -24,6 +24,7 @@ OVERSIZED = (
     ("apis/policy/v1", "poddisruptionbudgets", {"selector": SELECTOR}),
     (NETWORKING, "networkpolicies", {"egress": [{"to": PEERS, "ports": [{"port": f"p{n}"} for n in range(30)]}]}),
     (NETWORKING, "networkpolicies", {"egress": [{"to": [{"ipBlock": {"cidr": "::/0", "except": ["1::1/128"] * 300}}]}]}),
+    (NETWORKING, "ingresses", {"tls": [{"secretName": "a"}] * 100, "rules": [{"host": "a"}] * 100}),
     ("apis/resource.k8s.io/v1", "resourceclaims", {"devices": {"requests": [{"name": "a", "exactly": DEVICES}]}}),
 )  # fmt: skip
 

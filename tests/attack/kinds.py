@@ -234,6 +234,17 @@ KINDS = (
         "drains a pool of addresses",
         "controllers/test_cloud.py::test_a_service_without_its_finalizer_gives_its_address_back",
     ),
+    (
+        USER,
+        "fills memory and streams by port-forward",
+        "apiserver/streams/test_bad_clients.py",
+        "transport/test_streams.py::test_one_namespace_does_not_get_all_streams_of_a_node",
+    ),
+    (
+        USER,
+        "annotates itself a volume",
+        "controllers/test_volumes.py::test_a_claim_does_not_choose_its_provisioner",
+    ),
     (USER, "fills or reboots boards", "edge/test_bad_users.py"),
     (POD, "has the node mount its own /proc", "node/test_network_volumes.py"),
     (

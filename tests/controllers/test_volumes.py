@@ -216,3 +216,16 @@ async def test_a_claim_without_a_class_gets_the_default_one(world):
     made = await world.client.create(core.PERSISTENT_VOLUME_CLAIMS, msgspec.structs.replace(wish, spec=spec))
     assert made.spec.storage_class_name == "local-path"
     assert made.metadata.finalizers == ("kubernetes.io/pvc-protection",)
+
+
+async def test_a_claim_does_not_choose_its_provisioner(world):
+    await world.node("n1")
+    nas = storage_v1.StorageClass(
+        metadata=meta_v1.ObjectMeta(name="nas"), provisioner="kubernetes.io/no-provisioner"
+    )
+    await world.client.create(storage.STORAGE_CLASSES, nas)
+    await world.quiet()
+    marks = {SELECTED_NODE: "n1", "volume.kubernetes.io/storage-provisioner": "edgekube.io/local-path"}
+    await world.client.create(core.PERSISTENT_VOLUME_CLAIMS, claim(kind="nas", **marks))
+    await world.quiet()
+    assert not await world.list(core.PERSISTENT_VOLUMES)

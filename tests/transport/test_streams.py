@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from edgekube.api.errors import ServiceUnavailable, Timeout
+from edgekube.lib.errors import EdgekubeError
 from edgekube.transport.base import STDIN, STDOUT, Message, StreamClosed, StreamRequest
 from edgekube.transport.framed_stream import MAX_FRAME_BYTES, WINDOW_BYTES, Frame, FrameType
 from edgekube.transport.memory import MemoryBroker, MemoryTransport
@@ -278,3 +279,13 @@ async def test_a_node_that_is_away_or_silent():
         with pytest.raises(Timeout):
             await world.gateway.open("n3", ASK)
         assert len(world.gateway) == 0
+
+
+@pytest.mark.looptime
+async def test_one_namespace_does_not_get_all_streams_of_a_node():
+    async with world_of(echo) as world:
+        for _ in range(192):
+            await world.open()
+        with pytest.raises(EdgekubeError, match="of this namespace"):
+            await world.open()
+        await world.gateway.open("n1", StreamRequest(kind="exec", namespace="other", pod="p", uid="u"))

@@ -57,6 +57,9 @@ MEASURES: Mapping[str, Callable[[Any], int]] = {
     "terms and expressions": lambda field: len(_objects(field)),
     "matchExpressions": _length_of("matchExpressions"),
     "characters of CEL": _length_of("expression"),
+    "hosts of certificates": lambda spec: sum(
+        len(each.get("hosts") or spec.get("rules", ())) for each in spec.get("tls", ())
+    ),
     "exceptions": _length_of("except"),
     "combinations of peer and named port": _peer_queries,
 }
@@ -94,6 +97,7 @@ LIMITS: Mapping[str, Sequence[SizeLimit]] = {
         _SPEC, SizeLimit("spec", 512, "combinations of peer and named port"), SizeLimit("spec", 256, "exceptions"),
         SizeLimit("spec", 512, "matchExpressions"),
     ),
+    "Ingress": (_SPEC, SizeLimit("spec.tls", 256, "items"), SizeLimit("spec", 4096, "hosts of certificates")),
     "HorizontalPodAutoscaler": (_SPEC, SizeLimit("spec.metrics", 128, "items")),
     "ResourceClaim": _CLAIM,
     "ResourceClaimTemplate": _CLAIM,

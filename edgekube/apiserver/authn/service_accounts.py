@@ -22,7 +22,8 @@ BOUND_OBJECTS: Mapping[str, AnyResource] = {"pod": PODS, "secret": SECRETS, "nod
 """Objects besides the account whose end is the token's end, by their claim."""
 BOUND_IN_EXTRA = frozenset({"pod", "node"})
 """Bound objects that the user's extra names."""
-VERIFIED_LIMIT = 4096
+VERIFIED_LIMIT, VERIFIED_LENGTH = 4096, 2048
+"""Tokens whose claims are kept, and their characters: users choose the audiences."""
 DELETION_LEEWAY = timedelta(seconds=60)
 """How long after its deletionTimestamp an object that a finalizer keeps still has tokens, as in Kubernetes."""
 
@@ -148,7 +149,8 @@ class ServiceAccountTokens:
                 return None
             if len(self._verified) >= VERIFIED_LIMIT:
                 self._verified.clear()
-            self._verified[digest] = claims
+            if len(token) <= VERIFIED_LENGTH:
+                self._verified[digest] = claims
         return claims
 
 

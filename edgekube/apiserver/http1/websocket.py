@@ -37,9 +37,11 @@ def offered_protocols(request: web.BaseRequest) -> Sequence[str]:
     return [text for name in names if (text := name.strip()) and not text.startswith(TOKEN_SUBPROTOCOL)]
 
 
-async def accept_websocket(request: web.BaseRequest, protocols: Sequence[str]) -> web.WebSocketResponse:
-    """Change a connection to a WebSocket."""
-    socket = web.WebSocketResponse(protocols=protocols, max_msg_size=MESSAGE_LIMIT)
+async def accept_websocket(
+    request: web.BaseRequest, protocols: Sequence[str], *, limit: int = MESSAGE_LIMIT
+) -> web.WebSocketResponse:
+    """Change a connection to a WebSocket; without compression, by which a megabyte stands for a gigabyte."""
+    socket = web.WebSocketResponse(protocols=protocols, max_msg_size=limit, compress=False)
     await socket.prepare(request)
     return socket
 

@@ -33,8 +33,8 @@ class StoredObject(msgspec.Struct, frozen=True, gc=False):
 T = TypeVar("T")
 ReadOnlyTree = Mapping[str, Any]
 """A decoded object that is shared, and so must not be changed."""
-SHARED_LIMIT = 256
-"""How many objects are kept decoded: Namespaces, ServiceAccounts, classes, which every write asks for."""
+SHARED_LIMIT, SHARED_BYTES = 256, 32 << 10
+"""How many objects of what size are kept decoded: Namespaces, ServiceAccounts, classes, which every write asks for."""
 
 
 class ObjectStorage:
@@ -91,7 +91,8 @@ class ObjectStorage:
         if len(self._shared) >= SHARED_LIMIT:
             self._shared.clear()
         tree = stored.tree()
-        self._shared[row.group_resource, key] = (stored.revision, tree)
+        if len(stored.body) <= SHARED_BYTES:
+            self._shared[row.group_resource, key] = (stored.revision, tree)
         return tree
 
     async def list(self, row: AnyResource, namespace: str) -> Sequence[Tree]:

@@ -31,6 +31,8 @@ from edgekube.transport.base import Stream, StreamClosed, StreamGateway, StreamR
 DISCONNECT_CHECK_SECONDS = 1.0
 """Seconds between two looks whether the reader of a log is still there."""
 PROTOCOLS = "sec-websocket-protocol"
+MESSAGE_BYTES = 32 << 20
+"""Of a client's WebSocket message, as in Kubernetes (golang.org/x/net/websocket)."""
 
 
 async def serve_stream(
@@ -129,8 +131,7 @@ async def _command(
     _need_websocket(request)
     stream = await gateway.open(pod.spec.node_name, stream_request)
     try:
-        socket = web.WebSocketResponse(protocols=websocket_channels.PROTOCOLS, max_msg_size=0)
-        await socket.prepare(request)
+        socket = await accept_websocket(request, websocket_channels.PROTOCOLS, limit=MESSAGE_BYTES)
         await websocket_channels.bridge(socket, stream)
         return socket
     finally:
@@ -153,10 +154,9 @@ async def _forward(
     # As Kubernetes does: who offers no protocol speaks v4 channels.
     _need_websocket(request)
     ports = [_port(text) for value in request.query.getall("ports", ()) for text in value.split(",")]
-    socket = web.WebSocketResponse(
-        protocols=(*port_forward.PROTOCOLS, *websocket_channels.PROTOCOLS), max_msg_size=0
+    socket = await accept_websocket(
+        request, (*port_forward.PROTOCOLS, *websocket_channels.PROTOCOLS), limit=MESSAGE_BYTES
     )
-    await socket.prepare(request)
     if socket.ws_protocol in port_forward.PROTOCOLS:
         await port_forward.forward_spdy(WebSocketTransport(socket), connect)
     else:

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
+from operator import contains
 from typing import NoReturn
 
 from aiohttp import WSMsgType, web
@@ -18,7 +19,7 @@ from aiohttp import WSMsgType, web
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.streams import spdy
 from edgekube.apiserver.streams.node_data import receive_data
-from edgekube.apiserver.streams.spdy_transport import SpdyTransport
+from edgekube.apiserver.streams.spdy_transport import CHUNK, SpdyTransport
 from edgekube.lib.errors import EdgekubeError
 from edgekube.transport.base import STDIN, Stream, StreamClosed
 
@@ -28,7 +29,9 @@ PROTOCOLS = ("SPDY/3.1+portforward.k8s.io",)
 """Over WebSockets (KEP-4006)."""
 SPDY_PROTOCOLS = ("portforward.k8s.io",)
 PENDING_CONNECTIONS = 256
-"""Frames of one connection that may wait for the node; then the whole tunnel waits."""
+"""Pieces of one connection that may wait for the node; then the whole tunnel waits."""
+MAX_UNPAIRED = 1024
+"""Streams that wait for their second."""
 Connect = Callable[[int], Awaitable[Stream]]
 """Opens a stream to a port of the pod; raises EdgekubeError."""
 
@@ -81,8 +84,7 @@ class _Tunnel:
         elif isinstance(event, spdy.DataReceived):
             pair = self._streams.get(event.stream)
             if pair is not None and event.stream == pair.data:
-                if event.data:
-                    await pair.incoming.put(event.data)
+                await _put(pair.incoming, event.data, is_open=lambda: event.stream in self._streams)
                 if event.fin:
                     await pair.incoming.put(b"")
         elif isinstance(event, spdy.StreamReset):
@@ -95,6 +97,8 @@ class _Tunnel:
     async def _opened(self, event: spdy.StreamOpened) -> None:
         request, kind = event.headers.get("requestid", ""), event.headers.get("streamtype")
         pair = self._pairs.setdefault(request, _Pair())
+        if len(self._pairs) > MAX_UNPAIRED or {"error": pair.error, "data": pair.data}.get(kind or "", 1):
+            raise spdy.SpdyError("streams must come in pairs of error and data")
         self._streams[event.stream] = pair
         await self._carrier.send(self._spdy.reply(event.stream))
         if kind == "error":
@@ -140,6 +144,13 @@ class _Tunnel:
         return ""
 
 
+async def _put(incoming: "asyncio.Queue[bytes]", data: bytes, *, is_open: Callable[[], bool]) -> None:
+    """Queue in pieces, so that the queue's length limits its bytes."""
+    for at in range(0, len(data), CHUNK):
+        if is_open():
+            await incoming.put(data[at : at + CHUNK])
+
+
 async def _feed(incoming: "asyncio.Queue[bytes]", stream: Stream) -> None:
     try:
         while data := await incoming.get():
@@ -168,7 +179,8 @@ async def forward_channels(socket: web.WebSocketResponse, ports: list[int], conn
 async def _dispatch(socket: web.WebSocketResponse, queues: "dict[int, asyncio.Queue[bytes]]") -> None:
     async for message in socket:
         if message.type is WSMsgType.BINARY and len(message.data) > 1 and message.data[0] // 2 in queues:
-            await queues[message.data[0] // 2].put(message.data[1:])
+            index = message.data[0] // 2
+            await _put(queues[index], message.data[1:], is_open=partial(contains, queues, index))
     _gone()
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from edgekube.api.errors import InternalError
 from edgekube.apiserver.streams import spdy
-from edgekube.apiserver.streams.spdy_transport import SpdyTransport
+from edgekube.apiserver.streams.spdy_transport import CHUNK, SpdyTransport
 from edgekube.apiserver.streams.websocket_channels import SUCCESS, failure_text
 from edgekube.transport.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Stream, StreamClosed, StreamRequest
 
@@ -115,7 +115,7 @@ class RemoteCommand:
             if event.fin:
                 await self._stream.send(STDIN, b"")
         elif channel == RESIZE:
-            self._size += event.data
+            self._size += event.data[:CHUNK]
             while b"}" in self._size:
                 size, _, self._size = self._size.partition(b"}")
                 await self._stream.send(RESIZE, bytes(size.strip() + b"}"))

@@ -17,7 +17,7 @@ SYN_STREAM, SYN_REPLY, RST_STREAM, SETTINGS, PING, GOAWAY, HEADERS, WINDOW_UPDAT
 FIN = 1
 LARGEST = 16 << 20
 """Bytes of the largest frame taken."""
-LARGEST_HEADERS = 64 << 10
+LARGEST_HEADERS = 2 << 10
 
 _WORDS = (
     "options|head|post|put|delete|trace|accept|accept-charset|accept-encoding|accept-language|accept-ranges|age|allow|"

@@ -5,7 +5,7 @@ Clients of before Kubernetes 1.31, and every program that uses client-go's SPDY 
 """
 
 import contextlib
-from asyncio import StreamReader
+from asyncio import StreamReader, sleep
 from collections.abc import AsyncIterator, Sequence
 from typing import Protocol
 
@@ -45,10 +45,13 @@ class WebSocketTransport:
         self._socket = socket
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        """Yield messages."""
+        """Yield messages in pieces: all frames of one are unpacked at once."""
         async for message in self._socket:
             if message.type is WSMsgType.BINARY:
-                yield message.data
+                for at in range(0, len(message.data), CHUNK):
+                    if at:
+                        await sleep(0)
+                    yield message.data[at : at + CHUNK]
 
     async def send(self, data: bytes) -> None:
         """Send one message."""

@@ -64,6 +64,13 @@ def unsupported_reason(claim: Claim) -> str:
     return f"a directory of one node cannot be shared by several: {', '.join(others)}" if others else ""
 
 
+def _class_refusal(found: storage_v1.StorageClass, node: core_v1.Node) -> str:
+    """Return why the class allows no volume there: a claim's annotations of provisioner and node may be its user's."""
+    if found.provisioner == NAME and rules.can_provision(found, node.metadata.labels):
+        return ""
+    return f'StorageClass "{found.metadata.name}" allows no directory on node "{node.metadata.name}"'
+
+
 class LocalPathProvisioner:
     """Creates volumes for claims, and releases those of deleted nodes."""
 
@@ -93,9 +100,11 @@ class LocalPathProvisioner:
         if found is None or not name or self.volumes.get(Key("", f"pvc-{claim.metadata.uid}")) is not None:
             return
         node = self.nodes.get(Key("", name))
-        if why := unsupported_reason(claim) or ("" if node else f'node "{name}" is gone'):
+        if why := unsupported_reason(claim) or (
+            _class_refusal(found, node) if node else f'node "{name}" is gone'
+        ):
             self._events.warning(claim, "ProvisioningFailed", why)
-            if node is None:
+            if node is None or not rules.can_provision(found, node.metadata.labels):
                 await self._choose_again(claim)
             return
         assert node is not None
