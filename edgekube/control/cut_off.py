@@ -26,7 +26,10 @@ def lease_seconds(pod: core_v1.Pod) -> float:
 
 def cut_off_reason(pod: core_v1.Pod) -> str:
     """Return the reason of the pod's CutOff condition; "" if it has none."""
-    return next((each.reason for each in pod.status.conditions if each.type == CUT_OFF), "")
+    for each in pod.status.conditions:
+        if each.type == CUT_OFF:
+            return each.reason
+    return ""
 
 
 def pinned_node(template: core_v1.PodSpec) -> str:

@@ -17,7 +17,7 @@ from edgekube.hub.node_view import content_version
 from edgekube.hub.object_refs import SLICES, ObjectRef
 from edgekube.lib.rate_limit import TokenBucket
 
-SHARED_CHANGES, SAMPLE_RENEWALS, REFILL_SECONDS = 10, 3, 3600.0
+SHARED_CHANGES, SAMPLE_RENEWALS, REFILL_SECONDS = 20, 3, 3600.0
 """Changes of a Service that all nodes get, and renewals of its sample; one more of each every REFILL_SECONDS."""
 CALM_SECONDS = 30.0
 """Without a change, after which a sample is renewed, or a small Service goes to all again."""

@@ -119,7 +119,8 @@ class NodeReportWriter:
             await self._write(node, report.node)
         self._mark_written(name, seqs)
         del report.seqs[: len(seqs)]
-        return COMPARE_SECONDS
+        # Boards that came together are not compared together.
+        return COMPARE_SECONDS * (1 + hash(name) % 100 / 100)
 
     async def _write(self, node: core_v1.Node, report: core_v1.Node) -> None:
         key = Key("", node.metadata.name)

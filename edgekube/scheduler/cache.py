@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping
+from operator import attrgetter
 
 import msgspec
 
@@ -10,6 +11,7 @@ from edgekube.api.types import core_v1, storage_v1
 from edgekube.scheduler.devices.state import DeviceState
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot, Storage, pod_info, updated_pod_info
 
+_COUNTED = attrgetter("requests", "ports", "owner", "anti_affinity")
 TERMINATED_PHASES = ("Succeeded", "Failed")
 
 
@@ -109,7 +111,7 @@ class SchedulerCache:
             self._put(pod_info(pod), name)
             return
         info = updated_pod_info(known, pod)
-        if info.requests is known.requests:
+        if _COUNTED(info) == _COUNTED(known):
             node.replace_pod(info)
         else:
             self._put(info, name)

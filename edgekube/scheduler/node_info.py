@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 
 from edgekube.api.quantity import milli, value
 from edgekube.api.resource import Key, key_of
@@ -66,7 +67,7 @@ def parse_quantities(quantities: Mapping[str, str]) -> dict[str, int]:
 def pod_info(pod: core_v1.Pod) -> PodInfo:
     """Return the PodInfo of a pod."""
     spec = pod.spec
-    requests = pod_requests(effective_spec(pod))
+    requests, score_requests = _shared_requests(tuple(pod_requests(effective_spec(pod)).items()))
     for mapping in driver_resources(pod):
         requests.pop(mapping.resource_name, None)
     affinity = spec.affinity.pod_anti_affinity if spec.affinity else None
@@ -75,11 +76,18 @@ def pod_info(pod: core_v1.Pod) -> PodInfo:
         key=key_of(pod),
         uid=pod.metadata.uid,
         requests=requests,
-        score_requests=(requests.get("cpu") or DEFAULT_CPU, requests.get("memory") or DEFAULT_MEMORY),
+        score_requests=score_requests,
         ports=tuple(_host_ports(spec)),
         owner=next((r.uid for r in pod.metadata.owner_references if r.controller), ""),
         anti_affinity=affinity.required_during_scheduling_ignored_during_execution if affinity else (),
     )
+
+
+@lru_cache(64)
+def _shared_requests(amounts: tuple[tuple[str, int], ...]) -> tuple[Resources, tuple[int, int]]:
+    """Return requests, and those for scoring: one copy for all replicas."""
+    requests = dict(amounts)
+    return requests, (requests.get("cpu") or DEFAULT_CPU, requests.get("memory") or DEFAULT_MEMORY)
 
 
 def updated_pod_info(info: PodInfo, pod: core_v1.Pod) -> PodInfo:

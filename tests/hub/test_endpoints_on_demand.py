@@ -89,7 +89,7 @@ async def test_a_small_service_goes_to_all_until_it_changes_too_often_and_its_us
     async with world.hub_running(), board(world) as user, board(world, "n2") as idle:
         await until(lambda: len(user.cache.nodes) == 2)
         world.said.clear()
-        for number in range(2, 2 * SHARED_CHANGES):
+        for number in range(2, SHARED_CHANGES + 5):
             await world.client.update(ENDPOINT_SLICES, slice_of([number]))
             await until(lambda number=number: user.rules.connect(web).address == f"10.244.0.{number}")
         assert len(world.objects(TOPICS.broadcast)) == SHARED_CHANGES

@@ -2,20 +2,27 @@
 
 from collections.abc import Iterator
 
+import msgspec
+
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.node_features import RESIZE_INIT_CONTAINERS, RESIZE_POD_LEVEL
 from edgekube.api.pod_resources import amounts, of_pod
 from edgekube.api.resource import Key
+from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.request import Tree
 
 TOPOLOGY_LABELS = ("topology.kubernetes.io/zone", "topology.kubernetes.io/region")
 
 
+class _Labelled(msgspec.Struct):
+    metadata: ObjectMeta
+
+
 async def topology_labels(objects: ObjectReader, node: str) -> dict[str, str]:
     """Return the labels that pods get from their node, so that the downward API tells where they run (KEP-4742)."""
-    found = await objects.find(NODES, Key("", node))
-    labels = found["metadata"].get("labels", {}) if found else {}
+    found = await objects.find_as(NODES, Key("", node), shape=_Labelled)
+    labels = found.metadata.labels if found else {}
     return {name: labels[name] for name in TOPOLOGY_LABELS if name in labels}
 
 

@@ -103,9 +103,9 @@ class WatchCache:
         newest = max(self.revision, self.progress)
         at = min(at, newest)
         past = self._past(at) if at else {}
-        if past:
-            others = (path for path in past if not namespace or path.startswith(f"{namespace}/"))
-            paths = sorted({*self._paths[start:end], *others})
+        if deleted := [path for path in past if path not in self._entries]:
+            others = (path for path in deleted if not namespace or path.startswith(f"{namespace}/"))
+            paths = sorted([*self._paths[start:end], *others])
             start, end = 0, len(paths)
         if after:
             start = max(start, bisect_right(paths, after))
