@@ -178,9 +178,8 @@ async def test_the_loop_finds_out_by_itself(api_client):
 
     async def known():
         leases = [lease.metadata.name for lease in informers.of(coordination.LEASES)]
-        return set(leases) == set(controller.reconciler._heartbeats) == set(names) and not len(
-            controller.queue
-        )
+        is_busy = controller.queue.metrics.queued or controller.queue.metrics.taken
+        return set(leases) == set(controller.reconciler._heartbeats) == set(names) and not is_busy
 
     async def lost():
         return (UNREACHABLE, NO_EXECUTE) in await lab.taints("n2")
