@@ -67,9 +67,10 @@ def parse_quantities(quantities: Mapping[str, str]) -> dict[str, int]:
 def pod_info(pod: core_v1.Pod) -> PodInfo:
     """Return the PodInfo of a pod."""
     spec = pod.spec
-    requests, score_requests = _shared_requests(tuple(pod_requests(effective_spec(pod)).items()))
+    amounts = pod_requests(effective_spec(pod))
     for mapping in driver_resources(pod):
-        requests.pop(mapping.resource_name, None)
+        amounts.pop(mapping.resource_name, None)
+    requests, score_requests = _shared_requests(tuple(amounts.items()))
     affinity = spec.affinity.pod_anti_affinity if spec.affinity else None
     return PodInfo(
         pod=pod,
