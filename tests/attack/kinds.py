@@ -244,6 +244,7 @@ KINDS = (
         USER,
         "annotates itself a volume",
         "controllers/test_volumes.py::test_a_claim_does_not_choose_its_provisioner",
+        "controllers/test_volumes.py::test_a_claim_does_not_get_past_the_quota_of_a_class",
     ),
     (USER, "fills or reboots boards", "edge/test_bad_users.py"),
     (POD, "has the node mount its own /proc", "node/test_network_volumes.py"),

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from edgekube.api.errors import NotFound
+from edgekube.api.errors import Invalid, NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key
@@ -229,3 +229,14 @@ async def test_a_claim_does_not_choose_its_provisioner(world):
     await world.client.create(core.PERSISTENT_VOLUME_CLAIMS, claim(kind="nas", **marks))
     await world.quiet()
     assert not await world.list(core.PERSISTENT_VOLUMES)
+
+
+async def test_a_claim_does_not_get_past_the_quota_of_a_class(api_client):
+    for complete in (False, True):
+        assert (
+            plan_claim(claim(kind="cheap", bound_to="v", complete=complete), {"v": volume()}, {}).bind is None
+        )
+    await api_client.create(core.PERSISTENT_VOLUME_CLAIMS, claim())
+    patch = {"metadata": {"annotations": {"volume.beta.kubernetes.io/storage-class": "cheap"}}}
+    with pytest.raises(Invalid, match="immutable"):
+        await api_client.patch(core.PERSISTENT_VOLUME_CLAIMS, Key("default", "data"), patch)

@@ -10,6 +10,7 @@ Tree = dict[str, Any]
 _ACCESS_MODES = ("ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod")
 _RECLAIM = ("Delete", "Recycle", "Retain")
 _MODES = ("Block", "Filesystem")
+_CLASS = "volume.beta.kubernetes.io/storage-class"
 _CLAIM_FROZEN = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims"
 
 
@@ -63,6 +64,12 @@ def claim_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         one.pop("volumeAttributesClassName", None)
     if spec != before:
         errors.forbidden("spec", _CLAIM_FROZEN)
+    named, was = (
+        (each.get("metadata", {}).get("annotations") or {}).get(_CLASS) or spec.get("storageClassName")
+        for each in (tree, old)
+    )
+    if named != was:
+        errors.invalid(f"metadata.annotations[{_CLASS}]", named, "field is immutable")
     if wanted < had:
         errors.forbidden("spec.resources.requests.storage", "field can not be less than status.capacity")
 

@@ -29,6 +29,9 @@ def plan_claim(
     claim: Claim, volumes: Mapping[str, Volume], classes: Mapping[str, storage_v1.StorageClass]
 ) -> ClaimPlan:
     """Plan for one claim."""
+    if _names_volume_of_other_class(claim, volumes):
+        text = f'Cannot bind to requested volume "{claim.spec.volume_name}": storageClassName does not match'
+        return ClaimPlan(event=EventToRecord(WARNING, "VolumeMismatch", text))
     if rules.is_fully_bound(claim):
         return _bound(claim, volumes)
     if claim.spec.volume_name:
@@ -51,6 +54,14 @@ def plan_claim(
     if waiting:
         return ClaimPlan(event=EventToRecord(NORMAL, "WaitForFirstConsumer", "waiting for first consumer to be created before binding"))  # fmt: skip
     return _provision(claim, classes)
+
+
+def _names_volume_of_other_class(claim: Claim, volumes: Mapping[str, Volume]) -> bool:
+    """Quotas go by the claim's class. Only its status shows that it was bound: annotations are its user's."""
+    volume, phase = volumes.get(claim.spec.volume_name), claim.status.phase if claim.status else ""
+    if volume is None or volume.spec.claim_ref is not None or phase == "Bound":
+        return False
+    return rules.storage_class_name(volume) != rules.storage_class_name(claim)
 
 
 def _bound(claim: Claim, volumes: Mapping[str, Volume]) -> ClaimPlan:
