@@ -62,6 +62,10 @@ UNLIMITED = Bandwidth()
 class PodNetwork(Protocol):
     """Sets up and removes pods' network namespaces. All calls are idempotent and complete a half-made state."""
 
+    async def reserve(self, uid: str) -> Attachment:
+        """Return what `attach` will: the address is held and the namespace exists, but nothing may run in it yet."""
+        ...
+
     async def attach(
         self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,

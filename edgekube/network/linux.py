@@ -88,6 +88,11 @@ class LinuxPodNetwork:
 
         await self._do(work)
 
+    async def reserve(self, uid: str) -> Attachment:
+        """Allocate the pod's address and create its namespace, without interfaces."""
+        _check(uid)
+        return await self._in_turn(lambda: self._in_thread(lambda: self._reserve(uid)))
+
     async def attach(
         self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
@@ -267,10 +272,14 @@ class LinuxPodNetwork:
             await kernel.add_route(pod_interfaces.host_cidr(address), index=outer.index)
         return attachment
 
-    def _create_namespace(self, uid: str) -> tuple[Attachment, socket.socket]:
-        """Allocate an address, create the namespace, and open an rtnetlink socket in it (blocking)."""
+    def _reserve(self, uid: str) -> Attachment:
         attachment = self._attachment(uid, self._addresses.allocate(uid))
         netns.create(Path(attachment.netns))
+        return attachment
+
+    def _create_namespace(self, uid: str) -> tuple[Attachment, socket.socket]:
+        """Allocate an address, create the namespace, and open an rtnetlink socket in it (blocking)."""
+        attachment = self._reserve(uid)
         return attachment, netns.run_inside(Path(attachment.netns), open_socket)
 
     async def _detach(self, kernel: Rtnetlink, uid: str) -> None:

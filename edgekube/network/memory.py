@@ -41,16 +41,21 @@ class MemoryPodNetwork:
     async def prepare(self) -> None:
         """Nothing to prepare."""
 
+    async def reserve(self, uid: str) -> Attachment:
+        """Hold an address for the pod."""
+        if uid not in self._pods:
+            taken = {str(self._network[1]), *(pod.address for pod in self._pods.values())}
+            self._last = next_free_address(self._network, taken, self._last)
+            self._pods[uid] = Attachment(uid, f"/run/netns/ek-{uid}", self._last, "")
+        return self._pods[uid]
+
     async def attach(
         self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
     ) -> Attachment:  # fmt: skip
         """Give the pod an address."""
         del hostname
-        if uid not in self._pods:
-            taken = {str(self._network[1]), *(pod.address for pod in self._pods.values())}
-            self._last = next_free_address(self._network, taken, self._last)
-            self._pods[uid] = Attachment(uid, f"/run/netns/ek-{uid}", self._last, "")
+        await self.reserve(uid)
         self.sysctls[uid] = dict(sysctls)
         self.bandwidths[uid] = bandwidth
         self.loopbacks[uid] = loopback

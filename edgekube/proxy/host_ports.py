@@ -66,6 +66,10 @@ class NotifyingPodNetwork:
         self._network = network
         self._told = told
 
+    async def reserve(self, uid: str) -> Attachment:
+        """Hold the pod's address and namespace."""
+        return await self._network.reserve(uid)
+
     async def attach(
         self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,

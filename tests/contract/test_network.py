@@ -70,6 +70,12 @@ class TestPodNetwork:
         assert addresses <= {f"10.244.1.{number}" for number in range(2, 15)}
         assert sorted(await network.list(), key=lambda pod: pod.uid) == pods
 
+    async def test_what_is_reserved_is_attached_or_given_back(self, network):
+        first, _ = await network.reserve("a"), await network.reserve("b")
+        assert await network.attach("a", "web", sysctls={}) == first
+        await network.detach("b")
+        assert list(await network.list()) == [first]
+
     async def test_attaching_again_changes_nothing(self, network):
         first = await network.attach("uid", "web", sysctls={})
         assert await network.attach("uid", "web", sysctls={}) == first

@@ -11,7 +11,7 @@ CHANGES = {
     "containers": ("create", "start", "stop", "remove", "update"),
     "images": ("pull",),
     "sessions": ("exec", "exec_sync"),
-    "network": ("attach", "detach"),
+    "network": ("reserve", "attach", "detach"),
 }
 LOOKS = {
     "containers": ("inspect", "list", "stats"),

@@ -171,6 +171,9 @@ async def test_the_nodes_loopback_leads_to_pods_with_host_ports_there(rig, pod_o
 @pytest.mark.looptime
 async def test_a_pod_with_two_addresses_tells_both(rig, pod_of):
     class Dual(MemoryPodNetwork):
+        async def reserve(self, uid):
+            return replace(await super().reserve(uid), secondary_address="fd00::5")
+
         async def attach(self, uid, hostname, **more):
             return replace(await super().attach(uid, hostname, **more), secondary_address="fd00::5")
 

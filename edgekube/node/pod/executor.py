@@ -65,7 +65,7 @@ class PodExecutor:
         self._images: dict[str, ImageInfo] = {}
         self._remake = Backoff[str](first=10.0, limit=300.0)
         self._endings = ContainerStopper(context, memory)
-        sandbox = PodSandbox(context, memory)
+        self.sandbox = sandbox = PodSandbox(context, memory)
         self._table: dict[type, Callable[[core_v1.Pod, Any], Awaitable[bool]]] = {
             AttachNetwork: sandbox.attach,
             MakeVolumes: sandbox.make_volumes,

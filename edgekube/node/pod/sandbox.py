@@ -3,12 +3,14 @@
 import asyncio
 import contextlib
 import math
+from functools import partial
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.lib.aio import drop
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
-from edgekube.network.base import NetworkError
+from edgekube.network.base import UNLIMITED, Attachment, NetworkError, PodNetwork
 from edgekube.node.cgroups import remove_cgroup
 from edgekube.node.container_claims import reserved_claims
 from edgekube.node.kubelet_context import KubeletContext
@@ -38,6 +40,13 @@ class PodSandbox:
         self._tokens: dict[tuple[str, int], tuple[str, str]] = {}
         """By audience and seconds: token and expiry, asked for ahead of time and used once."""
         self._backoff = Backoff[str](first=1.0, limit=120.0)
+        self._attaching: asyncio.Task[Attachment] | None = None
+        self._has_tried = False
+
+    @property
+    def is_attaching(self) -> bool:
+        """Whether `finish_attaching` is due: before it no container may start, for policies are not in force."""
+        return self._attaching is not None
 
     async def attach(self, pod: core_v1.Pod, _step: AttachNetwork) -> bool:
         """Give the pod its network namespace and address."""
@@ -47,27 +56,43 @@ class PodSandbox:
         if too_many := excess(pod):
             self._failed(pod, "FailedCreatePodSandBox", f"Failed to create pod sandbox: {too_many}")
             return False
-        security = pod.spec.security_context
-        desired = {s.name.replace("/", "."): s.value for s in security.sysctls} if security else {}
-        sysctls = {key: value for key, value in desired.items() if key.startswith("net.")}
-        name = pod_hostname(pod, self._context.config.node_name)
         try:
-            self._memory.attachment, _ = await asyncio.gather(
-                network.attach(
-                    pod.metadata.uid,
-                    name,
-                    sysctls=sysctls,
-                    bandwidth=bandwidth_of(pod),
-                    loopback=has_loopback_host_port(pod),
-                ),
-                self._warm(pod),
-            )
+            self._memory.attachment, _ = await asyncio.gather(self._begin(network, pod), self._warm(pod))
         except NetworkError as error:
-            text = f"Failed to create pod sandbox: {error}"
-            self._failed(pod, "FailedCreatePodSandBox", text)
+            self._failed(pod, "FailedCreatePodSandBox", f"Failed to create pod sandbox: {error}")
             return False
         self._made()
         return True
+
+    async def _begin(self, network: PodNetwork, pod: core_v1.Pod) -> Attachment:
+        """Attach; a new pod that asks for nothing a kernel may refuse gets its interface while its container is created."""
+        security, uid, bandwidth = pod.spec.security_context, pod.metadata.uid, bandwidth_of(pod)
+        desired = {s.name.replace("/", "."): s.value for s in security.sysctls} if security else {}
+        sysctls = {key: value for key, value in desired.items() if key.startswith("net.")}
+        attach = partial(
+            network.attach, uid, pod_hostname(pod, self._context.config.node_name), sysctls=sysctls,
+            bandwidth=bandwidth, loopback=has_loopback_host_port(pod),
+        )  # fmt: skip
+        if self._has_tried or sysctls or bandwidth != UNLIMITED or self._context.containers.of_pod(uid):
+            return await attach()
+        self._has_tried = True
+        reserved = await network.reserve(uid)
+        self._attaching = asyncio.create_task(attach(), name="pod-attach")
+        return reserved
+
+    async def finish_attaching(self, pod: core_v1.Pod) -> None:
+        """Wait for the pod's interface; if that fails, the pod has no network, and its plan says so."""
+        assert self._attaching is not None
+        task, self._attaching, self._memory.attachment = self._attaching, None, None
+        try:
+            self._memory.attachment = await task
+        except NetworkError as error:
+            self._failed(pod, "FailedCreatePodSandBox", f"Failed to create pod sandbox: {error}")
+
+    async def close(self) -> None:
+        """Give up attaching: the agent ends."""
+        if self._attaching is not None:
+            await drop(self._attaching)
 
     async def _warm(self, pod: core_v1.Pod) -> None:
         """Ask meanwhile for what the next steps will want: tokens, and the first container's image."""

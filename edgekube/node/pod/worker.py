@@ -24,8 +24,10 @@ from edgekube.node.pod.plan import TERMINAL_PHASES, plan
 from edgekube.node.pod.resize import IN_PROGRESS, resize_message
 from edgekube.node.pod.spec import DEFAULT_GRACE, container_named, full_name, grace_of
 from edgekube.node.pod.state import (
+    CreateContainer,
     EnsureImage,
     FinishWorker,
+    MakeVolumes,
     ObservedPod,
     Plan,
     RunContainer,
@@ -45,6 +47,8 @@ log = logging.getLogger(__name__)
 
 ENOUGH = 200
 """Rounds without a pause after which a plan that never ends is taken for a defect."""
+WHILE_ATTACHING = frozenset({MakeVolumes, EnsureImage, CreateContainer})
+"""Steps that need the pod's address and namespace, but no interface."""
 
 
 class PodWorker:
@@ -199,10 +203,13 @@ class PodWorker:
 
     async def run(self) -> None:
         """Work until the pod is gone."""
-        while not self.finished:
-            await self._wake.wait()
-            self._wake.clear()
-            self._sleep(await self._guarded())
+        try:
+            while not self.finished:
+                await self._wake.wait()
+                self._wake.clear()
+                self._sleep(await self._guarded())
+        finally:
+            await self._steps.sandbox.close()
         self._context.prober.set_probes(self.pod.metadata.uid, {}, self._verdict)
         self._context.status_checkpoint.forget(self.pod.metadata.uid)
         self._context.allocations.forget(self.pod.metadata.uid)
@@ -232,6 +239,12 @@ class PodWorker:
         for _ in range(ENOUGH):
             observed = self._observe()
             todo = plan(self.pod, observed, self.memory, self._context.clock())
+            sandbox = self._steps.sandbox
+            if sandbox.is_attaching and not (
+                todo.steps and WHILE_ATTACHING.issuperset(map(type, todo.steps))
+            ):
+                await sandbox.finish_attaching(self.pod)
+                continue
             self._tell(todo)
             self._probe(observed)
             if not todo.steps:
