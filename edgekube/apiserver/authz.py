@@ -96,8 +96,11 @@ class BuiltInAuthorizer:
 
     def allows(self, user: User, access: AccessRequest) -> bool | None:
         """Return True or None."""
-        if user.name in self._trusted or any(rule(user, access) for rule in BUILT_IN_RULES):
+        if user.name in self._trusted:
             return True
+        for rule in BUILT_IN_RULES:
+            if rule(user, access):
+                return True
         return None
 
 

@@ -283,7 +283,7 @@ def encode(tree: Tree) -> bytes:
     return msgspec.json.encode(ordered)
 
 
-def list_parts(row: AnyResource, items: Sequence[bytes], metadata: Tree) -> Sequence[bytes]:
+def list_parts(row: AnyResource, items: Iterable[bytes], metadata: Tree) -> Sequence[bytes]:
     """Return a `…List` of encoded objects as the parts of a body."""
     head = msgspec.json.encode(
         {"kind": f"{row.kind}List", "apiVersion": row.api_version, "metadata": metadata}
@@ -297,9 +297,13 @@ def list_parts(row: AnyResource, items: Sequence[bytes], metadata: Tree) -> Sequ
 def omit_item_types(response: Response, row: AnyResource) -> None:
     """Leave kind and apiVersion out of a list's items, as Kubernetes does for built-in kinds."""
     prefix = msgspec.json.encode({"kind": row.kind, "apiVersion": row.api_version})[:-1] + b","
-    first, *rest = response.parts
-    if rest and all(map(bytes.startswith, rest, repeat(prefix))):
-        response.parts = (first.replace(b'"items":[' + prefix, b'"items":[{', 1), *rest)
+    parts = response.parts
+    if (
+        isinstance(parts, list)
+        and len(parts) > 1
+        and all(map(bytes.startswith, islice(parts, 1, None), repeat(prefix)))
+    ):
+        parts[0] = parts[0].replace(b'"items":[' + prefix, b'"items":[{', 1)
         response.item_prefix = len(prefix)
         return
     members = msgspec.json.decode(response.body, type=dict[str, msgspec.Raw])

@@ -160,10 +160,9 @@ class ApiHandler:
             response = await (serve(context) if view is None else _viewed(context, view, serve))
         except StoreUnavailable as error:
             raise ServiceUnavailable(f"the store does not answer: {error}", retry_after=1) from error
-        response = self._transformer.present(context, response)
-        if context.verb in LISTS and not (
-            context.media.transform or context.target.row.custom or request.is_in_process
-        ):
+        if context.media.transform:
+            response = await self._transformer.present(context, response)
+        elif context.verb in LISTS and not (context.target.row.custom or request.is_in_process):
             omit_item_types(response, context.target.row)
         if context.media.type == YAML and response.events is None:
             response.body, response.content_type = yaml_of(response.body), YAML

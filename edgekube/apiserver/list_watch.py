@@ -102,7 +102,7 @@ class ListWatch:
             metadata["continue"] = msgspec.structs.replace(token, after=page.next).text()
             if page.remaining is not None:
                 metadata["remainingItemCount"] = page.remaining
-        return list_parts(target.row, [entry.raw for entry in page.entries], metadata)
+        return list_parts(target.row, (entry.raw for entry in page.entries), metadata)
 
     async def keys(self, target: RequestTarget, query: Mapping[str, str]) -> Sequence[Key]:
         """Return the keys of the selected objects."""

@@ -1,6 +1,7 @@
 """Alternate representations: Table, PartialObjectMetadata and their lists (meta.k8s.io/v1)."""
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Sequence
 from datetime import datetime
 
 import msgspec
@@ -15,11 +16,8 @@ from edgekube.apiserver.watch_stream import Event, Events, close, event
 META = "meta.k8s.io/v1"
 INCLUDES = ("", "Metadata", "Object", "None")
 LISTS = frozenset({"list", "deletecollection"})
-
-
-class _EncodedList(msgspec.Struct):
-    metadata: Tree
-    items: list[msgspec.Raw]
+ITEMS_PER_TURN = 64
+"""Items of a list that are transformed before the event loop turns to others."""
 
 
 class ResponseTransformer:
@@ -28,11 +26,9 @@ class ResponseTransformer:
     def __init__(self, now: Callable[[], datetime]) -> None:
         self._now = now
 
-    def present(self, context: RequestContext, response: Response) -> Response:
+    async def present(self, context: RequestContext, response: Response) -> Response:
         """Return the transformed response; a Status stays as it is."""
         transform = context.media.transform
-        if not transform:
-            return response
         include = context.query.get("includeObject", "")
         if include not in INCLUDES:
             raise BadRequest(f'unrecognized includeObject value: "{include}"')
@@ -40,26 +36,20 @@ class ResponseTransformer:
         if response.events is not None:
             response.events = self._events(row, response.events, transform, include, version=version)
             return response
-        if context.verb == "list" and (transform, include, version) == ("Table", "", META):
-            response.body = self._long_table(row, response.body)
-            return response
-        tree = msgspec.json.decode(response.body)
-        if tree.get("kind") == "Status":
-            return response
-        shaped = self._shape(row, tree, transform, include, listed=context.verb in LISTS)
-        response.body = msgspec.json.encode(_in_version(shaped, version))
-        return response
 
-    def _long_table(self, row: AnyResource, body: bytes) -> bytes:
-        """Return what `kubectl get` asks for, one row at a time: 500 decoded pods would set off the cycle collector."""
-        listing, printer, now = msgspec.json.decode(body, type=_EncodedList), printer_of(row), self._now()
-        rows = [
-            msgspec.Raw(
-                msgspec.json.encode({"cells": printer.cells(item, now), "object": _row_metadata(item)})
+        def shape(tree: Tree) -> Tree:
+            return _in_version(
+                self._shape(row, tree, transform, include, listed=context.verb in LISTS), version
             )
-            for item in map(msgspec.json.Decoder(printer.shape).decode, listing.items)
-        ]
-        return msgspec.json.encode(self.table(row, [], listing.metadata, "") | {"rows": rows})
+
+        if len(response.parts) > ITEMS_PER_TURN:
+            needed = printer_of(row).shape if (transform, include) == ("Table", "") else Tree
+            response.parts = await _shape_in_turns(
+                response.parts, shape, decode=msgspec.json.Decoder(needed).decode
+            )
+        elif (tree := msgspec.json.decode(response.body)).get("kind") != "Status":
+            response.body = msgspec.json.encode(shape(tree))
+        return response
 
     def _shape(self, row: AnyResource, tree: Tree, transform: str, include: str, *, listed: bool) -> Tree:
         items = tree["items"] if listed else [tree]
@@ -125,6 +115,22 @@ class ResponseTransformer:
             "columnDefinitions": None,
             "rows": rows,
         }
+
+
+async def _shape_in_turns(
+    parts: Sequence[bytes], shape: Callable[[Tree], Tree], *, decode: Callable[[bytes], Tree]
+) -> Sequence[bytes]:
+    """Transform the parts of a long list (`list_parts`), of which only a few are decoded at a time."""
+    first = msgspec.json.decode(parts[0] + b"]}")
+    first["items"] = [decode(msgspec.json.encode(first["items"][0]))]
+    items = [*parts[1:-1], parts[-1].removesuffix(b"]}")]
+    shaped = [msgspec.json.encode(shape(first)).removesuffix(b"]}")]
+    for start in range(0, len(items), ITEMS_PER_TURN):
+        await asyncio.sleep(0)
+        some = shape({**first, "items": list(map(decode, items[start : start + ITEMS_PER_TURN]))})
+        shaped.append(msgspec.json.encode(some.get("rows") or some["items"])[1:-1])
+    shaped[-1] += b"]}"
+    return shaped
 
 
 def _in_version(shaped: Tree, version: str) -> Tree:

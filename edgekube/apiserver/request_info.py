@@ -54,7 +54,7 @@ class RequestTarget(msgspec.Struct, frozen=True):
 
 def parse_path(path: str) -> RequestInfo | None:
     """Parse a resource path; None for non-resource paths (discovery, health, …)."""
-    parts = [part for part in path.split("/") if part]
+    parts = list(filter(None, path.split("/")))
     if len(parts) >= 3 and parts[0] == "api":
         group, version, rest = "", parts[1], parts[2:]
     elif len(parts) >= 4 and parts[0] == "apis":

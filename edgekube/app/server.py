@@ -27,17 +27,19 @@ from edgekube.transport.mqtt import open_transport
 from edgekube.transport.streams import NodeStreamGateway
 from edgekube.transport.topics import Topics
 
-COLLECT = (20_000, 10, 5)
+COLLECT = (2_000, 0, 150)
 """
-When the cycle collector looks at the young, the middle and the old (gc.set_threshold). An API object is
-some 100 containers and no cycle: Python's own figures have a fleet's objects walked again and again, a
-quarter of the CPU time of creating 4,000 pods.
+When the cycle collector looks at the young, the middle and the old (gc.set_threshold). Nobody is answered
+meanwhile, so the first two stay small. An API object is some 100 containers and no cycle: Python's own figures
+have a fleet's objects walked again and again, a quarter of the CPU time of creating 4,000 pods.
 """
 
 
 def run(options: ServerOptions) -> int:
     """Run until SIGTERM or SIGINT."""
     gc.set_threshold(*COLLECT)
+    gc.collect()
+    gc.freeze()  # Modules stay for good, and are half of what a full collection would walk.
     gc.freeze()  # Modules and their tables stay.
     single_heap.share_between_threads()
     open_files.raise_limit()

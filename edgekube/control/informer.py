@@ -32,6 +32,8 @@ T = TypeVar("T", bound=Object)
 V = TypeVar("V", bound=Hashable)
 PAGE_SIZE = 500
 """Objects a list call asks for at once."""
+OBJECTS_PER_TURN = 16
+"""Objects of the first list that are handed out in one turn of the event loop: a pod has some thirty handlers."""
 NUMEROUS: tuple[object, ...] = (core_v1.Pod, core_v1.Node)
 MAX_SIBLINGS = 256
 HEALTHY_WATCH_SECONDS = 5.0
@@ -147,9 +149,12 @@ class Informer(ObjectCache[T], Generic[T]):
     async def _take_early(self, page: Iterable[T]) -> None:
         """Take a page of the first list: 10,000 objects in one turn of the event loop would cost a server its lease."""
         for obj in () if self.synced.is_set() else page:
+            before = len(self)
             if key_of(obj) not in self._ahead:
                 self.set(obj)
-        await asyncio.sleep(0)
+            # Only new ones count: a list that expired meanwhile is quicker the next time.
+            if len(self) > before and len(self) % OBJECTS_PER_TURN == 0:
+                await asyncio.sleep(0)
 
     async def _list(self) -> str:
         items: list[T] = []
@@ -159,6 +164,7 @@ class Informer(ObjectCache[T], Generic[T]):
         items += page.items
         while page.continue_:
             await self._take_early(page.items)
+            await asyncio.sleep(0)
             page = await self._client.list(
                 self.resource,
                 labels=self._labels,
@@ -167,6 +173,7 @@ class Informer(ObjectCache[T], Generic[T]):
                 continue_=page.continue_,
             )
             items += page.items
+        await self._take_early(page.items)
         self._seen = _number(page.resource_version)
         self._ahead = {
             k: o for k, o in self._ahead.items() if _number(o.metadata.resource_version) > self._seen

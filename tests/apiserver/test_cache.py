@@ -14,6 +14,7 @@ from edgekube.api.errors import Expired
 from edgekube.api.resource import Durability, Key
 from edgekube.api.selectors import parse_fields, parse_labels
 from edgekube.apiserver.cache import EventType, SelectableField, WatchCache, entry_decoder, with_revision
+from edgekube.apiserver.cache.event import WatchEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 from edgekube.apiserver.cache.watcher_index import WatcherIndex
@@ -319,18 +320,20 @@ async def test_watchers_rest_twice_as_long_as_they_took_and_get_the_rest_in_one_
     watcher.deliver_to(sink)
     waiting = asyncio.ensure_future(watcher.batch())
     await asyncio.sleep(0)
-    for event in "abc":
+    entry = entry_decoder()(Record(key="k", value=b'{"metadata":{}}', revision=1, create_revision=1))
+    a, b, c, d = (WatchEvent(EventType.ADDED, entry) for _ in range(4))
+    for event in (a, b, c):
         watcher.offer(event)
         fanout.start()
-    assert told == [["a"]]
+    assert told == [[a]]
     async with asyncio.timeout(20):
         while len(told) == 1:
             await asyncio.sleep(0.001)
-    assert told == [["a"], ["b", "c"]]
+    assert told == [[a], [b, c]]
     now[0] += 0.002
-    watcher.offer("d")
+    watcher.offer(d)
     fanout.start()
-    assert told[2:] == [["d"]]
+    assert told[2:] == [[d]]
     waiting.cancel()
 
 

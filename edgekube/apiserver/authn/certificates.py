@@ -1,5 +1,7 @@
 """X.509 client certificates: the common name is the user, organizations are the groups."""
 
+from functools import lru_cache
+
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.user import User
 
@@ -12,13 +14,19 @@ class CertificateAuthenticator:
 
     async def authenticate(self, credentials: Credentials) -> User | None:
         """Return the subject as a user."""
-        name, uid, groups = "", "", []
-        for rdn in credentials.certificate.get("subject", ()):
-            for attribute, value in rdn:
-                if attribute == "commonName":
-                    name = value
-                elif attribute == "organizationName":
-                    groups.append(value)
-                elif attribute == USER_UID:
-                    uid = value
-        return User(name, tuple(groups), uid) if name else None
+        subject = credentials.certificate.get("subject")
+        return _user_of(subject) if subject else None
+
+
+@lru_cache(maxsize=64)
+def _user_of(subject: tuple[tuple[tuple[str, str], ...], ...]) -> User | None:
+    name, uid, groups = "", "", []
+    for rdn in subject:
+        for attribute, value in rdn:
+            if attribute == "commonName":
+                name = value
+            elif attribute == "organizationName":
+                groups.append(value)
+            elif attribute == USER_UID:
+                uid = value
+    return User(name, tuple(groups), uid) if name else None

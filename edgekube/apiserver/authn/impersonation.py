@@ -21,7 +21,7 @@ VERB = "impersonate"
 
 def is_impersonating(headers: Mapping[str, str]) -> bool:
     """Whether a request has Impersonate-* headers; their names are in lower case."""
-    return any(name.startswith("impersonate-") for name in headers)
+    return "\nimpersonate-" in "\n" + "\n".join(headers)
 
 
 def impersonated_user(user: User, headers: Mapping[str, str], authorization: AuthorizerChain) -> User:

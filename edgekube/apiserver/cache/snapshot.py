@@ -1,7 +1,9 @@
-"""Snapshots of the watch cache at a revision, and pages of lists."""
+"""Pages of lists, and the watch cache as it was at an earlier revision."""
 
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.cache.watcher import WatchFilter
@@ -18,35 +20,22 @@ class ListPage:
     """How many more there are; None when selectors make that unknown (API concepts, remainingItemCount)."""
 
 
-class CacheSnapshot:
-    """Objects by path at an earlier revision: the current ones, but for those that changed since."""
-
-    def __init__(self, now: Mapping[str, CacheEntry], past: Mapping[str, CacheEntry | None]) -> None:
-        self._now, self._past = now, past
-
-    def get(self, path: str) -> CacheEntry | None:
-        """Return the object's entry at that revision."""
-        return self._past[path] if path in self._past else self._now.get(path)
-
-    def count(self, paths: Sequence[str]) -> int:
-        """Return how many of some objects, present or changed, existed at that revision."""
-        return len(paths) - len(
-            {path for path, entry in self._past.items() if entry is None}.intersection(paths)
-        )
+def roll_back(entries: list[CacheEntry], paths: Sequence[str], past: Mapping[str, CacheEntry | None]) -> None:
+    """Put former entries in place of the current ones, which are at `paths`; None: the object was not there."""
+    # From the end, so that the places before stay what they are.
+    for path in sorted(past, reverse=True):
+        place, former = bisect_left(paths, path), past[path]
+        exists = place < len(paths) and paths[place] == path
+        entries[place : place + exists] = () if former is None else (former,)
 
 
-def select_page(
-    forms: CacheSnapshot, paths: Sequence[str], chosen: WatchFilter, *, limit: int, revision: int
-) -> ListPage:
-    """Return the objects at `paths` that a filter selects, at most `limit` (0: all)."""
+def select_page(entries: Sequence[CacheEntry], chosen: WatchFilter, *, limit: int, revision: int) -> ListPage:
+    """Return the entries that a filter's selectors choose, at most `limit` (0: all)."""
     everything = chosen.labels.empty and chosen.fields.empty
-    found: list[CacheEntry] = []
-    for index, path in enumerate(paths):
-        entry = forms.get(path)
-        if entry is None or not (everything or chosen.matches(entry)):
-            continue
-        if limit and len(found) == limit:
-            remaining = forms.count(paths[index:]) if everything else None
-            return ListPage(found, revision, found[-1].path, remaining)
-        found.append(entry)
-    return ListPage(found, revision)
+    limit = min(limit or len(entries), len(entries))
+    found = entries if everything else list(islice(filter(chosen.matches, entries), limit + 1))
+    if len(found) <= limit:
+        return ListPage(found, revision)
+    return ListPage(
+        found[:limit], revision, found[limit - 1].path, len(found) - limit if everything else None
+    )

@@ -18,7 +18,8 @@ from edgekube.api.selectors import ANY_FIELDS, EVERYTHING, FieldMatcher, LabelMa
 from edgekube.apiserver.cache.entry import CacheEntry, Decode, with_revision
 from edgekube.apiserver.cache.event import CacheEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
-from edgekube.apiserver.cache.snapshot import CacheSnapshot, ListPage, select_page
+from edgekube.apiserver.cache.selector_index import SelectorIndex
+from edgekube.apiserver.cache.snapshot import ListPage, roll_back, select_page
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 from edgekube.apiserver.cache.watcher_index import WatcherIndex
 from edgekube.store.base import Compacted, Record, RecordPage, Store, StoreEvent, StoreUnavailable
@@ -66,6 +67,7 @@ class WatchCache:
         self._paths: list[str] = []
         self._listed: list[CacheEntry] = []
         """The entries in the order of their paths: a long list need not look each one up."""
+        self._index = SelectorIndex(self._listed)
         self._history: deque[CacheEvent] = deque()
         self._weight = 0
         self._watchers = WatcherIndex()
@@ -99,20 +101,18 @@ class WatchCache:
         """
         chosen = WatchFilter(namespace, "", labels, fields)
         start, end = self._range(chosen)
-        paths: Sequence[str] = self._paths
+        if after:
+            start = max(start, bisect_right(self._paths, after))
         newest = max(self.revision, self.progress)
         at = min(at, newest)
-        past = self._past(at) if at else {}
-        if deleted := [path for path in past if path not in self._entries]:
-            others = (path for path in deleted if not namespace or path.startswith(f"{namespace}/"))
-            paths = sorted([*self._paths[start:end], *others])
-            start, end = 0, len(paths)
-        if after:
-            start = max(start, bisect_right(paths, after))
-        if not past and not limit and labels.empty and fields.empty:
-            return ListPage(self._listed[start:end], at or newest)
-        forms = CacheSnapshot(self._entries, past)
-        return select_page(forms, paths[start:end], chosen, limit=limit, revision=at or newest)
+        if at and (past := self._past(at)):
+            prefix = f"{namespace}/" if namespace else ""
+            within = {path: past[path] for path in past if path > after and path.startswith(prefix)}
+            former = self._listed[start:end]
+            roll_back(former, self._paths[start:end], within)
+            return select_page(former, chosen, limit=limit, revision=at)
+        entries = self._index.candidates(chosen, slice(start, end))
+        return select_page(entries, chosen, limit=limit, revision=at or newest)
 
     def _range(self, chosen: WatchFilter) -> tuple[int, int]:
         """Return the part of the paths that a filter can match."""
@@ -185,8 +185,7 @@ class WatchCache:
         return watcher
 
     def _selected(self, chosen: WatchFilter) -> Sequence[CacheEntry]:
-        start, end = self._range(chosen)
-        return [entry for entry in self._listed[start:end] if chosen.matches(entry)]
+        return list(filter(chosen.matches, self._index.candidates(chosen, slice(*self._range(chosen)))))
 
     def _check(self, revision: int) -> None:
         if revision < self.floor:
@@ -261,6 +260,7 @@ class WatchCache:
         self._entries = {entry.path: entry for entry in entries}
         self._paths = sorted(self._entries)
         self._listed = [self._entries[path] for path in self._paths]
+        self._index = SelectorIndex(self._listed)
         self._history.clear()
         self._weight = 0
         self.floor = page.revision
@@ -294,6 +294,9 @@ class WatchCache:
     def _store_entry(self, cache_event: CacheEvent) -> None:
         entry, path = cache_event.entry, cache_event.entry.path
         place = bisect_left(self._paths, path)
+        self._index.splice(
+            slice(place, place + (path in self._entries)), () if cache_event.deleted else (entry,)
+        )
         if cache_event.deleted:
             del self._entries[path], self._paths[place], self._listed[place]
             return

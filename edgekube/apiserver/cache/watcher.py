@@ -12,8 +12,10 @@ from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.cache.event import CacheEvent, EventType, WatchEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
 
-INITIAL_BATCH = 250
+INITIAL_BATCH, INITIAL_BATCH_BYTES = 64, 128 * 1024
 """How many initial objects are handed out at once, so that a large list is not encoded in one go."""
+PENDING_BYTES = 32 << 20
+"""Bytes of objects that may wait for one watcher before it is cut off."""
 
 
 Sink = Callable[[Sequence[WatchEvent]], None]
@@ -73,6 +75,7 @@ class Watcher:
         "_lost",
         "_nudged",
         "_pending",
+        "_pending_bytes",
         "_sink",
         "_wake",
         "filter",
@@ -91,6 +94,7 @@ class Watcher:
         self.filter = chosen
         self._initial = deque(initial)
         self._pending: list[WatchEvent] = []
+        self._pending_bytes = 0
         self._limit = limit
         self._fanout = fanout
         self._current = current
@@ -117,7 +121,8 @@ class Watcher:
         """Queue an event that the client selects; only the cache calls this."""
         if self._lost:
             return
-        if len(self._pending) >= self._limit:
+        self._pending_bytes = self._pending_bytes + len(event.entry.raw) if self._pending else 0
+        if len(self._pending) >= self._limit or self._pending_bytes > PENDING_BYTES:
             self.expire()
             return
         self._pending.append(event)
@@ -159,11 +164,18 @@ class Watcher:
         if self._lost:
             raise Expired("too old resource version: the watch fell too far behind")
         if self._initial:
-            count = min(INITIAL_BATCH, len(self._initial))
-            return [WatchEvent(EventType.ADDED, self._initial.popleft()) for _ in range(count)]
+            return self._initial_batch()
         events, self._pending = self._pending, []
         if not events:
             self._nudged = False
+        return events
+
+    def _initial_batch(self) -> Sequence[WatchEvent]:
+        events: list[WatchEvent] = []
+        size = 0
+        while self._initial and len(events) < INITIAL_BATCH and size < INITIAL_BATCH_BYTES:
+            size += len(self._initial[0].raw)
+            events.append(WatchEvent(EventType.ADDED, self._initial.popleft()))
         return events
 
     def wake(self) -> None:

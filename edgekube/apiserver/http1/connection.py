@@ -6,7 +6,6 @@ beginning with the first byte of that request.
 """
 
 import asyncio
-import gzip
 import logging
 import socket
 from collections.abc import Mapping, Sequence
@@ -27,6 +26,7 @@ from edgekube.apiserver.http1.headers import (
     parse_headers,
     parse_target,
 )
+from edgekube.apiserver.http1.large_bodies import WRITE_BYTES, compressed_headers, pieces_of
 from edgekube.apiserver.http1.upload_slots import UploadSlots
 from edgekube.apiserver.request import Response
 from edgekube.apiserver.watch_stream import Events
@@ -41,8 +41,6 @@ HEAD_LIMIT = 320 * 1024
 CACHED_HEADER_BYTES = 8 * 1024
 PIPELINE_LIMIT = 256 * 1024
 """Bytes that a client may send while it waits for an answer, before it is not read."""
-WRITE_BYTES = 64 * 1024
-"""Bytes written at once: what is copied and encrypted piece by piece stays in the processor's cache."""
 IDLE_SECONDS = 75.0
 """Seconds without a request after which a connection is closed."""
 REQUEST_TIMEOUT_SECONDS = 60.0
@@ -57,8 +55,6 @@ UNIDENTIFIED_BODY_LIMIT = 64 * 1024
 UNIDENTIFIED_TARGET_LIMIT = 8 * 1024
 """Bytes of a URL that are parsed before that: its parameters take thirty times their size."""
 READ_METHODS = frozenset({"GET", "HEAD"})
-GZIP_MIN_BYTES = 128 * 1024
-"""Bytes from which an answer is compressed, if the client takes that (Kubernetes compresses from 128 KiB)."""
 
 
 class RawRequest(NamedTuple):
@@ -277,16 +273,17 @@ class Connection(asyncio.Protocol):
     async def _send(self, response: Response, asked: Mapping[str, str]) -> None:
         if self.transport.is_closing():
             return
-        headers, length = await compressed_headers(response, asked), response.length
-        head = self._owner.heads.of(response.code, headers, length)
-        if length <= WRITE_BYTES:
-            self.transport.write(head + response.body)
+        heads = self._owner.heads
+        if (length := response.length) <= WRITE_BYTES:
+            self.transport.write(heads.of(response.code, entity_headers(response), length) + response.body)
             return
-        self.transport.write(head)
-        for piece in response.slices(length // WRITE_BYTES):
+        headers, length = await compressed_headers(response, asked, length=length)
+        self.transport.write(heads.of(response.code, headers, length))
+        async for piece in pieces_of(response, length):
             if self._room is not None:
                 await self._room
-            self.transport.write(piece)
+            if not self.transport.is_closing():
+                self.transport.write(piece)
 
     async def _follow(self, response: Response, events: Events, sent: RawRequest) -> None:
         self.transport.write(self._owner.heads.of(response.code, entity_headers(response), -1))
@@ -380,14 +377,3 @@ class ConnectionManager:
         if self._timer is not None:
             self._timer.cancel()
         await self.full.shutdown(1.0)
-
-
-async def compressed_headers(response: Response, asked: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Compress a large body if the client accepts gzip; return the response's headers."""
-    headers = entity_headers(response)
-    if "gzip" not in asked.get("accept-encoding", "") or response.length < GZIP_MIN_BYTES:
-        return headers
-    if any(name == "Content-Encoding" for name, _ in headers):
-        return headers
-    response.body = await asyncio.to_thread(gzip.compress, response.body, 1)
-    return [*headers, ("Content-Encoding", "gzip")]

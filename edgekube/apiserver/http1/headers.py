@@ -81,7 +81,7 @@ def parse_target(text: str) -> tuple[str, dict[str, str]]:
 def entity_headers(response: Response) -> list[tuple[str, str]]:
     """Return the headers that describe a response's body; only warnings may be repeated."""
     headers = [("Content-Type", response.content_type), *response.headers]
-    if not any(name == CACHE_CONTROL[0] for name, _ in response.headers):
+    if CACHE_CONTROL[0] not in dict(response.headers):
         headers.append(CACHE_CONTROL)
     return headers
 
@@ -98,7 +98,7 @@ class ResponseHeaders:
         if self._date[0] != now:
             self._date = (now, formatdate(now, usegmt=True))
         lines = [f"HTTP/1.1 {code} {REASONS.get(code, '')}", f"Date: {self._date[1]}"]
-        lines += [f"{name}: {value}" for name, value in headers]
+        lines += map(": ".join, headers)
         if length < 0:
             lines.append("Transfer-Encoding: chunked")
         elif code != NOT_MODIFIED:

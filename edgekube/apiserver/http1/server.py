@@ -32,12 +32,11 @@ from edgekube.apiserver.http1.connection import (
     TIMEOUT_MESSAGE,
     UNIDENTIFIED_BODY_LIMIT,
     UNIDENTIFIED_TARGET_LIMIT,
-    WRITE_BYTES,
     ConnectionManager,
     RawRequest,
-    compressed_headers,
 )
 from edgekube.apiserver.http1.headers import CACHE_CONTROL, join_headers, parse_target
+from edgekube.apiserver.http1.large_bodies import WRITE_BYTES, compressed_headers, drain, pieces_of
 from edgekube.apiserver.http1.reauthorization import Reauthorizer
 from edgekube.apiserver.http1.upgrade import requested_protocol
 from edgekube.apiserver.metrics import RequestMetrics
@@ -199,7 +198,8 @@ class HttpServer:
     ) -> web.StreamResponse:
         if response.events is not None:
             return await self._follow(raw, response.events, response.content_type)
-        told, length = CIMultiDict(await compressed_headers(response, headers)), response.length
+        fields, length = await compressed_headers(response, headers, length=response.length)
+        told = CIMultiDict(fields)
         if user.name == ANONYMOUS.name:
             _stop_reading_stranger(raw, user)
             told["Connection"] = "close"
@@ -208,7 +208,7 @@ class HttpServer:
         told["Content-Length"] = str(length)
         answer = web.StreamResponse(status=response.code, headers=told)
         await answer.prepare(raw)
-        for piece in response.slices(length // WRITE_BYTES):
+        async for piece in pieces_of(response, length):
             await answer.write(piece)
         await answer.write_eof()
         return answer
@@ -235,20 +235,26 @@ class HttpServer:
 
     async def _write_events(self, transport: asyncio.Transport, events: Events, path: str) -> None:
 
+        def drop() -> None:
+            peer = transport.get_extra_info("peername")
+            log.warning("watch of %s by %s: closed, the client does not read events", path, peer)
+            abort(transport)
+
         def write(batch: Sequence[Event | WatchEvent]) -> None:
             if transport.is_closing():
                 return
             transport.write(chunk_of(batch))
             if transport.get_write_buffer_size() > UNSENT_LIMIT:
-                peer = transport.get_extra_info("peername")
-                log.warning("watch of %s by %s: closed, the client does not read events", path, peer)
-                abort(transport)
+                drop()
 
         async with self._followed(events, transport):
             if isinstance(events, WatchStream):
                 events.deliver_to(write)
             async for batch in events:
                 write(batch)
+                # Initial events are there all at once, however slow the link is.
+                if not await drain(transport):
+                    drop()
                 if transport.is_closing():
                     return
 

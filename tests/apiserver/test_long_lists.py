@@ -1,0 +1,124 @@
+"""Long lists hold nobody up: their work is counted for each turn of the event loop."""
+
+import asyncio
+import random
+import socket
+import sys
+from collections import Counter
+
+import msgspec
+import pytest
+
+from edgekube.api.kinds.core_v1 import CONFIG_MAPS
+from edgekube.apiserver.representation import ITEMS_PER_TURN
+from edgekube.client.typed import Client
+from edgekube.control.informer import OBJECTS_PER_TURN, Informer
+
+from .conftest import ADMIN
+from .test_connections import MAPS, listening, request
+
+NAMES = [f"m{number:03}" for number in range(300)]
+
+
+@pytest.fixture(autouse=True)
+async def three_megabytes(api):
+    for name in NAMES:
+        labels = {"app": name, name: "1"}
+        await api.post(MAPS, {"metadata": {"name": name, "labels": labels}, "data": {"x": "y" * 10_000}})
+
+
+async def most_calls_in_a_turn(function, work):
+    """Return how often functions of that name were called at most, and the result of `work`."""
+    task, calls, turn = asyncio.ensure_future(work), Counter(), 0
+
+    def count(frame, event, _argument):
+        calls[turn] += event == "call" and frame.f_code.co_name == function
+
+    sys.setprofile(count)
+    try:
+        while not task.done():
+            await asyncio.sleep(0)
+            turn += 1
+    finally:
+        sys.setprofile(None)
+    return max(calls.values()), task.result()
+
+
+async def test_selectors_are_matched_against_likely_objects_only(api):
+    for selector in ("app=m007", "app in (m007,x)", "m007", "m007>0", "a!=b,app=m007"):
+        calls, found = await most_calls_in_a_turn("matches", api.get(f"{MAPS}?labelSelector={selector}"))
+        assert [item["metadata"]["name"] for item in found["items"]] == ["m007"]
+        assert 0 < calls < len(NAMES)
+
+
+async def test_selected_pages_follow_changes_and_fit_together(api):
+    rng, labels = random.Random(1), {name: name for name in NAMES}
+    for _ in range(30):
+        expected = sorted(name for name, value in labels.items() if value in {"a", ""})
+        path = f"{MAPS}?labelSelector=app in (a,)"
+        page = await api.get(f"{path}&limit=2")
+        for name in rng.sample(NAMES[::15], 6):
+            value = rng.choice(["a", "", "b"])
+            body = {"metadata": {"name": name, "labels": {"app": value}}}
+            await (api.put(f"{MAPS}/{name}", body) if name in labels else api.post(MAPS, body))
+            labels[name] = value
+            if rng.random() < 0.3:
+                await api.delete(f"{MAPS}/{name}")
+                del labels[name]
+        if token := page["metadata"].get("continue"):
+            page["items"] += (await api.get(f"{path}&continue={token}"))["items"]
+        assert [item["metadata"]["name"] for item in page["items"]] == expected
+
+
+async def test_tables_and_metadata_are_made_a_few_at_a_time(api):
+    for kind, version, member in (("Table", "v1", "rows"), ("PartialObjectMetadataList", "v1beta1", "items")):
+        accept = f"application/json;as={kind};v={version};g=meta.k8s.io"
+        calls, found = await most_calls_in_a_turn("partial_of", api.get(MAPS, accept=accept))
+        objects = [each.get("object", each) for each in found[member]]
+        assert [each["metadata"]["name"] for each in objects] == NAMES
+        assert {each["apiVersion"] for each in (found, *objects)} == {f"meta.k8s.io/{version}"}
+        assert 0 < calls <= ITEMS_PER_TURN
+
+
+async def test_a_list_is_written_a_few_pieces_at_a_time(api):
+    async with listening(api.server) as connect:
+        client = await connect()
+        client.writer.write(request("GET", MAPS))
+        calls, (_, _, found) = await most_calls_in_a_turn("slices", client.answer())
+    assert len(found["items"]) == len(NAMES)
+    assert 0 < calls < 16
+
+
+async def test_an_informer_hands_out_its_first_list_a_few_at_a_time(api):
+    informer = Informer(Client(api.server.local(ADMIN)), CONFIG_MAPS)
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(informer.run())
+        calls, _ = await most_calls_in_a_turn("_notify", informer.synced.wait())
+        task.cancel()
+    assert len(informer) >= len(NAMES)
+    assert 0 < calls <= 2 * OBJECTS_PER_TURN
+
+
+async def test_initial_events_wait_for_a_slow_link(api):
+    async with listening(api.server) as connect:
+        client = await connect()
+        client.writer.write(request("GET", "/version"))
+        await client.answer()
+        (connection,) = api.server.http.protocols.connections
+        connection.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
+        client.writer.transport.pause_reading()
+        client.writer.write(request("GET", f"{MAPS}?watch=1"))
+        for _ in NAMES:
+            await asyncio.sleep(0)
+        client.writer.transport.resume_reading()
+        for name in NAMES:
+            line = await client.reader.readuntil(b"}\n")
+            assert msgspec.json.decode(line[line.index(b"{") :])["object"]["metadata"]["name"] == name
+
+
+async def test_large_changes_do_not_pile_up_behind_initial_events(api):
+    events = await api.watch(f"{MAPS}?watch=1")
+    for number in range(40):
+        await api.put(f"{MAPS}/m000", {"data": {str(number): "y" * 1_000_000}})
+    assert [event.type for event in await anext(events)] == ["ERROR"]
+    await events.aclose()

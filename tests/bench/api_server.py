@@ -1,0 +1,253 @@
+"""What requests cost a whole server (TLS, SQLite, controllers) with 5,000 pods, and how long they hold its event loop.
+
+python tests/bench/api_server.py [OTHER/bin/python ...]
+
+Run as root. Each other Python is that of another commit's environment; the servers take turns, a column for each.
+Figures are milliseconds of the server's CPU, which a busy machine changes least, unless they say "wall".
+"""
+
+import asyncio
+import ctypes
+import gc
+import json
+import os
+import signal
+import ssl
+import statistics
+import sys
+import tempfile
+import time
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+
+import uvloop
+
+from edgekube.app import server as program
+from edgekube.app.options import ServerOptions
+from edgekube.app.server_config import tls_context
+
+PODS = "/api/v1/namespaces/default/pods"
+MAPS = "/api/v1/namespaces/default/configmaps"
+TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"
+FIXED = b"HTTP/1.1 200 OK\r\nContent-Length: 1700\r\n\r\n" + bytes(1700)
+TURNS = 5
+
+
+class Floor(asyncio.Protocol):
+    """Answers anything with the same bytes."""
+
+    def connection_made(self, transport):
+        self.transport = transport
+
+    def data_received(self, _data):
+        self.transport.write(FIXED)
+
+
+class Stopwatch:
+    """In the server: prints the longest turn of the loop between two SIGUSR1, and the longest collection so far."""
+
+    def __init__(self):
+        self.timer, self.last, self.turn, self.begun, self.collection = None, 0, 0, 0, 0
+
+    def toggle(self):
+        if self.collecting not in gc.callbacks:
+            gc.callbacks.append(self.collecting)
+        if self.timer is None:
+            self.last, self.turn = time.thread_time(), 0
+            self.tick()
+        else:
+            self.timer.cancel()
+            self.timer = None
+        print(max(self.turn, time.thread_time() - self.last), self.collection, flush=True)
+
+    def tick(self):
+        now = time.thread_time()
+        self.last, self.turn = now, max(self.turn, now - self.last)
+        self.timer = asyncio.get_running_loop().call_later(0.001, self.tick)
+
+    def collecting(self, phase, _info):
+        if phase == "stop":
+            self.collection = max(self.collection, time.thread_time() - self.begun)
+        self.begun = time.thread_time()
+
+
+def serve(folder, port):
+    compose = program._compose
+
+    async def measured(options, paths, *more):
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGUSR1, Stopwatch().toggle)
+        async with await loop.create_server(Floor, "127.0.0.1", port + 3, ssl=tls_context(paths)):
+            await compose(options, paths, *more)
+
+    program._compose = measured
+    program.run(ServerOptions(data_dir=folder, port=port, broker_port=port + 2, discovery=False))
+
+
+class Connection:
+    """One keep-alive connection that does as little as possible."""
+
+    def __init__(self, reader, writer):
+        self.reader, self.writer = reader, writer
+
+    async def send(self, method, path, body=b"", accept="application/json"):
+        head = (
+            f"{method} {path} HTTP/1.1\r\nHost: x\r\nAccept: {accept}\r\nContent-Length: {len(body)}\r\n\r\n"
+        )
+        self.writer.write(head.encode() + body)
+        head = await self.reader.readuntil(b"\r\n\r\n")
+        body = await self.reader.readexactly(int(head.partition(b"Length: ")[2].partition(b"\r")[0] or 0))
+        assert head[9:10] == b"2", body
+
+    async def event(self):
+        await self.reader.readuntil(b"\n\r\n")
+
+
+class Server:
+    def __init__(self, process, folder, port):
+        self.process, self.folder, self.port = process, folder, port
+        self.clock, self.made, self.clients, self.floor = ctypes.c_int(), 0, [], []
+        ctypes.CDLL(None).clock_getcpuclockid(process.pid, ctypes.byref(self.clock))
+
+    def cpu(self):
+        return time.clock_gettime(self.clock.value)
+
+    async def connect(self, count, offset=0):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.load_cert_chain(self.folder / "tls/admin.crt", self.folder / "tls/admin.key")
+        address = ("127.0.0.1", self.port + offset)
+        return [
+            Connection(*await asyncio.open_connection(*address, ssl=context, limit=1 << 24))
+            for _ in range(count)
+        ]
+
+    async def ready(self):
+        async with asyncio.timeout(300):
+            while not self.floor:
+                await asyncio.sleep(1)
+                with suppress(OSError, AssertionError):
+                    self.clients = self.clients or await self.connect(16)
+                    await self.clients[0].send("GET", "/api/v1/namespaces/default/serviceaccounts/default")
+                    self.floor = await self.connect(16, offset=3)
+        await self.held(PODS)
+
+    async def cost(self, requests, clients):
+        left, begun = iter(requests), self.cpu()
+
+        async def work(client):
+            for request in left:
+                await client.send(*request)
+
+        await asyncio.gather(*map(work, clients))
+        return (self.cpu() - begun) / len(requests)
+
+    async def create(self):
+        self.made += 1000
+        return await self.cost([("POST", PODS, pod(self.made - 1 - n)) for n in range(1000)], self.clients)
+
+    async def get(self, clients):
+        return await self.cost([("GET", f"{PODS}/p{n}") for n in range(1000)], clients)
+
+    async def list(self, query, times):
+        return await self.cost([("GET", PODS + query)] * times, self.clients[:1])
+
+    async def stopwatch(self):
+        self.process.send_signal(signal.SIGUSR1)
+        return [float(word) for word in (await self.process.stdout.readline()).split()]
+
+    async def held(self, path, accept="application/json"):
+        await self.stopwatch()
+        await self.clients[0].send("GET", path, accept=accept)
+        return (await self.stopwatch())[0]
+
+    async def fan_out(self):
+        """Return CPU and wall time from a PUT to the last of 100 watchers, each as p50 and p99."""
+        await self.clients[0].send("POST", MAPS, b'{"metadata":{"name":"w"}}')
+        watchers, taken = await self.connect(100), []
+        for watcher in watchers:
+            await watcher.send("GET", f"{MAPS}?watch=1&fieldSelector=metadata.name%3Dw")
+            await watcher.event()
+        for number in range(200):
+            await asyncio.sleep(0.02)
+            cpu, wall = self.cpu(), time.perf_counter()
+            await self.clients[0].send("PUT", f"{MAPS}/w", b'{"data":{"n":"%d"}}' % number)
+            for watcher in watchers:
+                await watcher.event()
+            taken.append((self.cpu() - cpu, time.perf_counter() - wall))
+        return [
+            statistics.quantiles(times, n=100)[cut] for times in zip(*taken, strict=True) for cut in (49, 98)
+        ]
+
+
+def pod(number):
+    container = {
+        "name": "c",
+        "image": "nginx:1.27",
+        "resources": {"requests": {"cpu": "10m", "memory": "10Mi"}},
+    }
+    spec = {"schedulerName": "nobody", "automountServiceAccountToken": False, "containers": [container]}
+    return json.dumps(
+        {"metadata": {"name": f"p{number}", "labels": {"app": f"a{number % 20}"}}, "spec": spec}
+    ).encode()
+
+
+@asynccontextmanager
+async def running(python, port):
+    with tempfile.TemporaryDirectory(prefix="ekb-") as folder:
+        process = await asyncio.create_subprocess_exec(
+            python, __file__, "--serve", folder, str(port), stdout=asyncio.subprocess.PIPE
+        )
+        try:
+            server = Server(process, Path(folder), port)
+            await server.ready()
+            yield server
+        finally:
+            process.terminate()
+            await process.wait()
+
+
+FIGURES = {
+    "create a pod, 16 at once": Server.create,
+    "GET a pod, 16 at once": lambda server: server.get(server.clients),
+    "a fixed answer, 16 at once": lambda server: server.get(server.floor),
+    "list": lambda server: server.list("", 3),
+    "list by a label that none has": lambda server: server.list("?labelSelector=app%3Dnone", 10),
+    "list by a node that none has": lambda server: server.list("?fieldSelector=spec.nodeName%3Dnone", 10),
+    "longest turn: list": lambda server: server.held(PODS),
+    "longest turn: Table of 500": lambda server: server.held(f"{PODS}?limit=500", TABLE),
+}
+
+
+def say(what, seconds):
+    print(f"{what:<36}" + "".join(f"{each * 1000:10.3f}" for each in seconds), flush=True)
+
+
+async def main(pythons):
+    print(f"columns: {', '.join(pythons)}; median of {TURNS} turns; load {os.getloadavg()[0]:.1f}")
+    async with AsyncExitStack() as stack:
+        servers = [
+            await stack.enter_async_context(running(python, 7000 + 10 * n))
+            for n, python in enumerate(pythons)
+        ]
+        for what, measure in FIGURES.items():
+            turns = [[await measure(server) for server in servers] for _ in range(TURNS)]
+            say(what, map(statistics.median, zip(*turns, strict=True)))
+        cuts = [await server.fan_out() for server in servers]
+        for cut, *seconds in zip(("p50", "p99", "wall p50", "wall p99"), *cuts, strict=True):
+            say(f"a change to 100 watchers, {cut}", seconds)
+        say("longest turn: Table of all, once", [await server.held(PODS, TABLE) for server in servers])
+        say("longest collection of cycles", [(await server.stopwatch())[1] for server in servers])
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["--serve", folder, port]:
+            serve(Path(folder), int(port))
+        case ["--inside", *others]:
+            uvloop.run(main([sys.executable, *others]))
+        case others:
+            inside = [sys.executable, __file__, "--inside", *others]
+            os.execvp(
+                "unshare", ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh", *inside]
+            )
