@@ -167,7 +167,7 @@ class ApiHandler:
         if context.media.type == YAML and response.events is None:
             response.body, response.content_type = yaml_of(response.body), YAML
         elif context.media.type == PROTOBUF:
-            response = _in_protobuf(context, response)
+            response = await _in_protobuf(context, response)
         if context.warnings:
             response.headers += [("Warning", f"299 - {_quoted(text)}") for text in _cut(context.warnings)]
         return response
@@ -252,12 +252,12 @@ WARNINGS_LIMIT, WARNING_LIMIT = 4096, 256
 """Characters of all warnings of an answer, and of one of them when those are too many."""
 
 
-def _in_protobuf(context: RequestContext, response: Response) -> Response:
+async def _in_protobuf(context: RequestContext, response: Response) -> Response:
     from edgekube.apiserver import protobuf  # noqa: PLC0415 - its tables are only for those who ask
 
     fallback = context.media.fallback
     if response.events is None:
-        return protobuf.answer(response, fallback=fallback)
+        return await protobuf.answer(response, fallback=fallback)
     row = context.target.row
     if context.media.transform or protobuf.encodable(row.api_version, row.kind):
         response.events, response.content_type = protobuf.events(response.events), protobuf.STREAM

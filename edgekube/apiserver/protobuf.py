@@ -1,12 +1,15 @@
 """Responses in Kubernetes' protobuf encoding: objects, lists and watches of built-in kinds."""
 
+import asyncio
 import struct
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
+from itertools import chain, pairwise
 from typing import Any
 
 import msgspec
 
 from edgekube.api import protobuf
+from edgekube.api.protobuf.encode import encode_fields
 from edgekube.api.protobuf.wire import write_bytes
 from edgekube.apiserver.codec import field_table
 from edgekube.apiserver.negotiation import PROTOBUF, not_acceptable
@@ -14,6 +17,8 @@ from edgekube.apiserver.request import JSON, Response, Tree
 from edgekube.apiserver.watch_stream import Event, Events, close
 
 STREAM = f"{PROTOBUF};stream=watch"
+BYTES_PER_TURN = 16 * 1024
+"""Bytes of a list's JSON that are encoded before the event loop turns to others."""
 
 
 def encodable(api_version: str, kind: str) -> bool:
@@ -21,14 +26,28 @@ def encodable(api_version: str, kind: str) -> bool:
     return field_table().message_of(api_version, kind) is not None
 
 
-def answer(response: Response, *, fallback: bool) -> Response:
+async def answer(response: Response, *, fallback: bool) -> Response:
     """Return the response in protobuf; in JSON for kinds without it, if the client accepts that."""
-    tree = msgspec.json.decode(response.body) if response.body else {}
+    count = response.length // BYTES_PER_TURN if len(response.parts) > 1 else 0
+    slices = map(bytes, response.slices(count or 1))
+    tree = msgspec.json.decode(next(slices, b"{}") + (b"]}" if count > 1 else b""))
     if encodable(str(tree.get("apiVersion", "")), str(tree.get("kind", ""))):
-        response.body, response.content_type = encoded(tree), PROTOBUF
+        more = await _further_items(slices, {"apiVersion": tree["apiVersion"], "kind": tree["kind"]})
+        response.body = protobuf.encode(tree, table=field_table(), more=more)
+        response.content_type = PROTOBUF
     elif not fallback and response.content_type == JSON:
         raise not_acceptable()
     return response
+
+
+async def _further_items(slices: Iterator[bytes], identity: Tree) -> Sequence[bytes]:
+    """Encode the slices of a list after its first: each begins with a comma, and the last one closes the list."""
+    found = []
+    for some, following in pairwise(chain(slices, [b""])):
+        await asyncio.sleep(0)
+        items = msgspec.json.decode(b'{"items":[' + some[1:] + (b"]}" if following else b""))
+        found.append(encode_fields(identity | items, table=field_table()))
+    return found
 
 
 def encoded(tree: Tree) -> bytes:

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
+from edgekube.apiserver.protobuf import PROTOBUF, encoded
 from edgekube.apiserver.representation import ITEMS_PER_TURN
 from edgekube.client.typed import Client
 from edgekube.control.informer import OBJECTS_PER_TURN, Informer
@@ -78,6 +79,13 @@ async def test_tables_and_metadata_are_made_a_few_at_a_time(api):
         assert [each["metadata"]["name"] for each in objects] == NAMES
         assert {each["apiVersion"] for each in (found, *objects)} == {f"meta.k8s.io/{version}"}
         assert 0 < calls <= ITEMS_PER_TURN
+
+
+async def test_protobuf_is_encoded_a_few_items_at_a_time(api):
+    for form in ("", ";as=PartialObjectMetadataList;v=v1;g=meta.k8s.io"):
+        calls, found = await most_calls_in_a_turn("_time", api.send("GET", MAPS, accept=PROTOBUF + form))
+        assert found.body == encoded(await api.get(MAPS, accept=f"application/json{form}"))
+        assert 0 < calls < len(NAMES)
 
 
 async def test_a_list_is_written_a_few_pieces_at_a_time(api):

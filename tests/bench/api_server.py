@@ -29,6 +29,7 @@ from edgekube.app.server_config import tls_context
 PODS = "/api/v1/namespaces/default/pods"
 MAPS = "/api/v1/namespaces/default/configmaps"
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"
+PROTOBUF = "application/vnd.kubernetes.protobuf"
 FIXED = b"HTTP/1.1 200 OK\r\nContent-Length: 1700\r\n\r\n" + bytes(1700)
 TURNS = 5
 
@@ -130,7 +131,7 @@ class Server:
                     self.clients = self.clients or await self.connect(16)
                     await self.clients[0].send("GET", "/api/v1/namespaces/default/serviceaccounts/default")
                     self.floor = await self.connect(16, offset=3)
-        await self.held(PODS)
+        await self.held(PODS, PROTOBUF)
 
     async def cost(self, requests, clients):
         left, begun = iter(requests), self.cpu()
@@ -175,6 +176,7 @@ class Server:
             for watcher in watchers:
                 await watcher.event()
             taken.append((self.cpu() - cpu, time.perf_counter() - wall))
+        self.watchers = watchers  # Closing them would count for the next figure.
         return [
             statistics.quantiles(times, n=100)[cut] for times in zip(*taken, strict=True) for cut in (49, 98)
         ]
@@ -237,6 +239,7 @@ async def main(pythons):
         for cut, *seconds in zip(("p50", "p99", "wall p50", "wall p99"), *cuts, strict=True):
             say(f"a change to 100 watchers, {cut}", seconds)
         say("longest turn: Table of all, once", [await server.held(PODS, TABLE) for server in servers])
+        say("longest turn: all in protobuf, once", [await server.held(PODS, PROTOBUF) for server in servers])
         say("longest collection of cycles", [(await server.stopwatch())[1] for server in servers])
 
 

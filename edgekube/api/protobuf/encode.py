@@ -2,7 +2,7 @@
 
 import struct
 from base64 import b64decode
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -11,22 +11,32 @@ import msgspec
 from edgekube.api.errors import NotAcceptable
 from edgekube.api.protobuf.decode import MAGIC
 from edgekube.api.protobuf.table import Field, FieldTable
-from edgekube.api.protobuf.wire import FIXED64, write_bytes, write_number, write_varint
+from edgekube.api.protobuf.wire import BYTES, FIXED64, write_bytes, write_number, write_varint
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
 _MICROSECOND = timedelta(microseconds=1)
 
 
-def encode(tree: dict[str, Any], *, table: FieldTable) -> bytes:
-    """Return the body of a normalised object; raise NotAcceptable if its kind has no protobuf form."""
+def encode(tree: dict[str, Any], *, table: FieldTable, more: Sequence[bytes] = ()) -> bytes:
+    """
+    Return the body of a normalised object; raise NotAcceptable if its kind has no protobuf form.
+
+    `more` are further items of a list, from `encode_fields`: a repeated field simply goes on.
+    """
+    raw = (encode_fields(tree, table=table), *more)
+    meta = write_bytes(1, tree["apiVersion"].encode()) + write_bytes(2, tree["kind"].encode())
+    head = MAGIC + write_bytes(1, meta) + write_varint(2 << 3 | BYTES) + write_varint(sum(map(len, raw)))
+    return b"".join((head, *raw, write_bytes(3, b""), write_bytes(4, b"")))
+
+
+def encode_fields(tree: dict[str, Any], *, table: FieldTable) -> bytes:
+    """Return an object's message without the envelope; raises NotAcceptable."""
     api_version, kind = tree.get("apiVersion", ""), tree.get("kind", "")
     message = table.message_of(api_version, kind)
     if message is None:
         raise NotAcceptable(f'kind "{kind}" of version "{api_version}" has no protobuf form')
-    meta = write_bytes(1, api_version.encode()) + write_bytes(2, kind.encode())
-    raw = _message(tree, message, table)
-    return MAGIC + write_bytes(1, meta) + write_bytes(2, raw) + write_bytes(3, b"") + write_bytes(4, b"")
+    return _message(tree, message, table)
 
 
 def _message(tree: dict[str, Any], message: str, table: FieldTable) -> bytes:
