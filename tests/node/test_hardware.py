@@ -170,11 +170,8 @@ async def test_limits_and_claims_never_get_one_device_and_wait_for_theirs(rig, p
         pod("pins", {"limits": {"edgekube.io/gpio": "1"}}),
     ):
         rig.put(each)
-    await rig.until(
-        lambda: (
-            waits(rig, "owner", "camera-046d-0825-a is not connected") and waits(rig, "thief", "not reserved")
-        )
-    )
+    await rig.until(lambda: waits(rig, "owner", "camera-046d-0825-a is not connected"))
+    await rig.until(lambda: any("not reserved" in event.message for event in rig.notes.events))
     await rig.until(
         lambda: waits(rig, "late", "in use") and waits(rig, "pins", "unavailable for edgekube.io/gpio")
     )
@@ -184,3 +181,4 @@ async def test_limits_and_claims_never_get_one_device_and_wait_for_theirs(rig, p
     await rig.until(lambda: spec_of(rig, "owner") and spec_of(rig, "pins"))
     assert given("owner") == {"/dev/video6": "video6", "/dev/edgekube/door": "video6"}
     assert spec_of(rig, "owner").security.groups == ()
+    assert not spec_of(rig, "thief")
