@@ -26,6 +26,7 @@
       ansible.builtin.import_role:
         name: edgekube.fleet.edgekube
       ignore_unreachable: "{{ allow_ungraceful_removal | default(false) | bool }}"
+      any_errors_fatal: false
 
     - name: Take it out of the cluster
       ansible.builtin.import_role:

@@ -13,7 +13,7 @@ from fleet.machines import LAPTOP, NETWORK, Lan, ip, mac
 
 HOST = 30
 ADDRESS = f"{NETWORK}.{HOST}"
-CMDLINE = f"console=ttyAMA0 root=/dev/vda quiet mitigations=off cryptomgr.notests audit=0 address={ADDRESS}/24 gateway={LAPTOP}\n"
+CMDLINE = f"console=ttyAMA0 root=/dev/vda quiet mitigations=off cryptomgr.notests audit=0 systemd.journald.forward_to_console=1 address={ADDRESS}/24 gateway={LAPTOP}\n"
 # One processor: on a busy machine two spend their time waiting for each other.
 QEMU = (
     *("setpriv", "--pdeathsig", "KILL", "qemu-system-aarch64", "-M", "virt", "-cpu", "cortex-a72", "-accel", "tcg"),

@@ -74,3 +74,10 @@ def test_a_host_gets_its_version_and_only_the_packages_it_lacks(tmp_path):
         "old",
         "new",
     ]
+
+
+def test_a_host_that_may_be_unreachable_does_not_end_its_play():
+    files = [*COLLECTION.glob("playbooks/*.yml"), *COLLECTION.glob("roles/*/tasks/*.yml")]
+    items = [item for file in files for item in yaml.safe_load(file.read_text())]
+    tasks = [task for item in items for task in item.get("tasks", [item]) if "ignore_unreachable" in task]
+    assert {task.get("any_errors_fatal") for task in tasks} == {False}
