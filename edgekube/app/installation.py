@@ -1,6 +1,7 @@
 """This machine's installed services: what they should run with, what they do run with, and whether they are ready."""
 
 import contextlib
+import ipaddress
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -8,16 +9,18 @@ from pathlib import Path
 from edgekube import __version__
 from edgekube.app import membership
 from edgekube.app.membership import Membership, NotJoined
+from edgekube.app.options import ServerOptions
 from edgekube.app.paths import RUN, AgentPaths, ServerPaths
 from edgekube.client import kubeconfig
 from edgekube.lib.files import write_unsynced
-from edgekube.provision import systemd, units
+from edgekube.provision import fixed_settings, systemd, units
 from edgekube.provision.install import DesiredInstallation, ObservedServices, fingerprint
 from edgekube.provision.settings import AGENT, BOTH, SANDBOX, SERVER, Settings, local_url
 from edgekube.provision.steps import ProvisionError, content_of
 
 ROOT = Path("/")
 FINGERPRINTS = RUN / "services"
+START_OVER = "to start over, without data and volumes: sudo edgekube uninstall"
 
 
 def is_installed() -> bool:
@@ -66,23 +69,54 @@ def member(settings: Settings) -> Membership | None:
 
 
 def check_change(before: Settings, after: Settings) -> None:
-    """Raise ProvisionError for a change that a node that has joined would ignore, or that would orphan its pods."""
-    joined = member(before)
-    if joined is None or AGENT not in before.services:
+    """Raise ProvisionError for a change that would be ignored, split the cluster, or orphan pods and data."""
+    joined = member(before) if AGENT in before.services else None
+    has_cluster = SERVER in before.services and ServerPaths(before.data_dir / SERVER).name.exists()
+    if (joined or has_cluster) and before.data_dir != after.data_dir:
+        raise ProvisionError(
+            f"data-dir: the data is in {before.data_dir}, and volumes are known by their paths. To move it: "
+            f"sudo edgekube uninstall --keep-data, copy it, mount the copy at {before.data_dir}, sudo edgekube install"
+        )
+    if has_cluster and SERVER in after.services:
+        _check_cluster(before, after)
+    if joined is None:
         return
-    start_over = "to start over: sudo edgekube uninstall"
     name = after.values.get("node-name")
     if name is not None and str(name) not in {str(before.values.get("node-name")), joined.node_name}:
-        raise ProvisionError(f"node-name: this machine has joined as {joined.node_name}; {start_over}")
+        raise ProvisionError(f"node-name: this machine has joined as {joined.node_name}; {START_OVER}")
     if before.role == AGENT and after.role in {BOTH, SANDBOX} and "server" not in after.values:
         raise ProvisionError(
-            f"role: this machine is a node of the cluster {joined.facts.cluster}; {start_over}"
+            f"role: this machine is a node of the cluster {joined.facts.cluster}; {START_OVER}"
         )
-    if before.data_dir != after.data_dir:
-        raise ProvisionError(f"data-dir: the node's data is in {before.data_dir}; {start_over}")
     for key in ("run-dir", "cgroup-root"):
         if is_installed() and before.values.get(key) != after.values.get(key):
             raise ProvisionError(f"{key}: cannot change while pods run; first: sudo edgekube down")
+
+
+def _check_cluster(before: Settings, after: Settings) -> None:
+    """Refuse a change of what boards learn when they join: those that come later would disagree with the others."""
+    from edgekube.app.ha.state import load_state  # noqa: PLC0415 - services start without a client of etcd
+
+    state = load_state(ServerPaths(before.data_dir / SERVER))
+    for key in fixed_settings.OF_CLUSTER:
+        name = key.replace("-", "_")
+        default = (state.settings if state else {}).get(name, getattr(ServerOptions(), name))
+        old, new = (_as_flag(each.values.get(key, default)) for each in (before, after))
+        if old != new and not (key == "cluster-cidr" and _is_resized(old, new)):
+            raise ProvisionError(f"{key}: this cluster has {old} for good; {START_OVER}")
+
+
+def _as_flag(value: object) -> str:
+    return ",".join(map(str, value)) if isinstance(value, list) else str(value)
+
+
+def _is_resized(old: str, new: str) -> bool:
+    """Tell whether two lists of CIDRs differ only in the ranges' sizes."""
+    try:
+        pairs = zip(old.split(","), new.split(","), strict=True)
+        return all(ipaddress.ip_network(a).overlaps(ipaddress.ip_network(b)) for a, b in pairs)
+    except ValueError:
+        return False
 
 
 def is_api_ready(settings: Settings) -> bool:

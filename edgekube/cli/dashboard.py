@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from edgekube.app.paths import DASHBOARD_LINK_PATH
 from edgekube.cli.parsing import UsageError
-from edgekube.cli.session import Session, open_session
+from edgekube.cli.session import Session, open_server_session
 
 PORT = 8446
 
@@ -27,7 +27,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Serve the page until interrupted, or print a link to the server's."""
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         if options.phone:
             _print_link(session)
             return 0

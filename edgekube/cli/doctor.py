@@ -56,7 +56,7 @@ def check_machine(*, remember: bool = True) -> Sequence[PreflightFailure]:
     from edgekube.provision import settings  # noqa: PLC0415
 
     need_root("checking a board")
-    return preflight.failures_of(settings.load(), Depth.ALL, remember=remember)
+    return preflight.failures_of(settings.in_effect(), Depth.ALL, remember=remember)
 
 
 def report(

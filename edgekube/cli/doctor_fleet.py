@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from edgekube.board.base import PreflightFailure
-from edgekube.cli.session import open_session
+from edgekube.cli.session import open_server_session, open_session
 from edgekube.lib.decoding import decode_json
 from edgekube.lib.errors import EdgekubeError
 
@@ -28,7 +28,7 @@ class _Answer(msgspec.Struct):
 
 def run(options: argparse.Namespace) -> int:
     """Print what the nodes found; the exit code is 1 if something is fatal, or a node does not answer."""
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         nodes = session.get("/api/v1/nodes", labelSelector=options.selector)["items"]
     with ThreadPoolExecutor(PARALLEL) as pool:
         results = dict(

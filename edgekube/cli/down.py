@@ -24,7 +24,7 @@ def run(options: argparse.Namespace) -> int:
     need_root("down")
     wanted = existing_cluster(options)
     if installation.is_installed() and wanted.data_dir == UpOptions().data_dir:
-        installed = settings.load()
+        installed = settings.in_effect()
         for step in plan_uninstall(installed, keep_data=True):
             print(step.summary, flush=True)
             step.apply()

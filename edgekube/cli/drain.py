@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from edgekube.api.errors import Conflict, NotFound, TooManyRequests
 from edgekube.cli.parsing import UsageError, deadline_after, timeout
-from edgekube.cli.session import Session, open_session
+from edgekube.cli.session import Session, open_server_session
 
 Pod = dict[str, Any]
 POLL_SECONDS = 0.5
@@ -57,14 +57,14 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run_cordon(options: argparse.Namespace) -> int:
     """Mark nodes as unschedulable."""
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         _set_unschedulable(session, options.node, wanted=True)
     return 0
 
 
 def run_uncordon(options: argparse.Namespace) -> int:
     """Mark nodes as schedulable."""
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         _set_unschedulable(session, options.node, wanted=False)
     return 0
 
@@ -73,7 +73,7 @@ def run(options: argparse.Namespace) -> int:
     """Cordon nodes, evict their pods as disruption budgets allow, and wait until they are gone."""
     deadline = deadline_after(options.timeout)
     filters = [each for each in FILTERS if not getattr(options, each.flag.replace("-", "_"))]
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         _set_unschedulable(session, options.node, wanted=True)
         for node in options.node:
             _drain(session, node, pods=plan(_pods_on(session, node), filters), deadline=deadline)

@@ -9,7 +9,7 @@ from edgekube.api.errors import NotFound
 from edgekube.app.paths import SERVERS_PATH
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, timeout
-from edgekube.cli.session import Session, open_session
+from edgekube.cli.session import Session, open_server_session
 from edgekube.lib.errors import EdgekubeError
 
 POLL_SECONDS = 0.5
@@ -36,7 +36,7 @@ def run(options: argparse.Namespace) -> int:
     if options.action == "leave":
         if not options.name:
             raise UsageError("name the server: edgekube etcd leave NAME")
-        with open_session(options) as session:
+        with open_server_session(options) as session:
             call(session, "leave", options.name)
         print(f'server "{options.name}" removed; its disk still has the keys of the cluster: erase it')
         return 0
@@ -65,7 +65,7 @@ def call(session: Session, action: str = "", body: object = None) -> Any:
 
 
 def _members(options: argparse.Namespace) -> list[dict[str, Any]]:
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         return list(call(session)["members"])
 
 

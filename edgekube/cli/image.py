@@ -28,7 +28,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Copy the archives to where the agent loads them from: pods that wait for the images start by themselves."""
     need_root("image", options.action)
-    installed = settings.Settings() if options.data_dir else settings.load()
+    installed = settings.Settings() if options.data_dir else settings.in_effect()
     folder = (options.data_dir or installed.data_dir) / "agent" / "images"
     if not folder.parent.is_dir() and settings.AGENT not in installed.services:
         raise UsageError(f"{folder.parent}: no node here; start one: edgekube up")

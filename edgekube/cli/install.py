@@ -45,6 +45,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     changes.add(parser)
     service_flags.add(parser)
+    service_flags.add_those_of_k3s(parser)
 
 
 def run(options: argparse.Namespace) -> int:
@@ -91,7 +92,9 @@ def _wanted(options: argparse.Namespace, root: Path) -> Settings:
     if not role:
         raise UsageError("nothing is installed yet; name a role: server, agent or both")
     given, flags = service_flags.given(options), service_flags.flag_table()
-    settings.check_keys(Settings(role, dict.fromkeys(set(options.unset) - set(base.values), "/unset")), flags)
+    settings.check_keys(
+        Settings(role, dict.fromkeys({*options.unset, *given} - set(base.values), "/any")), flags
+    )
     # An agent's server is not one for a new server to join, unless that is said again.
     promoted = options.config is None and base.role == AGENT and role != AGENT
     dropped = {*options.unset, *(["server"] if promoted else [])}
@@ -125,7 +128,7 @@ def _check_machine(wanted: Settings) -> None:
     before = Settings()
     # --config is also the way out of a damaged file.
     with contextlib.suppress(ProvisionError):
-        before = settings.load()
+        before = settings.in_effect()
     installation.check_change(before, wanted)
 
 

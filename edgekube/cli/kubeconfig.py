@@ -12,7 +12,7 @@ from edgekube.app.paths import ServerPaths
 from edgekube.cli.hints import command_line
 from edgekube.cli.output import as_yaml
 from edgekube.cli.parsing import UsageError
-from edgekube.cli.session import LOCAL
+from edgekube.cli.session import local_data_dir
 from edgekube.client import kubeconfig
 
 
@@ -21,7 +21,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--data-dir",
         type=Path,
-        default=LOCAL.parent.parent,
+        default=local_data_dir(),
         metavar="DIR",
         help="of the cluster, as for `up`",
     )
@@ -69,7 +69,9 @@ def _read(source: Path) -> str:
             f"{source}: only root may read it; run: sudo {command_line('kubeconfig')}"
         ) from error
     except OSError as error:
-        raise UsageError(f"{source}: {error.strerror}; start a cluster by: {command_line('up')}") from error
+        raise UsageError(
+            f"{source}: {error.strerror}; run this on a server, or start a cluster by: {command_line('up')}"
+        ) from error
 
 
 def _merge(new: Mapping[str, Any], options: argparse.Namespace, *, source: Path) -> None:

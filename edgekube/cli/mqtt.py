@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from edgekube.api.errors import AlreadyExists, NotFound
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, duration
-from edgekube.cli.session import Session, open_session
+from edgekube.cli.session import Session, open_server_session
 from edgekube.dashboards.mqtt import settings
 from edgekube.dashboards.mqtt.settings import BROKER_PREFIX, BROKER_TYPE, NAMESPACE, USER_PREFIX, USER_TYPE
 
@@ -66,7 +66,7 @@ def run(options: argparse.Namespace) -> int:
     """Do what the action says."""
     if options.action.endswith("-user") and not options.target:
         raise UsageError(f"name the user: edgekube mqtt {options.action} NAME")
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         ACTIONS[options.action](session, options)
     return 0
 

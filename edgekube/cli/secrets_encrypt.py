@@ -5,7 +5,7 @@ import json
 
 from edgekube.app.paths import ENCRYPTION_PATH
 from edgekube.cli.output import print_table
-from edgekube.cli.session import open_session
+from edgekube.cli.session import open_server_session
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -19,7 +19,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Show the keys, or replace them."""
     rotate = options.action == "rotate-keys"
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         answer = json.loads(session.client.request("POST" if rotate else "GET", ENCRYPTION_PATH))
     if rotate:
         print(f"{answer['encrypted']} Secrets are encrypted with a new key; the old one is erased")

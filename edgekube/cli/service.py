@@ -28,10 +28,10 @@ def run(options: argparse.Namespace) -> int:
         current = settings.Settings()
         # A shutdown cannot wait for somebody to mend the file.
         with contextlib.suppress(ProvisionError):
-            current = settings.load()
+            current = settings.in_effect()
         stop_pods(current)
         return 0
-    current, flags = settings.load(), service_flags.flag_table()
+    current, flags = settings.in_effect(), service_flags.flag_table()
     if options.name not in current.services:
         raise UsageError(
             f"the role in {settings.CONFIG_FILE} has no {options.name}; run: sudo edgekube install"

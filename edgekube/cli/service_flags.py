@@ -10,6 +10,7 @@ from edgekube.cli import agent, server
 from edgekube.cli.parsing import Parser, UsageError
 from edgekube.provision.settings import (
     AGENT,
+    OF_K3S,
     SANDBOX,
     SERVER,
     Flag,
@@ -77,6 +78,12 @@ def add(parser: argparse.ArgumentParser) -> None:
             group.add_argument(
                 *names, dest=_PREFIX + keys[0], default=None, help=_HELP.get(keys[0], action.help), **shape
             )
+
+
+def add_those_of_k3s(parser: argparse.ArgumentParser) -> None:
+    """Declare hidden flags, which `check_keys` refuses with advice."""
+    for key in OF_K3S:
+        parser.add_argument(f"--{key}", dest=_PREFIX + key, nargs="?", const="", help=argparse.SUPPRESS)
 
 
 def _value(text: str, convert: Any) -> str | int:

@@ -3,7 +3,7 @@
 import argparse
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,6 +11,7 @@ from edgekube.cli.parsing import UsageError
 from edgekube.client import kubeconfig
 from edgekube.client.discovery import ApiResource, Discovery, UnknownResource
 from edgekube.client.rest import JSON, RestClient
+from edgekube.provision import fixed_settings
 
 LOCAL = Path("/var/lib/edgekube/server/admin.kubeconfig")
 """The kubeconfig of a cluster on this machine, used when nobody names another."""
@@ -30,11 +31,21 @@ class ResourceRef(NamedTuple):
         return f"{self.resource.type_name}/{self.name}"
 
 
+def local_data_dir() -> Path:
+    """Return the folder with this machine's `server/` and `agent/`: the installed one, else the default."""
+    return Path(fixed_settings.applied_to({}, fixed_settings.FILE).get("data-dir", LOCAL.parent.parent))
+
+
+def local_kubeconfig() -> Path:
+    """Return where a server on this machine has its administrator's kubeconfig."""
+    return local_data_dir() / LOCAL.parent.name / LOCAL.name
+
+
 def kubeconfig_files(explicit: str, env: Mapping[str, str]) -> Sequence[Path]:
     """Return the kubeconfig's files: kubectl's, or the local cluster's where there are none."""
     paths = kubeconfig.files(explicit, env, kubeconfig.home_directory(env))
     if not explicit and not env.get("KUBECONFIG") and not os.path.exists(paths[0]):  # noqa: PTH110 - Path.exists raises where we may not look
-        return tuple(filter(os.path.exists, (LOCAL, BOARD)))[:1] or paths
+        return tuple(filter(os.path.exists, (local_kubeconfig(), BOARD)))[:1] or paths
     return paths
 
 
@@ -154,3 +165,12 @@ def open_session(options: argparse.Namespace) -> Iterator[Session]:
     seconds = getattr(options, "request_timeout", 0.0) or 60.0
     with RestClient(config, seconds=min(seconds, LONGEST_TIMEOUT)) as client:
         yield Session(client, options.namespace or config.namespace)
+
+
+def open_server_session(options: argparse.Namespace) -> AbstractContextManager[Session]:
+    """As `open_session`, for verbs about the whole cluster; raises UsageError where only a board's agent would answer."""
+    if tuple(kubeconfig_files(options.kubeconfig, os.environ)) == (BOARD,):
+        raise UsageError(
+            "a board knows only itself; run this with sudo on a server, or name the cluster's --kubeconfig"
+        )
+    return open_session(options)

@@ -9,7 +9,7 @@ from edgekube.cli.hints import command_line
 from edgekube.cli.lab import LABS
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError
-from edgekube.cli.session import LOCAL, kubeconfig_files, open_session
+from edgekube.cli.session import kubeconfig_files, local_kubeconfig, open_server_session
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -49,7 +49,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Save, restore or undo, or print the key."""
     if options.action == "key":
-        with open_session(options) as session:
+        with open_server_session(options) as session:
             print(session.client.request("GET", SNAPSHOT_KEY_PATH).decode(), end="")
         return 0
     if options.action in {"ls", "prune"}:
@@ -62,7 +62,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _scheduled(options: argparse.Namespace) -> int:
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         if options.action == "prune":
             for name in session.client.send(
                 "POST", SCHEDULED_SNAPSHOTS_PATH, {"retention": options.snapshot_retention}
@@ -84,7 +84,7 @@ def _save(options: argparse.Namespace) -> int:
         raise UsageError(f"{file}: there is no folder {file.absolute().parent}; mount the disk, or make it")
     if file.is_dir():
         raise UsageError(f"{file} is a folder; name a file in it")
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         data = session.client.request("GET", SNAPSHOT_PATH)
     write_atomic(options.file, data)
     print(f"saved {len(data)} bytes to {options.file}")
@@ -156,16 +156,17 @@ def server_directory(data_dir: Path | None, explicit: str) -> Path:
     """
     if data_dir is not None:
         return data_dir / "server" if (data_dir / "server").is_dir() else data_dir
+    local = local_kubeconfig()
     (file, *_) = kubeconfig_files(explicit, os.environ)
-    if file.name == LOCAL.name and file.parent.name == LOCAL.parent.name:
+    if file.name == local.name and file.parent.name == local.parent.name:
         return file.parent
     wrong = f"your kubeconfig {file} does not tell which directory is meant"
-    if not explicit and not os.environ.get("KUBECONFIG") and os.path.exists(LOCAL):  # noqa: PTH110 - Path.exists raises where we may not look
+    if not explicit and not os.environ.get("KUBECONFIG") and os.path.exists(local):  # noqa: PTH110 - Path.exists raises where we may not look
         others = _other_clusters()
         if not others:
-            return LOCAL.parent
+            return local.parent
         wrong = f"there are other clusters on this machine, too: {', '.join(others)}"
-    raise UsageError(f"{wrong}; use --data-dir DIR, e.g. --data-dir {LOCAL.parent.parent}")
+    raise UsageError(f"{wrong}; use --data-dir DIR, e.g. --data-dir {local.parent.parent}")
 
 
 def _other_clusters() -> list[str]:
@@ -173,6 +174,6 @@ def _other_clusters() -> list[str]:
     from edgekube.app.cluster_name import DEFAULT_NAME, stored_name  # noqa: PLC0415 - only here
     from edgekube.app.paths import ServerPaths  # noqa: PLC0415
 
-    ours = stored_name(ServerPaths(LOCAL.parent)) or DEFAULT_NAME
+    ours = stored_name(ServerPaths(local_kubeconfig().parent)) or DEFAULT_NAME
     running = [file.stem for file in RUN.glob("*.json") if file.stem != ours]
     return sorted([*(f"the lab {lab.name}" for lab in LABS.glob("*") if lab.is_dir()), *running])

@@ -16,7 +16,7 @@ from edgekube.cli.cluster_flags import add_cluster, existing_cluster
 from edgekube.cli.hints import pasteable
 from edgekube.cli.machine import need_root
 from edgekube.lib.errors import EdgekubeError
-from edgekube.provision import settings, systemd, units
+from edgekube.provision import fixed_settings, settings, systemd, units
 from edgekube.provision.install import ObservedServices, outdated_units
 from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 
@@ -51,7 +51,9 @@ def run(options: argparse.Namespace) -> int:
     need_root("status")
     cluster, report = existing_cluster(options), StatusReport()
     installed = (
-        settings.load() if systemd.is_booted() and cluster.data_dir == UpOptions().data_dir else Settings()
+        settings.in_effect()
+        if systemd.is_booted() and cluster.data_dir == UpOptions().data_dir
+        else Settings()
     )
     if installed.role:
         _add_services(report, installed)
@@ -118,6 +120,10 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
         problem, fix = str(error).partition("\n")[0], f"correct {settings.CONFIG_FILE}, then: {APPLY}"
         report.fail("InvalidSettings", problem, fix=fix, fatal=False)
         return
+    written = settings.load().values
+    if edited := [key for key in fixed_settings.KEYS if written.get(key) != installed.values.get(key)]:
+        problem = f"changed in {settings.CONFIG_FILE}, but not in effect: {', '.join(edited)}"
+        report.fail("SettingsPending", problem, fix=APPLY, fatal=False)
     for name in outdated_units(installation.desired(installed, arguments), observed):
         if observed.states[name].active == "active":
             report.fail(
@@ -144,7 +150,11 @@ def _add_cluster(report: StatusReport, installed: Settings) -> None:
         )
         why = join_status.read(AgentPaths(installed.data_dir / AGENT))
         if member is not None and why:
-            report.fail("NotAdmitted", why, fix="on the server: edgekube board list")
+            file = AgentPaths(installed.data_dir / AGENT).membership
+            anew = f"sudo rm {file} && sudo systemctl restart {units.unit_name(AGENT)}"
+            report.fail(
+                "NotAdmitted", why, fix=f"on the server: edgekube board list; if it was removed, here: {anew}"
+            )
         elif member is None:
             fix = f"approve it (on the server: edgekube board list), or: {APPLY} --server https://HOST:6443 --token-file FILE"
             report.fail("NotJoined", why or "the node has not joined a cluster", fix=fix)

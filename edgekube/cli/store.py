@@ -3,7 +3,8 @@
 import argparse
 from pathlib import Path
 
-from edgekube.app.paths import DEFAULT, ServerPaths
+from edgekube.app.paths import ServerPaths
+from edgekube.cli.session import local_data_dir
 from edgekube.cli.snapshot import server_directory
 
 
@@ -11,7 +12,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     parser.add_argument("action", choices=("migrate",))
     parser.add_argument("--to", choices=("etcd", "sqlite"), required=True, help="etcd lets more servers join")
-    parser.add_argument("--data-dir", type=Path, default=DEFAULT, metavar="DIR", help="of the stopped server")
+    parser.add_argument(
+        "--data-dir", type=Path, default=local_data_dir(), metavar="DIR", help="of the stopped server"
+    )
 
 
 def run(options: argparse.Namespace) -> int:

@@ -10,7 +10,7 @@ from edgekube.api.join_tokens import NODE_NAMES, SERIALS, USED_BY, USES, TokenTe
 from edgekube.cli import etcd
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, duration
-from edgekube.cli.session import Session, open_session
+from edgekube.cli.session import Session, open_server_session
 
 SECRETS = "/api/v1/namespaces/kube-system/secrets"
 
@@ -57,7 +57,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Create, list or delete join tokens."""
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         if options.action == "create" and options.role == "server":
             if options.uses is not None or options.node_name or options.serial:
                 raise UsageError("--uses, --node-name and --serial limit tokens of agents only; use --ttl")

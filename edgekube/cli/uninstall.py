@@ -23,7 +23,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     """Remove what is there."""
     need_root("uninstall")
-    current = settings.load()
+    current = settings.in_effect()
     member = installation.member(current)
     steps = plan_uninstall(current, keep_data=options.keep_data)
     deletes = bool(steps) and not options.keep_data and not options.dry_run

@@ -23,6 +23,7 @@ def is_managed(cluster: UpOptions) -> bool:
 def start(cluster: UpOptions) -> UpOptions:
     """Install and start the services, and wait until the node is Ready; return the cluster as it runs."""
     before = settings.load()
+    installation.check_change(settings.in_effect(), before)
     if before.role not in {"", BOTH, SANDBOX} or before.data_dir != cluster.data_dir:
         raise UsageError(
             f"this machine is installed as {before.role} in {before.data_dir}; to start that: sudo edgekube install; for another cluster beside it: --data-dir DIR --sandbox"

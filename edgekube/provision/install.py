@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from edgekube.lib.files import sync_folder
-from edgekube.provision import settings, units
+from edgekube.provision import fixed_settings, settings, units
 from edgekube.provision.settings import Settings, below
 from edgekube.provision.steps import Action, ProvisionError, RunCommand, Step, plan_file
 from edgekube.provision.systemd import RestartUnit, UnitState
@@ -50,6 +50,7 @@ def plan_install(
     if desired.token is not None:
         steps += plan_file(below(root, settings.TOKEN_FILE), desired.token, mode=0o600, secret=True)
     steps += _plan_settings(desired.settings, root)
+    steps += plan_file(below(root, fixed_settings.FILE), fixed_settings.encode(desired.settings.values))
     written = [
         step
         for name, text in texts.items()

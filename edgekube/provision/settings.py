@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.lib import yaml
+from edgekube.provision import fixed_settings
 from edgekube.provision.steps import ProvisionError, content_of
 
 FOLDER = Path("/etc/edgekube")
@@ -16,6 +17,16 @@ DATA_DIR = Path("/var/lib/edgekube")
 SERVER, AGENT, BOTH, SANDBOX = "server", "agent", "both", "sandbox"
 ROLES = {SERVER: (SERVER,), AGENT: (AGENT,), BOTH: (SERVER, AGENT), SANDBOX: (SANDBOX,)}
 """Role → its services, in the order of their start."""
+OF_K3S = {
+    "disable": "for traefik use --no-ingress, and leave out the rest",
+    "disable-agent": "use the role server",
+    "flannel-backend": "see --network",
+    "flannel-iface": "use --node-interface",
+    "https-listen-port": "use --port",
+    "kubelet-arg": "give the kubelet's flag itself, such as --max-pods 20",
+    "write-kubeconfig-mode": "for a kubeconfig of your own run: sudo edgekube kubeconfig --merge",
+}
+"""Setting of k3s → what to do instead, where a similar name would mislead."""
 _HEADER = """\
 # The keys are the flags of `edgekube server` and `edgekube agent`.
 # After a change run `sudo edgekube install`: it restarts what the change concerns.
@@ -95,10 +106,18 @@ def load(root: Path = Path("/")) -> Settings:
     return parse(content_of(file) or b"", file)
 
 
+def in_effect(root: Path = Path("/")) -> Settings:
+    """Return a machine's settings without the edits that `install` has to check first; raises as `load`."""
+    written = load(root)
+    return Settings(written.role, fixed_settings.applied_to(written.values, below(root, fixed_settings.FILE)))
+
+
 def check_keys(settings: Settings, flags: FlagTable) -> None:
     """Raise ProvisionError for a key that is no service's flag."""
     known = {key for table in flags.values() for key in table}
     for key in sorted(settings.values.keys() - known):
+        if key in OF_K3S:
+            raise ProvisionError(f"{key} is a setting of k3s; {OF_K3S[key]}")
         near = difflib.get_close_matches(key, known, 1)
         raise ProvisionError(
             f"unknown setting {key}; "

@@ -132,8 +132,7 @@ def test_the_directory_is_the_one_of_the_kubeconfig(tmp_path, monkeypatch):
 def test_the_only_cluster_of_the_machine_needs_no_directory(tmp_path, monkeypatch):
     local = tmp_path / "edgekube" / "server" / "admin.kubeconfig"
     local.parent.mkdir(parents=True)
-    for module in (snapshot, session):
-        monkeypatch.setattr(module, "LOCAL", local)
+    monkeypatch.setattr(session, "LOCAL", local)
     for name in ("RUN", "LABS"):
         monkeypatch.setattr(snapshot, name, tmp_path / name)
     monkeypatch.delenv("KUBECONFIG", raising=False)

@@ -76,7 +76,7 @@ def test_every_model_boots_with_the_memory_cgroup_and_undo_restores_every_byte(
         assert ("gpu_mem" in dict(loaded.config)) == (model != "pi5")
     assert not prepare(boot, *flags)["changed"]
 
-    prepare(boot, "--name", "another")
+    prepare(boot, "--name", "another", *flags[2:])
     printed = json.dumps([dry, prepare(boot, "--undo")])
     assert contents(boot) == flashed
     assert not any(secret in printed for secret in ("hunter2", TOKEN[-16:], WIFI_KEY))
@@ -199,6 +199,18 @@ def test_a_bundle_that_does_not_fit_is_refused_before_anything_is_written(tmp_pa
         [*command, "card", *flags], cwd=tmp_path, capture_output=True, text=True, check=True
     )
     assert "the partition has 0 MiB free" in done.stderr
+
+
+def test_a_second_run_takes_no_way_in_off_a_card(tmp_path, prepare, flags):
+    boot = flash(tmp_path / "boot", "pi-os-12")
+    prepare(boot, *flags, "--role", "both")
+    before = contents(boot)
+    with pytest.raises(EdgekubeError, match="with --role, --server, --token-file, --ssh-key, --wifi, which"):
+        prepare(boot, "--features", "spi")
+    assert contents(boot) == before
+    prepare(boot, "--undo")
+    prepare(boot, "--features", "spi")
+    assert prepare(boot, *flags)["changed"]
 
 
 def test_next_card_next_name(tmp_path):

@@ -1,13 +1,14 @@
 """`edgekube install` into a folder, its plan for a running machine, and bundles' checksums."""
 
+import contextlib
 import json
 
 import pytest
 
 from edgekube.app import installation
-from edgekube.cli import main, service_flags
+from edgekube.cli import main, service_flags, session
 from edgekube.lib.errors import EdgekubeError
-from edgekube.provision import bundle, settings, units
+from edgekube.provision import bundle, fixed_settings, settings, units
 from edgekube.provision.install import ObservedServices, fingerprint, outdated_units
 from edgekube.provision.settings import Settings
 from edgekube.provision.systemd import UnitState
@@ -106,3 +107,54 @@ def test_an_agent_that_becomes_a_server_does_not_join_its_old_one(install, root)
     install("agent", "--server=https://pi1:6443", "--max-pods=9")
     install("both")
     assert settings.load(root) == Settings("both", {"max-pods": 9})
+
+
+@pytest.fixture
+def server_data(install, tmp_path):
+    """The folder of an installed server that has run, on another disk."""
+    folder = tmp_path / "ssd/server"
+    install("server", "--data-dir", folder.parent)
+    folder.mkdir(parents=True)
+    (folder / "cluster-name").write_text("edgekube\n")
+    return folder
+
+
+@pytest.mark.usefixtures("server_data")
+@pytest.mark.parametrize(("key", "value", "is_refused"), [
+    ("data-dir", "/mnt/other", True), ("service-cidr", "10.43.0.0/16", True), ("cluster-cidr", "10.42.0.0/16", True),
+    ("cluster-domain", "home", True), ("cluster", "home", True), ("cluster-cidr", "10.244.0.0/14,fd00::/48", True),
+    ("service-cidr", ["10.96.0.0/16"], False), ("cluster-cidr", "10.244.0.0/16", False),
+])  # fmt: skip
+def test_an_edit_by_hand_neither_orphans_nor_splits_a_cluster(root, key, value, is_refused):
+    before = settings.load(root)
+    edited = Settings("server", {**before.values, key: value, "verbose": True})
+    settings.below(root, settings.CONFIG_FILE).write_bytes(edited.encode())
+    assert settings.in_effect(root).values == {**before.values, "verbose": True}
+    with pytest.raises(EdgekubeError, match=f"^{key}: ") if is_refused else contextlib.nullcontext():
+        installation.check_change(settings.in_effect(root), edited)
+
+
+def test_verbs_find_a_server_on_another_disk_and_take_no_board_for_one(
+    server_data, root, monkeypatch, capsys
+):
+    monkeypatch.setenv("HOME", str(root))
+    for name in ("KUBECONFIG", "SUDO_UID", "SUDO_USER"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(fixed_settings, "FILE", settings.below(root, fixed_settings.FILE))
+    monkeypatch.setattr(session, "BOARD", root / "board")
+    session.BOARD.touch()
+    for verb in ("token create", "board list", "doctor --fleet"):
+        with pytest.raises(EdgekubeError, match="a board knows only itself"):
+            main.run(verb.split())
+    (server_data / "admin.kubeconfig").write_text("the server's")
+    assert session.kubeconfig_files("", {"HOME": str(root)}) == (server_data / "admin.kubeconfig",)
+    assert main.run(["kubeconfig"]) == 0
+    assert capsys.readouterr().out == "the server's"
+
+
+@pytest.mark.parametrize(("flag", "advice"), [
+    ("--disable traefik", "--no-ingress"), ("--kubelet-arg=max-pods=9", "--max-pods"), ("--disable-agent", "role server"),
+])  # fmt: skip
+def test_a_flag_of_k3s_is_answered_with_ours(install, flag, advice):
+    with pytest.raises(EdgekubeError, match=f"of k3s; .*{advice}"):
+        install("both", *flag.split())

@@ -14,9 +14,10 @@ FIRST_SYNC_SECONDS = 600.0
 """After a boot NTP may take this long without a complaint: routers are slow to return, too."""
 EXPIRY_WARNING_SECONDS = 14 * 86400.0
 LEAST_FREE_BYTES = 1 << 30
+SAVE_VOLUMES = "save its volumes in /var/lib/rancher/k3s/storage, which this deletes:"
 LEFTOVERS = (
-    ("/usr/local/bin/k3s-uninstall.sh", "k3s is installed", "sudo /usr/local/bin/k3s-uninstall.sh"),
-    ("/usr/local/bin/k3s-agent-uninstall.sh", "k3s is installed", "sudo /usr/local/bin/k3s-agent-uninstall.sh"),
+    ("/usr/local/bin/k3s-uninstall.sh", "k3s is installed", f"{SAVE_VOLUMES} sudo /usr/local/bin/k3s-uninstall.sh"),
+    ("/usr/local/bin/k3s-agent-uninstall.sh", "k3s is installed", f"{SAVE_VOLUMES} sudo /usr/local/bin/k3s-agent-uninstall.sh"),
     ("/snap/microk8s", "MicroK8s is installed", "sudo snap remove microk8s"),
     ("/etc/kubernetes/kubelet.conf", "a kubelet is configured", "sudo kubeadm reset"),
     ("/sys/class/net/cni0", "another cluster's link cni0 is left", "sudo ip link delete cni0"),

@@ -15,7 +15,7 @@ from edgekube.cli.board.applications import (
     list_applications,
 )
 from edgekube.cli.parsing import UsageError, node_name, timeout
-from edgekube.cli.session import Session, open_session
+from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.token import authority_hash
 
 SIGNING_SECONDS, POLL_SECONDS = 15.0, 0.25
@@ -44,7 +44,7 @@ def run(options: argparse.Namespace) -> int:
     """Approve the requests, and wait for their certificates."""
     if len(options.boards) > 1 and (options.code or options.name or options.pin):
         raise UsageError("--code, --name and --pin are for one board at a time")
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         for word in options.boards:
             application = _find(session, word, options)
             path = f"{REQUESTS}/{application.request}"

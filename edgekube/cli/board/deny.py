@@ -4,7 +4,7 @@ import argparse
 
 from edgekube.cli.board.applications import answer, choose, list_applications
 from edgekube.cli.parsing import UsageError
-from edgekube.cli.session import open_session
+from edgekube.cli.session import open_server_session
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -20,7 +20,7 @@ def run(options: argparse.Namespace) -> int:
     """Deny the requests."""
     if bool(options.boards) == options.all:
         raise UsageError("name the boards, or give --all")
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         waiting = [each for each in list_applications(session) if not each.conditions]
         for application in waiting if options.all else [choose(waiting, word) for word in options.boards]:
             answer(session, application, condition="Denied", message="Denied by edgekube board deny.")

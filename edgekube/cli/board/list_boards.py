@@ -9,7 +9,7 @@ from edgekube.api.errors import Forbidden
 from edgekube.api.join_codes import printable
 from edgekube.cli.board.applications import Application, list_applications
 from edgekube.cli.output import as_json, as_yaml, print_table
-from edgekube.cli.session import open_session
+from edgekube.cli.session import open_server_session
 
 BOARDS = "/apis/edgekube.io/v1/boards"
 FORMATS = {"json": as_json, "yaml": as_yaml}
@@ -24,7 +24,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Print members and applicants."""
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         items = [] if options.waiting else session.get(BOARDS, labelSelector=options.selector)["items"]
         try:
             waiting = [_applicant(each) for each in list_applications(session) if not each.conditions]

@@ -6,7 +6,7 @@ import contextlib
 from edgekube.api.boards import KEY_ANNOTATION, TOKEN_ANNOTATION
 from edgekube.api.errors import Forbidden, NotFound
 from edgekube.cli.parsing import UsageError, node_name
-from edgekube.cli.session import Session, open_session
+from edgekube.cli.session import Session, open_server_session
 from edgekube.cli.token import SECRETS
 
 
@@ -28,7 +28,7 @@ def run(options: argparse.Namespace) -> int:
     """Remove the boards."""
     if not all(options.names):
         raise UsageError("a board's name may not be empty")
-    with open_session(options) as session:
+    with open_server_session(options) as session:
         for name in options.names:
             try:
                 if options.revoke_token:

@@ -47,6 +47,10 @@ def plan_card(boot: Path, settings: CardSettings, *, now: int) -> Preparation:
     if layout.refusal:
         raise ProvisionError(f"{boot} is {layout.name}: {layout.refusal}")
     own = _own_folder(boot)
+    if lost := _flags_left_out(own, settings):
+        raise ProvisionError(
+            f"{boot} was prepared with {', '.join(lost)}, which it would lose; give that again, or first run --undo"
+        )
     hook, words = _plan_hook(boot, settings)
     if settings.wifi:
         words = (f"{boot_files.COUNTRY}={settings.wifi.country}", *words)
@@ -75,6 +79,20 @@ def _own_folder(boot: Path) -> Path:
     if own.is_symlink() or any(each.is_symlink() for each in (*boot.iterdir(), *own.glob("*"))):
         raise ProvisionError(f"{boot} holds symbolic links, which no boot partition can")
     return own
+
+
+def _flags_left_out(own: Path, settings: CardSettings) -> list[str]:
+    """Return the flags that a card which has not booted was prepared with, and that `settings` lack."""
+    had = dict(re.findall(r"^(\w+)=(?!''$)(.+)$", text_of(own / SETTINGS), re.MULTILINE))
+    lost = {
+        "--role": had.get("ROLE", "agent") != "agent" and settings.role == "agent",
+        "--server": "SERVER" in had and not settings.server,
+        "--token-file": (own / "token").exists() and not settings.token,
+        "--ssh-key": "SSH_KEYS" in had and not settings.ssh_keys,
+        "--wifi": "WIFI_COUNTRY" in had and not settings.wifi,
+        "--skip": "SKIP" in had and not settings.skip,
+    }
+    return [flag for flag, holds in lost.items() if holds]
 
 
 def _undo_log(boot: Path) -> UndoLog:
