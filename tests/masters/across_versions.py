@@ -4,6 +4,7 @@ A cluster of the commit $PREVIOUS (by default the last but one) is upgraded mach
 On the way every version of server, agent and command line meets the other.
 """
 
+import contextlib
 import json
 import os
 import subprocess
@@ -17,6 +18,7 @@ import pytest
 
 from e2e.harness import BIN, IMAGE, eventually, running_lab
 from masters.cluster import CORE, Masters
+from masters.faults import small_disk
 from masters.history import silence, violations
 from masters.workload import Workload
 
@@ -76,8 +78,12 @@ def masters(tmp_path, previous):
     for name in MACHINES:
         (tmp_path / f"{name}-program").symlink_to(previous)
     programs = {name: (str(tmp_path / f"{name}-program"),) for name in MACHINES}
-    with running_lab(tmp_path, name="versions", masters=3, nodes=2, programs=programs) as tools:
-        made = Masters(tools)
+    with contextlib.ExitStack() as stack:
+        for name in MACHINES[:3]:
+            stack.enter_context(small_disk(tmp_path / name / "server"))
+        made = Masters(
+            stack.enter_context(running_lab(tmp_path, name="versions", masters=3, nodes=2, programs=programs))
+        )
         made.wait_healthy()
         made.start_pods()
         yield made
@@ -94,6 +100,12 @@ def install(masters, machine, program):
     service.wait(60)
     masters.wait_healthy()
     masters.wait_logs()
+
+
+def servers_with_metrics(masters):
+    """Return all but those older than the leader, which may expect it to store metrics."""
+    versions = {name: Path(masters.lab.programs[name][0]).readlink() for name in masters.names}
+    return [name for name in masters.names if versions[name] in {CURRENT, versions[masters.leader()]}]
 
 
 def use(masters, program, name):
@@ -113,7 +125,7 @@ def use(masters, program, name):
     for node in masters.lab.names:
         fetch = f"exec {node} -- wget -qO- http://{name}:8080/"
         eventually(lambda fetch=fetch: run(fetch, check=False) == name, f"{node} reaches {name}")
-        for master in masters.names:
+        for master in servers_with_metrics(masters):
             for path in (
                 f"/apis/metrics.k8s.io/v1beta1/nodes/{node}",
                 f"/api/v1/nodes/{node}/proxy/stats/summary",
