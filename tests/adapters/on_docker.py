@@ -54,7 +54,8 @@ async def test_a_container_joins_its_pods_network_and_no_helper_stays(world: Wor
 
 
 @pytest.mark.parametrize("tty", [False, True])
-async def test_what_is_printed_while_no_agent_runs_is_logged_once(world: World, machine, tty):
+async def test_what_is_printed_while_no_agent_runs_is_logged_once(world: World, machine, tty, monkeypatch):
+    monkeypatch.setattr("edgekube.runtime.docker.logs.FINISH_SECONDS", 100)
     script = "echo first; until ls /go >/dev/null 2>&1; do sleep 0.1; done; seq 3000; echo $LONG"
     spec = world.spec("sh", "-c", script, tty=tty, env={"LONG": "x" * 40_000})
     container = await world.run(spec)

@@ -3,11 +3,11 @@
 import asyncio
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, suppress
 from pathlib import Path
 
-from edgekube.lib.aio import drop
+from edgekube.lib.aio import drop, race
 from edgekube.runtime.base import ContainerRuntimeError
 from edgekube.runtime.cri_log import STREAMS
 from edgekube.runtime.docker.connection import DockerSocket, Tree
@@ -19,6 +19,7 @@ log = logging.getLogger(__name__)
 STAMP_BYTES = len("2006-01-02T15:04:05.000000000Z")
 MESSAGE_BYTES = STAMP_BYTES + 1 + (16 << 10)
 """Docker splits longer lines; their parts have one time."""
+BATCH_PIECES = 64
 FINISH_SECONDS = 5.0
 """How long the news of a container's end waits for the end of its log."""
 
@@ -79,6 +80,26 @@ def _last_stamp(path: Path) -> bytes:
     return b""
 
 
+async def _write_batches(pieces: AsyncIterator[bytes], file: LogFile) -> None:
+    """Write what has gathered during the last write: Docker sends each line by itself."""
+    queue: asyncio.Queue[bytes] = asyncio.Queue(BATCH_PIECES)
+
+    async def read() -> None:
+        async for piece in pieces:
+            await queue.put(piece)
+        await queue.join()
+
+    async def write() -> None:
+        while True:
+            batch = [await queue.get()]
+            batch += [queue.get_nowait() for _ in range(queue.qsize())]
+            await asyncio.to_thread(file.append, b"".join(batch))
+            for _ in batch:
+                queue.task_done()
+
+    await race(read(), write())
+
+
 class LogCopiers:
     """A task for each container whose log is being copied."""
 
@@ -125,8 +146,7 @@ class LogCopiers:
             async with aclosing(
                 self._docker.stream("GET", f"/containers/{container['Id']}/logs", params=params)
             ) as pieces:
-                async for piece in pieces:
-                    await asyncio.to_thread(file.append, piece)
+                await _write_batches(pieces, file)
             await asyncio.to_thread(file.append, b"")
         except (ContainerRuntimeError, OSError) as error:
             log.info("the log of %s is continued later: %s", container["Name"], error)
