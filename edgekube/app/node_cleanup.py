@@ -9,7 +9,7 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 import msgspec
@@ -30,16 +30,12 @@ from edgekube.runtime.cgroups import slice_of
 
 TERMINATION_TIMEOUT_SECONDS = 10.0
 """Seconds pods' processes may take to be gone."""
+MONITOR_GRACE_SECONDS = 3.0
 
 
 def clear_node(paths: AgentPaths, cgroup: str) -> None:
     """Kill the pods below `cgroup` and remove everything that the agent set up; idempotent."""
-    deadline = time.monotonic() + TERMINATION_TIMEOUT_SECONDS
-    while (found := list(_processes(paths.podman, cgroup))) and time.monotonic() < deadline:
-        for pid in found:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        time.sleep(0.05)
+    kill_pods(lambda: _processes(paths.podman, cgroup))
     for file, record in read_records(paths.root / MOUNT_RECORDS).items():
         # The next agent has to mount it again, also in this boot.
         write_atomic(file, msgspec.json.encode(msgspec.structs.replace(record, boot_id="")))
@@ -49,6 +45,21 @@ def clear_node(paths: AgentPaths, cgroup: str) -> None:
         unmount_below(folder)
     with contextlib.suppress(NotJoined):
         asyncio.run(_clear_network(paths, membership.load(paths.membership).facts))
+
+
+def kill_pods(find: Callable[[], Iterable[int]], *, grace: float = MONITOR_GRACE_SECONDS) -> None:
+    """
+    Kill processes until `find` yields no pid; monitors only after `grace` seconds.
+
+    A container whose monitor has not noted its end is running in podman's eyes, until the next boot.
+    """
+    spared_until = time.monotonic() + grace
+    while (found := list(find())) and time.monotonic() < spared_until + TERMINATION_TIMEOUT_SECONDS:
+        for pid in found:
+            with contextlib.suppress(ProcessLookupError, FileNotFoundError):
+                if time.monotonic() >= spared_until or Path(f"/proc/{pid}/comm").read_bytes() != b"conmon\n":
+                    os.kill(pid, signal.SIGKILL)
+        time.sleep(0.05)
 
 
 def terminate_pods(cgroup: str, *, seconds: float) -> None:
