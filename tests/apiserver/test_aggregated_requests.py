@@ -250,3 +250,11 @@ async def test_websockets_go_through_without_the_token(extended, wardle):
         await socket.send_bytes(b"hi")
         assert await socket.receive_bytes() == b"echo hi"
     assert dict(wardle.asked[-1][2])["Sec-WebSocket-Protocol"] == "v5.channel.k8s.io"
+
+
+async def test_dots_lead_to_no_other_namespace_than_was_authorized(extended, wardle):
+    await registered(extended, wardle)
+    path = f"{FLUNDERS}/a/status/../../../../other/flunders"
+    url = extended.session._base_url.with_path(path, encoded=True)
+    async with extended.session.get(url, headers={"Authorization": "Bearer admin-token"}) as answer:
+        assert answer.status == 400

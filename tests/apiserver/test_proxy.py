@@ -216,3 +216,12 @@ async def test_browsers_ask_for_options_and_are_led_to_the_root(served):
             assert (answer.status, answer.headers["Location"]) == (301, f"{root}/?a=b")
     async with served.post(root, allow_redirects=False) as answer:
         assert answer.status == 200
+
+
+async def test_the_address_of_a_pod_that_has_ended_is_not_dialled(served, api, lan_address, pod):
+    await api.send("POST", f"{BASE}/serviceaccounts", {"metadata": {"name": "default"}})
+    await api.post(f"{BASE}/pods", pod("over"))
+    status = {"phase": "Succeeded", "podIP": lan_address, "podIPs": [{"ip": lan_address}]}
+    await api.patch(f"{BASE}/pods/over/status", {"status": status})
+    async with served.get(f"{BASE}/pods/over/proxy/") as answer:
+        assert "has ended" in await answer.text()

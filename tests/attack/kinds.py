@@ -65,6 +65,8 @@ KINDS = (
         "has the server dial its own loopback",
         "attack/as_user.py::test_reaches_the_masters_loopback",
         "apiserver/test_proxy.py::test_what_listens_on_the_servers_own_loopback_is_not_for_users",
+        "apiserver/test_proxy.py::test_the_address_of_a_pod_that_has_ended_is_not_dialled",
+        "apiserver/test_aggregated_requests.py::test_dots_lead_to_no_other_namespace_than_was_authorized",
     ),
     (
         USER,

@@ -4,7 +4,7 @@ from contextlib import AsyncExitStack
 
 from aiohttp import ClientError, ClientSession, ClientTimeout, TCPConnector, web
 
-from edgekube.api.errors import ServiceUnavailable, StatusError
+from edgekube.api.errors import BadRequest, ServiceUnavailable, StatusError
 from edgekube.apiserver.aggregation.controller import ApiServiceController, TrackedExtension
 from edgekube.apiserver.aggregation.extension_server import (
     REMOTE_HEADER_PREFIX,
@@ -60,6 +60,9 @@ class AggregatedProxy:
     async def _pass(
         self, raw: web.BaseRequest, request: Request, extended: TrackedExtension, in_flight: InFlightRequest
     ) -> web.StreamResponse:
+        # The HTTP client resolves them: the extension would be asked for another path than was authorized.
+        if not {".", ".."}.isdisjoint(request.path.split("/")):
+            raise BadRequest('the path may not have the segments "." and ".."')
         remote = extended.remote
         if extended.finding is not None and not extended.finding.available:
             raise ServiceUnavailable(UNAVAILABLE, retry_after=1)

@@ -132,6 +132,8 @@ class ProxyHandler:
         ip = (stored.get("status") or {}).get("podIP")
         if not ip:
             raise ServiceUnavailable(f"pod {target.name} has no address yet")
+        if stored["status"].get("phase") in {"Succeeded", "Failed"}:
+            raise ServiceUnavailable(f"pod {target.name} has ended; its address may be another pod's")
         ports = [p for c in stored["spec"]["containers"] for p in c.get("ports") or ()]
         named = {p.get("name"): p["containerPort"] for p in ports}
         number = named.get(target.port) if target.port in named and target.port else None
