@@ -60,21 +60,21 @@ def messages_dropped_doubled_reordered(fleet, dice):
     command = lab.command(
         "master", [sys.executable, unreliable_proxy.__file__, *map(str, folders), str(dice.random())]
     )
-    rule = f"ip saddr {lab.address(board.name)} tcp dport 8883 redirect to {unreliable_proxy.PORT}"
+    rule = f"ip saddr {lab.address(board.name)} tcp dport 8883 dnat to {lab.address('master')}:{unreliable_proxy.PORT}"
     with (
         undisturbed(fleet, fleet.boards) as count,
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as proxy,
     ):
         lab.run(
             "master",
-            ["nft", f"table ip day {{ chain c {{ type nat hook prerouting priority -100; {rule}; }}; }}"],
+            ["nft", f"table ip detour {{ chain c {{ type nat hook prerouting priority -100; {rule}; }}; }}"],
         ).check_returncode()
         kill(fleet.server.processes(BROKER))
         for _ in range(12):
             fleet.start_job(board)
             time.sleep(5)
         fleet.recover()
-        lab.run("master", ["nft", "delete table ip day"])
+        lab.run("master", ["nft", "delete table ip detour"])
         counts = proxy.communicate()[0].strip()
     if "dropped" not in counts:
         raise NoRecovery("the proxy was not in the way")
