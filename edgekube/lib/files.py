@@ -36,6 +36,19 @@ def write_atomic(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     sync_folder(path.parent)
 
 
+def write_atomic_on_fat(path: Path, data: bytes, *, mode: int = 0o600) -> None:
+    """
+    Do as `write_atomic`, also on a boot partition.
+
+    FAT keeps a file's size and first cluster in its entry of the folder, and Linux fills in the entry of a new name only
+    when it writes the file's inode. Until then a power cut leaves the file empty, though its folder was synced.
+    """
+    _replace(path, data, mode=mode, sync=True)
+    with path.open("r+b") as file:
+        os.fsync(file.fileno())
+    sync_folder(path.parent)
+
+
 def write_unsynced(path: Path, data: bytes, *, mode: int = 0o600) -> None:
     """
     Do as `write_atomic`, but only for a process that is killed: after a power cut the file may be old, empty or damaged.

@@ -16,7 +16,7 @@ from typing import Protocol
 import msgspec
 
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.files import sync_folder, write_atomic
+from edgekube.lib.files import sync_folder, write_atomic_on_fat
 
 
 class ProvisionError(EdgekubeError):
@@ -72,7 +72,7 @@ class FileChange:
             self.path.unlink(missing_ok=True)
             sync_folder(self.path.parent)
         else:
-            write_atomic(self.path, self.after, mode=self.mode)
+            write_atomic_on_fat(self.path, self.after, mode=self.mode)
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,7 +169,7 @@ class UndoLog:
                 if name not in originals:
                     mode = step.mode if step.before is None else step.path.stat().st_mode & 0o777
                     originals[name] = _Original(step.before, mode, step.secret, _digest(step.after))
-                    write_atomic(self.file, msgspec.json.encode(originals))
+                    write_atomic_on_fat(self.file, msgspec.json.encode(originals))
             step.apply()
 
     def plan_undo(self) -> list[Step]:

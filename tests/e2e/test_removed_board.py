@@ -56,7 +56,9 @@ def test_a_removed_board_is_out_until_it_joins_anew(cluster):
     assert at_the_api(cluster) == "401"
     eventually(lambda: at_the_broker(cluster).returncode != 0, "the broker refuses it")
     eventually(lambda: established(cluster) == [], "its session has ended")
-    eventually(lambda: f"rm {board(cluster).membership}" in cluster.logs(), "its log says what to do")
+    # The broker's alert may be lost in its reset; the board then asks its server.
+    advice = (f"rm {board(cluster).membership}", "To join anew, delete membership.json")
+    eventually(lambda: any(each in cluster.logs() for each in advice), "its log says what to do")
     # The board has the token it joined with, too.
     token = JoinToken.parse(cluster.paths.node_token.read_text())
     cluster.kubectl("-n", token.key.namespace, "delete", "secret", token.key.name)
