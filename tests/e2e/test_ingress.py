@@ -29,7 +29,8 @@ spec:
 
 
 @pytest.fixture
-def controller(cluster, tmp_path):
+def controller(cluster, tmp_path_factory):
+    tmp_path = tmp_path_factory.mktemp("proxy")  # Short: HAProxy takes 97 characters for a socket.
     handle = sandbox.find(cluster.options.run_dir, cluster.options.name)
     command = [
         str(BIN / "edgekube"), "ingress", "--kubeconfig", str(inside_kubeconfig(cluster, tmp_path)),
