@@ -184,6 +184,8 @@ class ApiHandler:
         if entry is not None and media.transform and "create" in entry.verbs:
             # What is only asked has no metadata that could be shown instead.
             raise not_acceptable()
+        if entry is not None and address.namespace and not entry.row.namespaced:
+            raise not_served()
         if entry is not None:
             target = RequestTarget(entry.row, address.namespace, address.name, address.subresource)
         else:

@@ -126,3 +126,10 @@ async def test_a_pod_has_no_address_that_is_none(api, pod, account):
         assert field in {cause["field"] for cause in refused["details"]["causes"]}
     fine = {"podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}]}
     await api.patch(f"{NS}/pods/p/status", {"status": fine})
+
+
+async def test_a_review_of_the_cluster_is_not_served_in_a_namespace(api):
+    """There a RoleBinding would be enough to ask about everybody."""
+    await api.post(
+        "/apis/authentication.k8s.io/v1/namespaces/default/tokenreviews", {"spec": {"token": "x"}}, code=404
+    )
