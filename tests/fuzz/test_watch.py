@@ -60,7 +60,7 @@ class Client410:
         tree = msgspec.json.decode((await self.api.send("GET", MAPS)).body)
         self.listed += 1
         self.version = int(tree["metadata"]["resourceVersion"])
-        self.known = {item["metadata"]["name"]: item for item in tree["items"]}
+        self.known = by_name(tree)
 
     async def watch(self):
         """Follow for some events; return whether the watch can go on from here."""
@@ -156,6 +156,13 @@ async def run(monkeypatch):
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+def by_name(listed):
+    """Return a list's items as a watch tells them: with their kind."""
+    return {
+        item["metadata"]["name"]: item | {"apiVersion": "v1", "kind": "ConfigMap"} for item in listed["items"]
+    }
+
+
 async def settled(watchers, final):
     async with asyncio.timeout(20):
         while any(watcher.known != final for watcher in watchers):
@@ -180,7 +187,7 @@ async def test_every_event_once_and_in_order(run, tmp_path, kind, window):
     written = await asyncio.gather(*(write(api, seed, 60) for seed in range(5)))
     done.set()
     tree = msgspec.json.decode((await api.send("GET", MAPS)).body)
-    await settled(watchers, {item["metadata"]["name"]: item for item in tree["items"]})
+    await settled(watchers, by_name(tree))
     failed = [task.exception() for task in tasks if task.done()]
     for task in tasks:
         task.cancel()
