@@ -9,6 +9,7 @@ from typing import Protocol
 from urllib.parse import urljoin, urlsplit
 
 from edgekube.api.types import core_v1
+from edgekube.lib.aio import abort
 from edgekube.lib.http1 import ClientConnection, HttpError
 from edgekube.node.pod.spec import port_number
 from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable, SessionManager
@@ -154,7 +155,7 @@ async def _get(action: core_v1.HTTPGetAction, url: str) -> tuple[int, str, str] 
     finally:
         # To close alone would keep what the pod does not read, for as long as it likes.
         writer.close()
-        writer.transport.abort()
+        abort(writer.transport)
     return response.status, response.headers.get("location", ""), body
 
 
