@@ -182,7 +182,9 @@ def _add_libraries(architecture: Architecture, versions: dict[str, str], debian:
 
 def _cross_compile(requirement: str, triplet: str, debian: Path, site: Path) -> None:
     settings = {
-        "CC": f"{triplet}-gcc", "LDSHARED": f"{triplet}-gcc -shared -s", "SETUPTOOLS_EXT_SUFFIX": ".so",
+        "CC": f"{triplet}-gcc", "SETUPTOOLS_EXT_SUFFIX": ".so",
+        # Before the folder of this machine's libraries, which setuptools adds for Debian's Python.
+        "LDSHARED": f"{triplet}-gcc -shared -s -L/usr/{triplet}/lib",
         "CFLAGS": f"-O2 -DNDEBUG -I{debian}/usr/include/{PYTHON} -I{debian}/usr/include",
     }  # fmt: skip
     name = requirement.partition("=")[0]
