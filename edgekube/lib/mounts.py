@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 MS_RDONLY, MS_NOSUID, MS_NODEV = 1, 2, 4
-MS_BIND, MS_PRIVATE, MS_SLAVE = 1 << 12, 1 << 18, 1 << 19
+MS_BIND, MS_REC = 1 << 12, 1 << 14
+MS_PRIVATE, MS_SLAVE, MS_SHARED = 1 << 18, 1 << 19, 1 << 20
 MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
 PROPAGATION = {"private": MS_PRIVATE, "rslave": MS_SLAVE}
 """What a bind mount is made after it is there; any other shares mounts with where it came from."""
@@ -66,6 +67,26 @@ def mount_bind(descriptor: int, target: Path, *, propagation: str) -> None:
     _check(_libc().mount(source, os.fsencode(target), None, MS_BIND, None), target)
     if kind := PROPAGATION.get(propagation):
         _check(_libc().mount(None, os.fsencode(target), None, kind, None), target)
+
+
+def make_rshared(folder: Path) -> None:
+    """Make `folder` a shared mount: what is mounted or unmounted below reaches its copies (mount_namespaces(7))."""
+    folder.mkdir(parents=True, exist_ok=True)
+    name = os.fsencode(folder)
+    if _libc().mount(None, name, None, MS_SHARED | MS_REC, None) != 0:
+        # EINVAL: not a mount point yet.
+        _check(_libc().mount(name, name, None, MS_BIND | MS_REC, None), folder)
+        _check(_libc().mount(None, name, None, MS_SHARED | MS_REC, None), folder)
+
+
+def is_shared(folder: Path) -> bool:
+    """Tell whether `folder` is, or would be, in a shared mount."""
+    path = folder.resolve()
+    shared = {
+        _unescaped(fields[4]): fields[6].startswith(b"shared:")
+        for fields in map(bytes.split, Path("/proc/self/mountinfo").read_bytes().splitlines())
+    }
+    return next((shared[name] for name in map(bytes, (path, *path.parents)) if name in shared), False)
 
 
 def unmount_below(folder: Path) -> None:

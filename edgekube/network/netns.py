@@ -11,13 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
+from edgekube.lib.mounts import MNT_DETACH, MS_BIND, make_rshared
 from edgekube.network.base import NetworkError
 
 T = TypeVar("T")
 
 _CLONE_NEWNET = 0x40000000
-_MS_BIND, _MS_REC, _MS_SHARED = 0x1000, 0x4000, 1 << 20
-_MNT_DETACH = 2
 _SELF = "/proc/thread-self/ns/net"
 
 
@@ -25,12 +24,16 @@ def create(path: Path) -> None:
     """Make a namespace known as `path`; one that is there already is kept."""
     if exists(path):
         return
-    _share(path.parent)
+    try:
+        # So that unmounting reaches copies in other mount namespaces, as ip-netns(8) does.
+        make_rshared(path.parent)
+    except OSError as error:
+        raise NetworkError(f"mount: {error}") from error
     path.touch(mode=0o444)
 
     def born() -> None:
         _call("unshare", _CLONE_NEWNET)
-        _call("mount", _SELF.encode(), bytes(path), b"none", _MS_BIND, None)
+        _call("mount", _SELF.encode(), bytes(path), b"none", MS_BIND, None)
 
     in_thread(born)
 
@@ -38,7 +41,7 @@ def create(path: Path) -> None:
 def remove(path: Path) -> None:
     """Forget the name; the namespace goes when the last process in it has gone."""
     if exists(path):
-        _call("umount2", bytes(path), _MNT_DETACH)
+        _call("umount2", bytes(path), MNT_DETACH)
     path.unlink(missing_ok=True)
 
 
@@ -83,18 +86,6 @@ def in_thread(work: Callable[[], T]) -> T:
     if failures:
         raise failures[0]
     return answers[0]
-
-
-def _share(folder: Path) -> None:
-    """Make `folder` a shared mount, so that unmounting reaches copies in other mount namespaces (as ip-netns(8))."""
-    folder.mkdir(parents=True, exist_ok=True)
-    name = bytes(folder)
-    try:
-        _call("mount", b"", name, b"none", _MS_SHARED | _MS_REC, None)
-    except NetworkError:
-        # EINVAL: not a mount point yet.
-        _call("mount", name, name, b"none", _MS_BIND | _MS_REC, None)
-        _call("mount", b"", name, b"none", _MS_SHARED | _MS_REC, None)
 
 
 def _call(name: str, *arguments: bytes | int | None) -> None:

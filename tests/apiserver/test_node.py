@@ -6,6 +6,7 @@ import base64
 import pytest
 
 from edgekube.api import node_labels as labels
+from edgekube.api.cut_off import CUT_OFF
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.node.pod_references import pod_references
@@ -377,6 +378,18 @@ async def test_a_pods_status_is_no_way_to_what_controllers_act_on(api, placed):
         {"status": {"resourceClaimStatuses": [{"name": "a", "resourceClaimName": "theirs"}]}},
     ):
         await api.patch(f"{CORE}/pods/web/status", change, code=403, user=ONE)
+
+
+async def test_only_the_server_says_that_a_pod_is_cut_off(api, placed):
+    path, cut_off = f"{CORE}/pods/web/status", {"type": CUT_OFF, "status": "True", "reason": "Returned"}
+    ready = {"type": "Ready", "status": "True"}
+    await api.patch(path, {"status": {"conditions": [cut_off]}}, code=403, user=ONE)
+    await api.patch(path, {"status": {"conditions": [cut_off]}})
+    await api.patch(path, {"status": {"conditions": None}}, code=403, user=ONE)
+    await api.patch(path, {"status": {"conditions": [ready, cut_off]}}, user=ONE)
+    # A report that crossed the server's write is to be tried again, not refused for good.
+    stale = {"resourceVersion": placed["metadata"]["resourceVersion"]}
+    await api.patch(path, {"metadata": stale, "status": {"conditions": None}}, code=409, user=ONE)
 
 
 async def test_no_pod_becomes_a_mirror_pod(api, placed):

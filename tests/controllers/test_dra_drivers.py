@@ -77,6 +77,22 @@ async def test_alternatives_limits_taints_and_a_driver_that_leaves(world):
     assert await node_of(world, "short") == "c"
 
 
+async def test_what_a_node_offers_does_not_concern_pods_that_are_placed_elsewhere(world):
+    for name in ("a", "liar"):
+        await world.node(name)
+    await world.client.patch(NODES, Key("", "a"), {"metadata": {"labels": {"trusted": "yes"}}})
+    npu = {"example.com/npu": "1"}
+    await world.client.patch(NODES, Key("", "liar"), {"status": {"allocatable": npu}}, subresource="status")
+    await until(
+        lambda: any("example.com/npu" in each.status.allocatable for each in world.informers.of(NODES))
+    )
+    await publish(world, "a", {}, nodeName="a")
+    await put(world, resource.DEVICE_CLASSES, "npu", extendedResourceName="example.com/npu")
+    containers = [{"name": "c", "image": "i", "resources": {"limits": npu}}]
+    await create(world.client, PODS, "p", {"nodeSelector": {"trusted": "yes"}, "containers": containers})
+    assert await node_of(world, "p") == "a"
+
+
 async def test_a_pod_is_bound_when_its_network_device_is_attached(world):
     await world.node("a")
     await publish(

@@ -34,7 +34,7 @@ def test_a_csi_volume_from_attachment_to_detachment(cluster, space, k):
     )
     k("apply", "-f", "-", stdin="---".join(parts))
     k("wait", "--for=condition=Ready", "pod/inline", "--timeout=100s", timeout=110)
-    assert "ContainerCreating" in k("get", "pod", "claim"), "it is not attached yet"
+    eventually(lambda: "ContainerCreating" in k("get", "pod", "claim"), "it waits for the attachment")
     # What the external-attacher does.
     (attachment,) = eventually(attachments, "it is to be attached")
     attached = '{"status": {"attached": true, "attachmentMetadata": {"lun": "7"}}}'

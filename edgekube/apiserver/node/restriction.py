@@ -7,6 +7,7 @@ import msgspec
 
 from edgekube.api import budgets
 from edgekube.api.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
+from edgekube.api.cut_off import CUT_OFF
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.node_labels import forbidden_labels
 from edgekube.api.resource import AnyResource, Key
@@ -211,6 +212,17 @@ def _pod_status(attributes: Attributes, node: str) -> None:
     for above, field in NOT_REPORTED:
         if _part(attributes.obj, above, field) != _part(old, above, field):
             raise attributes.forbid(f'node "{node}" cannot update {field} through pod status')
+    # By it a node would have copies of its pod made, and then have the others deleted in favour of its own.
+    if _cut_off(attributes.obj) != _cut_off(old):
+        raise attributes.forbid(f'node "{node}" cannot update the condition {CUT_OFF}')
+
+
+def _cut_off(pod: Tree) -> list[tuple[object, ...]]:
+    return [
+        tuple(each.get(field) or None for field in ("status", "reason", "lastTransitionTime"))
+        for each in (pod.get("status") or {}).get("conditions") or ()
+        if each.get("type") == CUT_OFF
+    ]
 
 
 def _node(attributes: Attributes, node: str) -> None:

@@ -11,7 +11,7 @@ from edgekube.api.kinds.resource_v1 import DEVICE_CLASSES, RESOURCE_CLAIM_TEMPLA
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1, resource_v1
 from edgekube.control.index import Index
-from edgekube.control.node_affinity import matches_node_selector
+from edgekube.control.node_affinity import matches_node, matches_node_selector
 from edgekube.control.reconcile import Controller
 from edgekube.control.resource_claims import (
     EXTENDED,
@@ -100,12 +100,16 @@ class PodClaimReconciler:
         return None
 
     def _driver_classes(self, pod: core_v1.Pod) -> dict[str, str]:
-        """Return the classes of the pod's extended resources, but for those that a device plug-in offers somewhere."""
+        """Return the classes of the pod's extended resources, but for those that a device plug-in offers where it may run."""
         known = classes_by_resource(self.classes)
         return {
             name: known[name]
             for name in extended_names(pod.spec) & known.keys()
-            if all(node.status.allocatable.get(name, "0") == "0" for node in self.nodes)
+            if not any(
+                node.status.allocatable.get(name, "0") != "0"
+                and matches_node(pod.spec, node.metadata.name, node.metadata.labels)
+                for node in self.nodes
+            )
         }
 
     async def _reserve(self, pod: core_v1.Pod, claim: resource_v1.ResourceClaim | None) -> None:

@@ -12,6 +12,7 @@ import msgspec
 from edgekube.control.csi import DRIVERS_ANNOTATION, NODE_ID_ANNOTATION, RegisteredDriver
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_changed
+from edgekube.lib.mounts import is_shared, make_rshared
 from edgekube.node.config import KubeletConfig
 from edgekube.node.devices import DeviceError, DeviceManager
 from edgekube.node.plugins.dra_manager import DraManager
@@ -136,6 +137,9 @@ async def _load() -> None:
 def _prepare(root: Path) -> None:
     for name in (REGISTRY, DEVICE_PLUGINS, "plugins", "pods"):
         (root / name).mkdir(parents=True, exist_ok=True, mode=0o750)
+    # Without systemd no mount is shared: pods would get an empty local folder for what a driver mounts in its container.
+    if not is_shared(root):
+        make_rshared(root)
     # That its socket is gone tells a device plug-in to register again.
     for socket, _ in _sockets(root / DEVICE_PLUGINS):
         socket.unlink(missing_ok=True)

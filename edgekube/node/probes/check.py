@@ -154,7 +154,8 @@ async def _get(action: core_v1.HTTPGetAction, url: str) -> tuple[int, str, str] 
         return ProbeResult(success=False, output=f'Get "{url}": {error}')
     finally:
         # To close alone would keep what the pod does not read, for as long as it likes.
-        writer.close()
+        if not writer.is_closing():
+            writer.close()
         abort(writer.transport)
     return response.status, response.headers.get("location", ""), body
 

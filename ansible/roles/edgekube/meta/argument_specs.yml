@@ -48,7 +48,7 @@ argument_specs:
         description: Name of that context, and of backups. By default C(edgekube).
         type: str
       edgekube_program:
-        description: The edgekube program on the control node.
+        description: The edgekube program on the control node. Set it in the inventory, or by C(-e).
         type: str
         default: edgekube
       edgekube_timeout:
