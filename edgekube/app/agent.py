@@ -15,7 +15,12 @@ from edgekube.api.cut_off import FENCING_LABEL
 from edgekube.app import autonomy, nameservers, nodecertificate, open_files, single_heap
 from edgekube.app.broker_list import KEEP_ALIVE_SECONDS, BrokerList
 from edgekube.app.child_process import keep_module_running
-from edgekube.app.joining import ServerSearch, ensure_member, leave_if_copied, stop_when_refused
+from edgekube.app.joining.enroll_process import (
+    ServerSearch,
+    ensure_member,
+    leave_if_copied,
+    stop_when_refused,
+)
 from edgekube.app.membership import ClusterFacts, Membership
 from edgekube.app.node_network import NetworkOptions, NodeNetwork, current_node_ips
 from edgekube.app.node_sites import AgentParts

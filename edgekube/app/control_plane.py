@@ -20,9 +20,10 @@ from edgekube.app.board_access import BoardAccess
 from edgekube.app.broker import Broker, limit_connections
 from edgekube.app.certificate_renewal import CertificateRenewal
 from edgekube.app.credentials import Credentials
-from edgekube.app.dashboard_page import DashboardPage
-from edgekube.app.discovery import serve_discovery
-from edgekube.app.join import JoinHandler
+from edgekube.app.dashboards.page import DashboardPage
+from edgekube.app.joining.discovery import serve_discovery
+from edgekube.app.joining.join_handler import JoinHandler
+from edgekube.app.joining.tokens import JoinToken, secret_of
 from edgekube.app.leader import Leader
 from edgekube.app.membership import AUTHORITY_PATH, JOIN_PATH
 from edgekube.app.options import ServerOptions
@@ -34,7 +35,6 @@ from edgekube.app.paths import (
     SNAPSHOT_PATH,
     ServerPaths,
 )
-from edgekube.app.scheduled_snapshots import ScheduledSnapshots
 from edgekube.app.secrets_encryption import SecretsEncryption
 from edgekube.app.server_address import ServerAddressFollower
 from edgekube.app.server_config import (
@@ -46,8 +46,8 @@ from edgekube.app.server_config import (
     listening_sockets,
     tls_context,
 )
-from edgekube.app.snapshots import Snapshots
-from edgekube.app.tokens import JoinToken, secret_of
+from edgekube.app.snapshots.archive import Snapshots
+from edgekube.app.snapshots.scheduled import ScheduledSnapshots
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.controllers.certificates.signers import JOIN_TOKEN

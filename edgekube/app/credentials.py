@@ -9,9 +9,9 @@ from pathlib import Path
 
 from edgekube.app.broker import gateway_user
 from edgekube.app.cluster_name import claim_name
+from edgekube.app.joining.tokens import InvalidToken, JoinToken
 from edgekube.app.options import ServerOptions, in_url
 from edgekube.app.paths import ServerPaths
-from edgekube.app.tokens import InvalidToken, JoinToken
 from edgekube.board.preflight import EARLIEST_CLOCK
 from edgekube.client import kubeconfig
 from edgekube.lib import pki

@@ -9,7 +9,7 @@ from dataclasses import replace
 from edgekube.apiserver.node.identity import node_user
 from edgekube.apiserver.server import ApiServer
 from edgekube.app.credentials import Credentials
-from edgekube.app.dashboards import Dashboards
+from edgekube.app.dashboards.leader import Dashboards
 from edgekube.app.leader_tasks import LeaderTasks
 from edgekube.app.options import ServerOptions
 from edgekube.app.server_config import (

@@ -13,13 +13,13 @@ from edgekube.app.control_plane import ControlPlane
 from edgekube.app.credentials import Credentials
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths, close_to_others
-from edgekube.app.restore import kept_file
 from edgekube.app.secrets_encryption import SecretsEncryption
 from edgekube.app.server_config import (
     downward_transport,
     hub_transport,
 )
 from edgekube.app.service_notify import ServiceNotifier, is_listening
+from edgekube.app.snapshots.restore import kept_file
 from edgekube.cloud.open import open_cloud
 from edgekube.store.base import StoreError
 from edgekube.store.open import open_store

@@ -6,7 +6,8 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-from edgekube.app import installation, join_status, sandbox, saved_options
+from edgekube.app import installation, sandbox, saved_options
+from edgekube.app.joining import join_status
 from edgekube.app.options import AgentOptions
 from edgekube.app.paths import NODE_RUN, RUN, AgentPaths
 from edgekube.board.checks.inputs import REBOOT_NOTE

@@ -95,9 +95,9 @@ def _save(options: argparse.Namespace) -> int:
 
 
 def _restore(options: argparse.Namespace) -> int:
-    from edgekube.app import restore  # noqa: PLC0415 - needs Linux
     from edgekube.app.ha import migration  # noqa: PLC0415
     from edgekube.app.paths import ServerPaths  # noqa: PLC0415
+    from edgekube.app.snapshots import restore  # noqa: PLC0415 - needs Linux
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
     with restore.opened(paths, options.file, options.key_file) as snapshot, migration.restoring(paths):
@@ -129,9 +129,9 @@ def _restore(options: argparse.Namespace) -> int:
 
 
 def _undo(options: argparse.Namespace) -> int:
-    from edgekube.app import restore  # noqa: PLC0415 - needs Linux
     from edgekube.app.ha import migration  # noqa: PLC0415
     from edgekube.app.paths import ServerPaths  # noqa: PLC0415
+    from edgekube.app.snapshots import restore  # noqa: PLC0415 - needs Linux
 
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
     kept = restore.kept_file(paths)

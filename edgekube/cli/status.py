@@ -6,7 +6,8 @@ import time
 from dataclasses import asdict, dataclass, field
 
 from edgekube import __version__
-from edgekube.app import installation, join_status, preflight, sandbox, supervisor
+from edgekube.app import installation, preflight, sandbox, supervisor
+from edgekube.app.joining import join_status
 from edgekube.app.options import UpOptions
 from edgekube.app.paths import AgentPaths, ServerPaths
 from edgekube.board.base import PreflightFailure

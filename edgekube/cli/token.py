@@ -81,7 +81,7 @@ def run(options: argparse.Namespace) -> int:
 def _create(session: Session, options: argparse.Namespace) -> object:
     import msgspec  # noqa: PLC0415 - only here
 
-    from edgekube.app.tokens import JoinToken, secret_of  # noqa: PLC0415 - only here
+    from edgekube.app.joining.tokens import JoinToken, secret_of  # noqa: PLC0415 - only here
 
     token = JoinToken.new(authority_hash(session))
     expires = (

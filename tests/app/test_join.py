@@ -4,11 +4,11 @@ import pytest
 from cryptography import x509
 
 from edgekube.app import credentials
+from edgekube.app.joining.tokens import InvalidToken, JoinToken, secret_of
 from edgekube.app.membership import ClusterFacts, Membership, NotJoined, load, save
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.app.signing import board_signer
-from edgekube.app.tokens import InvalidToken, JoinToken, secret_of
 from edgekube.lib import pki
 
 FACTS = ClusterFacts(

@@ -27,16 +27,17 @@ from edgekube.apiserver.audit.policy import EVERYTHING
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.http1.server import listen_context
 from edgekube.apiserver.server import ApiServer
-from edgekube.app import credentials, join_status, membership
-from edgekube.app.applicant import Applicant
-from edgekube.app.enrollment import Enrollment
-from edgekube.app.join import JoinHandler
-from edgekube.app.join_messages import JoinRequest
-from edgekube.app.join_quota import MAX_WAITING_PER_ADDRESS
+from edgekube.app import credentials, membership
+from edgekube.app.joining import join_status
+from edgekube.app.joining.applicant import Applicant
+from edgekube.app.joining.enrollment import Enrollment
+from edgekube.app.joining.join_handler import JoinHandler
+from edgekube.app.joining.join_messages import JoinRequest
+from edgekube.app.joining.join_quota import MAX_WAITING_PER_ADDRESS
+from edgekube.app.joining.tokens import JoinToken, secret_of
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import AgentPaths, ServerPaths
 from edgekube.app.signing import board_signer
-from edgekube.app.tokens import JoinToken, secret_of
 from edgekube.board.system_files import SystemFiles
 from edgekube.cli import main
 from edgekube.cli.parsing import UsageError

@@ -6,8 +6,8 @@ import shutil
 import msgspec
 import pytest
 
-from edgekube.app import restore
 from edgekube.app.paths import ServerPaths
+from edgekube.app.snapshots import restore
 from edgekube.cli import session, snapshot
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError

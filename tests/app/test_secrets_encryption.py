@@ -7,11 +7,12 @@ import stat
 import pytest
 
 from edgekube.apiserver.authn.user import User
-from edgekube.app import credentials, restore
+from edgekube.app import credentials
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.app.secrets_encryption import SecretsEncryption, configuration_of, load_keys, new_key
-from edgekube.app.snapshots import Snapshots
+from edgekube.app.snapshots import restore
+from edgekube.app.snapshots.archive import Snapshots
 from edgekube.cli.main import run
 from edgekube.lib import pki
 from edgekube.store.base import StoreError

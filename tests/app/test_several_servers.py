@@ -12,9 +12,9 @@ from edgekube.apiserver.bootstrap import endpoint_slice
 from edgekube.app.broker_list import SERVERS_SLICE, BrokerList
 from edgekube.app.ha.server_tokens import ServerTokenRequest, ServerTokens
 from edgekube.app.ha.state import MembershipError, MemberState, Phase, effective_options
+from edgekube.app.joining.tokens import JoinToken, secret_of
 from edgekube.app.options import ServerOptions
-from edgekube.app.scheduled_snapshots import ScheduledSnapshots
-from edgekube.app.tokens import JoinToken, secret_of
+from edgekube.app.snapshots.scheduled import ScheduledSnapshots
 from edgekube.control.object_cache import ObjectCache
 from edgekube.controllers.context import ControllerOptions
 from edgekube.lib import pki

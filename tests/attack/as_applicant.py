@@ -21,13 +21,14 @@ import pytest
 
 from attack.conftest import run_pod, server_memory
 from e2e.harness import LabCluster, eventually, free_port
-from edgekube.app import demo, join_status, membership
-from edgekube.app.join_quota import MAX_WAITING
+from edgekube.app import demo, membership
+from edgekube.app.joining import join_status
+from edgekube.app.joining.join_quota import MAX_WAITING
+from edgekube.app.joining.tokens import JoinToken
 from edgekube.app.lab import Lab, LabOptions
 from edgekube.app.lab.lab import IDLE, PROGRAM
 from edgekube.app.node_options import SHARED_DISK
 from edgekube.app.paths import AgentPaths
-from edgekube.app.tokens import JoinToken
 from edgekube.lib import pki
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
@@ -89,7 +90,7 @@ class Site(LabCluster):
         words = (
             sys.executable,
             "-m",
-            "edgekube.app.enroll",
+            "edgekube.app.joining.enroll",
             "--node-name",
             name,
             "--data-dir",

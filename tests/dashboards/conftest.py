@@ -15,7 +15,7 @@ from edgekube.api.resource import Key
 from edgekube.apiserver.authn.user import AUTHENTICATED, MASTERS, User
 from edgekube.apiserver.server import ApiServerConfig
 from edgekube.app import credentials
-from edgekube.app.dashboards import Dashboards
+from edgekube.app.dashboards.leader import Dashboards
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.app.server_config import listening_sockets, tls_context

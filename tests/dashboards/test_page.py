@@ -13,7 +13,7 @@ from edgekube.api.kinds.edgekube_v1 import BOARDS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS
 from edgekube.api.resource import Key, key_of
 from edgekube.apiserver.authn.user import MASTERS, User
-from edgekube.app.dashboard_page import DashboardPage
+from edgekube.app.dashboards.page import DashboardPage
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.dashboards.web.files import load_files
 from edgekube.dashboards.web.stored_sessions import StoredSessions

@@ -10,8 +10,8 @@ import pytest
 
 from e2e.harness import eventually, free_port, running_cluster
 from edgekube.app import sandbox
+from edgekube.app.joining.tokens import JoinToken
 from edgekube.app.paths import AgentPaths
-from edgekube.app.tokens import JoinToken
 from edgekube.app.up import down, up
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]

@@ -16,10 +16,10 @@ from edgekube.app.ha.state import (
     set_etcd_data_aside,
     settings_of,
 )
-from edgekube.app.join_client import JoinRefused, ServerAway, fetch_authority, post
+from edgekube.app.joining.join_client import JoinRefused, ServerAway, fetch_authority, post
+from edgekube.app.joining.tokens import JoinToken
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import SERVERS_PATH, ServerPaths
-from edgekube.app.tokens import JoinToken
 from edgekube.lib.files import write_changed
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.peers import ask_peer

@@ -16,7 +16,7 @@ from edgekube.api.errors import Forbidden, NotFound
 from edgekube.api.join_tokens import SECRET_TYPE
 from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.app.tokens import InvalidToken, JoinToken
+from edgekube.app.joining.tokens import InvalidToken, JoinToken
 from edgekube.client.typed import Client
 from edgekube.lib import pki
 

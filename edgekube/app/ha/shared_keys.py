@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 from edgekube.app.ha.peer_service import PeerService
 from edgekube.app.paths import ServerPaths
-from edgekube.app.restore import kept_file
 from edgekube.app.secrets_encryption import Keys, SecretsEncryption, new_key
+from edgekube.app.snapshots.restore import kept_file
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd.election import LEADER, Election, ServerIdentity, Term
 from edgekube.store.peers import PeerConnection

@@ -104,7 +104,7 @@ def _read(file: Path) -> str:
 
 
 def _token(file: Path) -> str:
-    from edgekube.app.tokens import InvalidToken, JoinToken  # noqa: PLC0415 - loads the API's types
+    from edgekube.app.joining.tokens import InvalidToken, JoinToken  # noqa: PLC0415 - loads the API's types
 
     text = _read(file).strip()
     try:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from edgekube.api.join_codes import printable
 from edgekube.app import membership
-from edgekube.app.join_messages import JoinAnswer
+from edgekube.app.joining.join_messages import JoinAnswer
 from edgekube.app.membership import Membership, NotJoined
 from edgekube.app.nodecertificate import save_certificates
 from edgekube.app.paths import AgentPaths

@@ -15,7 +15,7 @@ from edgekube.app.identity_files import read_identity_files, write_identity_file
 from edgekube.app.paths import ServerPaths
 from edgekube.app.revocations import removed_boards, spent_tokens
 from edgekube.app.secrets_encryption import configuration_of, load_keys
-from edgekube.app.snapshots import MAGIC, open_snapshot, read_key
+from edgekube.app.snapshots.archive import MAGIC, open_snapshot, read_key
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import private_folder, write_atomic
 from edgekube.store.base import StoreError

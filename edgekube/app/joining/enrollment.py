@@ -16,10 +16,16 @@ from typing import NamedTuple
 import msgspec
 
 from edgekube.api.join_codes import pin_of, pin_proof, printable, short_code
-from edgekube.app.applicant import Applicant
-from edgekube.app.join_client import JoinRefused, ServerAway, fetch_authority, read_answer, send_request
-from edgekube.app.join_messages import JoinAnswer, JoinPending, JoinRequest
-from edgekube.app.tokens import JoinToken
+from edgekube.app.joining.applicant import Applicant
+from edgekube.app.joining.join_client import (
+    JoinRefused,
+    ServerAway,
+    fetch_authority,
+    read_answer,
+    send_request,
+)
+from edgekube.app.joining.join_messages import JoinAnswer, JoinPending, JoinRequest
+from edgekube.app.joining.tokens import JoinToken
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
 

@@ -1,5 +1,5 @@
 """
-Join a cluster, or find it again: `python -m edgekube.app.enroll`, run by the agent.
+Join a cluster, or find it again: `python -m edgekube.app.joining.enroll`, run by the agent.
 
 A process of its own because it needs `cryptography` (19 MB), HTTPS and CoAP, which a member's agent does not.
 """
@@ -10,13 +10,13 @@ import sys
 import time
 from pathlib import Path
 
-from edgekube.app import join_status
-from edgekube.app.applicant import Applicant
-from edgekube.app.enrollment import Enrollment, WaitingStatus
+from edgekube.app.joining import join_status
+from edgekube.app.joining.applicant import Applicant
+from edgekube.app.joining.enrollment import Enrollment, WaitingStatus
+from edgekube.app.joining.tokens import InvalidToken, JoinToken
 from edgekube.app.local_api.credentials import create_credentials
 from edgekube.app.options import AUTO
 from edgekube.app.paths import AgentPaths
-from edgekube.app.tokens import InvalidToken, JoinToken
 from edgekube.board.system_files import SystemFiles
 from edgekube.lib.errors import EdgekubeError
 
@@ -66,7 +66,7 @@ def _read_token(file: Path | None) -> JoinToken | None:
 
 def main() -> int:
     """Join, waiting for server and approval as long as it takes."""
-    parser = argparse.ArgumentParser(prog="edgekube.app.enroll")
+    parser = argparse.ArgumentParser(prog="edgekube.app.joining.enroll")
     parser.add_argument("--server", action="append", default=[], help=f"a URL or {AUTO}; may be repeated")
     parser.add_argument("--token-file", type=Path)
     parser.add_argument(

@@ -15,7 +15,7 @@ from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.app.broker import BrokerOptions
-from edgekube.app.dashboard_broker import DashboardBroker
+from edgekube.app.dashboards.broker import DashboardBroker
 from edgekube.client.typed import Client
 from edgekube.control.clock import format_time
 from edgekube.control.informer import Informers

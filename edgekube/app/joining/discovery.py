@@ -7,8 +7,8 @@ from functools import partial
 import msgspec
 
 from edgekube.api.errors import StatusError
-from edgekube.app.join import JoinHandler
-from edgekube.app.join_messages import JoinAnswer, JoinPending
+from edgekube.app.joining.join_handler import JoinHandler
+from edgekube.app.joining.join_messages import JoinAnswer, JoinPending
 from edgekube.app.options import ServerOptions, in_url, is_loopback
 from edgekube.lib import pki
 from edgekube.lib.aio import keep_running

@@ -7,8 +7,8 @@ from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.registry.read_only import ReadOnlyObjects
 from edgekube.apiserver.server import ApiServer
-from edgekube.app.dashboard_broker import dashboard_broker_options
-from edgekube.app.mqtt_dashboards import MqttDashboards
+from edgekube.app.dashboards.broker import dashboard_broker_options
+from edgekube.app.dashboards.mqtt import MqttDashboards
 from edgekube.app.options import ServerOptions
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers

@@ -1,4 +1,4 @@
-"""The agent's part in joining: it runs `edgekube.app.enroll` at first, and whenever no broker takes it for a while."""
+"""The agent's part in joining: it runs `enroll` at first, and whenever no broker takes it for a while."""
 
 import asyncio
 import contextlib
@@ -93,7 +93,7 @@ class ServerSearch:
         while True:
             await unless(self._connected, self._search())
             if self._paths.join_status.exists():
-                from edgekube.app import join_status  # noqa: PLC0415 - rarely needed
+                from edgekube.app.joining import join_status  # noqa: PLC0415 - rarely needed
 
                 await asyncio.to_thread(join_status.clear, self._paths, Path("/") if _is_service() else None)
             await self._disconnected.wait()
@@ -138,7 +138,7 @@ def _known_servers(options: AgentOptions, member: Membership) -> list[str]:
 
 def _command(paths: AgentPaths, name: str, servers: list[str]) -> list[str]:
     return [
-        sys.executable, "-m", "edgekube.app.enroll", "--node-name", name, "--data-dir", str(paths.root),
+        sys.executable, "-m", "edgekube.app.joining.enroll", "--node-name", name, "--data-dir", str(paths.root),
         *(f"--server={server}" for server in servers), *(["--screen"] if _is_service() else []),
     ]  # fmt: skip
 

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from edgekube.api.join_codes import printable
-from edgekube.app.join_messages import JoinAnswer, JoinPending, JoinRequest
+from edgekube.app.joining.join_messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.app.membership import AUTHORITY_PATH, JOIN_PATH
 from edgekube.lib import pki
 from edgekube.lib.decoding import MalformedData, decode_json

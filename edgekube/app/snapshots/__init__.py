@@ -1,0 +1,1 @@
+"""Snapshots of a cluster: taken on request or by schedule, and restored."""
