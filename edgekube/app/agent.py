@@ -138,10 +138,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     transport = open_transport(_transport(options, facts, name, paths))
     link = NodeLink(transport, facts.cluster, name, paths.desired_state)
     brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
-    network_options = _network(options, paths)
-    network = NodeNetwork(
-        network_options, facts, link.cache, name, node_ips=await current_node_ips(network_options.node, facts)
-    )
+    network = await _node_network(options, paths, member=member, link=link)
     policies = NetworkPolicyEnforcer(
         link.cache, NftablesPolicyRules(), network.open, node_name=name,
         cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),
@@ -165,6 +162,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         cache=link.cache, reporter=link, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=images),
         config=config,
     )  # fmt: skip
+    kubelet.meter.beyond_lan = network.bytes_beyond_lan
     dns = DnsServer(
         link.cache,
         addresses=own,
@@ -290,10 +288,14 @@ def _transport(options: AgentOptions, facts: ClusterFacts, name: str, paths: Age
     return replace(chosen, keep_alive_seconds=KEEP_ALIVE_SECONDS) if len(facts.brokers) > 1 else chosen
 
 
-def _network(options: AgentOptions, paths: AgentPaths) -> NetworkOptions:
+async def _node_network(
+    options: AgentOptions, paths: AgentPaths, *, member: Membership, link: NodeLink
+) -> NodeNetwork:
     node = AddressPreference(options.node_ip, options.node_interface)
     probe_key = hmac.digest(paths.key.read_bytes(), b"neighbour probes", "sha256")[:16].hex()
-    return NetworkOptions(directory=paths.network, mode=options.network, node=node, probe_key=probe_key)
+    chosen = NetworkOptions(directory=paths.network, mode=options.network, node=node, probe_key=probe_key)
+    node_ips = await current_node_ips(node, member.facts)
+    return NodeNetwork(chosen, member.facts, link.cache, member.node_name, node_ips=node_ips)
 
 
 def _kubelet(

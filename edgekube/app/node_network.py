@@ -2,12 +2,14 @@
 
 import asyncio
 import logging
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from pathlib import Path
 
 from edgekube.api.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.resource import Key
+from edgekube.app import uplink
 from edgekube.app.membership import ClusterFacts
 from edgekube.app.node_sites import AgentParts, SiteRoutes
 from edgekube.app.paths import AgentPaths
@@ -111,6 +113,11 @@ class NodeNetwork:
             for pod in pods
             for probe in sample_packets(pod, dns if (":" in dns) == (":" in pod) else "", lan=lan)
         ]
+
+    async def bytes_beyond_lan(self, interface: str) -> Mapping[str, int]:
+        """Return the counters of an interface that the data budget is charged by."""
+        cidrs = tuple(filter(None, (self._facts.cluster_cidr, self._facts.cluster_cidr6)))
+        return await uplink.bytes_beyond_lan(interface, pod_cidrs=cidrs)
 
     async def follow_address(self, kubelet: Kubelet, transport: Transport) -> None:
         """Tell `kubelet` when the node's address changes, and connect from the new one, until cancelled."""

@@ -1,7 +1,7 @@
 """The nftables tables of the pod network: masquerading, source checks, the VXLAN filter. All calls block."""
 
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.nftables import pod_masquerade, pod_masquerade6, tunnel_filter
+from edgekube.network.nftables import pod_masquerade, pod_masquerade6, tunnel_filter, uplink_counter
 
 
 class PodRules:
@@ -28,6 +28,7 @@ class PodRules:
     def clear(self, config: NodeNetworkConfig) -> None:
         """Remove the tables."""
         self.filter_vxlan(frozenset())
+        uplink_counter.clear()
         pod_masquerade.clear()
         if config.pod_cidr6:
             pod_masquerade6.clear()

@@ -3,7 +3,8 @@
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from datetime import date
 
 import msgspec
@@ -84,6 +85,8 @@ class BudgetMeter:
 
     def __init__(self, context: KubeletContext, changed: Callable[[], None]) -> None:
         self._context, self._changed = context, changed
+        self.beyond_lan: Callable[[str], Awaitable[Mapping[str, int]]] | None = None
+        """Returns counters of an interface that leave out its LAN; where there are none, all its bytes count."""
         self._file = context.config.data_dir / "spending.json"
         try:
             self.spent = msgspec.json.decode(self._file.read_bytes(), type=Spending)
@@ -93,6 +96,12 @@ class BudgetMeter:
 
     async def count(self, stats: BoardStats) -> None:
         """Take a reading."""
+        if (
+            self.beyond_lan
+            and len(stats.uplinks) == 1
+            and (counters := await self.beyond_lan(stats.uplinks[0]))
+        ):
+            stats = replace(stats, link_bytes={**stats.link_bytes, **counters}, uplinks=tuple(counters))
         context, local = self._context, time.localtime(self._context.clock())
         node = context.cache.nodes.get(Key("", context.config.node_name))
         notes = node.metadata.annotations if node else {}

@@ -114,7 +114,8 @@ class Kubelet:
         self._node_status = NodeStatusLoop(self._context, board, true=lambda: self._evictor.conditions)
         self._context.allocatable = self._node_status.allocatable
         self._gate = PodAdmission(self._context, self._node_status, self._workers, self._evictor.refuses)
-        self._stats = StatsLoop(self._context, board, meter=BudgetMeter(self._context, self._images_loaded))
+        self.meter = BudgetMeter(self._context, self._images_loaded)
+        self._stats = StatsLoop(self._context, board, meter=self.meter)
         self._orphans = OrphanCleaner(self._context, self._known)
         self._streams = StreamServer(self._context)
         self._fence: PodFence | None = None

@@ -86,6 +86,21 @@ def test_large_transfers_pass_and_so_do_logs_and_port_forward(world):
             forward.kill()
 
 
+def test_a_budget_is_charged_for_the_tunnel_and_not_for_the_lan(world):
+    kubectl, names = world.cluster.kubectl, world.pod_names
+    for node in ("node3", "node2"):
+        kubectl("exec", names[node], "--", "sh", "-c", "head -c 30000000 /dev/zero > /www/big")
+        kubectl(
+            "exec", names["node1"], "--", "wget", "-qO", "/dev/null", f"{world.pods[node].address}:8080/big"
+        )
+    kubectl("annotate", "nodes", "node2", "node3", "edgekube.io/data-budget=30M")
+    for node, is_over in (("node2", True), ("node3", False)):
+        kubectl("wait", f"node/{node}", f"--for=condition=OverBudget={is_over}", "--timeout=90s", timeout=100)
+    print(world.cluster.edgekube("top", "boards").stdout)
+    kubectl("annotate", "nodes", "node2", "node3", "edgekube.io/data-budget-")
+    kubectl("wait", "node/node2", "--for=condition=OverBudget=False", "--timeout=90s", timeout=100)
+
+
 def publish_image(folder):
     """Write an image of one layer as the files of a registry."""
     root, packed, entry = folder / "v2" / "big", io.BytesIO(), tarfile.TarInfo("data")

@@ -368,9 +368,13 @@ def _comment(kind: int, comment: str) -> bytes:
 
 def count_rules(netlink: NetfilterSocket, table: str, *, family: int = IPV4) -> int:
     """Return how many rules a table holds, 0 when there is no such table."""
+    return sum(1 for _rule in list_rules(netlink, table, family=family))
+
+
+def list_rules(netlink: NetfilterSocket, table: str, *, family: int) -> Iterator[bytes]:
+    """Yield a table's rules as the kernel packs them, none when there is no such table."""
     try:
-        return sum(1 for _rule in netlink.dump("rules", _GET_RULE, bytes([family, 0, 0, 0]) + text(1, table)))
+        yield from netlink.dump("rules", _GET_RULE, bytes([family, 0, 0, 0]) + text(1, table))
     except NetlinkError as error:
-        if error.number == errno.ENOENT:
-            return 0
-        raise
+        if error.number != errno.ENOENT:
+            raise

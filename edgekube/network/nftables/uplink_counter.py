@@ -1,0 +1,80 @@
+"""
+Counts the bytes that an interface exchanges with the world beyond its LAN.
+
+The interface's own counters would charge a camera next door, or a layer from a neighbour, to the router's SIM card.
+The table outlasts the agent, so nothing is missed while that restarts. All calls block, and raise NetlinkError.
+"""
+
+import zlib
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+
+from edgekube.network.netlink import NetfilterSocket, NetlinkError, attribute_list, attributes
+from edgekube.network.nftables import expressions as nft
+from edgekube.network.nftables.families import FAMILIES, AddressFamily
+from edgekube.network.nftables.transaction import (
+    ANONYMOUS_SET,
+    POSTROUTING,
+    PREROUTING,
+    Hook,
+    Transaction,
+    list_rules,
+)
+
+TABLE = "edgekube-uplink"
+_NEVER_ROUTED = ("0.0.0.0/32", "169.254.0.0/16", "224.0.0.0/3", "::/128", "fe80::/10", "ff00::/8")
+_BEFORE_ALL, _AFTER_ALL = -500, 500
+_RULE_EXPRESSIONS, _RULE_COMMENT, _EXPRESSION_NAME, _EXPRESSION_DATA, _COUNTER_BYTES = 4, 7, 1, 2, 1
+
+
+def read(interface: str, lans: Collection[str], *, pod_cidrs: Collection[str] = ()) -> dict[str, int]:
+    """
+    Return the bytes, both ways, of each IP family that `lans` has CIDRs of.
+
+    A counter begins at 0 with the first call, when the arguments change, and after another program flushed it.
+    """
+    counts = {}
+    with NetfilterSocket() as netlink:
+        for family in (each for each in FAMILIES if any(cidr in each for cidr in lans)):
+            local = sorted({cidr for cidr in (*lans, *pod_cidrs, *_NEVER_ROUTED) if cidr in family})
+            comment = f"beyond the LAN {zlib.crc32(repr((interface, local)).encode()):08x}"
+            found = list(_counters(netlink, family, comment=comment))
+            if len(found) != 2:
+                found = []
+                _table(family, interface, local=local, comment=comment).commit(netlink)
+            counts[family.name] = sum(found)
+    return counts
+
+
+def clear() -> None:
+    """Remove the tables, if they are there."""
+    with NetfilterSocket() as netlink:
+        for family in FAMILIES:
+            change = Transaction(TABLE, family=family.number)
+            change.delete_table()
+            with suppress(NetlinkError):
+                change.commit(netlink)
+
+
+def _table(family: AddressFamily, interface: str, *, local: Collection[str], comment: str) -> Transaction:
+    change = Transaction(TABLE, family=family.number)
+    change.start_afresh("edgekube: data budget")
+    for chain, hook, match_interface, load_peer in (
+        ("received", Hook("filter", PREROUTING, _BEFORE_ALL), nft.match_input_interface, family.source),
+        ("sent", Hook("filter", POSTROUTING, _AFTER_ALL), nft.match_output_interface, family.destination),
+    ):
+        change.add_chain(chain, hook=hook)
+        distant = nft.lookup(ANONYMOUS_SET, set_id=change.anonymous_ranges(local), inverted=True)
+        change.add_rule(
+            chain, match_interface(interface), load_peer(nft.FIRST), distant, nft.counter(), comment=comment
+        )
+    return change
+
+
+def _counters(netlink: NetfilterSocket, family: AddressFamily, *, comment: str) -> Iterator[int]:
+    """Yield the bytes of each rule with that comment."""
+    for rule in (attributes(each, 4) for each in list_rules(netlink, TABLE, family=family.number)):
+        if comment.encode() in rule.get(_RULE_COMMENT, b""):
+            for expression in (attributes(each) for _, each in attribute_list(rule[_RULE_EXPRESSIONS])):
+                if expression[_EXPRESSION_NAME] == b"counter\0":
+                    yield int.from_bytes(attributes(expression[_EXPRESSION_DATA])[_COUNTER_BYTES], "big")
