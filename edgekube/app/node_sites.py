@@ -45,7 +45,7 @@ class SiteRoutes:
         self._network, self._parts, self._name = network, parts, name
         self._cidrs = tuple(filter(None, (network.config.cluster_cidr, network.config.cluster_cidr6)))
         access = TunnelAccess(
-            open=self._open_tunnel, request=parts.link.tunnel, hosts=parts.transport.hosts,
+            open=self._open_tunnel, request=parts.link.requests.tunnel, hosts=parts.transport.hosts,
             warn=lambda message: self._warn("TunnelUnavailable", message),
         )  # fmt: skip
         self.sites = Sites(

@@ -16,6 +16,7 @@ from subprocess import PIPE
 from edgekube.app.paths import AgentPaths
 from edgekube.lib.files import write_atomic
 from edgekube.node.link import NodeLink
+from edgekube.node.link.requests import Requests
 from edgekube.transport.base import Disconnected
 
 log = logging.getLogger(__name__)
@@ -37,7 +38,7 @@ async def keep(link: NodeLink, paths: AgentPaths) -> None:
         wanted = due(paths.broker_certificate.read_bytes(), datetime.now(UTC))
         if wanted and link.connected:
             try:
-                await renew(link, paths)
+                await renew(link.requests, paths)
                 # Under a wrong clock the new one is due as well.
                 wanted = False
             except Disconnected as error:
@@ -54,14 +55,14 @@ def due(certificate: bytes, now: datetime) -> bool:
     return now < start or end - now < LEFT
 
 
-async def renew(link: NodeLink, paths: AgentPaths) -> None:
+async def renew(requests: Requests, paths: AgentPaths) -> None:
     """Have the board's key certified anew; raises Disconnected. The next connection uses it."""
     program = (sys.executable, "-m", __name__, str(paths.key))
     process = await asyncio.create_subprocess_exec(*program, stdout=PIPE)
     request, _ = await process.communicate()
     if process.returncode:
         raise Disconnected("no certificate request could be made")
-    save_certificates(await link.certificate(request), paths)
+    save_certificates(await requests.certificate(request), paths)
     log.info("renewed the node's certificates")
 
 

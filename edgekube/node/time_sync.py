@@ -69,7 +69,7 @@ class TimeSync:
         loop = asyncio.get_running_loop()
         asked = loop.time()
         try:
-            server = await self._link.server_time()
+            server = await self._link.requests.server_time()
         except Disconnected as error:
             log.debug("the server's time is not known: %s", error)
             return RETRY_SECONDS

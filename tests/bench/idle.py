@@ -46,7 +46,7 @@ def written(pid):
 
 
 def changed_files(folder, since):
-    files = (each for each in folder.rglob("*") if each.is_file() and each.stat().st_mtime > since)
+    files = (each for each in folder.rglob("*") if each.is_file() and each.lstat().st_mtime > since)
     return sorted(each.relative_to(folder) for each in files) or ["no file"]
 
 

@@ -35,7 +35,7 @@ async def test_a_board_takes_the_time_and_has_it_after_a_boot_without_the_server
     async with world.hub_running(), world.node_running() as link:
         await until(lambda: world.settled("n1"))
         await TimeSync(clock, link, file=file, marker=tmp_path / "marker").reconcile()
-        assert (tmp_path / "marker").exists() == (await link.server_time()).is_synchronized
+        assert (tmp_path / "marker").exists() == (await link.requests.server_time()).is_synchronized
     assert abs(clock.offset) < 60
     clock = FakeClock(offset=-time.time())
     async with running(TimeSync(clock, link, file=file).run()):

@@ -186,7 +186,7 @@ async def test_its_tunnel_ends_with_its_removal(world, removal):
     async with world.hub_running() as hub, world.node_running() as thief, world.node_running("n2"):
         hub.serve_tunnels(relay)
         await until(lambda: world.settled("n1", "n2"))
-        assert (await thief.tunnel(TunnelRequest(bytes(32), ("n2",)))).secret in relay._keys
+        assert (await thief.requests.tunnel(TunnelRequest(bytes(32), ("n2",)))).secret in relay._keys
         if removal == "replaced":
             await world.client.patch(core.NODES, key, {"metadata": {"annotations": {KEY_ANNOTATION: "new"}}})
         else:

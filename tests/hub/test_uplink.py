@@ -312,9 +312,9 @@ async def test_tokens_only_for_pods_of_the_node(world):
 async def test_a_node_gets_a_new_certificate_in_its_own_name(world):
     async with world.hub_running(), world.node_running() as link:
         await until(link.cache.pods.synced.is_set)
-        assert await link.certificate(b"a key") == b"n1 has a key"
+        assert await link.requests.certificate(b"a key") == b"n1 has a key"
         with pytest.raises(Disconnected, match="empty"):
-            await link.certificate(b"")
+            await link.requests.certificate(b"")
 
 
 async def test_a_report_makes_no_node_and_a_board_without_one_is_told_nothing(world):
@@ -327,7 +327,7 @@ async def test_a_report_makes_no_node_and_a_board_without_one_is_told_nothing(wo
         await said(link, lambda: link.node_status(node_object(a="b")))
         assert await node_of(world) is None
         with pytest.raises(Disconnected, match="there is no node n1"):
-            await link.certificate(b"a key")
+            await link.requests.certificate(b"a key")
         link.transport.reconnect()
         await world.config_map("later")
         await until(lambda: MessageKind.RESYNC in world.kinds(TOPICS.from_node("n1")))

@@ -34,13 +34,10 @@ from edgekube.transport.sequence import MessageDispatcher, SequenceSender, encod
 from edgekube.transport.stats_delta import encode_delta
 from edgekube.transport.streams import StreamServer
 from edgekube.transport.topics import Topics
-from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelGrant, TunnelRequest
 from edgekube.transport.wire import (
-    CERTIFICATE_REQUEST,
     MAX_BUNDLED,
     MAX_USED_SERVICES,
     POD_LEASE_REQUEST,
-    TIME_REQUEST,
     Ack,
     Bundle,
     DuplicateAgent,
@@ -52,7 +49,6 @@ from edgekube.transport.wire import (
     Reply,
     Request,
     Resync,
-    ServerTime,
     StatsReport,
     StatsWanted,
     UsedServices,
@@ -92,8 +88,8 @@ class NodeLink:
         self._sender = SequenceSender(epoch or secrets.token_hex(6))
         self._outbox, self._talk = Outbox(), EventRateLimit(clock)
         self.events = EventJournal(self._outbox, node)
-        self._requests = Requests(self._request)
-        self._tokens = Tokens(self._requests.request, clock)
+        self.requests = Requests(self._request)
+        self._tokens = Tokens(self.requests.request, clock)
         self._told, self._ask, self._up = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._asking = self._unasked = False
         self._acceptor: StreamServer | None = None
@@ -106,7 +102,7 @@ class NodeLink:
         )
         self._inbound.subscribe(transport, topics, node)
         self.switch.register(MessageKind.WRITTEN, Written, lambda _e, body: self._confirmed(body))
-        self.switch.register(MessageKind.REPLY, Reply, lambda _e, body: self._requests.answer(body))
+        self.switch.register(MessageKind.REPLY, Reply, lambda _e, body: self.requests.answer(body))
         self.switch.register(
             MessageKind.DUPLICATE_AGENT, DuplicateAgent, lambda _e, body: self._duplicate_found(body)
         )
@@ -231,42 +227,14 @@ class NodeLink:
         """Return a token for ServiceAccount `key` bound to `pod`, and its expiry; raises Disconnected."""
         return await self._tokens.get(key, audience, seconds, pod)
 
-    async def certificate(self, request: bytes) -> bytes:
-        """Return a new certificate for this node, for its PEM certificate request; raises Disconnected."""
-        return await self._requests.request(CERTIFICATE_REQUEST, request)
-
-    async def server_time(self) -> ServerTime:
-        """Return what the server's clock says; raises Disconnected."""
-        try:
-            return decode_msgpack(await self._requests.request(TIME_REQUEST, b""), ServerTime)
-        except MalformedData as error:
-            raise Disconnected(f"the server's time is malformed: {error}") from error
-
-    async def deliver(self, subject: str, body: bytes = b"") -> bool:
-        """Make a request; tell whether the hub answered, be it that it does not know the subject."""
-        try:
-            await self._requests.request(subject, body)
-        except Disconnected as error:
-            return isinstance(error, UnknownSubject)
-        return True
-
     async def renew_pod_leases(self) -> Collection[str]:
         """Return the uids of the pods with `when-cut-off: stop` that may run on; raises Disconnected."""
         try:
-            return decode_msgpack(await self._requests.request(POD_LEASE_REQUEST, b""), frozenset[str])
+            return decode_msgpack(await self.requests.request(POD_LEASE_REQUEST, b""), frozenset[str])
         except UnknownSubject:
             return [pod.metadata.uid for pod in self.cache.pods]  # An older server, which did answer.
         except MalformedData as error:
             raise Disconnected(f"the pods' leases are malformed: {error}") from error
-
-    async def tunnel(self, request: TunnelRequest) -> TunnelGrant:
-        """Return the hub's answer about the tunnel between sites; raises Disconnected."""
-        try:
-            return decode_msgpack(
-                await self._requests.request(TUNNEL_REQUEST, msgspec.msgpack.encode(request)), TunnelGrant
-            )
-        except MalformedData as error:
-            raise Disconnected(f"the server's answer is malformed: {error}") from error
 
     # --- Sending
 

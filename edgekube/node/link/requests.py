@@ -3,8 +3,12 @@
 import asyncio
 from collections.abc import Callable
 
+import msgspec
+
+from edgekube.lib.decoding import MalformedData, decode_msgpack
 from edgekube.transport.base import Disconnected
-from edgekube.transport.wire import Reply, Request
+from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelGrant, TunnelRequest
+from edgekube.transport.wire import CERTIFICATE_REQUEST, TIME_REQUEST, Reply, Request, ServerTime
 
 TIMEOUT = 10.0
 """Seconds to wait for the hub's answer."""
@@ -46,3 +50,31 @@ class Requests:
         waiting = self._waiting.get(reply.id)
         if waiting is not None and not waiting.done():
             waiting.set_result(reply)
+
+    async def certificate(self, request: bytes) -> bytes:
+        """Return a new certificate for this node, for its PEM certificate request; raises Disconnected."""
+        return await self.request(CERTIFICATE_REQUEST, request)
+
+    async def server_time(self) -> ServerTime:
+        """Return what the server's clock says; raises Disconnected."""
+        try:
+            return decode_msgpack(await self.request(TIME_REQUEST, b""), ServerTime)
+        except MalformedData as error:
+            raise Disconnected(f"the server's time is malformed: {error}") from error
+
+    async def deliver(self, subject: str, body: bytes = b"") -> bool:
+        """Make a request; tell whether the hub answered, be it that it does not know the subject."""
+        try:
+            await self.request(subject, body)
+        except Disconnected as error:
+            return isinstance(error, UnknownSubject)
+        return True
+
+    async def tunnel(self, request: TunnelRequest) -> TunnelGrant:
+        """Return the hub's answer about the tunnel between sites; raises Disconnected."""
+        try:
+            return decode_msgpack(
+                await self.request(TUNNEL_REQUEST, msgspec.msgpack.encode(request)), TunnelGrant
+            )
+        except MalformedData as error:
+            raise Disconnected(f"the server's answer is malformed: {error}") from error

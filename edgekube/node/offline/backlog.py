@@ -106,7 +106,7 @@ class Backlog:
 
     async def _forward(self) -> None:
         past = [msgspec.structs.replace(each.usage, age_seconds=self._age(each)) for each in self._samples]
-        if past and await self._link.deliver(HISTORY_REQUEST, msgspec.msgpack.encode(past)):
+        if past and await self._link.requests.deliver(HISTORY_REQUEST, msgspec.msgpack.encode(past)):
             self._samples.clear()
         if (
             self._stored != StoredBacklog()

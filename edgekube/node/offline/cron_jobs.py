@@ -99,7 +99,7 @@ class OfflineCronJobs:
             self._retry(template, record)
         elif self._link.connected and now < due + SERVER_SECONDS:
             return
-        elif await self._link.deliver(TIME_REQUEST):
+        elif await self._link.requests.deliver(TIME_REQUEST):
             record.last = due
         elif record.last != due and self._make_room(template, spec.concurrency_policy):
             record.alone_since, record.last = record.alone_since if record.is_alone else due, due
