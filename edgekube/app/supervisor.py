@@ -182,6 +182,7 @@ def prepare_namespaces() -> None:
         _run("umount", str(unified))
     for folder in (
         "/run/netns",
+        "/run/cdi",
         "/run/crun",
         "/run/runc",
         "/run/wireguard",
