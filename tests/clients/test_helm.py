@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from clients.helm_program import ONE_THREAD
+
 pytestmark = pytest.mark.timeout(240)
 CHARTS = Path(__file__).parent / "charts"
 
@@ -18,7 +20,7 @@ def run(world, helm):
         name: str(world.folder / name.lower())
         for name in ("HELM_CACHE_HOME", "HELM_CONFIG_HOME", "HELM_DATA_HOME")
     }
-    env = {**os.environ, **places, "KUBECONFIG": str(world.config), "HOME": str(world.folder)}
+    env = {**os.environ, **places, **ONE_THREAD, "KUBECONFIG": str(world.config), "HOME": str(world.folder)}
 
     async def go(*arguments, code=0):
         return await world.run(helm, *arguments, code=code, seconds=100, env=env)
@@ -77,6 +79,10 @@ async def test_a_shop(world, run, apply):
     assert json.loads(await run("get", "values", "shop", "-o", "json", "--all"))["replicas"] == 2
 
     assert 'release "shop" uninstalled' in await run("uninstall", "shop", "--wait")
+    # helm does not wait for the garbage collector.
+    async with asyncio.timeout(60):
+        while "ReplicaSet" in await field(world, "pods", "{..ownerReferences[*].kind}"):
+            await asyncio.sleep(0.1)
     left = await world.kubectl("get", "deploy,svc,ingress,hpa,pdb,role,rolebinding,pods", "-o", "name")
     # Hooks are not the release's own: they stay until their policy removes them.
     assert {name for name in left.split() if "migrate" not in name and "test" not in name} == {

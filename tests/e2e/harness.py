@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import resource
+import signal
 import subprocess
 import sys
 import time
@@ -138,6 +139,18 @@ class Cluster(Tools):
             except OSError:
                 continue
         return 0
+
+    def kill(self, words: str, number: int = signal.SIGKILL) -> int:
+        """Signal that process once it runs, and return its pid; pid 0 would be the tests' own process group."""
+
+        def signalled() -> int:
+            with contextlib.suppress(ProcessLookupError):
+                if pid := self.pid_of(words):
+                    os.kill(pid, number)
+                    return pid
+            return 0
+
+        return eventually(signalled, f"{words} runs")
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from clients.helm_program import ONE_THREAD
 from e2e.harness import eventually
 from edgekube.app import demo
 from edgekube.lib.architecture import goarch
@@ -52,7 +53,7 @@ def run(cluster, space, helm, tmp_path):
     def go(*words):
         command = [
             "env",
-            *(f"{name}={path}" for name, path in places.items()),
+            *(f"{name}={value}" for name, value in (places | ONE_THREAD).items()),
             str(helm),
             "--namespace",
             space,

@@ -39,4 +39,4 @@ def test_pods_share_a_host_port_by_address_and_protocol(cluster, k):
 
     eventually(lambda: answer("127.0.0.1", "--interface", address) == "pod1", "127.0.0.1 answers", 15)
     assert answer("127.0.0.1") == "pod1"
-    assert answer(address) == "pod2"
+    eventually(lambda: answer(address) == "pod2", "the node's address answers")

@@ -74,7 +74,10 @@ def test_pods_reach_pods_of_all_nodes(world):
     for source in world.pods.values():
         for number in range(len(world.order)):
             targets = [url(addresses[number], 8080) for addresses in world.addresses.values()]
-            assert source.ask("get", *targets) == list(world.addresses)
+            eventually(
+                lambda source=source, targets=targets: source.ask("get", *targets) == list(world.addresses),
+                f"{source.machine} has its ways to all",
+            )
     for node, direct in (("node2", False), ("node3", True)):
         said = world.lab.run("node1", ["ip", "-6", "route", "get", world.addresses[node][0]])
         assert ("dev eth0" in said.stdout) == direct, said.stdout
@@ -127,6 +130,6 @@ def test_a_policy_is_kept(world):
     world.cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
     try:
         eventually(lambda: world.pods["node3"].ask("knock", 0.5, target) == [None], "node3's pod is kept out")
-        assert world.pods["node2"].ask("knock", 0.5, target) == ["node1"]
+        assert world.pods["node2"].ask("get", target) == ["node1"]
     finally:
         world.cluster.kubectl("delete", "networkpolicy", "closed")

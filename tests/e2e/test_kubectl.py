@@ -56,9 +56,8 @@ def test_apply_get_describe(cluster, space, web):
     assert re.search(r"Replicas: +2 desired \| 2 updated \| 2 total \| 2 available", text)
     assert "ScalingReplicaSet" in text
     name = web("get", "pods", "-l", "app=web", "-o", "jsonpath={.items[0].metadata.name}")
-    pod = web("describe", "pod", name)
-    for reason in ("Scheduled", "Pulled", "Created", "Started"):
-        assert reason in pod
+    reasons = {"Scheduled", "Pulled", "Created", "Started"}
+    eventually(lambda: reasons <= set(web("describe", "pod", name).split()), "its events are shown")
     assert "Namespace:" in web("describe", "service", "web")
     assert "Capacity:" in cluster.kubectl("describe", "node", "edge1")
 
@@ -66,8 +65,12 @@ def test_apply_get_describe(cluster, space, web):
 def test_service_answers_with_config_and_in_turn(cluster, space, web):
     address = cluster.json("-n", space, "get", "service", "web")["spec"]["clusterIP"]
     code = f"import urllib.request as u; print([u.urlopen('http://{address}/', timeout=5).read().decode() for _ in range(20)])"
-    answers = eventually(lambda: cluster.inside("python3", "-c", code).stdout, "the Service answers")
-    hosts = re.findall(r"hello from (\S+?)\\n", answers)
+
+    def answering():
+        return re.findall(r"hello from (\S+?)\\n", cluster.inside("python3", "-c", code).stdout)
+
+    eventually(lambda: len(set(answering())) == 2, "both pods answer")
+    hosts = answering()
     assert {hosts.count(host) for host in set(hosts)} == {10}
 
 
@@ -84,8 +87,8 @@ def test_name_is_answered_inside_a_pod(cluster, space, web):
 
 
 def test_logs(cluster, space, web):
-    assert "started" in web("logs", "deploy/web", "-c", "web")
-    assert "oops" in web("logs", "deploy/web", "-c", "web", "--tail=5")
+    # Each probe adds a line, so no tail is sure to have these.
+    assert {"started", "oops"} <= set(web("logs", "deploy/web", "-c", "web").splitlines())
     stamped = web("logs", "deploy/web", "-c", "web", "--timestamps")
     assert re.search(r"^\d{4}-\d\d-\d\dT\S+ started$", stamped, re.MULTILINE)
     assert len(web("logs", "deploy/web", "-c", "web", "--tail=2").splitlines()) == 2
@@ -260,8 +263,8 @@ def test_explain_and_resources(cluster):
 
 
 def test_events_and_wait_and_delete(cluster, space, web):
-    assert "Scheduled" in web("get", "events")
-    assert "Started" in web("events", "--types=Normal")
+    eventually(lambda: "Scheduled" in web("get", "events"), "the scheduler tells")
+    eventually(lambda: "Started" in web("events", "--types=Normal"), "the node tells")
     web("delete", "deployment", "web", timeout=90)
     web("wait", "--for=delete", "pod", "-l", "app=web", "--timeout=60s")
     assert web("get", "pods,rs", check=False).startswith("No resources found")

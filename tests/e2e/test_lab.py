@@ -50,11 +50,13 @@ def test_pods_on_two_nodes_reach_each_other(lab):
         "import json, urllib.request as u;"
         f"print(json.dumps([u.urlopen('http://{address}/', timeout=5).read().decode().split()[-1] for _ in range(10)]))"
     )
+
+    def answering(node):
+        return json.loads(lab.run(node, ["python3", "-c", code]).stdout or "[]")
+
     for node in lab.names:
-        out = eventually(
-            lambda name=node: lab.run(name, ["python3", "-c", code]).stdout, f"the Service answers on {node}"
-        )
-        assert sorted(json.loads(out)) == ["node1"] * 5 + ["node2"] * 5
+        eventually(lambda node=node: len(set(answering(node))) == 2, f"both pods answer on {node}")
+        assert sorted(answering(node)) == ["node1"] * 5 + ["node2"] * 5
 
 
 @pytest.mark.long

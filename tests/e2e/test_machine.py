@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -35,8 +36,8 @@ def footprint(name):
             return ""
 
     def ours(found):
-        """Leave out the namespaces of other test runs."""
-        return [line for line in found if "ekt-" not in line]
+        """Leave out what other tests mount, and network namespaces with names that neither we nor podman give."""
+        return [line for line in found if not re.search(r"ekt-|/run/netns/(?!ek-|netns-)", line)]
 
     processes = [
         line
@@ -44,7 +45,7 @@ def footprint(name):
         if entry.name.isdigit() and name in (line := command_line(entry))
     ]
     return {
-        "netns": ours(lines("ip", "netns")),
+        "netns": ours(sorted(map(str, Path("/run/netns").glob("*")))),
         "links": lines("ip", "-o", "link"),
         "mounts": ours(sorted(Path("/proc/self/mounts").read_text().splitlines())),
         "tables": lines("nft", "list", "tables"),
@@ -136,7 +137,12 @@ def test_other_users_of_a_machine_enter_no_folder_with_secrets(cluster):
 
 def test_no_program_but_the_server_inherits_the_apis_listening_socket(cluster):
     port = f":{cluster.options.port:04X} 00000000:0000 0A "
-    (inode,) = [line.split()[9] for line in Path("/proc/net/tcp").read_text().splitlines() if port in line]
+
+    def inodes():
+        """The table repeats and skips lines while other sockets come and go."""
+        return {line.split()[9] for line in Path("/proc/net/tcp").read_text().splitlines() if port in line}
+
+    (inode,) = eventually(inodes, "the socket is listed")
     holders = set()
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -69,6 +68,10 @@ def taints(board):
     return {t["key"] for t in board.json("get", "node", "edge1")["spec"].get("taints", ())}
 
 
+def reasons(board):
+    return {event["reason"] for event in board.json("get", "events", "-A")["items"]}
+
+
 def begun(board, name):
     """When the pod's container began: the same for as long as nobody touched it."""
     return board.json("get", "pod", name)["status"]["containerStatuses"][0]["containerID"]
@@ -111,8 +114,7 @@ def test_a_full_disk_evicts_who_filled_it_and_recovers(board):
         "The node was low on resource: ephemeral-storage. Threshold quantity: "
     )
     assert any(c["type"] == "DisruptionTarget" and c["status"] == "True" for c in status["conditions"])
-    events = {e["reason"] for e in board.json("get", "events", "-A")["items"]}
-    assert {"Evicted", "EvictionThresholdMet"} <= events
+    eventually(lambda: {"Evicted", "EvictionThresholdMet"} <= reasons(board), "events tell")
     eventually(lambda: conditions(board)["DiskPressure"]["status"] == "False", "the pressure is over")
     eventually(lambda: "node.kubernetes.io/disk-pressure" not in taints(board), "new pods may come")
     assert (begun(board, "quiet"), phase(board, "quiet")) == (before, "Running")
@@ -146,20 +148,19 @@ def test_static_pods_and_their_mirrors(board):
     found = board.json("get", "pod", name)
     assert found["metadata"]["annotations"]["kubernetes.io/config.source"] == "file"
     assert found["metadata"]["ownerReferences"][0]["kind"] == "Node"
-    assert "from a file" in board.kubectl("logs", name)
+    eventually(lambda: "from a file" in board.kubectl("logs", name), "its log has it")
     assert "root" in board.kubectl("exec", name, "--", "id")
     before = begun(board, name)
     board.kubectl("delete", "pod", name, "--wait=false")
     eventually(
-        lambda: (
-            board.json("get", "pod", name)["metadata"]["uid"] != found["metadata"]["uid"]
-            if phase(board, name) == "Running"
-            else False
+        lambda: any(
+            each["metadata"]["uid"] != found["metadata"]["uid"] and each["status"].get("phase") == "Running"
+            for each in board.json("get", "pods", f"--field-selector=metadata.name={name}")["items"]
         ),
         "the mirror is there again",
     )
     assert begun(board, name) == before
-    assert "InvalidManifest" in board.kubectl("get", "events", "-A")
+    eventually(lambda: "InvalidManifest" in reasons(board), "the bad file is told of")
     (folder / "web.yaml").unlink()
     (folder / "bad.yaml").unlink()
     eventually(lambda: "NotFound" in phase(board, name), "the mirror is gone")
@@ -169,8 +170,7 @@ def test_a_killed_podman_harms_no_pod(board):
     put(board, pod("steady", STAY))
     board.kubectl("wait", "--for=condition=Ready", "pod/steady", "--timeout=50s")
     before = begun(board, "steady")
-    old = board.pid_of("system service --time=0")
-    os.kill(old, signal.SIGKILL)
+    old = board.kill("system service --time=0")
     put(board, pod("fresh", STAY))
     eventually(lambda: phase(board, "fresh") == "Running", "a new pod runs")
     assert board.pid_of("system service --time=0") not in (0, old)
@@ -187,19 +187,17 @@ def test_a_stopped_agent_leaves_pods_running_and_a_shutdown_ends_them(board):
     put(board, pod("calm", STAY))
     board.kubectl("wait", "--for=condition=Ready", "pod/calm", "--timeout=50s")
     before = begun(board, "calm")
-    old = agent(board)
-    os.kill(old, signal.SIGTERM)
+    old = board.kill("edgekube.cli.main agent", signal.SIGTERM)
     eventually(lambda: agent(board) not in (0, old), "the agent is started again")
     eventually(lambda: conditions(board)["Ready"]["status"] == "True", "the node is ready")
     assert (begun(board, "calm"), phase(board, "calm")) == (before, "Running")
     # What an init system without systemd does when the machine goes down.
     board.inside("touch", f"{RUN_DIR}/shutdown")
-    old = agent(board)
-    os.kill(old, signal.SIGTERM)
+    old = board.kill("edgekube.cli.main agent", signal.SIGTERM)
     eventually(lambda: phase(board, "calm") == "Failed", "the pod is ended")
     status = board.json("get", "pod", "calm")["status"]
     assert status["reason"] == "Terminated"
     assert status["message"] == "Pod was terminated in response to imminent node shutdown."
     eventually(lambda: agent(board) not in (0, old), "the agent is started again")
     eventually(lambda: conditions(board)["Ready"]["status"] == "True", "the node is ready")
-    assert "No such file" in board.inside("ls", f"{RUN_DIR}/shutdown").stderr
+    eventually(lambda: "No such file" in board.inside("ls", f"{RUN_DIR}/shutdown").stderr, "the mark is gone")

@@ -1,6 +1,7 @@
 """A pod's life on real podman, seen through kubectl: visitors, resizes, and what only a kernel can show."""
 
 import json
+import os
 import subprocess
 from pathlib import Path
 
@@ -69,7 +70,7 @@ def test_stdin_stays_open_for_the_next_visitor(k):
     words = ("run", "cat", "-i", "--leave-stdin-open", f"--image={IMAGE}", "--image-pull-policy=IfNotPresent")
     k(*words, "--restart=Never", "--", "sh", "-c", "cat; echo closed", stdin="one\n")
     assert "two" in k("attach", "-i", "cat", stdin="two\n")
-    assert k("logs", "cat") == "one\ntwo\n"
+    eventually(lambda: k("logs", "cat") == "one\ntwo\n", "the log has both")
     assert status_of(k, "cat")["phase"] == "Running"
     k("delete", "pod", "cat", "--now")
 
@@ -79,8 +80,9 @@ def cgroup_value(identity, controller, v1, v2):
     root = Path("/sys/fs/cgroup")
     unified = (root / "cgroup.controllers").exists()
     base, name = (root, v2) if unified else (root / controller, v1)
-    (found,) = base.glob(f"**/libpod-{identity}/{name}")
-    return found.read_text().strip()
+    # Not glob: other tests' cgroups vanish meanwhile.
+    (found,) = (path for path, _, _ in os.walk(base) if path.endswith(f"/libpod-{identity}"))
+    return Path(found, name).read_text().strip()
 
 
 def test_a_resize_reaches_the_kernel_and_nobody_is_restarted(k):

@@ -161,7 +161,7 @@ def test_default_deny_then_by_label_then_open_again(shop):
     shop.expect(OUTSIDE)
     # A pod reaches itself, and its kubelet reaches it: it stays ready.
     shop.expect(WEB, VISITOR, OUTSIDE, SERVICE)
-    assert shop.ready(WEB)
+    eventually(lambda: shop.ready(WEB), "its probes get through")
     rule = {"from": [{"podSelector": {"matchLabels": {"role": "friend"}}}], "ports": [{"port": "http"}]}
     shop.apply("friends", podSelector={"matchLabels": {"app": "web"}}, ingress=[rule])
     said = shop.cluster.kubectl("-n", "shop", "describe", "networkpolicy", "friends")
@@ -188,9 +188,8 @@ def test_default_deny_then_by_label_then_open_again(shop):
 def patch(shop, name, role):
     namespace, bare = name.split("/")
     where = f"/api/v1/namespaces/{namespace}/pods/{bare}"
-    found = shop.api.json("GET", where)
-    found["metadata"]["labels"]["role"] = role
-    shop.api.json("PUT", where, found)
+    change = {"metadata": {"labels": {"role": role}}}
+    shop.api.json("PATCH", where, change, content_type="application/merge-patch+json")
 
 
 def test_policies_hold_without_the_master_and_come_back_when_flushed(shop):

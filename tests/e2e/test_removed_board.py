@@ -1,8 +1,6 @@
 """`kubectl delete node` of a stolen board: it is out at once and for good; who may come back joins anew."""
 
 import json
-import os
-import signal
 import subprocess
 from dataclasses import replace
 
@@ -62,7 +60,7 @@ def test_a_removed_board_is_out_until_it_joins_anew(cluster):
     # The board has the token it joined with, too.
     token = JoinToken.parse(cluster.paths.node_token.read_text())
     cluster.kubectl("-n", token.key.namespace, "delete", "secret", token.key.name)
-    os.kill(cluster.pid_of("edgekube.cli.main server"), signal.SIGKILL)
+    cluster.kill("edgekube.cli.main server")
     eventually(cluster.api.ready, "the master is back")
     eventually(
         lambda: "no route" not in (said := at_the_broker(cluster)).stderr and "refused" not in said.stderr,
@@ -74,7 +72,7 @@ def test_a_removed_board_is_out_until_it_joins_anew(cluster):
     assert JoinToken.parse(cluster.paths.node_token.read_text()) != token
     assert token.key.name not in cluster.kubectl("-n", token.key.namespace, "get", "secrets")
     board(cluster).membership.unlink()
-    os.kill(cluster.pid_of("edgekube.cli.main agent"), signal.SIGKILL)
+    cluster.kill("edgekube.cli.main agent")
     eventually(lambda: cluster.api.node_ready("edge1"), "it joined anew")
 
 

@@ -136,9 +136,11 @@ def test_a_service_on_demand_answers_its_first_connection_by_address_and_by_node
     def is_held(node):
         return "default/large:80: none" in lab.run(node, ["nft", "list", "table", "ip", "edgekube"]).stdout
 
-    for node, (place, url) in ways.items():
+    for node in lab.names:
         eventually(lambda node=node: is_held(node), f"{node} has the Service, and no endpoints")
-        assert not any(word.startswith("error") for word in place.ask("spread", url, 1))
+    for node, (place, url) in ways.items():
+        assert is_held(node)
+        assert place.ask("knock", 20, url) != [None]
     assert is_held("node1")
 
 

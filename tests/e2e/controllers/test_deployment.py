@@ -30,14 +30,15 @@ def available(cluster, space):
 def test_a_rolling_update_never_lets_it_fall_short(cluster, space, k):
     k("apply", "-f", "-", stdin=WEB)
     k("rollout", "status", "deployment/web", "--timeout=60s")
-    k("set", "env", "deployment/web", "V=2")
+    generation = int(k("set", "env", "deployment/web", "V=2", "-o", "jsonpath={.metadata.generation}"))
     lowest = 3
 
     def updated():
         nonlocal lowest
         lowest = min(lowest, available(cluster, space))
         status = cluster.json("-n", space, "get", "deployment", "web")["status"]
-        return status.get("updatedReplicas") == status.get("availableReplicas") == status.get("replicas") == 3
+        counts = {status.get(name) for name in ("updatedReplicas", "availableReplicas", "replicas")}
+        return status["observedGeneration"] >= generation and counts == {3}
 
     eventually(updated, "all are new")
     assert lowest >= 2

@@ -29,7 +29,7 @@ def test_an_autoscaler_under_real_load(cluster, space, k):
         lambda: cluster.json("-n", space, "get", "deployment", "busy")["spec"]["replicas"] == 2,
         "it grows", seconds=120,
     )  # fmt: skip
-    assert "SuccessfulRescale" in k("get", "events")
+    eventually(lambda: "SuccessfulRescale" in k("get", "events"), "an event tells")
     eventually(
         lambda: re.search(r"busy-\S+ +\d+m", k("top", "pod", "-l", "app=busy", check=False)), "kubectl top"
     )

@@ -42,6 +42,7 @@ def test_a_stateful_set_keeps_names_and_data(cluster, space, k):
     k("rollout", "status", "sts/db", "--timeout=90s", timeout=100)
     assert re.search(r"data-db-0 +Bound +pvc-\S+ +10Mi +RWO +local-path", k("get", "pvc"))
     k("delete", "pod", "db-1", "--wait=true")
+    k("wait", "--for=create", "pod/db-1", "--timeout=60s")
     k("wait", "--for=condition=Ready", "pod/db-1", "--timeout=60s")
     assert k("exec", "db-1", "--", "cat", "/data/who").split() == ["db-1", "db-1"]
     assert k("exec", "db-0", "--", "cat", "/data/who").split() == ["db-0"]
