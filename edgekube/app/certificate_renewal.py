@@ -31,6 +31,7 @@ class CertificateRenewal:
     ) -> None:
         self.options, self._paths = options, paths
         self._context, self._reload = context, reload
+        self._is_unfinished = False
 
     async def run(self) -> None:
         """Check regularly until cancelled."""
@@ -40,8 +41,14 @@ class CertificateRenewal:
 
     def look(self, now: datetime) -> None:
         """Renew certificates that are due; new connections use them."""
-        if not credentials.renew(self.options, self._paths, now):
+        try:
+            if not credentials.renew(self.options, self._paths, now) and not self._is_unfinished:
+                return
+        except OSError as error:
+            log.warning("the server's certificates are not renewed yet: %s", error)
+            self._is_unfinished = True
             return
+        self._is_unfinished = False
         serve_with(self._context, self._paths)
         tls_context.cache_clear()
         self._reload()

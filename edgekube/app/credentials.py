@@ -1,6 +1,7 @@
 """Keys and certificates of the server: created at the first start, renewed when due."""
 
 import logging
+import os
 import secrets
 import socket
 from dataclasses import dataclass
@@ -25,6 +26,7 @@ FRONT_PROXY = pki.Subject(name="front-proxy-client")
 CA_BEGIN = datetime.fromtimestamp(EARLIEST_CLOCK, UTC)
 MAX_BEHIND, MAX_AHEAD = timedelta(days=1), timedelta(days=180)
 """How far the clock may be from when the server's data were last written."""
+TOUCH_AFTER = timedelta(days=30)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,6 +84,8 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
     doubt = clock_doubt(paths, now)
     if doubt:
         log.warning("%s: certificates are not renewed until it is right", doubt)
+    else:
+        _touch_idle_data(paths, now)
     leaves = (
         ("apiserver", authorities.server, api), ("broker", authorities.broker, broker), ("hub", authorities.broker, HUB),
         ("hub-down", authorities.broker, HUB_DOWN),
@@ -122,18 +126,29 @@ def _shared_hosts(options: ServerOptions) -> tuple[str, ...]:
 
 def clock_doubt(paths: ServerPaths, now: datetime) -> str:
     """Return why the clock cannot be true, going by what was stored last; "" if it may be."""
-    files = (
-        paths.store,
-        paths.store.with_name(f"{paths.store.name}-wal"),
-        paths.etcd / "member" / "snap" / "db",
-    )
-    times = [file.stat().st_mtime for file in files if file.exists()]
+    times = [file.stat().st_mtime for file in _data_files(paths)]
     if not times:
         return ""
     stored = datetime.fromtimestamp(max(times), UTC)
     if stored - MAX_BEHIND <= now <= stored + MAX_AHEAD:
         return ""
     return f"the clock says {now:%Y-%m-%d %H:%M} UTC, but this server's data were last written at {stored:%Y-%m-%d %H:%M}"
+
+
+def _touch_idle_data(paths: ServerPaths, now: datetime) -> None:
+    """Note that time has passed: a cluster in which nothing is written would come to doubt a true clock."""
+    newest = max(_data_files(paths), key=os.path.getmtime, default=None)
+    if newest is not None and newest.stat().st_mtime < (now - TOUCH_AFTER).timestamp():
+        os.utime(newest, (now.timestamp(), now.timestamp()))
+
+
+def _data_files(paths: ServerPaths) -> list[Path]:
+    files = (
+        paths.store,
+        paths.store.with_name(f"{paths.store.name}-wal"),
+        paths.etcd / "member" / "snap" / "db",
+    )
+    return [file for file in files if file.exists()]
 
 
 def _authorities(tls: Path, now: datetime) -> Authorities:

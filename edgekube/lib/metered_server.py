@@ -59,6 +59,9 @@ class _MeteredConnection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
+        if isinstance(exc, ConnectionError) and (self.transport is None or self.transport.is_closing()):
+            # The client left during the answer: no fault to log, and aiohttp ends the connection quietly.
+            raise ConnectionResetError
         try:
             # The parser's message quotes what it was given.
             return super().handle_error(request, status, exc, message and message[:MAX_MESSAGE_LENGTH])

@@ -24,7 +24,7 @@ from edgekube.transport.topics import Topics, node_of, stream_of
 
 OPEN_TIMEOUT_SECONDS = 10.0
 """Seconds a node has to accept a stream."""
-REOPEN_SECONDS = 1.0
+REOPEN_SECONDS = 0.5
 HANDLER_GRACE_SECONDS = 5.0
 """Seconds a handler has to return after the other side ended the stream; then it is cancelled."""
 MAX_RESETS = 256

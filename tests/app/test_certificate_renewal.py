@@ -120,6 +120,30 @@ def test_a_clock_that_cannot_be_true_renews_nothing_and_is_named(tmp_path, caplo
     assert not caplog.text
 
 
+def test_a_server_that_stores_nothing_for_a_year_renews_all_the_same(tmp_path):
+    paths, options = ServerPaths(tmp_path), ServerOptions(data_dir=tmp_path)
+    paths.store.touch()
+    for days in range(0, AHEAD.days, 50):
+        credentials.renew(options, paths, NOW + timedelta(days=days))
+    assert valid(paths, NOW + AHEAD)
+
+
+def test_a_failed_write_puts_the_renewal_off_and_does_not_end_the_server(tmp_path, caplog):
+    paths, options = ServerPaths(tmp_path), ServerOptions(data_dir=tmp_path)
+    credentials.renew(options, paths, NOW)
+    reloads = []
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    renewal = CertificateRenewal(options, paths, context, lambda: reloads.append(None))
+    # The last file that is written: all certificates are new by then.
+    paths.kubeconfig.unlink()
+    paths.kubeconfig.mkdir()
+    renewal.look(NOW + AHEAD)
+    assert "not renewed" in caplog.text
+    paths.kubeconfig.rmdir()
+    renewal.look(NOW + AHEAD)
+    assert len(reloads) == 1
+
+
 def test_a_node_s_certificate_is_due_at_half_of_its_life():
     pair = pki.issue(pki.new_authority("ca", NOW), SUBJECT, NOW)
     half = pki.LEAF_LIFETIME / 2

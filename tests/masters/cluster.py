@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import json
 import socket
+import time
 from pathlib import Path
 
 from e2e.harness import BIN, IMAGE, eventually
@@ -62,8 +63,11 @@ class Masters:
     def __init__(self, tools):
         self.tools, self.lab = tools, tools.lab
         self.names, self.virtual_ip = self.lab.masters, virtual_ip(self.lab.options)
-        self._context = kubeconfig.load((tools.paths.kubeconfig,)).ssl_context()
         self._namespace = Path(f"/proc/{self.lab.machine('client1').handle.pid}/ns/net")
+        self.read_kubeconfig()
+
+    def read_kubeconfig(self):
+        self._context = kubeconfig.load((self.tools.paths.kubeconfig,)).ssl_context()
 
     def connect(self, master="", timeout=30):
         """Return a connection to a master; without a name to the virtual IP."""
@@ -132,7 +136,8 @@ class Masters:
             states = {member["name"]: member["healthy"] and member["voter"] for member in members}
             return states == dict.fromkeys(names, True) and self.attempt(master, f"{CORE}/events?limit=1")
 
-        eventually(lambda: all(map(healthy, names)), f"{names} are the healthy members", 180)
+        # Not too often: each question costs four TLS handshakes, while a server tries to start.
+        eventually(lambda: all(map(healthy, names)) or time.sleep(1), f"{names} are the healthy members", 180)
 
     def processes(self, master):
         """Return the pids of a master's `server`, `etcd` and `mosquitto`."""

@@ -3,9 +3,13 @@
 import base64
 import contextlib
 import json
+import os
 import shutil
+import time
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
+import psutil
 import pytest
 
 from e2e.harness import BIN, eventually, running_lab
@@ -171,6 +175,28 @@ def test_a_dead_server_is_replaced_by_the_same_line(masters):
     assert_all_is_kept(masters)
 
 
+def test_a_replacement_at_another_address_disturbs_no_writer_and_boards_learn_of_it(masters):
+    lab = masters.lab
+    lab.power("master3", "off")
+    eventually(lambda: masters.attempt("", f"{CORE}/events?limit=1"), "the others work")
+    shutil.rmtree(lab.paths_of("master3").root)
+    old = lab.places["master3"]
+    lab.places["master3"] = replace(old, cables=(replace(old.cables[0], host=78),))
+    lab.power("master3", "on")
+    with ThreadPoolExecutor(1) as pool:
+        joined = pool.submit(masters.wait_healthy)
+        while not joined.done():
+            masters.call("", MAPS, "POST", {"metadata": {"generateName": "meanwhile-"}})
+            time.sleep(0.1)
+        joined.result()
+    assert_all_is_kept(masters)
+    rule = f"ip daddr != {lab.address('master3')} tcp dport 8883 reject with tcp reset"
+    chain = f"chain cut {{ type filter hook output priority 0; {rule}; }}"
+    succeeds(lab.run("node1", ["nft", f"table ip fault {{ {chain}; }}"]))
+    eventually(lambda: "master3" in masters.brokers_of("node1"), "the board uses the new broker")
+    succeeds(lab.run("node1", ["nft", "delete table ip fault"]))
+
+
 def test_two_are_lost_and_return_after_a_reset(masters):
     before = create(masters, "master3", "before-reset")
     for name in ("master", "master2"):
@@ -197,10 +223,24 @@ def test_a_snapshot_restored_on_one_server_reaches_all(masters):
     file = str(masters.lab.options.directory / "snapshot")
     succeeds(masters.edgekube("master2", "snapshot", "save", file))
     later = create(masters, "master2", "after-snapshot")
-    masters.lab.power("master", "off")
-    masters.offline("master", "snapshot", "restore", file)
-    masters.lab.power("master", "on")
-    assert_all_is_kept(masters)
+    spec = masters.call("", f"{CORE}/pods/node1")["spec"] | {"terminationGracePeriodSeconds": 1}
+    spec["containers"][0]["command"] = command = ["sleep", str(10**6 + os.getpid())]
+    masters.call("", f"{CORE}/pods", "POST", {"metadata": {"name": "after-snapshot"}, "spec": spec})
+
+    def runs():
+        return any(each.info["cmdline"] == command for each in psutil.process_iter(["cmdline"]))
+
+    eventually(runs, "a later pod runs")
+    watch = f"{MAPS}?watch=true&resourceVersion={revision_of(later)}"
+    with contextlib.closing(masters.connect("master3")) as connection, connection.stream(watch) as events:
+        masters.lab.power("master", "off")
+        masters.offline("master", "snapshot", "restore", file)
+        masters.lab.power("master", "on")
+        assert_all_is_kept(masters)
+        with contextlib.suppress(ConnectionError):
+            assert not events.readline(), "the open watch has ended"
+    assert masters.call("master3", watch)["object"]["code"] == 410
+    eventually(lambda: not runs(), "the later pod is gone")
     assert revision_of(create(masters, "master3", "after-snapshot")) > revision_of(later)
 
 

@@ -63,9 +63,14 @@ def one_round(workload, kind, victim, seconds):
         (each.began - began for each in reigns if each.began > began and each.who != leader), None
     )
     breaks = sum(each > before for each in workload.log_breaks)
+    paused = {
+        client: silence([before, *(each for each in times if each > before), time.monotonic()])[0]
+        for client, times in workload.history.answers.items()
+    }
     print(
         f"{time.strftime('%T')} ({began:.0f}) {victim} {kind}, {leader} led, board at {'+'.join(brokers)}: takeover {f'{takeover:.1f} s' if takeover else 'none'}, "
-        f"logs -f broke {breaks}x and paused {silence([each for each in workload.log_lines if each > before - 1] + [time.monotonic()])[0]:.1f} s, all well after {time.monotonic() - began:.0f} s",
+        f"logs -f broke {breaks}x and paused {paused['logs -f']:.1f} s, controllers {paused['controllers']:.1f} s, "
+        f"any client {max(paused.values()):.1f} s; all well after {time.monotonic() - began:.0f} s",
         flush=True,
     )
     return takeover, breaks
@@ -111,3 +116,5 @@ def test_every_promise_is_kept(masters):
     assert masters.containers() == masters.first_containers
     assert [each for each in rounds if each[2] > 1] == []
     assert [name for name in masters.names if "Traceback" in masters.log(name)] == []
+    history.stored.remove(lost := chance.choice(history.created))
+    assert violations(history) == [f"lost: {lost}"], "one that is planted in this very history is found"

@@ -15,6 +15,7 @@ from masters.history import Access, History, Reign, Watch
 
 MAPS = f"{CORE}/configmaps"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
+SETS = "/apis/apps/v1/namespaces/default/replicasets"
 LEASE_SECONDS, RENEW_DEADLINE = 6, 4
 """Shorter than client-go's 15 and 10, so that faults make the operator change hands."""
 
@@ -34,6 +35,10 @@ class Workload:
         masters, history, names = self.masters, self.history, self.masters.names
         masters.call("", MAPS, "POST", {"metadata": {"name": "counter"}, "data": {"value": "0"}})
         masters.call("", LEASES, "POST", {"metadata": {"name": "operator"}, "spec": {}})
+        labels = {"app": "empty"}
+        template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "c", "image": "none"}]}}
+        spec = {"replicas": 0, "selector": {"matchLabels": labels}, "template": template}
+        masters.call("", SETS, "POST", {"metadata": {"name": "empty"}, "spec": spec})
         with ThreadPoolExecutor(32) as pool:
             try:
                 # One that stays with its server whatever happens to it finds stale answers; it is owed none.
@@ -45,7 +50,13 @@ class Workload:
                 others = [pool.submit(self._watch, names[n:] + names[:n]) for n in range(len(names))]
                 others += [pool.submit(self._campaign, name) for name in names]
                 others += [
-                    pool.submit(each) for each in (self._follow_log, self._use_service, self._sample_holders)
+                    pool.submit(each)
+                    for each in (
+                        self._follow_log,
+                        self._use_service,
+                        self._use_controller,
+                        self._sample_holders,
+                    )
                 ]
                 yield self
                 self._writers_end.set()
@@ -155,6 +166,23 @@ class Workload:
             with contextlib.suppress(*FAILURES):
                 self.masters.ask_service()
                 answers.append(monotonic())
+        answers.append(monotonic())
+
+    def _use_controller(self):
+        """Change a ReplicaSet whenever its controller has seen the last change."""
+        answers, seen = self.history.answers["controllers"], 0
+
+        def step(connection):
+            nonlocal seen
+            found = connection.call(f"{SETS}/empty")
+            if (generation := found["metadata"]["generation"]) == found["status"].get("observedGeneration"):
+                if seen != (seen := generation):
+                    answers.append(monotonic())
+                found["spec"]["minReadySeconds"] = generation
+                connection.call(f"{SETS}/empty", "PUT", found)
+
+        answers.append(monotonic())
+        self._repeat(step, self.masters.names, 0.4)
         answers.append(monotonic())
 
     def _sample_holders(self):

@@ -18,8 +18,6 @@ from edgekube.store.peers import CONNECT_SECONDS, PeerConnection, PeerHandler, a
 
 T = TypeVar("T")
 CALL_SECONDS = 30.0
-CONTEXT_SECONDS = 600.0
-"""After which the certificate is read again: it is renewed while the server runs."""
 SILENCE_SECONDS = 30
 MAX_HANDSHAKES = 128
 ACCEPT_RETRY_SECONDS = 0.1
@@ -57,7 +55,7 @@ class PeerService:
         )
         for option in tcp_keepalive.socket_options(SILENCE_SECONDS):
             listener.setsockopt(*option)
-        stale_at = 0.0
+        loaded: int | None = None
         with listener:
             async with asyncio.TaskGroup() as group:
                 while True:
@@ -66,11 +64,9 @@ class PeerService:
                     except OSError:
                         await asyncio.sleep(ACCEPT_RETRY_SECONDS)
                         continue
-                    if loop.time() >= stale_at:
-                        context, stale_at = (
-                            self._tls.context(ssl.Purpose.CLIENT_AUTH),
-                            loop.time() + CONTEXT_SECONDS,
-                        )
+                    # It is renewed while the server runs.
+                    if loaded != (loaded := self._tls.certificate.stat().st_mtime_ns):
+                        context = self._tls.context(ssl.Purpose.CLIENT_AUTH)
                     self._limits.accepted(accepted, peer)
                     group.create_task(self._serve(accepted, peer[0], context=context), name=f"peer-{peer[0]}")
 

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import UTC, datetime
 
 import msgspec
 
@@ -12,7 +13,7 @@ from edgekube.apiserver.registry.volatile_keys import volatile_keys
 from edgekube.apiserver.replication import ReplicatedHandler
 from edgekube.app.broker import limit_connections
 from edgekube.app.control_plane import ControlPlane
-from edgekube.app.credentials import Credentials
+from edgekube.app.credentials import Credentials, renew
 from edgekube.app.ha import joining
 from edgekube.app.ha.brokers import BrokerLinks
 from edgekube.app.ha.cell import Cell
@@ -38,7 +39,7 @@ log = logging.getLogger(__name__)
 RETRY_SECONDS = 0.2
 ISOLATION_SECONDS = 7.0
 """Without a leader, longer than a takeover, after which a server sends its watchers and boards to the others."""
-NO_LEASE_SECONDS = 2.0
+NO_LEASE_SECONDS = 1.0
 """The same without a lease in etcd; a server that merely stood still has a new one sooner."""
 ISOLATED_READ_SECONDS = 1.0
 GENERATION_SECONDS = 5.0
@@ -122,6 +123,8 @@ class Replica:
                         raise MembershipError("this server's etcd does not start; see above") from error
                     log.warning("waiting for %s. %s", error, self._advice)
                     due = now() + REMINDER_SECONDS
+                    # Certificates that expired while the server was off: at its start the clock was in doubt.
+                    renew(self._options, self._paths, datetime.now(UTC))
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 return

@@ -45,8 +45,8 @@ class LabOptions:
     name: str = "lab"
     nodes: int = 3
     masters: int = 1
-    cells: bool = False
     """More than one share etcd, the virtual IP, and `port`."""
+    cells: bool = False
     lans: int = 1
     sites: int = 0
     """Further LANs, each behind NAT and all with the same addresses; the nodes are there."""
