@@ -29,7 +29,7 @@ class MultiBrokerTransport:
     """
     Connected while any broker is; `connect` makes the transport to one URL.
 
-    A connection that only publishes shares the `routes` (by node) of one that listens.
+    A connection that only publishes shares the `routes` (by node) of one that listens. Nothing is sent unless `is_entitled`.
     """
 
     def __init__(
@@ -38,9 +38,10 @@ class MultiBrokerTransport:
         topics: Topics,
         *,
         routes: dict[str, NodeRoute] | None = None,
+        is_entitled: Callable[[], bool] = lambda: True,
     ) -> None:
         self.routes = {} if routes is None else routes
-        self._connect, self._topics = connect, topics
+        self._connect, self._topics, self._is_entitled = connect, topics, is_entitled
         self._wanted: dict[str, bool] = {}
         self._changed = Signal()
         self._links: dict[str, tuple[Transport, asyncio.Task[None]]] = {}
@@ -78,7 +79,7 @@ class MultiBrokerTransport:
         # A new stream is opened everywhere: the node may have moved since the last one.
         if route and route.broker in self._connected and _folder(message) in route.folders:
             links = [self._connected[route.broker]]
-        if self._group is not None:
+        if self._group is not None and self._is_entitled():
             for sent in asyncio.as_completed(
                 [self._group.create_task(_send(link, message, qos)) for link in links]
             ):

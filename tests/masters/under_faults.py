@@ -2,7 +2,7 @@
 Three masters fail in turn while clients work: ROUNDS faults, at instants drawn from SEED; FAULTS=a,b chooses kinds.
 
 The first pass through the kinds hits the leader, the next a follower (that with the followed pod's board), and so on.
-FAULT_SECONDS makes each last longer.
+FAULT_SECONDS makes each last longer. The lab needs a core; with less, WRITE_PAUSE=1.5 (seconds) slows the five writers.
 """
 
 import contextlib

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -108,7 +109,7 @@ class Workload:
             history.revisions.append(revision_of(written))
 
         answers.append(monotonic())
-        self._repeat(step, servers, 0.3, end=self._writers_end)
+        self._repeat(step, servers, float(os.environ.get("WRITE_PAUSE", "0.3")), end=self._writers_end)
         answers.append(monotonic())
 
     def _watch(self, servers):

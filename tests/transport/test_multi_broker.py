@@ -6,7 +6,7 @@ import pytest
 
 from edgekube.api.errors import Timeout
 from edgekube.lib.aio import drop
-from edgekube.transport.base import STDIN, Message, StreamClosed, StreamRequest
+from edgekube.transport.base import STDIN, Disconnected, Message, StreamClosed, StreamRequest
 from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.multi_broker import MultiBrokerTransport
 from edgekube.transport.streams import NodeStreamGateway, StreamServer
@@ -27,9 +27,9 @@ async def until(condition):
         await asyncio.sleep(0)
 
 
-def over(brokers, name, will=None):
+def over(brokers, name, will=None, **options):
     transport = MultiBrokerTransport(
-        lambda url: MemoryTransport(brokers[url], client_id=name, will=will), TOPICS
+        lambda url: MemoryTransport(brokers[url], client_id=name, will=will), TOPICS, **options
     )
     transport.set_brokers(brokers, alive=brokers)
     return transport
@@ -53,6 +53,18 @@ async def test_a_node_is_answered_where_it_was_heard_and_a_late_will_is_ignored(
     await hub.publish(Message(TOPICS.to_node("n"), b""))
     await hub.publish(Message(TOPICS.broadcast, b""))
     assert sorted(sent) == ["a", "b", "b"]
+
+
+async def test_a_deposed_hub_tells_boards_nothing(start):
+    broker, sent, leads = MemoryBroker(), [], True
+    broker.taps.append(lambda *message: sent.append(message))
+    start(hub := over({"a": broker}, "hub", is_entitled=lambda: leads))
+    await until(lambda: broker.is_connected("hub"))
+    await hub.publish(Message(TOPICS.broadcast, b"in time"))
+    leads = False
+    with pytest.raises(Disconnected):
+        await hub.publish(Message(TOPICS.broadcast, b"late"))
+    assert len(sent) == 1
 
 
 async def test_a_gateway_leaves_the_streams_of_another_alone(start):

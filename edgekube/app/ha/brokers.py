@@ -7,7 +7,7 @@ from edgekube.app.options import ServerOptions, in_url
 from edgekube.app.paths import ServerPaths
 from edgekube.app.server_config import downward_transport, hub_transport
 from edgekube.lib.aio import race
-from edgekube.store.etcd.election import Election, ServerIdentity
+from edgekube.store.etcd.election import Election, ServerIdentity, Term
 from edgekube.transport.base import Message
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.multi_broker import MultiBrokerTransport, NodeRoute
@@ -38,10 +38,16 @@ class BrokerLinks:
         """Return the URL of a server's broker."""
         return f"mqtts://{in_url(server.address)}:{self._options.broker_port}"
 
-    def open_hub(self) -> tuple[MultiBrokerTransport, MultiBrokerTransport]:
-        """Return the hub's two transports. Every leader has the same client ids, so brokers drop a deposed one."""
-        upward = self._open(replace(hub_transport(self._options, self._paths), will=None))
-        return upward, self._open(downward_transport(self._options, self._paths), upward.routes)
+    def open_hub(self, term: Term) -> tuple[MultiBrokerTransport, MultiBrokerTransport]:
+        """
+        Return the hub's two transports. Every leader has the same client ids, so brokers drop a deposed one.
+
+        They are silent once the term may be over: a hub that stood still would tell boards of the past.
+        """
+        upward = self._open(replace(hub_transport(self._options, self._paths), will=None), term=term)
+        return upward, self._open(
+            downward_transport(self._options, self._paths), term=term, routes=upward.routes
+        )
 
     async def run_gateway(self) -> None:
         """Carry logs, exec and the like until cancelled."""
@@ -64,9 +70,16 @@ class BrokerLinks:
         await race(transport.run(), follow())
 
     def _open(
-        self, options: TransportOptions, routes: dict[str, NodeRoute] | None = None
+        self,
+        options: TransportOptions,
+        *,
+        term: Term | None = None,
+        routes: dict[str, NodeRoute] | None = None,
     ) -> MultiBrokerTransport:
         options = replace(options, keep_alive_seconds=KEEP_ALIVE_SECONDS)
         return MultiBrokerTransport(
-            lambda url: open_transport(replace(options, brokers=(url,))), self._topics, routes=routes
+            lambda url: open_transport(replace(options, brokers=(url,))),
+            self._topics,
+            routes=routes,
+            is_entitled=lambda: term is None or term.is_valid(),
         )

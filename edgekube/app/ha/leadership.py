@@ -60,7 +60,7 @@ class Leadership:
                 group.create_task(plane.api.repair_service_addresses(), name="addresses")
                 await self._store.sync()
                 await plane.api.services.registry.storage.adopt_events()
-                upward, downward = self._brokers.open_hub()
+                upward, downward = self._brokers.open_hub(term)
                 leader = plane.build_leader(Informers(plane.manager), transport=upward, downward=downward)
                 group.create_task(self._brokers.run(upward), name="transport")
                 group.create_task(self._brokers.run(downward), name="transport-down")

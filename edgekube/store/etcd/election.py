@@ -102,11 +102,12 @@ class Election:
     async def campaign(self, lead: Lead) -> None:
         """Be a living server until cancelled; `lead` runs, fenced, during each term, and is cancelled at its end."""
         while True:
+            again = time.monotonic() + RENEW_SECONDS
             try:
                 await self._hold_lease(lead)
             except* StoreError as errors:
                 log.warning("this server has no lease in etcd: %s", errors.exceptions[0])
-            await asyncio.sleep(RENEW_SECONDS)
+            await asyncio.sleep(max(0, again - time.monotonic()))
 
     async def remember(self, server: ServerIdentity) -> None:
         """Put a server into `known`; raises StoreError."""
