@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from datetime import datetime
+from typing import Any
 
 import msgspec
 
@@ -43,7 +44,7 @@ class ResponseTransformer:
             )
 
         if len(response.parts) > ITEMS_PER_TURN:
-            needed = printer_of(row).shape if (transform, include) == ("Table", "") else Tree
+            needed = _needed_for_table(context) if (transform, include) == ("Table", "") else Tree
             response.parts = await _shape_in_turns(
                 response.parts, shape, decode=msgspec.json.Decoder(needed).decode
             )
@@ -115,6 +116,12 @@ class ResponseTransformer:
             "columnDefinitions": None,
             "rows": rows,
         }
+
+
+def _needed_for_table(context: RequestContext) -> Any:
+    printer = printer_of(context.target.row)
+    is_kubectl = context.request.headers.get("user-agent", "").startswith("kubectl/")
+    return printer.kubectl_shape if is_kubectl else printer.shape
 
 
 async def _shape_in_turns(

@@ -22,7 +22,7 @@ from edgekube.api.types import core_v1
 from edgekube.client.base import Unreachable
 from edgekube.client.typed import Client
 from edgekube.control.index import Index
-from edgekube.control.object_cache import ObjectCache
+from edgekube.control.object_cache import Lister, ObjectCache, Subset
 from edgekube.control.shared_parts import share_parts
 from edgekube.lib.backoff import Backoff
 
@@ -196,6 +196,7 @@ class Informers:
         self._client = client
         self._informers: dict[tuple[str, ...], Informer[Any]] = {}
         self._indexes: dict[tuple[int, Callable[[Any], Iterable[Any]]], Index[Any, Any]] = {}
+        self._subsets: dict[tuple[int, Callable[[Any], bool]], Subset[Any]] = {}
         self._group: asyncio.TaskGroup | None = None
 
     def __iter__(self) -> Iterator[Informer[Any]]:
@@ -216,6 +217,14 @@ class Informers:
         found = self._indexes.get((id(informer), values))
         if found is None:
             found = self._indexes[id(informer), values] = Index(informer, values)
+        return found
+
+    def subset(self, resource: Resource[T], belongs: Callable[[T], bool]) -> Lister[T]:
+        """Return the objects that `belongs` accepts; all who ask with the same function share them."""
+        informer = self.of(resource)
+        found = self._subsets.get((id(informer), belongs))
+        if found is None:
+            found = self._subsets[id(informer), belongs] = Subset(informer, belongs)
         return found
 
     def known(self, resource: Resource[Any]) -> Informer[Any] | None:

@@ -89,6 +89,21 @@ class ObjectCache(Generic[T]):
             _call(handler, old, new)
 
 
+class Subset(ObjectCache[T]):
+    """Some objects of another cache: its handlers cost the others nothing, and see one that leaves as deleted."""
+
+    def __init__(self, whole: Lister[T], belongs: Callable[[T], bool]) -> None:
+        super().__init__()
+        self.synced, self._belongs = whole.synced, belongs
+        whole.subscribe(self._follow)
+
+    def _follow(self, old: T | None, new: T | None) -> None:
+        if new is not None and self._belongs(new):
+            self.set(new)
+        elif old is not None and self._objects:
+            self.delete(key_of(old))
+
+
 def _call(handler: ChangeHandler[T], old: T | None, new: T | None) -> None:
     """Call a handler; an object that it cannot read stops neither the cache nor the other handlers."""
     try:

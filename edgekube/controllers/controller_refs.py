@@ -41,6 +41,12 @@ def owner_or_namespace(obj: Object) -> Iterable[str]:
     return [reference.uid if reference else obj.metadata.namespace]
 
 
+def is_outside_replica_sets(obj: Object) -> bool:
+    """Tell whether no ReplicaSet controls `obj`. Most pods have one, and so mean nothing to other workloads."""
+    reference = get_controller_of(obj)
+    return reference is None or reference.kind != "ReplicaSet"
+
+
 def count_owned(owners: Lister[Object], owned: Index[Any, str], key: Key) -> int:
     """Return how many objects the owner of that key controls; `owned` is an index by `owner_or_namespace`."""
     owner = owners.get(key)
@@ -69,12 +75,19 @@ def plan_ownership(
     adopt: list[T] = []
     release: list[T] = []
     going = bool(owner.metadata.deletion_timestamp)
+    kept = None
     for obj in candidates:
+        # Replicas are alike in all that counts here.
+        traits = (obj.metadata.owner_references, obj.metadata.labels, obj.metadata.annotations)
+        if traits == kept:
+            mine.append(obj)
+            continue
         reference = get_controller_of(obj)
         fits = matches(selector, obj.metadata.labels) and not is_mirror_pod(obj)
         if reference is not None and reference.uid == owner.metadata.uid:
             if fits or going:
                 mine.append(obj)
+                kept = traits
             elif not obj.metadata.deletion_timestamp or obj.metadata.finalizers:
                 release.append(obj)
         elif reference is None and fits and not going and not obj.metadata.deletion_timestamp:

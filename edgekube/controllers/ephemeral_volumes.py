@@ -11,7 +11,7 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import controller_reference, get_controller_of
-from edgekube.controllers.pods import is_active
+from edgekube.controllers.pods import has_volume_claims, is_active
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +63,7 @@ class EphemeralVolumeReconciler:
     """Creates the claims of pods' ephemeral volumes."""
 
     def __init__(self, context: ControllerContext) -> None:
-        self.pods = context.informers.of(core.PODS)
+        self.pods = context.informers.subset(core.PODS, has_volume_claims)
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
         self._writer = ObjectWriter(context.client, self.claims)
         self._events = context.events.recorder("ephemeral_volume")

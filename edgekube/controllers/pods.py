@@ -11,6 +11,11 @@ def is_active(pod: core_v1.Pod) -> bool:
     return pod.status.phase not in TERMINATED_PHASES and not pod.metadata.deletion_timestamp
 
 
+def has_volume_claims(pod: core_v1.Pod) -> bool:
+    """Tell whether the pod uses a PersistentVolumeClaim, be it that of an ephemeral volume."""
+    return any(volume.persistent_volume_claim or volume.ephemeral for volume in pod.spec.volumes)
+
+
 def ready_since(pod: core_v1.Pod, parse: ParseTime = parse_time) -> float | None:
     """Return when the pod became ready (Unix seconds); None while it is not ready."""
     for condition in pod.status.conditions:
@@ -21,8 +26,10 @@ def ready_since(pod: core_v1.Pod, parse: ParseTime = parse_time) -> float | None
 
 def available_at(pod: core_v1.Pod, min_ready_seconds: int, *, parse: ParseTime) -> float | None:
     """Return when the pod has been ready for minReadySeconds (Unix seconds); None while it is not ready."""
-    since = ready_since(pod, parse if min_ready_seconds else lambda _time: 0.0)
-    return None if since is None else since + min_ready_seconds if min_ready_seconds else 0.0
+    for condition in pod.status.conditions:
+        if condition.type == "Ready" and condition.status == "True":
+            return parse(condition.last_transition_time) + min_ready_seconds if min_ready_seconds else 0.0
+    return None
 
 
 def max_restart_count(pod: core_v1.Pod) -> int:

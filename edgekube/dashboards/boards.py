@@ -20,7 +20,7 @@ from edgekube.lib.decoding import MalformedData
 
 GATHER_SECONDS = 1.0
 """Changes of a node's pods and statistics within this time cost one new Board."""
-BOARDS_PER_SECOND = 100
+BOARDS_PER_SECOND = 50
 """In a large fleet changes of pods wait longer, so that a rollout makes no more than that."""
 
 

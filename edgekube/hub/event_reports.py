@@ -13,7 +13,7 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.reconcile import Controller
 from edgekube.hub.mark_written import MarkWritten, PendingLimit
 from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
-from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
+from edgekube.lib.rate_limit import FloodGate, SourceRateLimit, TokenBucket
 from edgekube.transport.wire import EventReport
 
 MAX_PENDING_PER_NODE = 500
@@ -44,9 +44,7 @@ class EventReportWriter:
         self._scheme = scheme or Scheme()
         self._pending: dict[Key, _PendingReport] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
-        self._routine = SourceRateLimit(
-            each=TokenBucket(10, MAX_PENDING_PER_NODE), total=TokenBucket(30, 2000)
-        )
+        self._routine = SourceRateLimit(each=TokenBucket(10, MAX_PENDING_PER_NODE), total=FloodGate(30, 1000))
         self._created: OrderedDict[Key, None] = OrderedDict()
         self.controller: Controller[Key] = Controller("hub-events", self, workers=8)
 
@@ -103,7 +101,8 @@ class EventReportWriter:
             else:
                 return
         try:
-            await client.create(core.EVENTS, event_of(waiting.node, report, scheme=self._scheme))
+            event = event_of(waiting.node, report, scheme=self._scheme)
+            await client.post(core.EVENTS, Key(key.namespace, ""), "", event)
         except AlreadyExists:
             await client.patch(core.EVENTS, key, patch)
         self._created[key] = None

@@ -311,7 +311,7 @@ class Hub:
         log.info("node %s connected", node)
         self._node_reports.trigger(node)
         if self._group is not None:
-            self._group.create_task(self._leases.renew(node), name=f"hub-lease-{node}")
+            self._group.create_task(self._leases.renew_on_arrival(node), name=f"hub-lease-{node}")
 
     def _will_received(self, message: Message) -> None:
         node = node_of(message.topic)

@@ -15,6 +15,7 @@ from edgekube.client.base import Unreachable
 from edgekube.control.clock import Clock, format_micro_time
 from edgekube.control.informer import Informers
 from edgekube.hub.node_clients import NodeClients
+from edgekube.lib.rate_limit import TokenBucket
 
 log = logging.getLogger(__name__)
 
@@ -32,6 +33,17 @@ class NodeLeases:
         self._clients, self._clock = clients, clock
         self._nodes = informers.of(core.NODES)
         self._round, self._rounds = 0, 1
+        self._arrivals = TokenBucket(RENEWED_PER_ROUND / 10, 2 * RENEWED_PER_ROUND)
+
+    async def renew_on_arrival(self, name: str) -> None:
+        """Renew the Lease of a node that has connected; of a whole fleet most wait for their turn."""
+        node = self._nodes.get(Key("", name))
+        if node is None:
+            return
+        # Of a node that counts as lost, the node controller waits for it.
+        is_ready = any((each.type, each.status) == ("Ready", "True") for each in node.status.conditions)
+        if not is_ready or self._arrivals.take(asyncio.get_running_loop().time()):
+            await self.renew(name)
 
     async def renew_some(self, connected: Sequence[str]) -> None:
         """Renew the Leases of those nodes whose turn it is."""

@@ -106,16 +106,19 @@ class NodeObjects:
         held, ahead = self._pods_by_node.of(node), self._cron_pods_by_node.of(node)
         desired |= self._policies.node_objects(node, held + ahead)
         self._add_version(desired, DNS_CONFIG_MAP)
+        referred: set[ObjectRef] = set()
         for path, pod in (*product([PODS], held), *product([CRON_PODS_PATH], ahead)):
-            wanted = ObjectRef(path, *key_of(pod))
-            for ref in (*self._references_of(pod), wanted):
-                obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
-                if obj is None:
-                    continue
-                desired[ref] = self._versions.version(ref, obj)
-                if ref.path == CLAIMS and obj.spec.volume_name:
-                    for needed in self._behind_claim(node, obj):
-                        self._add_version(desired, needed)
+            ref = ObjectRef(path, pod.metadata.namespace, pod.metadata.name)
+            desired[ref] = self._versions.version(ref, pod)
+            referred |= self._references_of(pod)
+        for ref in referred:
+            obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
+            if obj is None:
+                continue
+            desired[ref] = self._versions.version(ref, obj)
+            if ref.path == CLAIMS and obj.spec.volume_name:
+                for needed in self._behind_claim(node, obj):
+                    self._add_version(desired, needed)
         for volume in self._released_volumes.of("going"):
             if self._has_volume_data(node, volume):
                 self._add_version(desired, ObjectRef(VOLUMES, *key_of(volume)))

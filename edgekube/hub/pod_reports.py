@@ -4,9 +4,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
-from edgekube.api.resource import Key
+from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
@@ -78,12 +80,11 @@ class PodReportWriter:
         # A node speaks for its own pods only; of others' and of former ones there is nothing to write,
         # and the node's next difference takes them away.
         if pod is not None and pod.metadata.uid == key.uid and pod.spec.node_name == key.node:
-            writer = ObjectWriter(self._clients(key.node), self._pods)
             try:
                 if isinstance(body, PodTerminated):
-                    await _delete_pod(writer, pod)
+                    await _delete_pod(self._writer(key.node), pod)
                 else:
-                    await self._write_status(writer, pod, body)
+                    await self._write_status(pod, body)
             except REFUSALS as error:
                 self._refusals.add(key.node, error)
         self._mark_written(key.node, seqs)
@@ -93,15 +94,18 @@ class PodReportWriter:
             del waiting.seqs[: len(seqs)]
         return None
 
-    async def _write_status(
-        self, writer: ObjectWriter[core_v1.Pod], pod: core_v1.Pod, body: PodStatusReport
-    ) -> None:
-        report = to_json_tree(decode_json(body.status, core_v1.PodStatus))
-        patch = status_patch(to_json_tree(pod.status), report)
+    def _writer(self, node: str) -> ObjectWriter[core_v1.Pod]:
+        return ObjectWriter(self._clients(node), self._pods)
+
+    async def _write_status(self, pod: core_v1.Pod, body: PodStatusReport) -> None:
+        report = decode_json(body.status, core_v1.PodStatus)
+        if is_plainly_stored(pod.status, report):
+            return
+        patch = status_patch(to_json_tree(pod.status), to_json_tree(report))
         if not patch:
             return
         meta = {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version}
-        key = Key(pod.metadata.namespace, pod.metadata.name)
+        key, writer = key_of(pod), self._writer(pod.spec.node_name)
         try:
             await writer.patch(key, {"metadata": meta, "status": patch}, subresource="status")
         except NotFound:
@@ -116,6 +120,15 @@ async def _delete_pod(writer: ObjectWriter[core_v1.Pod], pod: core_v1.Pod) -> No
     # A mirror pod stands for what only its node knows, and goes when the node says so.
     if pod.metadata.deletion_timestamp or MIRROR_ANNOTATION in pod.metadata.annotations:
         await writer.delete(pod, grace=0)
+
+
+def is_plainly_stored(current: core_v1.PodStatus, report: core_v1.PodStatus) -> bool:
+    """Tell cheaply, of most such reports, that `status_patch` is empty: a new hub hears of every pod again."""
+    if not current.conditions or (scheduled := current.conditions[-1]).type != "PodScheduled":
+        return False
+    return report.observed_generation in {None, scheduled.observed_generation} and current == replace(
+        report, conditions=(*report.conditions, scheduled), qos_class=report.qos_class or current.qos_class
+    )
 
 
 def status_patch(current: Mapping[str, Any], report: Mapping[str, Any]) -> dict[str, Any]:

@@ -46,9 +46,8 @@ class SharedObjects:
         """Return the buckets in which a node has what was broadcast, and all other objects by key."""
         equal = equal_buckets(checksums, self._sums)
         others: dict[str, ObjectDelta] = {}
-        for bucket, held in self._buckets.items():
-            if bucket is None or bucket not in equal:
-                others |= held
+        for bucket in self._buckets.keys() - set(equal):
+            others |= self._buckets[bucket]
         return equal, others
 
     def _store(self, delta: ObjectDelta) -> bool:

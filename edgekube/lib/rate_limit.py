@@ -26,6 +26,18 @@ class TokenBucket:
         self._full_at += events / self.rate
 
 
+@dataclass(slots=True)
+class FloodGate(TokenBucket):
+    """A bucket in which refused events count, too: of a flood nothing passes until it has ebbed for a second."""
+
+    def take(self, now: float) -> bool:
+        """Count an event, and tell whether it is allowed."""
+        if TokenBucket.take(self, now):
+            return True
+        self._full_at = min(self._full_at + 1 / self.rate, now + (self.burst - 1) / self.rate + 1)
+        return False
+
+
 class SourceRateLimit:
     """A bucket for each source in front of one for all, so that no single source uses up the whole."""
 

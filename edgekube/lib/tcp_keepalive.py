@@ -12,7 +12,6 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
-from pathlib import Path
 
 SYS_PIDFD_GETFD = 438
 """The same on ARM and x86; glibc has a function for it from 2.36 on only."""
@@ -70,29 +69,31 @@ def review_in_child(pid: int, port: int, *, silence_seconds: int, quiet_seconds:
     return max(wait, 1.0)
 
 
-def _sockets_at(pid: int, port: int) -> Iterator[socket.socket]:
+def _sockets_at(pid: int, port: int) -> Iterator[socket.SocketType]:
     for sock in _sockets_of(pid):
         is_tcp = sock.family in {socket.AF_INET, socket.AF_INET6} and sock.type == socket.SOCK_STREAM
         if is_tcp and sock.getsockname()[1] == port:
             yield sock
 
 
-def _sockets_of(pid: int) -> Iterator[socket.socket]:
+def _sockets_of(pid: int) -> Iterator[socket.SocketType]:
     """Yield copies of a process's sockets, each open until the next is asked for."""
     libc = ctypes.CDLL(None, use_errno=True)
     with contextlib.ExitStack() as stack:
         process = os.pidfd_open(pid)
         stack.callback(os.close, process)
-        for entry in Path(f"/proc/{pid}/fd").iterdir():
-            copy = libc.syscall(SYS_PIDFD_GETFD, process, int(entry.name), 0)
+        for entry in os.listdir(f"/proc/{pid}/fd"):  # noqa: PTH208 - a Path costs more than the calls below
+            copy = libc.syscall(SYS_PIDFD_GETFD, process, int(entry), 0)
             if copy < 0:
                 if (code := ctypes.get_errno()) == errno.EBADF:
                     continue  # Closed meanwhile.
                 raise OSError(code, f"pidfd_getfd: {os.strerror(code)}")
             try:
-                sock = socket.socket(fileno=copy)
+                sock = socket.SocketType(fileno=copy)
             except OSError:
                 os.close(copy)
                 continue
-            with sock:
+            try:
                 yield sock
+            finally:
+                sock.close()

@@ -10,6 +10,8 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
+import msgspec
+
 from edgekube.api.quantity import milli, value
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, storage_v1
@@ -25,8 +27,7 @@ DEFAULT_CPU, DEFAULT_MEMORY = 100, 200 * 1024**2
 _EVERYWHERE = ("", "0.0.0.0", "::")
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class PodInfo:
+class PodInfo(msgspec.Struct, frozen=True, eq=False, gc=False):
     """A pod with its requests, host ports and required anti-affinity."""
 
     pod: core_v1.Pod
@@ -43,10 +44,7 @@ class PodInfo:
 
     def of(self, pod: core_v1.Pod) -> "PodInfo":
         """Return a PodInfo for another version of the pod, with the same requests."""
-        return PodInfo(
-            pod=pod, key=self.key, uid=self.uid, requests=self.requests, score_requests=self.score_requests, ports=self.ports,
-            owner=self.owner, anti_affinity=self.anti_affinity,
-        )  # fmt: skip
+        return msgspec.structs.replace(self, pod=pod)
 
     @property
     def labels(self) -> Mapping[str, str]:

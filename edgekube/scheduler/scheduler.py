@@ -14,7 +14,7 @@ from edgekube.control.clock import Clock, format_time
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.control.resource_claims import are_claims_generated, pod_resource_claims
-from edgekube.lib.rate_limit import TokenBucket
+from edgekube.lib.rate_limit import FloodGate
 from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.devices.allocator import AllocationError
 from edgekube.scheduler.devices.binder import ClaimBinder
@@ -33,6 +33,8 @@ log = logging.getLogger(__name__)
 DEFAULT_SCHEDULER = "default-scheduler"
 MAX_BINDINGS = 64
 """Concurrent bindings: those that wait for storage share one commit."""
+TURN_SECONDS, MAX_PODS_PER_TURN = 0.02, 32
+"""Decisions in one turn of the event loop. Their pods share commits and wake-ups all the way to Running."""
 
 
 class Scheduler:
@@ -55,9 +57,11 @@ class Scheduler:
         self._sink = EventBroadcaster(client, clock)
         self._events = {name: self._sink.recorder(name) for name in self._profiles}
         self._slots = asyncio.Semaphore(MAX_BINDINGS)
-        self._successes = TokenBucket(10, 1000)
+        self._successes = FloodGate(10, 400)
         """Limits the event Scheduled, which in a large rollout would displace all others."""
         self._start = 0
+        self._decision_seconds = TURN_SECONDS
+        """What the last pod took, if it found a node."""
         self._memory = EquivalenceCache()
         self._follower = EventHandlers(informers, self.cache, self.queue, self._ours)
         self._binder = VolumeBinder(client, self.cache, self.queue, self._follower.storage_changed)
@@ -73,21 +77,28 @@ class Scheduler:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._sink.run(), name="scheduler-events")
             while True:
-                pod = await self.queue.get()
-                await self._slots.acquire()
-                group.create_task(self._schedule(pod, group), name=f"schedule-{pod.key}")
+                for _ in range(self._pods_per_turn()):
+                    pod = await self.queue.get()
+                    await self._slots.acquire()
+                    group.create_task(self._schedule(pod, group), name=f"schedule-{pod.key}")
                 # A decision takes no await of its own: let the bindings and watches breathe.
                 await asyncio.sleep(0)
 
+    def _pods_per_turn(self) -> int:
+        if self.queue.depths()["active"] <= MAX_BINDINGS:
+            return 1
+        return int(TURN_SECONDS / max(self._decision_seconds, TURN_SECONDS / MAX_PODS_PER_TURN)) or 1
+
+    def _decide(self, pod: PodInfo) -> ScheduleResult | Unschedulable:
+        began, plugins = time.perf_counter(), self._profiles[_profile(pod)]
+        found = schedule_pod(pod, self.cache.snapshot(), plugins, start=self._start, memory=self._memory)
+        is_placed = isinstance(found, ScheduleResult)
+        self._decision_seconds = time.perf_counter() - began if is_placed else TURN_SECONDS
+        return found
+
     async def _schedule(self, pod: PodInfo, group: asyncio.TaskGroup) -> None:
         try:
-            found = schedule_pod(
-                pod,
-                self.cache.snapshot(),
-                self._profiles[_profile(pod)],
-                start=self._start,
-                memory=self._memory,
-            )
+            found = self._decide(pod)
             if isinstance(found, Unschedulable):
                 await self._handle_unschedulable(pod, found)
                 return

@@ -10,7 +10,7 @@ uvloop stops watching a socket that was reset after one more read, which may get
 import socket
 import time
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 import aiomqtt
 from paho.mqtt.client import Client as PahoClient
@@ -28,6 +28,7 @@ _MAX_CONTROL_BYTES, _MAX_UNSENT_PACKETS = 4096, 20_000
 _QOS_BITS, _EXACTLY_ONCE = 0b110, 0b100
 READ_SECONDS = 0.02
 """CPU time for which messages are read in one turn."""
+_CORKED_PACKETS = 3
 _TCP_CLOSE = b"\x07"
 
 
@@ -66,6 +67,25 @@ class _PropertylessClient(PahoClient):
             return super()._handle_publish()
         finally:
             self._protocol = MQTTv5
+
+    def _handle_pubackcomp(self, cmd: Literal["PUBACK", "PUBCOMP"]) -> MQTTErrorCode:
+        # aiomqtt reads neither reason nor properties, and making them takes paho longer than a publish.
+        number = int.from_bytes(self._in_packet["packet"][:2])
+        if cmd != "PUBACK" or number not in self._out_messages:
+            return super()._handle_pubackcomp(cmd)
+        return self._do_on_publish(number, None, None)  # type: ignore[arg-type]  # see above
+
+    def _packet_write(self) -> MQTTErrorCode:
+        """Send what waits in as few TCP segments as can be: each one wakes the broker."""
+        sock = self._sock
+        if len(self._out_packet) < _CORKED_PACKETS or not isinstance(sock, socket.socket):
+            return super()._packet_write()
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+        try:
+            return super()._packet_write()
+        finally:
+            if self._sock is sock:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
 
     def loop_misc(self) -> MQTTErrorCode:
         """Notice a reset connection, too; called every second."""

@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import cache
 
 import msgspec
 
@@ -24,6 +25,7 @@ from edgekube.lib import pki
 from edgekube.lib.backoff import Backoff
 from edgekube.node.link import NodeLink, desired_state, inbound
 from edgekube.node.system_pods import DNS, METRICS, system_pod
+from edgekube.transport import digest
 from edgekube.transport.base import ConnectionState, Disconnected, Message
 from edgekube.transport.options import TransportOptions
 from edgekube.transport.topics import Topics
@@ -44,6 +46,8 @@ def hollow_out():
         return True
 
     inbound.Inbound._write = written
+    digest.checksum_of, digest.bucket_of = cache(digest.checksum_of), cache(digest.bucket_of)
+    desired_state.bucket_of = digest.bucket_of
     for path in desired_state.KINDS.keys() - {"v1/pods"}:
         del desired_state.KINDS[path]
 

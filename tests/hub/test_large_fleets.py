@@ -1,6 +1,7 @@
 """What keeps a hub cheap when boards are many, and right when it is one of several."""
 
 from collections import Counter
+from itertools import product
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.coordination_v1 import LEASES
@@ -10,6 +11,9 @@ from edgekube.control.reporter import NodeEvent
 from edgekube.hub.cells import CellAnswer, CellReport, OtherCells
 from edgekube.hub.event_reports import EventReportWriter
 from edgekube.hub.leases import NodeLeases
+from edgekube.hub.node_view import to_json_tree
+from edgekube.hub.pod_reports import is_plainly_stored, status_patch
+from edgekube.lib.rate_limit import FloodGate, TokenBucket
 from edgekube.transport.wire import EventReport, MessageKind
 from hub.conftest import TOPICS, until
 from hub.test_uplink import POD_A, RUNNING, node_object, node_of
@@ -40,6 +44,40 @@ async def test_leases_take_turns_and_last_until_their_next(world, monkeypatch):
         await leases.renew_some(names)
     assert calls == dict.fromkeys(names, 2)  # A patch, and a create.
     assert [each.spec.lease_duration_seconds for each in (await world.client.list(LEASES)).items] == [120] * 6
+
+
+async def test_of_a_fleet_that_comes_back_only_lost_nodes_all_get_their_leases_at_once(world, monkeypatch):
+    monkeypatch.setattr("edgekube.hub.leases.TokenBucket", lambda *_: TokenBucket(1e-6, 1))
+    informers = Informers(world.client)
+    leases = NodeLeases(lambda _name: world.client, informers)
+    for name, ready in {"first": "True", "second": "True", "lost": "Unknown"}.items():
+        status = core_v1.NodeStatus(conditions=(core_v1.NodeCondition(type="Ready", status=ready),))
+        informers.of(core.NODES).set(
+            core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, uid=name), status=status)
+        )
+        await leases.renew_on_arrival(name)
+    assert {each.metadata.name for each in (await world.client.list(LEASES)).items} == {"first", "lost"}
+
+
+def test_a_status_is_taken_for_stored_only_if_its_patch_is_empty():
+    ready, unready, scheduled = (
+        core_v1.PodCondition(type=kind, status=status, observed_generation=1)
+        for kind, status in (("Ready", "True"), ("Ready", "False"), ("PodScheduled", "True"))
+    )
+    lists = ((), (ready,), (unready,), (ready, scheduled), (ready, unready), (scheduled,))
+    statuses = [
+        core_v1.PodStatus(conditions=conditions, qos_class=qos, observed_generation=generation)
+        for conditions, qos, generation in product(lists, ("", "Burstable"), (None, 1, 2))
+    ]
+    spared = [pair for pair in product(statuses, statuses) if is_plainly_stored(*pair)]
+    assert spared
+    assert not any(status_patch(*map(to_json_tree, pair)) for pair in spared)
+
+
+def test_nothing_of_a_flood_passes_until_it_has_ebbed():
+    gate = FloodGate(10, 5)
+    assert sum(gate.take(tick / 100) for tick in range(1000)) == 5
+    assert all(gate.take(11 + tick / 5) for tick in range(100))
 
 
 async def test_a_flood_of_routine_events_is_thinned_out_and_warnings_are_not():

@@ -1,5 +1,6 @@
 """Validation of Endpoints and EndpointSlices."""
 
+import re
 from typing import Any
 
 from edgekube.api.validation import names
@@ -12,6 +13,8 @@ _FAMILIES = ("FQDN", "IPv4", "IPv6")
 MOST_ENDPOINTS = 1000
 MOST_ADDRESSES = 100
 MOST_PORTS = 20000
+_POD_ADDRESS = r"10(\.(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}"
+"""10.0.0.0/8 has nothing special, and most endpoints: parsing them all at each change of one is spared."""
 
 
 def endpoints(tree: Tree, errors: FieldErrors) -> None:
@@ -23,6 +26,8 @@ def endpoints(tree: Tree, errors: FieldErrors) -> None:
         for part in ("addresses", "notReadyAddresses"):
             for number, address in enumerate(subset.get(part, ())):
                 text = address.get("ip", "")
+                if re.fullmatch(_POD_ADDRESS, text):
+                    continue
                 wrong = names.ip_address(text) or _special(text, tree)
                 errors.each(f"{path}.{part}[{number}].ip", text, wrong)
         ports = subset.get("ports", ())
@@ -72,6 +77,8 @@ def _endpoint(endpoint: Tree, path: str, piece: Tree, *, errors: FieldErrors) ->
     if len(addresses) > MOST_ADDRESSES:
         errors.too_many(f"{path}.addresses", len(addresses), MOST_ADDRESSES)
     for index, address in enumerate(addresses):
+        if family == "IPv4" and re.fullmatch(_POD_ADDRESS, address):
+            continue
         here = f"{path}.addresses[{index}]"
         wrong = names.subdomain(address) if family == "FQDN" else names.ip_address(address)
         errors.each(here, address, wrong)

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import lru_cache
 from typing import Any
 
 from edgekube.apiserver.label_selector_text import selector_text
@@ -39,6 +40,8 @@ class Printer:
     cells: Callable[[Tree, datetime], list[Any]]
     shape: Any = Tree
     """A TypedDict of all that `cells` and the rows' metadata need, for kinds with many large objects."""
+    kubectl_shape: Any = Tree
+    """The same with no more metadata than kubectl can show: reading the rest takes it half of its time."""
 
 
 NAME = Column("Name", format="name")
@@ -90,6 +93,7 @@ def _two(seconds: int, unit: int, below: int) -> str:
     return f"{count}{UNITS[unit]}" + (f"{smaller}{UNITS[below]}" if smaller else "")
 
 
+@lru_cache(256)
 def since(time: str | None, now: datetime) -> str:
     """Return how long ago a Kubernetes Time was."""
     return human((now - parse(time)).total_seconds()) if time else UNKNOWN

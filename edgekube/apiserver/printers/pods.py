@@ -159,13 +159,23 @@ def _each(names: str) -> Any:
     return GenericAlias(list, _only(names))
 
 
-SHAPE = _only(
-    "",
-    metadata=_only(" ".join(ObjectMeta.__struct_encode_fields__)),
-    spec=_only("nodeName readinessGates", containers=_each(""), initContainers=_each("name restartPolicy")),
-    status=_only(
-        "phase reason podIP podIPs nominatedNodeName initContainerStatuses",
-        conditions=_each("type status reason"), containerStatuses=_each("ready restartCount state lastState"),
-    ),
-)  # fmt: skip
-PRINTERS = {"pods": Printer(columns("Ready", "Status", Column("Restarts"), AGE, wide=WIDE), cells, SHAPE)}
+def _shape(metadata: str) -> Any:
+    return _only(
+        "",
+        metadata=_only(metadata),
+        spec=_only("nodeName readinessGates", containers=_each(""), initContainers=_each("name restartPolicy")),
+        status=_only(
+            "phase reason podIP podIPs nominatedNodeName initContainerStatuses",
+            conditions=_each("type status reason"), containerStatuses=_each("ready restartCount state lastState"),
+        ),
+    )  # fmt: skip
+
+
+PRINTERS = {
+    "pods": Printer(
+        columns("Ready", "Status", Column("Restarts"), AGE, wide=WIDE),
+        cells,
+        shape=_shape(" ".join(ObjectMeta.__struct_encode_fields__)),
+        kubectl_shape=_shape("name namespace labels creationTimestamp deletionTimestamp"),
+    )
+}

@@ -216,7 +216,8 @@ class Registry:
             tree = stored.tree()
             update_internally(tree)
             if not action.dry_run:
-                durability = durability_of(row, tree, stored.tree())
+                old = stored.tree() if strategy_of(row).durable_change else None
+                durability = durability_of(row, tree, old)
                 await self.storage.write(
                     row, target.key, encode(tree), expected=stored.revision, durability=durability
                 )

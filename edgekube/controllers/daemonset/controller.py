@@ -20,6 +20,7 @@ from edgekube.controllers.controller_refs import (
     claim_objects,
     count_owned,
     get_controller_of,
+    is_outside_replica_sets,
     owner_keys,
     owner_or_namespace,
 )
@@ -156,7 +157,8 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller = Controller("daemonset", logic, workers=WORKERS)
     controller.watch(logic.sets, lambda found: [key_of(found)])
     owned = context.informers.index(core.PODS, owner_or_namespace)
-    controller.watch(logic.pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
+    pods = context.informers.subset(core.PODS, is_outside_replica_sets)
+    controller.watch(pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
     controller.watch(logic.nodes, lambda _node: logic.all_keys(), size=lambda _key: len(logic.nodes))
     controller.watch(logic.revisions.reader, lambda revision: owner_keys(revision, KIND))
     return controller

@@ -72,8 +72,9 @@ def pack_slices(
         kept = [left.pop(e.addresses) for e in piece.endpoints if e.addresses in left]
         fills.append(kept)
     fresh = list(left.values())
+    with_room = [pair for pair in zip(fills, pieces, strict=True) if len(pair[0]) < MAX_ENDPOINTS_PER_SLICE]
     for fill, _piece in sorted(
-        zip(fills, pieces, strict=True), key=lambda pair: (tuple(pair[0]) == pair[1].endpoints, -len(pair[0]))
+        with_room, key=lambda pair: (tuple(pair[0]) == pair[1].endpoints, -len(pair[0]))
     ):
         # Only slices that stay, and as few writes as can be.
         while fresh and 0 < len(fill) < MAX_ENDPOINTS_PER_SLICE:

@@ -1,6 +1,7 @@
 """The pods that Services select, by indexes; the endpoint of a pod is made anew only when it may have changed."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
@@ -80,7 +81,7 @@ class SelectedPods:
             made[pod.metadata.name] = known
         families[family] = made
         return sorted(
-            (each for _, found in made.values() for each in found), key=lambda each: each.endpoint.addresses
+            [each for _, found in made.values() for each in found], key=attrgetter("endpoint.addresses")
         )
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> Iterable[Key]:

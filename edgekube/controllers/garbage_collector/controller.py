@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.errors import Conflict, NotFound
-from edgekube.api.resource import AnyResource, Key
+from edgekube.api.resource import AnyResource, Key, key_of
 from edgekube.api.types import meta_v1
 from edgekube.control.informer import Informer
 from edgekube.control.reconcile import Controller
@@ -209,15 +209,14 @@ class GarbageCollector:
             self._gone(old.metadata.uid)
         if new is None:
             return
-        item = ObjectNode(row, Key(new.metadata.namespace, new.metadata.name), new.metadata)
+        item = ObjectNode(row, key_of(new), new.metadata)
         before = self.graph.get(item.uid)
         self.graph.set(item)
         if item.foreground or item.orphaning:
             self._loop.queue.add(item.uid)
         owners = item.meta.owner_references
-        if owners and (
-            before is None or before.meta.owner_references != owners or before.deleting != item.deleting
-        ):
+        is_news = before is None or before.meta.owner_references != owners or before.deleting != item.deleting
+        if is_news and not self.graph.has_living_owners(item):
             self._loop.queue.add(item.uid)
         if before is not None:
             self._owners_wait(before)
@@ -231,10 +230,10 @@ class GarbageCollector:
             self._owners_wait(item)
 
     def _owners_wait(self, item: ObjectNode) -> None:
-        for uid in item.owners:
-            owner = self.graph.get(uid)
+        for reference in item.meta.owner_references:
+            owner = self.graph.get(reference.uid)
             if owner is not None and owner.foreground:
-                self._loop.queue.add(uid)
+                self._loop.queue.add(reference.uid)
 
 
 def build(context: ControllerContext) -> GarbageCollector:

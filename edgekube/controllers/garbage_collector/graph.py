@@ -5,6 +5,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
+import msgspec
+
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.types import meta_v1
 
@@ -19,8 +21,7 @@ class OwnerState(Enum):
     ABSENT = "not there, or another object has its name"
 
 
-@dataclass(frozen=True, slots=True)
-class ObjectNode:
+class ObjectNode(msgspec.Struct, frozen=True, gc=False):
     """An object's identity and metadata in the graph."""
 
     row: AnyResource
@@ -100,16 +101,27 @@ class OwnershipGraph:
         owner, items = self._items.get(uid), (self._items[found] for found in self._dependents.get(uid, ()))
         return [item for item in items if owner is None or owner.may_own(item)]
 
+    def has_living_owners(self, item: ObjectNode) -> bool:
+        """Tell whether each owner that `item` names is known, and not being deleted."""
+        for reference in item.meta.owner_references:
+            owner = self._items.get(reference.uid)
+            if owner is None or owner.deleting or not owner.may_own(item):
+                return False
+        return True
+
     def blocking(self, uid: str) -> Iterable[ObjectNode]:
         """Return the dependents that block the foreground deletion of `uid`."""
         return [item for item in self.dependents(uid) if item.blocks(uid)]
 
     def set(self, item: ObjectNode) -> None:
         """Add or update an object."""
-        self._unlink(item.uid)
-        self._items[item.uid] = item
-        for owner in item.owners:
-            self._dependents[owner].add(item.uid)
+        uid, owners = item.meta.uid, item.meta.owner_references
+        known = self._items.get(uid)
+        if known is None or known.meta.owner_references != owners:
+            self._unlink(uid)
+            for owner in owners:
+                self._dependents[owner.uid].add(uid)
+        self._items[uid] = item
 
     def drop(self, uid: str) -> None:
         """Remove an object."""

@@ -20,6 +20,7 @@ from edgekube.controllers.controller_refs import (
     claim_objects,
     count_owned,
     get_controller_of,
+    is_outside_replica_sets,
     owner_keys,
     owner_or_namespace,
 )
@@ -48,7 +49,7 @@ class JobReconciler:
         self._events = context.events.recorder("job-controller")
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
         self._in_namespace = Index(self.jobs, namespace_of)
-        self._by_job = Index(self.pods, _job_key)
+        self._by_job = Index(context.informers.subset(core.PODS, is_outside_replica_sets), _job_key)
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
         """Return the keys of the Jobs to reconcile when a pod changes."""
@@ -147,5 +148,6 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller = Controller("job", logic, workers=WORKERS)
     controller.watch(logic.jobs, lambda job: [key_of(job)])
     owned = context.informers.index(core.PODS, owner_or_namespace)
-    controller.watch(logic.pods, logic.keys_of_pod, size=partial(count_owned, logic.jobs, owned))
+    pods = context.informers.subset(core.PODS, is_outside_replica_sets)
+    controller.watch(pods, logic.keys_of_pod, size=partial(count_owned, logic.jobs, owned))
     return controller

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Sequence
+from itertools import islice
 
 import msgspec
 
@@ -17,6 +18,8 @@ from edgekube.controllers.nodes.health import Heartbeat, is_node_ready, plan, up
 
 NAMESPACE = "kube-node-lease"
 ALL = "all"
+MAX_REGISTERED_EVENTS = 100
+"""Of one look: to a server that starts, every node is new."""
 WRITTEN_AT_ONCE = 64
 LATE_SECONDS = 5.0
 """A look that comes so much later than it was due says nothing of the nodes: this server was busy or stood still."""
@@ -102,7 +105,7 @@ class NodeLifecycleReconciler:
     def _register(self, nodes: Sequence[core_v1.Node]) -> None:
         """Tell of nodes that came, went or are no more ready since the last look, as Kubernetes does."""
         found = {node.metadata.name: node for node in nodes}
-        for name in found.keys() - self._known.keys():
+        for name in islice(found.keys() - self._known.keys(), MAX_REGISTERED_EVENTS):
             text = f"Node {name} event: Registered Node {name} in Controller"
             self._events.normal(found[name], "RegisteredNode", text)
         for name in self._known.keys() - found.keys():

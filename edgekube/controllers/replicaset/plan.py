@@ -133,10 +133,11 @@ def _status(
     labels = (replica_set.spec.template.metadata or meta_v1.ObjectMeta()).labels
     times = [at for pod in running if (at := available_at(pod, patience, parse=parse)) is not None]
     waits = [at - now for at in times if at > now]
+    labeled = [pod.metadata.labels for pod in running]
     old = replica_set.status or apps_v1.ReplicaSetStatus(replicas=0)
     status = apps_v1.ReplicaSetStatus(
         replicas=len(running),
-        fully_labeled_replicas=sum(has_labels(labels, pod.metadata.labels) for pod in running) or None,
+        fully_labeled_replicas=sum(each == labels or has_labels(labels, each) for each in labeled) or None,
         ready_replicas=len(times) or None,
         available_replicas=len(times) - len(waits) or None,
         observed_generation=replica_set.metadata.generation,

@@ -53,7 +53,7 @@ class ResourceQuotaReconciler:
         self._group: asyncio.TaskGroup | None = None
         self._seen: dict[Key, tuple[str, float]] = {}
         for resource, row in SHARED_INFORMERS.items():
-            self._follow(resource, context.informers.of(row))
+            self._follow(resource, context.informers.of(row), context.informers.index(row, namespace_of))
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -116,7 +116,7 @@ class ResourceQuotaReconciler:
                 # No such resource: none is used.
                 return True
             informer = Informer(self._context.client, replace(row, type=PartialObject))
-            self._follow(resource, informer)
+            self._follow(resource, informer, Index(informer, namespace_of))
             self._group.create_task(informer.run(), name=f"quota-{resource}")
             self._group.create_task(self._requeue_when_synced(resource), name=f"quota-{resource}-synced")
         return self._synced[resource].is_set()
@@ -132,8 +132,8 @@ class ResourceQuotaReconciler:
         rows = (row for row in self._context.options.scheme if (row.plural, row.group) == (plural, group))
         return next((row for row in rows if row.namespaced), None)
 
-    def _follow(self, resource: str, informer: Informer[Any]) -> None:
-        self._objects[resource] = Index(informer, namespace_of)
+    def _follow(self, resource: str, informer: Informer[Any], by_namespace: Index[Any, str]) -> None:
+        self._objects[resource] = by_namespace
         self._synced[resource] = informer.synced
 
         def changed(old: Object | None, new: Object | None) -> None:

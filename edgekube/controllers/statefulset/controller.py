@@ -20,6 +20,7 @@ from edgekube.controllers.controller_refs import (
     claim_objects,
     count_owned,
     get_controller_of,
+    is_outside_replica_sets,
     owner_keys,
     owner_or_namespace,
     references_patch,
@@ -213,7 +214,8 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller = Controller("statefulset", logic, workers=WORKERS)
     controller.watch(logic.sets, lambda found: [key_of(found)])
     owned = context.informers.index(core.PODS, owner_or_namespace)
-    controller.watch(logic.pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
+    pods = context.informers.subset(core.PODS, is_outside_replica_sets)
+    controller.watch(pods, logic.keys_of_pod, size=partial(count_owned, logic.sets, owned))
     controller.watch(logic.revisions.reader, lambda revision: owner_keys(revision, KIND))
     controller.watch(logic.claims, logic.keys_of_claim)
     return controller

@@ -18,7 +18,7 @@ from edgekube.control.persistent_volumes import is_bound_to_claim, pod_claims
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
-from edgekube.controllers.pods import TERMINATED_PHASES
+from edgekube.controllers.pods import TERMINATED_PHASES, has_volume_claims
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 
@@ -46,7 +46,8 @@ class AttachDetach:
         self._volumes, self._claims = of(core.PERSISTENT_VOLUMES), of(core.PERSISTENT_VOLUME_CLAIMS)
         self._nodes, self._drivers = of(core.NODES), of(storage.CSI_DRIVERS)
         attachments = of(storage.VOLUME_ATTACHMENTS)
-        self._pods = Index(of(core.PODS), lambda pod: [key for key, _ in pod_claims(pod)])
+        pods = context.informers.subset(core.PODS, has_volume_claims)
+        self._pods = Index(pods, lambda pod: [key for key, _ in pod_claims(pod)])
         self._by_volume, by_node = Index(attachments, _volume_of), Index(attachments, node_of)
         self._writer = ObjectWriter(context.client, attachments)
         self._events = context.events.recorder("attachdetach-controller")
@@ -61,7 +62,7 @@ class AttachDetach:
             lambda node: [name for each in by_node.of(node.metadata.name) for name in _volume_of(each)],
         )
         watch(
-            of(core.PODS),
+            pods,
             lambda pod: [c.spec.volume_name for key, _ in pod_claims(pod) if (c := self._claims.get(key))],
         )
 

@@ -10,6 +10,7 @@ from edgekube.control.persistent_volumes import Claim
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
+from edgekube.controllers.pods import has_volume_claims
 from edgekube.controllers.volumes.plan import is_claim_in_use
 
 CLAIM_FINALIZER = "kubernetes.io/pvc-protection"
@@ -22,7 +23,7 @@ class VolumeProtectionReconciler:
     def __init__(self, context: ControllerContext) -> None:
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
         self.volumes = context.informers.of(core.PERSISTENT_VOLUMES)
-        self.pods = context.informers.of(core.PODS)
+        self.pods = context.informers.subset(core.PODS, has_volume_claims)
         self._client = context.client
         self._claim_writer = ObjectWriter(context.client, self.claims)
         self._volume_writer = ObjectWriter(context.client, self.volumes)
