@@ -34,6 +34,6 @@ def check_tree(tree: Any) -> None:
         if characters > MAX_PATH_CHARACTERS:
             raise RequestEntityTooLarge("the body has too many values below long keys")
         if isinstance(node, dict):
-            pending += [(value, path + len(key) + 1) for key, value in node.items()]
+            pending += [(value, path + len(key) + 1) for key, value in node.items() if type(value) is not str]
         else:
             pending += [(value, path + 1) for value in node]

@@ -130,7 +130,7 @@ class Hub:
         self._open_requests: set[tuple[str, str, int]] = set()
         self._request_places = PendingLimit(MAX_REQUESTS_PER_NODE)
         self._group: asyncio.TaskGroup | None = None
-        self._connected = asyncio.Event()
+        self.connected = asyncio.Event()
         self._connected_at = 0.0
         self._nodes = informers.of(NODES)
         self._nodes.subscribe(self._node_changed)
@@ -278,6 +278,7 @@ class Hub:
     async def _handle_request(self, key: tuple[str, str, int], request: Request) -> None:
         node, epoch, _ = key
         try:
+            await self._nodes.synced.wait()
             if self._nodes.get(Key("", node)) is None:
                 reply = Reply(request.id, f"there is no node {node}", b"")
             else:
@@ -327,7 +328,7 @@ class Hub:
     def _connection_changed(self, transport: Transport, state: ConnectionState) -> None:
         if state is ConnectionState.DISCONNECTED:
             self._disconnected.add(transport)
-            self._connected.clear()
+            self.connected.clear()
             return
         self._disconnected.discard(transport)
         if self._disconnected:
@@ -335,12 +336,12 @@ class Hub:
         # Whatever was under way is lost: a new epoch makes every node resync and repeat.
         self.sessions.start_epoch()
         self._connected_at = asyncio.get_running_loop().time()
-        self._connected.set()
+        self.connected.set()
 
     async def _send_hello(self) -> None:
         """Greet at every new connection, and now and then, so that a lost last broadcast is noticed."""
         while True:
-            await self._connected.wait()
+            await self.connected.wait()
             epoch = self.sessions.epoch
             try:
                 await self.downlink.broadcast_hello()
@@ -368,7 +369,7 @@ class Hub:
                     continue
                 if (
                     not session.has_reported
-                    and self._connected.is_set()
+                    and self.connected.is_set()
                     and now - self._connected_at > RECONNECT_TIMEOUT_SECONDS
                 ):
                     self._connection_lost(node, session)

@@ -37,6 +37,7 @@ class NodeLeases:
 
     async def renew_on_arrival(self, name: str) -> None:
         """Renew the Lease of a node that has connected; of a whole fleet most wait for their turn."""
+        await self._nodes.synced.wait()
         node = self._nodes.get(Key("", name))
         if node is None:
             return

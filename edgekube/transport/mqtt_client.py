@@ -84,7 +84,7 @@ class _PropertylessClient(PahoClient):
         try:
             return super()._packet_write()
         finally:
-            if self._sock is sock:
+            if sock.fileno() >= 0:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
 
     def loop_misc(self) -> MQTTErrorCode:

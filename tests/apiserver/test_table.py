@@ -208,3 +208,17 @@ async def test_events_look_the_same_in_both_groups(api):
     ]
     assert rows[0] == rows[1]
     assert rows[0][:3] == ["Normal", "Started", "pod/p"]
+
+
+async def test_in_a_long_table_of_pods_only_kubectl_gets_less_metadata(api, monkeypatch):
+    monkeypatch.setattr("edgekube.apiserver.representation.ITEMS_PER_TURN", 1)
+    path, spec = "/api/v1/namespaces/default/pods", {"containers": [{"name": "c", "image": "i"}]}
+    await api.post("/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
+    for name in "ab":
+        await api.post(path, {"metadata": {"name": name, "labels": {"app": "web"}}, "spec": spec})
+    short, whole = [
+        (await api.get(path, accept=TABLE, user_agent=agent))["rows"][1] for agent in ("kubectl/v1", "k9s")
+    ]
+    assert short["cells"][:4] == whole["cells"][:4]
+    assert set(short["object"]["metadata"]) == {"name", "namespace", "labels", "creationTimestamp"}
+    assert "uid" in whole["object"]["metadata"]

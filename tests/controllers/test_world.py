@@ -125,7 +125,7 @@ async def test_orphans_are_kept_and_adopted_again(world):
 
     async def free():
         (rs,) = await world.list(apps.REPLICA_SETS)
-        return not rs.metadata.owner_references
+        return not rs.metadata.owner_references and not await world.list(apps.DEPLOYMENTS)
 
     await world.eventually(free)
     await world.deploy(replicas=2)

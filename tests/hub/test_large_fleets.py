@@ -50,6 +50,7 @@ async def test_of_a_fleet_that_comes_back_only_lost_nodes_all_get_their_leases_a
     monkeypatch.setattr("edgekube.hub.leases.TokenBucket", lambda *_: TokenBucket(1e-6, 1))
     informers = Informers(world.client)
     leases = NodeLeases(lambda _name: world.client, informers)
+    informers.of(core.NODES).synced.set()
     for name, ready in {"first": "True", "second": "True", "lost": "Unknown"}.items():
         status = core_v1.NodeStatus(conditions=(core_v1.NodeCondition(type="Ready", status=ready),))
         informers.of(core.NODES).set(
