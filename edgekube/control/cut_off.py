@@ -6,6 +6,12 @@ from edgekube.control.taints import NO_EXECUTE, NOT_READY, UNREACHABLE, tolerate
 
 ABSENCE_TAINTS = (UNREACHABLE, NOT_READY)
 MIN_LEASE_SECONDS, DEFAULT_LEASE_SECONDS, MAX_LEASE_SECONDS = 10, 300, 365 * 86400
+PROMPT_BOARDS, SECONDS_PER_BOARD = 100, 0.15
+
+
+def reconnect_allowance(boards: int) -> float:
+    """Return the extra seconds that a fleet has to connect all at once: the broker does one handshake at a time."""
+    return max(0, boards - PROMPT_BOARDS) * SECONDS_PER_BOARD
 
 
 def stops_when_cut_off(pod: core_v1.Pod) -> bool:

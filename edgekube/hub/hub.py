@@ -20,6 +20,7 @@ from edgekube.api.types import core_v1
 from edgekube.board.clock import SystemClock
 from edgekube.client.typed import Client
 from edgekube.control.clock import Clock
+from edgekube.control.cut_off import reconnect_allowance
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.hub.certificates import CertificateHandler, SignCertificate, refuse_to_sign
@@ -370,7 +371,8 @@ class Hub:
                 if (
                     not session.has_reported
                     and self.connected.is_set()
-                    and now - self._connected_at > RECONNECT_TIMEOUT_SECONDS
+                    and now - self._connected_at
+                    > RECONNECT_TIMEOUT_SECONDS + reconnect_allowance(len(self._nodes))
                 ):
                     self._connection_lost(node, session)
                     continue

@@ -139,6 +139,17 @@ async def test_a_connected_node_lives_however_late_its_lease_is(lab):
     assert (UNREACHABLE, NO_EXECUTE) in await lab.taints("n2")
 
 
+async def test_a_large_fleet_has_longer_to_connect_to_a_new_server(lab, monkeypatch):
+    monkeypatch.setattr("edgekube.control.cut_off.PROMPT_BOARDS", 1)
+    monkeypatch.setattr("edgekube.control.cut_off.SECONDS_PER_BOARD", 30)
+    lab.connected.add("n1")
+    await lab.look()
+    await lab.spend(60)
+    assert await lab.taints("n2") == set()
+    await lab.spend(20)
+    assert (UNREACHABLE, NO_EXECUTE) in await lab.taints("n2")
+
+
 async def test_when_all_are_silent_the_master_is_cut_off(lab):
     await lab.look()
     await lab.spend(100)

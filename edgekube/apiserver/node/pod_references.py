@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
+from edgekube.api.selectors import FieldMatcher, FieldTerm
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
 
@@ -105,9 +106,9 @@ class PodReferenceCache:
 
     def _collect(self, node: str) -> frozenset[Reference]:
         found: set[Reference] = set()
-        for entry in self._caches.of(PODS).page().entries:
-            if entry.fields.get("spec.nodeName") == node:
-                found |= self._of_pod(entry.path, entry.revision, entry.raw)
+        on_node = FieldMatcher((FieldTerm("spec.nodeName", node),))
+        for entry in self._caches.of(PODS).page(fields=on_node).entries:
+            found |= self._of_pod(entry.path, entry.revision, entry.raw)
         for plural, namespace, name in tuple(found):
             if plural == "persistentvolumeclaims":
                 found |= self._behind(namespace, name)

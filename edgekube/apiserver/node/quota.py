@@ -7,7 +7,7 @@ from functools import partial
 import msgspec
 
 from edgekube.api.kinds.core_v1 import PODS
-from edgekube.apiserver import field_selectors
+from edgekube.api.selectors import FieldMatcher, FieldTerm
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.node.identity import PREFIX, node_of
@@ -60,7 +60,7 @@ class NodeQuota:
         for callbacks in (attributes.on_success, attributes.on_failure):
             callbacks.append(partial(self._release, write))
         cache = await self._caches.fresh(row)
-        fields = field_selectors.matcher(row, f"spec.nodeName={node}" if row is PODS else "", "")
+        fields = FieldMatcher((FieldTerm("spec.nodeName", node),) if row is PODS else ())
         if writing + sum(counts(entry, node) for entry in cache.page(fields=fields).entries) > limit:
             raise attributes.forbid(f'node "{node}" may have at most {limit} {what}')
 

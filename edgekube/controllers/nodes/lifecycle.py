@@ -11,6 +11,7 @@ from edgekube.api.kinds import coordination_v1 as coordination
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import key_of
 from edgekube.api.types import coordination_v1, core_v1
+from edgekube.control.cut_off import reconnect_allowance
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
@@ -45,6 +46,9 @@ class NodeLifecycleReconciler:
         self._connected: set[str] = set()
         self._settled: set[tuple[str, str, bool, bool]] = set()
         """Name, resourceVersion, lost and disrupted of nodes that needed no more writes."""
+        self._awaited: set[str] = set()
+        """Nodes of the first look that have not connected since."""
+        self._awaited_until: float | None = None
         self._due = math.inf
         """When the next look was to be (monotonic seconds)."""
 
@@ -94,12 +98,16 @@ class NodeLifecycleReconciler:
         return again
 
     def _forgive(self, now: float) -> None:
-        """Let connected nodes count as heard of just now; all nodes, when this look came late."""
+        """Let connected and awaited nodes count as heard of just now; all nodes, when this look came late."""
         late = now - self._due > LATE_SECONDS
         # Who was connected at the last look may have been so until now.
         before, self._connected = self._connected, set(filter(self._is_connected, self._heartbeats))
+        if self._awaited_until is None:
+            self._awaited = set(self._heartbeats)
+            self._awaited_until = now + reconnect_allowance(len(self._awaited))
+        self._awaited = self._awaited - self._connected if now < self._awaited_until else set()
         for name, sign in self._heartbeats.items():
-            if late or name in before or name in self._connected:
+            if late or name in before or name in self._connected or name in self._awaited:
                 self._heartbeats[name] = Heartbeat(sign.renewed, now)
 
     def _register(self, nodes: Sequence[core_v1.Node]) -> None:
