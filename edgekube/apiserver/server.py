@@ -7,41 +7,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network, IPv6Network
 
-from edgekube.api import defaults
 from edgekube.api.kinds.core_v1 import SERVICES
 from edgekube.api.resource import AnyResource
-from edgekube.api.schema import Normalised, Schemas
+from edgekube.api.schema import Schemas
 from edgekube.api.scheme import ALTERNATE_VERSIONS, Scheme
 from edgekube.apiserver import non_resource_paths, reviews
-from edgekube.apiserver.admission.address_announcer import ServiceAddressAnnouncer
-from edgekube.apiserver.admission.base import AdmissionChain
-from edgekube.apiserver.admission.certificates import CertificateRequests
-from edgekube.apiserver.admission.external_ips import ServiceExternalIps
-from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, ProtectedNames
-from edgekube.apiserver.admission.limit_ranger import LimitRanger
 from edgekube.apiserver.admission.metrics import AdmissionMetrics
-from edgekube.apiserver.admission.nodes import TaintNodesByCondition
-from edgekube.apiserver.admission.pod_node import PodResize, PodTopologyLabels
-from edgekube.apiserver.admission.pods import DefaultTolerationSeconds, ServiceAccount
-from edgekube.apiserver.admission.podsecurity.plugin import PodSecurity
-from edgekube.apiserver.admission.policy.mutating import MutatingAdmissionPolicies
-from edgekube.apiserver.admission.policy.validating import ValidatingAdmissionPolicies
-from edgekube.apiserver.admission.priority_class import OneDefaultPriority, Priority
-from edgekube.apiserver.admission.quota.plugin import ResourceQuota
-from edgekube.apiserver.admission.resource_claims import ResourceClaimAccess
-from edgekube.apiserver.admission.runtime_class import RuntimeClass
 from edgekube.apiserver.admission.service_addresses import (
     ServiceAddressAllocation,
-    ServiceAddressRegistration,
 )
-from edgekube.apiserver.admission.size_limits import SizeLimits
-from edgekube.apiserver.admission.storage import (
-    ClaimResize,
-    DefaultIngressClass,
-    DefaultStorageClass,
-    StorageProtection,
-)
-from edgekube.apiserver.admission.webhook.plugin import MutatingWebhooks, Renew, ValidatingWebhooks
+from edgekube.apiserver.admission_plugins import admission_chain
 from edgekube.apiserver.aggregation.autoregister import AutoRegistrationController
 from edgekube.apiserver.aggregation.availability import AvailabilityProber
 from edgekube.apiserver.aggregation.controller import ApiServiceController
@@ -58,7 +33,6 @@ from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.authz import Authorizer, AuthorizerChain, BuiltInAuthorizer
 from edgekube.apiserver.codec import Codec
 from edgekube.apiserver.discovery import Discovery
-from edgekube.apiserver.field_manager import FieldManager
 from edgekube.apiserver.flowcontrol.dispatcher import TOTAL_SEATS, FlowDispatcher
 from edgekube.apiserver.handler import ApiHandler, NonResourcePaths
 from edgekube.apiserver.http1.listener import Listener
@@ -70,12 +44,9 @@ from edgekube.apiserver.ipallocator.service_cidrs import ServiceCidrController
 from edgekube.apiserver.list_watch import ListWatch
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.node.authorizer import NodeAuthorizer
-from edgekube.apiserver.node.quota import NodeQuota
-from edgekube.apiserver.node.restriction import NodeRestriction
 from edgekube.apiserver.openapi import OpenApiHandler
 from edgekube.apiserver.proxy.service_dialer import ServiceDialer
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
-from edgekube.apiserver.rbac.escalation import EscalationCheck
 from edgekube.apiserver.registry.leases import renew_held_leases
 from edgekube.apiserver.registry.metadata import utcnow
 from edgekube.apiserver.registry.registry import Registry
@@ -261,20 +232,14 @@ class ApiServer:
         authorization = AuthorizerChain(
             (BuiltInAuthorizer(config.trusted), NodeAuthorizer(self.caches), rbac, *config.authorizers)
         )
+        admission = admission_chain(
+            storage, self.caches, scheme=self.scheme, codec=codec, authorization=authorization, rbac=rbac,
+            addresses=self._addresses, webhooks=self._webhooks, meter=self._admission_metrics, external_ips=config.external_ips,
+        )  # fmt: skip
         return ApiServices(
             scheme=self.scheme,
             codec=codec,
-            registry=Registry(
-                storage,
-                codec,
-                self._admission(
-                    codec,
-                    authorization,
-                    EscalationCheck(rbac, authorization),
-                    CertificateRequests(authorization),
-                ),
-                versions=self._versions,
-            ),
+            registry=Registry(storage, codec, admission, versions=self._versions),
             list_watch=ListWatch(self.caches),
             authentication=authentication,
             authorization=authorization,
@@ -291,54 +256,6 @@ class ApiServer:
         except StoreError as error:
             return str(error)
         return ""
-
-    def _admission(
-        self,
-        codec: Codec,
-        authorization: AuthorizerChain,
-        escalation: EscalationCheck,
-        certificates: CertificateRequests,
-    ) -> AdmissionChain:
-        reviewed, meter = (self.scheme, self.caches, self._storage, self._webhooks), self._admission_metrics
-        return AdmissionChain((
-            NamespaceLifecycle(self._storage),
-            ProtectedNames(),
-            SizeLimits(),
-            escalation,
-            certificates,
-            ServiceAccount(self._storage),
-            DefaultTolerationSeconds(),
-            TaintNodesByCondition(),
-            RuntimeClass(self._storage),
-            PodTopologyLabels(self._storage),
-            PodResize(self._storage),
-            Priority(self._storage),
-            OneDefaultPriority(self._storage),
-            StorageProtection(),
-            DefaultStorageClass(self._storage),
-            DefaultIngressClass(self._storage),
-            ClaimResize(self._storage),
-            ResourceClaimAccess(self._storage, authorization),
-            LimitRanger(self._storage),
-            PodSecurity(self._storage),
-            ServiceAddressAnnouncer(),
-            MutatingAdmissionPolicies(
-                self.scheme, self.caches, self._storage, authorization,
-                field_schema_of=FieldManager(codec.schemas).field_schema_of, renew=_renewal(codec),
-            ),
-            MutatingWebhooks(
-                *reviewed, meter=meter, authorization=authorization, renew=_renewal(codec),
-            ),
-            self._addresses,
-            NodeRestriction(self._storage, lambda: self._addresses.ranges.others("")),
-            NodeQuota(self.caches),
-            ValidatingAdmissionPolicies(self.scheme, self.caches, self._storage, authorization),
-            ValidatingWebhooks(*reviewed, meter=meter, authorization=authorization),
-            ServiceExternalIps(self.config.external_ips),
-            ServiceAddressRegistration(self._addresses.address_registry),
-            # Last: it charges what the others made of the object.
-            ResourceQuota(self._storage),
-        ), meter)  # fmt: skip
 
     def _pages(self) -> NonResourcePaths:
         alive = {"ping": lambda: True}
@@ -390,14 +307,3 @@ class ApiServer:
 
     def _collect_metrics(self) -> Iterable[MetricFamily]:
         return (family for collect in self.collectors for family in collect())
-
-
-def _renewal(codec: Codec) -> Renew:
-    """Return what makes an object that a webhook changed whole again."""
-
-    def renew(row: AnyResource, tree: Tree) -> Normalised:
-        found = codec.normalise(tree, row, "Ignore", [])
-        defaults.apply(row, found.tree)
-        return found
-
-    return renew
