@@ -84,21 +84,19 @@ class Resource(Generic[T]):
     durability: Durability = field(default=Durability.DURABLE, kw_only=True)
     custom: "CustomKind | None" = field(default=None, kw_only=True, compare=False, repr=False)
     """What a custom resource is normalised, defaulted, checked and shown by."""
+    api_version: str = field(init=False, compare=False, repr=False)
+    """`v1`, `apps/v1`, …."""
+    group_resource: str = field(init=False, compare=False, repr=False)
+    """`pods`, `deployments.apps`: how errors and `kubectl get -o name` name it."""
+    namespaced: bool = field(init=False, compare=False, repr=False)
+    """Whether objects live in a namespace."""
 
-    @property
-    def api_version(self) -> str:
-        """`v1`, `apps/v1`, …."""
-        return f"{self.group}/{self.version}" if self.group else self.version
-
-    @property
-    def group_resource(self) -> str:
-        """`pods`, `deployments.apps`: how errors and `kubectl get -o name` name it."""
-        return f"{self.plural}.{self.group}" if self.group else self.plural
-
-    @property
-    def namespaced(self) -> bool:
-        """Whether objects live in a namespace."""
-        return self.scope is Scope.NAMESPACED
+    def __post_init__(self) -> None:
+        # No properties: one write reads them dozens of times.
+        group = self.group
+        object.__setattr__(self, "api_version", f"{group}/{self.version}" if group else self.version)
+        object.__setattr__(self, "group_resource", f"{self.plural}.{group}" if group else self.plural)
+        object.__setattr__(self, "namespaced", self.scope is Scope.NAMESPACED)
 
     def path(self, namespace: str = "", name: str = "", subresource: str = "") -> str:
         """Return the URL path of the collection, or of one object, or of its subresource."""

@@ -48,7 +48,7 @@ from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.apiserver.webhook_client import WebhookClient
 
 
-def admission_chain(
+def admission_chain(  # noqa: PLR0913 - what thirty plug-ins need
     storage: ObjectStorage, caches: WatchCaches, *, scheme: Scheme, codec: Codec, authorization: AuthorizerChain,
     rbac: RbacAuthorizer, addresses: ServiceAddressAllocation, webhooks: WebhookClient, meter: AdmissionMetrics,
     external_ips: tuple[IPv4Network | IPv6Network, ...],

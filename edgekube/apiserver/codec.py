@@ -8,7 +8,7 @@ decoding (it is known only after the write).
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from itertools import islice, repeat
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -252,7 +252,7 @@ class Codec:
             raise BadRequest(_cannot(api_version, kind, found.malformed[0].message))
         if isinstance(tree, DuplicateFieldBody) and tree.members is not None:
             self._report(_sent(tree, tree.with_unknown(found.unknown)), (), validation, warnings)
-        else:
+        elif found.unknown or isinstance(tree, DuplicateFieldBody):
             self._report(tree, found.unknown, validation, warnings)
         return found
 
@@ -278,8 +278,8 @@ def encode(tree: Tree) -> bytes:
     metadata = tree["metadata"]
     if "resourceVersion" in metadata:
         metadata = {name: value for name, value in metadata.items() if name != "resourceVersion"}
-    ordered = {"kind": tree["kind"], "apiVersion": tree["apiVersion"], "metadata": metadata}
-    ordered.update((name, value) for name, value in tree.items() if name not in ordered)
+    ordered = {"kind": tree["kind"], "apiVersion": tree["apiVersion"], "metadata": None, **tree}
+    ordered["metadata"] = metadata
     return msgspec.json.encode(ordered)
 
 
@@ -298,13 +298,11 @@ def omit_item_types(response: Response, row: AnyResource) -> None:
     """Leave kind and apiVersion out of a list's items, as Kubernetes does for built-in kinds."""
     prefix = msgspec.json.encode({"kind": row.kind, "apiVersion": row.api_version})[:-1] + b","
     parts = response.parts
-    if (
-        isinstance(parts, list)
-        and len(parts) > 1
-        and all(map(bytes.startswith, islice(parts, 1, None), repeat(prefix)))
-    ):
+    # What the least and the greatest begin with, all do.
+    ends = (pick(islice(parts, 1, None), default=b"") for pick in (min, max))
+    if isinstance(parts, list) and all(end.startswith(prefix) for end in ends):
         parts[0] = parts[0].replace(b'"items":[' + prefix, b'"items":[{', 1)
-        response.item_prefix = len(prefix)
+        response.separator, response.skipped = b",{", len(prefix)
         return
     members = msgspec.json.decode(response.body, type=dict[str, msgspec.Raw])
     items = msgspec.json.decode(members["items"], type=list[dict[str, msgspec.Raw]])

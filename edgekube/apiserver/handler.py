@@ -56,6 +56,8 @@ from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
 
+MANY_WRITES = 3
+"""Writes under way from which creates go in stages; a lone one would only wait for more turns."""
 PathHandler = Callable[[Request], Awaitable[Response]]
 """Serves a path that is no resource."""
 
@@ -154,6 +156,9 @@ class ApiHandler:
         if address is None:
             return await self._page(request, access)
         context = self.context_of(request, address, access)
+        context.is_one_of_many = (
+            self._metrics.inflight["mutating"] >= MANY_WRITES and not request.is_in_process
+        )
         serve = self._server_of(context, address)
         try:
             view = self.services.versions.of(context.target.row)

@@ -6,6 +6,7 @@ import random
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 import msgspec
 
@@ -102,7 +103,7 @@ class ListWatch:
             metadata["continue"] = msgspec.structs.replace(token, after=page.next).text()
             if page.remaining is not None:
                 metadata["remainingItemCount"] = page.remaining
-        return list_parts(target.row, (entry.raw for entry in page.entries), metadata)
+        return list_parts(target.row, map(attrgetter("raw"), page.entries), metadata)
 
     async def keys(self, target: RequestTarget, query: Mapping[str, str]) -> Sequence[Key]:
         """Return the keys of the selected objects."""

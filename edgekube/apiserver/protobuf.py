@@ -2,19 +2,18 @@
 
 import asyncio
 import struct
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain, pairwise
-from typing import Any
 
 import msgspec
 
 from edgekube.api import protobuf
-from edgekube.api.protobuf.encode import encode_fields
+from edgekube.api.protobuf.encode import encode_fields, encode_parts
 from edgekube.api.protobuf.wire import write_bytes
 from edgekube.apiserver.codec import field_table
 from edgekube.apiserver.negotiation import PROTOBUF, not_acceptable
 from edgekube.apiserver.request import JSON, Response, Tree
-from edgekube.apiserver.watch_stream import Event, Events, close
+from edgekube.apiserver.watch_stream import Events, WatchStream, reframed
 
 STREAM = f"{PROTOBUF};stream=watch"
 BYTES_PER_TURN = 16 * 1024
@@ -33,8 +32,8 @@ async def answer(response: Response, *, fallback: bool) -> Response:
     tree = msgspec.json.decode(next(slices, b"{}") + (b"]}" if count > 1 else b""))
     if encodable(str(tree.get("apiVersion", "")), str(tree.get("kind", ""))):
         more = await _further_items(slices, {"apiVersion": tree["apiVersion"], "kind": tree["kind"]})
-        response.body = protobuf.encode(tree, table=field_table(), more=more)
-        response.content_type = PROTOBUF
+        response.parts = encode_parts(tree, more, table=field_table())
+        response.separator, response.skipped, response.content_type = b"", 0, PROTOBUF
     elif not fallback and response.content_type == JSON:
         raise not_acceptable()
     return response
@@ -55,18 +54,16 @@ def encoded(tree: Tree) -> bytes:
     return protobuf.encode(tree, table=field_table())
 
 
-async def events(plain: Events) -> AsyncIterator[Sequence[Event]]:
-    """Frame a watch: four bytes of length, then a WatchEvent that holds the object's envelope."""
-    try:
-        async for batch in plain:
-            yield [
-                Event(item.type, item.raw, _frame(item.type, msgspec.json.decode(item.raw))) for item in batch
-            ]
-    finally:
-        await close(plain)
+def events(plain: Events) -> Events:
+    """Return a watch with protobuf frames."""
+    if isinstance(plain, WatchStream):
+        plain.reframe(_frame)
+        return plain
+    return reframed(plain, _frame)
 
 
-def _frame(kind: str, tree: Any) -> bytes:
-    extension = write_bytes(1, encoded(tree))
+def _frame(kind: str, raw: bytes) -> bytes:
+    """Return four bytes of length, then a WatchEvent that holds the object's envelope."""
+    extension = write_bytes(1, encoded(msgspec.json.decode(raw)))
     message = write_bytes(1, kind.encode()) + write_bytes(2, extension)
     return struct.pack(">I", len(message)) + message

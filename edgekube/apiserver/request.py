@@ -1,6 +1,7 @@
 """Requests and responses, independent of HTTP."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -32,7 +33,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 class Response:
     """One response: a body, or the events of a watch."""
 
-    __slots__ = ("code", "content_type", "events", "headers", "item_prefix", "parts")
+    __slots__ = ("code", "content_type", "events", "headers", "parts", "separator", "skipped")
 
     def __init__(
         self, *, code: int = 200, body: bytes | Sequence[bytes] = b"", content_type: str = JSON,
@@ -40,9 +41,10 @@ class Response:
     ) -> None:  # fmt: skip
         self.code = code
         self.parts: Sequence[bytes] = (body,) if isinstance(body, bytes) else body
-        """What the body is made of, with commas in between: a long list need never be in memory as a whole."""
-        self.item_prefix = 0
-        """Bytes at the beginning of every part but the first that are sent as a plain `{`."""
+        """What the body is made of: a long list need never be in memory as a whole."""
+        self.separator = b","
+        self.skipped = 0
+        """Bytes at the beginning of every part but the first, in whose place the separator is sent."""
         self.content_type = content_type
         self.headers = headers or []
         self.events = events
@@ -54,7 +56,7 @@ class Response:
 
     @body.setter
     def body(self, body: bytes) -> None:
-        self.parts, self.item_prefix = (body,), 0
+        self.parts, self.separator, self.skipped = (body,), b",", 0
 
     @property
     def length(self) -> int:
@@ -62,7 +64,7 @@ class Response:
         parts = self.parts
         if len(parts) == 1:
             return len(parts[0])
-        return sum(map(len, parts)) + (len(parts) - 1) * (2 - self.item_prefix if self.item_prefix else 1)
+        return sum(map(len, parts)) + (len(parts) - 1) * (len(self.separator) - self.skipped)
 
     def slices(self, count: int) -> Iterator[bytes | memoryview]:
         """Yield the body in about so many slices, each joined just before it is sent."""
@@ -78,9 +80,7 @@ class Response:
     def _joined(self, start: int, end: int) -> bytes:
         """Return some parts, each with the separator before it."""
         first, rest = b"" if start else self.parts[0], self.parts[max(start, 1) : end]
-        if skip := self.item_prefix:
-            return b",{".join([first, *[part[skip:] for part in rest]])
-        return b",".join((first, *rest))
+        return self.separator.join([first, *map(itemgetter(slice(self.skipped, None)), rest)])
 
 
 def truthy(value: str | None) -> bool:

@@ -61,6 +61,8 @@ class RequestContext(msgspec.Struct):
     """The served version, when it is not the storage version."""
     sent: Tree | None = None
     """The body as it is stored, once it was converted."""
+    is_one_of_many: bool = False
+    """Whether it comes from outside while several writes are under way."""
 
     @property
     def query(self) -> Mapping[str, str]:
@@ -92,6 +94,7 @@ class RequestContext(msgspec.Struct):
             if self.view and self.target.subresource in WHOLE_OBJECT_SUBRESOURCES
             else "",
             view=self.view if self.view and self.view.row.custom else None,
+            in_stages=self.is_one_of_many,
             warns=not self.request.ignores_warnings,
             warnings=self.warnings,
             audit_annotations=self.request.audit_annotations,

@@ -100,8 +100,6 @@ def verb_of(method: str, address: RequestInfo, query: Mapping[str, str]) -> str:
         raise MethodNotAllowed("the server does not allow this method on the requested resource")
     if address.watching and method == "GET":
         return "watch"
-    if verb == "list" and truthy(query.get("watch")):
-        return "watch"
-    if verb == "get" and truthy(query.get("watch")) and not address.subresource:
+    if "watch" in query and truthy(query["watch"]) and verb in {"get", "list"} and not address.subresource:
         return "watch"
     return verb

@@ -1,9 +1,8 @@
 """Watch streams: events of the watch cache with bookmarks and a timeout (Kubernetes docs, "API Concepts")."""
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import cast
 
 import msgspec
 
@@ -11,9 +10,12 @@ from edgekube.api.errors import Expired, StatusError
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.cache import Watcher
 from edgekube.apiserver.cache import WatchEvent as Shared
+from edgekube.apiserver.cache.event import Framing
 from edgekube.client.base import RawWatchEvent
 
 BOOKMARK_SECONDS = 60.0
+FRAMES_PER_TURN, TURNS_PER_BATCH = 16, 16
+"""Events of one watch that are encoded anew before the event loop turns to others; more when it has fallen behind."""
 INITIAL_EVENTS_END = {"k8s.io/initial-events-end": "true"}
 
 
@@ -68,9 +70,31 @@ class WatchStream:
     """The unchanged events of a watch cache, which may be written without a task for each."""
 
     def __init__(self, row: AnyResource, watcher: Watcher, terms: WatchOptions) -> None:
-        self._events = cast("AsyncGenerator[Sequence[Event]]", follow(row, watcher, terms))
-        self.deliver_to = watcher.deliver_to
-        """Whoever writes what it gets may have later events at once; only the rest is iterated over then."""
+        self._events, self._watcher = follow(row, watcher, terms), watcher
+        self._framing: Framing | None = None
+
+    def reframe(self, framing: Framing) -> None:
+        """Encode the events otherwise than as lines of JSON; before the first is read."""
+        self._events, self._framing = reframed(self._events, framing), framing
+
+    def deliver_to(self, write: Callable[[Sequence[bytes]], None]) -> None:
+        """Have the frames of later events written at once; only the rest is iterated over then."""
+        framing = self._framing
+
+        def deliver(batch: Sequence[Shared]) -> Sequence[Shared]:
+            if framing is None:
+                write([item.frame for item in batch])
+                return ()
+            if len(batch) > FRAMES_PER_TURN:
+                return batch
+            try:
+                frames = [item.framed(framing) for item in batch]
+            except Exception:  # noqa: BLE001 - it is raised again in the watch's own task, not in the cache's
+                return batch
+            write(frames)
+            return ()
+
+        self._watcher.deliver_to(deliver)
 
     def __aiter__(self) -> Events:
         return self._events
@@ -80,7 +104,22 @@ class WatchStream:
 
     async def aclose(self) -> None:
         """End the watch."""
-        await self._events.aclose()
+        await close(self._events)
+
+
+async def reframed(events: Events, framing: Framing) -> Events:
+    """Yield events in another encoding, a few at a time."""
+
+    def frame(item: Event) -> bytes:
+        return item.line.framed(framing) if isinstance(item.line, Shared) else framing(item.type, item.raw)
+
+    try:
+        async for batch in events:
+            step = max(FRAMES_PER_TURN, len(batch) // TURNS_PER_BATCH)
+            for start in range(0, len(batch), step):
+                yield [Event(item.type, item.raw, frame(item)) for item in batch[start : start + step]]
+    finally:
+        await close(events)
 
 
 async def follow(row: AnyResource, watcher: Watcher, terms: WatchOptions) -> Events:

@@ -41,7 +41,6 @@ def run(options: ServerOptions) -> int:
     gc.set_threshold(*COLLECT)
     gc.collect()
     gc.freeze()  # Modules stay for good, and are half of what a full collection would walk.
-    gc.freeze()  # Modules and their tables stay.
     single_heap.share_between_threads()
     open_files.raise_limit()
     os.umask(0o077)

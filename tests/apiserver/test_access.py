@@ -3,6 +3,7 @@
 import base64
 from datetime import UTC, datetime, timedelta
 
+import msgspec
 import pytest
 
 from edgekube.api.errors import Forbidden, Unauthorized
@@ -29,6 +30,9 @@ class Objects:
     async def find(self, row, key):
         return self.objects.get(f"{row.plural}_{key.name}".replace("-", "_"))
 
+    async def find_as(self, row, key, *, shape):
+        return msgspec.convert(await self.find(row, key), shape | None)
+
 
 def test_credentials_are_read_from_headers():
     assert credentials_of({"authorization": "Bearer abc"}, None) == Credentials(token="abc")
@@ -38,7 +42,7 @@ def test_credentials_are_read_from_headers():
 async def test_a_certificate_names_user_and_groups():
     subject = ((("commonName", "ann"),), (("organizationName", "a"),), (("organizationName", "b"),))
     user = await CertificateAuthenticator().authenticate(Credentials(certificate={"subject": subject}))
-    assert (user.name, user.groups) == ("ann", ("a", "b"))
+    assert (user.name, user.groups) == ("ann", ("a", "b", "system:authenticated"))
     assert await CertificateAuthenticator().authenticate(Credentials()) is None
 
 

@@ -232,3 +232,9 @@ async def test_an_applied_resource_outlives_a_schema_that_gives_its_list_keys_an
     await define(api.patch, "/xs.a.io", {"properties": {"list": keyed}})
     await apply(200, "old", "new")
     await apply(422, "old", "old")
+
+
+async def test_resource_metrics_are_read_only(api):
+    for path in ("nodes", "namespaces/default/pods"):
+        for method, name in (("POST", ""), ("DELETE", ""), ("PUT", "/a"), ("PATCH", "/a"), ("DELETE", "/a")):
+            assert (await api.send(method, f"/apis/metrics.k8s.io/v1beta1/{path}{name}")).code == 405

@@ -31,17 +31,32 @@ MAPS = "/api/v1/namespaces/default/configmaps"
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"
 PROTOBUF = "application/vnd.kubernetes.protobuf"
 FIXED = b"HTTP/1.1 200 OK\r\nContent-Length: 1700\r\n\r\n" + bytes(1700)
+PIECE = bytes(64 * 1024)
 TURNS = 5
 
 
 class Floor(asyncio.Protocol):
-    """Answers anything with the same bytes."""
+    """Answers with fixed bytes: as many as a pod has, or for `GET /NUMBER` that many pieces of a list."""
 
     def connection_made(self, transport):
-        self.transport = transport
+        self.transport, self.left, self.paused = transport, 0, False
 
-    def data_received(self, _data):
-        self.transport.write(FIXED)
+    def data_received(self, data):
+        if data.startswith(b"GET /api"):
+            self.transport.write(FIXED)
+            return
+        self.left = int(data.split()[1][1:])
+        self.transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % (self.left * len(PIECE)))
+        self.resume_writing()
+
+    def pause_writing(self):
+        self.paused = True
+
+    def resume_writing(self):
+        self.paused = False
+        while self.left and not self.paused:
+            self.left -= 1
+            self.transport.write(PIECE)
 
 
 class Stopwatch:
@@ -72,12 +87,19 @@ class Stopwatch:
         self.begun = time.thread_time()
 
 
+def collect():
+    begun = time.thread_time()
+    gc.collect()
+    print(time.thread_time() - begun, flush=True)
+
+
 def serve(folder, port):
     compose = program._compose
 
     async def measured(options, paths, *more):
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGUSR1, Stopwatch().toggle)
+        loop.add_signal_handler(signal.SIGUSR2, collect)
         async with await loop.create_server(Floor, "127.0.0.1", port + 3, ssl=tls_context(paths)):
             await compose(options, paths, *more)
 
@@ -99,15 +121,17 @@ class Connection:
         head = await self.reader.readuntil(b"\r\n\r\n")
         body = await self.reader.readexactly(int(head.partition(b"Length: ")[2].partition(b"\r")[0] or 0))
         assert head[9:10] == b"2", body
+        return len(body)
 
     async def event(self):
-        await self.reader.readuntil(b"\n\r\n")
+        await self.reader.readexactly(int(await self.reader.readline(), 16) + 2)
 
 
 class Server:
     def __init__(self, process, folder, port):
         self.process, self.folder, self.port = process, folder, port
         self.clock, self.made, self.clients, self.floor = ctypes.c_int(), 0, [], []
+        self.watchers = []
         ctypes.CDLL(None).clock_getcpuclockid(process.pid, ctypes.byref(self.clock))
 
     def cpu(self):
@@ -153,6 +177,14 @@ class Server:
     async def list(self, query, times):
         return await self.cost([("GET", PODS + query)] * times, self.clients[:1])
 
+    async def fixed_list(self):
+        pieces = await self.clients[0].send("GET", PODS) // len(PIECE)
+        return await self.cost([("GET", f"/{pieces}")] * 3, self.floor[:1])
+
+    async def full_collection(self):
+        self.process.send_signal(signal.SIGUSR2)
+        return float(await self.process.stdout.readline())
+
     async def stopwatch(self):
         self.process.send_signal(signal.SIGUSR1)
         return [float(word) for word in (await self.process.stdout.readline()).split()]
@@ -162,21 +194,21 @@ class Server:
         await self.clients[0].send("GET", path, accept=accept)
         return (await self.stopwatch())[0]
 
-    async def fan_out(self):
+    async def fan_out(self, name, accept):
         """Return CPU and wall time from a PUT to the last of 100 watchers, each as p50 and p99."""
-        await self.clients[0].send("POST", MAPS, b'{"metadata":{"name":"w"}}')
+        await self.clients[0].send("POST", MAPS, b'{"metadata":{"name":"%b"}}' % name.encode())
         watchers, taken = await self.connect(100), []
         for watcher in watchers:
-            await watcher.send("GET", f"{MAPS}?watch=1&fieldSelector=metadata.name%3Dw")
+            await watcher.send("GET", f"{MAPS}?watch=1&fieldSelector=metadata.name%3D{name}", accept=accept)
             await watcher.event()
         for number in range(200):
             await asyncio.sleep(0.02)
             cpu, wall = self.cpu(), time.perf_counter()
-            await self.clients[0].send("PUT", f"{MAPS}/w", b'{"data":{"n":"%d"}}' % number)
+            await self.clients[0].send("PUT", f"{MAPS}/{name}", b'{"data":{"n":"%d"}}' % number)
             for watcher in watchers:
                 await watcher.event()
             taken.append((self.cpu() - cpu, time.perf_counter() - wall))
-        self.watchers = watchers  # Closing them would count for the next figure.
+        self.watchers += watchers  # Closing them would count for the next figure.
         return [
             statistics.quantiles(times, n=100)[cut] for times in zip(*taken, strict=True) for cut in (49, 98)
         ]
@@ -214,6 +246,7 @@ FIGURES = {
     "GET a pod, 16 at once": lambda server: server.get(server.clients),
     "a fixed answer, 16 at once": lambda server: server.get(server.floor),
     "list": lambda server: server.list("", 3),
+    "a fixed answer of its size": Server.fixed_list,
     "list by a label that none has": lambda server: server.list("?labelSelector=app%3Dnone", 10),
     "list by a node that none has": lambda server: server.list("?fieldSelector=spec.nodeName%3Dnone", 10),
     "longest turn: list": lambda server: server.held(PODS),
@@ -235,12 +268,16 @@ async def main(pythons):
         for what, measure in FIGURES.items():
             turns = [[await measure(server) for server in servers] for _ in range(TURNS)]
             say(what, map(statistics.median, zip(*turns, strict=True)))
-        cuts = [await server.fan_out() for server in servers]
-        for cut, *seconds in zip(("p50", "p99", "wall p50", "wall p99"), *cuts, strict=True):
-            say(f"a change to 100 watchers, {cut}", seconds)
+        for name, accept in (("json", "application/json"), ("protobuf", PROTOBUF)):
+            cuts = [await server.fan_out(name, accept) for server in servers]
+            for cut, *seconds in zip(("p50", "p99", "wall p50", "wall p99"), *cuts, strict=True):
+                say(f"100 watchers, {name}, {cut}", seconds)
+        in_protobuf = [("GET", PODS, b"", PROTOBUF)]
+        say("list in protobuf, once", [await server.cost(in_protobuf, server.clients) for server in servers])
         say("longest turn: Table of all, once", [await server.held(PODS, TABLE) for server in servers])
         say("longest turn: all in protobuf, once", [await server.held(PODS, PROTOBUF) for server in servers])
         say("longest collection of cycles", [(await server.stopwatch())[1] for server in servers])
+        say("a full collection, forced", [await server.full_collection() for server in servers])
 
 
 if __name__ == "__main__":

@@ -47,7 +47,8 @@ async def test_a_pod_runs(rig, pod_of):
     assert status.container_statuses[0].container_id.startswith("podman://")
     assert (status.container_statuses[0].ready, status.container_statuses[0].started) == (True, True)
     assert status.qos_class == "BestEffort"
-    assert status.observed_generation == 1
+    assert {each.observed_generation for each in (status, *status.conditions)} == {1}
+    assert status.container_statuses[0].resources is not None
     assert rig.notes.reasons("v1/pods") == ["Pulling", "Pulled", "Created", "Started"]
     assert [e for e in rig.notes.events if e.path == "v1/pods"][-1].field_path == "spec.containers{main}"
 

@@ -73,6 +73,8 @@ class Policy:
 
 def policy_of(labels: Mapping[str, str], default: Policy = Policy()) -> Policy:
     """Read a Namespace's labels; what cannot be read is taken for the strictest."""
+    if PREFIX not in "".join(labels):
+        return default
 
     def read(mode: str, fallback: Standard) -> Standard:
         level, version = labels.get(PREFIX + mode), labels.get(f"{PREFIX}{mode}-version")

@@ -4,6 +4,7 @@ import struct
 from base64 import b64decode
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -11,23 +12,27 @@ import msgspec
 from edgekube.api.errors import NotAcceptable
 from edgekube.api.protobuf.decode import MAGIC
 from edgekube.api.protobuf.table import Field, FieldTable
-from edgekube.api.protobuf.wire import BYTES, FIXED64, write_bytes, write_number, write_varint
+from edgekube.api.protobuf.wire import BYTES, FIXED64, VARINT, write_bytes, write_number, write_varint
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
-_MICROSECOND = timedelta(microseconds=1)
 
 
-def encode(tree: dict[str, Any], *, table: FieldTable, more: Sequence[bytes] = ()) -> bytes:
-    """
-    Return the body of a normalised object; raise NotAcceptable if its kind has no protobuf form.
+Write = Callable[[Any], bytes]
+"""Encodes the value of one field, with its tag."""
 
-    `more` are further items of a list, from `encode_fields`: a repeated field simply goes on.
-    """
+
+def encode(tree: dict[str, Any], *, table: FieldTable) -> bytes:
+    """Return the body of a normalised object; raise NotAcceptable if its kind has no protobuf form."""
+    return b"".join(encode_parts(tree, (), table=table))
+
+
+def encode_parts(tree: dict[str, Any], more: Sequence[bytes], *, table: FieldTable) -> Sequence[bytes]:
+    """Return a body in parts; `more` are further items of a list, from `encode_fields`: a repeated field simply goes on."""
     raw = (encode_fields(tree, table=table), *more)
     meta = write_bytes(1, tree["apiVersion"].encode()) + write_bytes(2, tree["kind"].encode())
     head = MAGIC + write_bytes(1, meta) + write_varint(2 << 3 | BYTES) + write_varint(sum(map(len, raw)))
-    return b"".join((head, *raw, write_bytes(3, b""), write_bytes(4, b"")))
+    return (head, *raw, write_bytes(3, b"") + write_bytes(4, b""))
 
 
 def encode_fields(tree: dict[str, Any], *, table: FieldTable) -> bytes:
@@ -36,46 +41,73 @@ def encode_fields(tree: dict[str, Any], *, table: FieldTable) -> bytes:
     message = table.message_of(api_version, kind)
     if message is None:
         raise NotAcceptable(f'kind "{kind}" of version "{api_version}" has no protobuf form')
-    return _message(tree, message, table)
+    return _encoder(message, table).encode(tree)
 
 
-def _message(tree: dict[str, Any], message: str, table: FieldTable) -> bytes:
-    out = bytearray()
-    for field in table.fields(message).values():
-        if field.kind == "inline":
-            inner = _message(tree, field.message, table)
-            if inner:
-                out += write_bytes(field.number, inner)
-            continue
-        value = tree.get(field.name)
-        if value is None:
-            continue
-        if field.kind == "map":
-            for entry in value.items():
-                out += write_bytes(field.number, _entry(entry, field, table))
-        else:
-            for element in value if field.repeated else (value,):
-                out += _field(field, element, table)
-    return bytes(out)
+class _MessageEncoder:
+    """The encoder of one message, compiled with its first value: messages may hold themselves."""
+
+    def __init__(self, message: str, table: FieldTable) -> None:
+        self._fields, self._table = table.fields(message).values(), table
+        self._writers: Sequence[tuple[str, Write]] = ()
+        self._inline = [field.name for field in self._fields if field.kind == "inline"]
+
+    def encode(self, tree: dict[str, Any]) -> bytes:
+        if not self._writers:
+            self._writers = [(field.name, _writer(field, self._table)) for field in self._fields]
+        if self._inline:
+            tree = tree | dict.fromkeys(self._inline, tree)
+        out = []
+        for name, write in self._writers:
+            if name in tree and (value := tree[name]) is not None:
+                out.append(write(value))
+        return b"".join(out)
 
 
-def _entry(entry: tuple[str, Any], field: Field, table: FieldTable) -> bytes:
-    key, value = entry
-    fields = table.fields(field.message)
-    return _field(fields[1], key, table) + _field(fields[2], value, table)
+_encoder = cache(_MessageEncoder)
 
 
-def _field(field: Field, value: Any, table: FieldTable) -> bytes:
+def _writer(field: Field, table: FieldTable) -> Write:
+    number = field.number
+    if field.kind == "inline":
+        inline = _encoder(field.message, table).encode
+        return lambda tree: write_bytes(number, inner) if (inner := inline(tree)) else b""
+    if field.kind == "map":
+        key, item = (_element_writer(table.fields(field.message)[place], table) for place in (1, 2))
+        entry = _delimited(number, lambda pair: key(pair[0]) + item(pair[1]))
+        return lambda entries: b"".join(map(entry, entries.items()))
+    element = _element_writer(field, table)
+    return (lambda values: b"".join(map(element, values))) if field.repeated else element
+
+
+def _element_writer(field: Field, table: FieldTable) -> Write:
+    number = field.number
     if field.kind in ("int32", "int64", "bool"):
-        return write_number(field.number, int(value))
+        tag = write_varint(number << 3 | VARINT)
+        return lambda value: tag + write_varint(int(value))
     if field.kind == "double":
-        return write_varint(field.number << 3 | FIXED64) + struct.pack("<d", value)
-    if field.kind == "union":
-        other = next(each.name for each in table.fields(field.message).values() if each.name != "schema")
-        value = {"schema": value, "allows": True} if isinstance(value, dict) else {other: value}
-    if field.kind in ("message", "union"):
-        return write_bytes(field.number, _message(value, field.message, table))
-    return write_bytes(field.number, _WRITERS[field.kind](value))
+        return lambda value: write_varint(number << 3 | FIXED64) + struct.pack("<d", value)
+    if field.kind in _WRITERS:
+        return _delimited(number, _WRITERS[field.kind])
+    write = _delimited(number, _encoder(field.message, table).encode)
+    if field.kind == "message":
+        return write
+    other = next(each.name for each in table.fields(field.message).values() if each.name != "schema")
+    return lambda value: write(
+        {"schema": value, "allows": True} if isinstance(value, dict) else {other: value}
+    )
+
+
+def _delimited(number: int, content: Callable[[Any], bytes]) -> Write:
+    """Return the writer of a length-delimited field."""
+    tag = write_varint(number << 3 | BYTES)
+
+    def write(value: Any) -> bytes:
+        data = content(value)
+        size = len(data)
+        return tag + (size.to_bytes() if size < 0x80 else write_varint(size)) + data
+
+    return write
 
 
 def _int_or_string(value: int | str) -> bytes:
@@ -86,9 +118,7 @@ def _int_or_string(value: int | str) -> bytes:
 
 def _time(value: str) -> bytes:
     since = datetime.fromisoformat(value) - _EPOCH
-    seconds = since // _SECOND
-    nanos = (since - seconds * _SECOND) // _MICROSECOND * 1000
-    return write_number(1, seconds) + write_number(2, nanos)
+    return write_number(1, since // _SECOND) + write_number(2, since.microseconds * 1000)
 
 
 _WRITERS: dict[str, Callable[[Any], bytes]] = {

@@ -55,6 +55,8 @@ def signed(value: int, bits: int) -> int:
 
 def write_varint(value: int) -> bytes:
     """Return the bytes of a number; negative ones as 64-bit two's complement."""
+    if 0 <= value < 0x80:
+        return value.to_bytes()
     value &= 0xFFFFFFFFFFFFFFFF
     out = bytearray()
     while value > 0x7F:

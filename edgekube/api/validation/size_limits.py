@@ -5,6 +5,7 @@ Kubernetes has none of them; here one thread serves all namespaces. What is stor
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any, NamedTuple
 
 from edgekube.api.errors import Cause
@@ -120,8 +121,13 @@ def oversized(kind: str, tree: Tree, *, old: Tree | None) -> Cause | None:
 
 
 def _at(tree: Any, path: str) -> Any:
-    for name in path.split("."):
+    for name in _names(path):
         if not tree:
             return None
         tree = tree.get(name)
     return tree
+
+
+@cache
+def _names(path: str) -> Sequence[str]:
+    return path.split(".")

@@ -11,7 +11,8 @@ BYTES = ("memory", "ephemeral-storage")
 def fractions(resources: dict[str, Any] | None, path: str, names: Sequence[str] = BYTES) -> Iterator[str]:
     """Yield requests and limits with fractional bytes."""
     for part in ("limits", "requests"):
-        yield from fraction((resources or {}).get(part), f"{path}.{part}", names)
+        if resources and part in resources:
+            yield from fraction(resources[part], f"{path}.{part}", names)
 
 
 def fraction(amounts: dict[str, Any] | None, path: str, names: Sequence[str] = BYTES) -> Iterator[str]:
@@ -19,5 +20,9 @@ def fraction(amounts: dict[str, Any] | None, path: str, names: Sequence[str] = B
     for name in names:
         amount = (amounts or {}).get(name)
         # Only a milli, micro or nano suffix, or a decimal point, makes a fraction.
-        if amount is not None and not str(amount).isdecimal() and quantity.parse(str(amount)) % 1:
+        if (
+            amount is not None
+            and not str(amount).rstrip("kKMGTi").isdecimal()
+            and quantity.parse(str(amount)) % 1
+        ):
             yield f'{path}[{name}]: fractional byte value "{amount}" is invalid, must be an integer'

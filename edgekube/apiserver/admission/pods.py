@@ -168,7 +168,8 @@ class DefaultTolerationSeconds:
                 "tolerationSeconds": TOLERATION_SECONDS,
             }
             for taint in TAINTS
-            if not any(
+            if not own
+            or not any(
                 item.get("key", "") in {"", taint} and item.get("effect", "") in {"", "NoExecute"}
                 for item in own
             )

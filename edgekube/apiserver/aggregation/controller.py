@@ -70,6 +70,8 @@ class ApiServiceController:
 
     def find(self, path: str) -> TrackedExtension | None:
         """Return the extension API server of `/apis/<group>/<version>…` or of its OpenAPI document; None: this server."""
+        if not self._extended:
+            return None
         parts = path.removeprefix(OPENAPI_PATH).split("/", 4)
         if len(parts) < 4 or parts[1] != "apis":
             return None

@@ -6,7 +6,7 @@ from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
 from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn.authenticator import Credentials
-from edgekube.apiserver.authn.certificates import CertificateAuthenticator
+from edgekube.apiserver.authn.certificates import certified_user
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.node.identity import NODES as NODES_GROUP
 from edgekube.apiserver.node.identity import PREFIX
@@ -17,11 +17,10 @@ class BoardAuthenticator:
 
     def __init__(self, objects: ObjectReader) -> None:
         self._objects = objects
-        self._certificates = CertificateAuthenticator()
 
     async def authenticate(self, credentials: Credentials) -> User | None:
         """Return the node's user, None for who is no node; raises Unauthorized for a board that was removed."""
-        user = await self._certificates.authenticate(credentials)
+        user = certified_user(credentials)
         if user is None or not (user.name.startswith(PREFIX) or NODES_GROUP in user.groups):
             return None
         node = await self._objects.find_shared(NODES, Key("", user.name.removeprefix(PREFIX)))

@@ -3,7 +3,7 @@
 from functools import lru_cache
 
 from edgekube.apiserver.authn.authenticator import Credentials
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.authn.user import User, with_authenticated_group
 
 USER_UID = "1.3.6.1.4.1.57683.2"
 """The attribute with the user's UID."""
@@ -14,8 +14,13 @@ class CertificateAuthenticator:
 
     async def authenticate(self, credentials: Credentials) -> User | None:
         """Return the subject as a user."""
-        subject = credentials.certificate.get("subject")
-        return _user_of(subject) if subject else None
+        return certified_user(credentials)
+
+
+def certified_user(credentials: Credentials) -> User | None:
+    """Return the subject of the client certificate as a user; None without one."""
+    subject = credentials.certificate.get("subject")
+    return _user_of(subject) if subject else None
 
 
 @lru_cache(maxsize=64)
@@ -29,4 +34,4 @@ def _user_of(subject: tuple[tuple[tuple[str, str], ...], ...]) -> User | None:
                 groups.append(value)
             elif attribute == USER_UID:
                 uid = value
-    return User(name, tuple(groups), uid) if name else None
+    return with_authenticated_group(User(name, tuple(groups), uid)) if name else None

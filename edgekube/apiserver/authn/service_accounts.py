@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
+import msgspec
+
 from edgekube.api.kinds.core_v1 import NODES, PODS, SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.resource import AnyResource, Key
 from edgekube.apiserver.admission.base import ObjectReader
@@ -35,6 +37,17 @@ class ServiceAccountTokenConfig:
     key: bytes
     issuer: str
     audiences: tuple[str, ...]
+
+
+class _Lifetime(msgspec.Struct, frozen=True, rename="camel"):
+    uid: str
+    deletion_timestamp: str | None = None
+
+
+class _BoundObject(msgspec.Struct, frozen=True):
+    """What every request with a token reads of its account and its pod."""
+
+    metadata: _Lifetime
 
 
 class ServiceAccountTokens:
@@ -133,10 +146,10 @@ class ServiceAccountTokens:
         return bool(self._times.now() - self._times.past(issued) >= claims.get("exp", 0) - issued)
 
     async def _lives(self, row: AnyResource, namespace: str, reference: Mapping[str, str]) -> bool:
-        found = await self._objects.find(row, Key(namespace, reference["name"]))
-        if found is None or found["metadata"]["uid"] != reference["uid"]:
+        found = await self._objects.find_as(row, Key(namespace, reference["name"]), shape=_BoundObject)
+        if found is None or found.metadata.uid != reference["uid"]:
             return False
-        deleted = found["metadata"].get("deletionTimestamp")
+        deleted = found.metadata.deletion_timestamp
         return not deleted or self._now() - DELETION_LEEWAY < datetime.fromisoformat(deleted)
 
     def _claims(self, token: str) -> dict[str, Any] | None:

@@ -1,5 +1,6 @@
 """Events of the watch cache; each is encoded once for all watchers, and only if there are any."""
 
+from collections.abc import Callable
 from enum import Enum
 
 import msgspec
@@ -15,13 +16,15 @@ class EventType(Enum):
     DELETED = "DELETED"
 
 
+Framing = Callable[[str, bytes], bytes]
+"""Encodes an event, given as type and JSON of the object, otherwise than as a line of JSON."""
 LINE_PREFIXES = {kind: b'{"type":"%s","object":' % kind.value.encode() for kind in EventType}
 
 
 class WatchEvent:
     """One watch event, shared by all watchers that get it."""
 
-    __slots__ = ("_frame", "entry", "previous", "type")
+    __slots__ = ("_frame", "_other", "entry", "previous", "type")
 
     def __init__(self, kind: EventType, entry: CacheEntry, *, previous: CacheEntry | None = None) -> None:
         self.type = kind
@@ -30,6 +33,13 @@ class WatchEvent:
         self.entry = entry
         """The object to show; `entry.revision` is the event's."""
         self._frame: bytes | None = None
+        self._other: tuple[Framing, bytes] | None = None
+
+    def framed(self, framing: Framing) -> bytes:
+        """Return the event in another encoding, which its watchers share as well."""
+        if self._other is None or self._other[0] is not framing:
+            self._other = (framing, framing(self.type.value, self.entry.raw))
+        return self._other[1]
 
     @property
     def frame(self) -> bytes:

@@ -1,7 +1,7 @@
 """An index for selectors: of each label or field that lists ask for, a one-byte fingerprint for each object."""
 
 import re
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Literal
 
@@ -35,7 +35,7 @@ class SelectorIndex:
         if places.stop - places.start < MIN_ENTRIES:
             return self._entries[places]
         hits = [
-            self._column(column)[places].translate(bytes(map(wanted.__contains__, range(256))))
+            self._column(column)[places].translate(_marking(wanted))
             for column, wanted in islice(_terms(chosen), MAX_TERMS)
         ]
         if not hits:
@@ -51,7 +51,7 @@ class SelectorIndex:
         return found
 
 
-def _terms(chosen: WatchFilter) -> Iterator[tuple[Column, Container[int]]]:
+def _terms(chosen: WatchFilter) -> Iterator[tuple[Column, Iterable[int]]]:
     """Yield the fingerprints that a selected object can have."""
     for term in chosen.fields.terms:
         if term.value and not term.negated:
@@ -61,6 +61,14 @@ def _terms(chosen: WatchFilter) -> Iterator[tuple[Column, Container[int]]]:
             yield ("labels", needed.key), set(map(_fingerprint, needed.values))
         elif needed.operator not in ABSENT:
             yield ("labels", needed.key), range(1, 256)
+
+
+def _marking(wanted: Iterable[int]) -> bytearray:
+    """Return the table that translates wanted fingerprints to 1, and all others to 0."""
+    table = bytearray(256)
+    for fingerprint in wanted:
+        table[fingerprint] = 1
+    return table
 
 
 def _fingerprints(column: Column, entries: Sequence[CacheEntry]) -> bytearray:

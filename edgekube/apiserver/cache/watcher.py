@@ -18,7 +18,8 @@ PENDING_BYTES = 32 << 20
 """Bytes of objects that may wait for one watcher before it is cut off."""
 
 
-Sink = Callable[[Sequence[WatchEvent]], None]
+Sink = Callable[[Sequence[WatchEvent]], Sequence[WatchEvent] | None]
+"""Takes events; those that it returns are left to the watcher's task."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +140,9 @@ class Watcher:
         # Whoever is awake takes what is pending, after what it still has.
         if self._idle and self._pending and self._sink is not None:
             events, self._pending = self._pending, []
-            self._sink(events)
+            if left := self._sink(events):
+                self._pending[:0] = left
+                self._wake.set()
 
     def expire(self) -> None:
         """End the watch with Expired: the client missed events."""

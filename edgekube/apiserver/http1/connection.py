@@ -10,8 +10,9 @@ import logging
 import socket
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, Protocol, cast
 
+import msgspec
 from aiohttp import web
 
 from edgekube.api.errors import RequestEntityTooLarge, Timeout
@@ -57,7 +58,7 @@ UNIDENTIFIED_TARGET_LIMIT = 8 * 1024
 READ_METHODS = frozenset({"GET", "HEAD"})
 
 
-class RawRequest(NamedTuple):
+class RawRequest(msgspec.Struct, frozen=True, gc=False):
     """A parsed request before authentication."""
 
     method: str
@@ -189,7 +190,7 @@ class Connection(asyncio.Protocol):
                 self.transport.pause_reading()
         self._since, self._writing = self._owner.loop.time(), method not in READ_METHODS
         sent = RawRequest(method, path, query, headers, self._certificate, body)
-        self._task = self._owner.loop.create_task(self._serve(sent))
+        self._task = self._owner.newest = self._owner.loop.create_task(self._serve(sent))
 
     def _refuse_head(self) -> None:
         self.transport.write(self._owner.heads.of(431, [("Connection", "close")], 0))
@@ -206,9 +207,7 @@ class Connection(asyncio.Protocol):
         refusal = user if isinstance(user, Response) else self._refuse_upload(user)
         self._task = None
         if refusal is not None:
-            self.transport.write(
-                self._owner.heads.of(refusal.code, entity_headers(refusal), len(refusal.body)) + refusal.body
-            )
+            self.transport.write(self._owner.heads.whole(refusal))
             self.transport.close()
             return
         self._since = self._owner.loop.time()
@@ -271,11 +270,14 @@ class Connection(asyncio.Protocol):
         return await self._owner.desk.respond(sent, user)
 
     async def _send(self, response: Response, asked: Mapping[str, str]) -> None:
+        if not self._writing and self._owner.newest is not self._task:
+            # Reads that came together are answered first and sent then: TLS and the kernel empty the processor's caches.
+            await asyncio.sleep(0)
         if self.transport.is_closing():
             return
         heads = self._owner.heads
         if (length := response.length) <= WRITE_BYTES:
-            self.transport.write(heads.of(response.code, entity_headers(response), length) + response.body)
+            self.transport.write(heads.whole(response))
             return
         headers, length = await compressed_headers(response, asked, length=length)
         self.transport.write(heads.of(response.code, headers, length))
@@ -312,9 +314,7 @@ class Connection(asyncio.Protocol):
                 self.transport.close()
         elif self._writing and now - self._since > REQUEST_TIMEOUT_SECONDS:
             late = failure(Timeout(TIMEOUT_MESSAGE))
-            self.transport.write(
-                self._owner.heads.of(late.code, entity_headers(late), len(late.body)) + late.body
-            )
+            self.transport.write(self._owner.heads.whole(late))
             self.transport.close()
 
 
@@ -328,6 +328,8 @@ class ConnectionManager:
         self.heads = ResponseHeaders()
         self.uploads = UploadSlots()
         self.limits = ConnectionLimits()
+        self.newest: asyncio.Task[None] | None = None
+        """The task of the request that came last."""
         self._plain: set[Connection] = set()
         self._unfinished: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None

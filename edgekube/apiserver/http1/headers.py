@@ -91,6 +91,19 @@ class ResponseHeaders:
 
     def __init__(self) -> None:
         self._date = (0, "")
+        self._last: tuple[object, bytes] = (None, b"")
+        """What the last whole response's head was made of, and that head up to its length."""
+
+    def whole(self, response: Response) -> bytes:
+        """Return head and body of a response."""
+        if response.code == NOT_MODIFIED:
+            return self.of(response.code, entity_headers(response), 0)
+        made_of = (int(time.time()), response.code, response.content_type, *response.headers)
+        if made_of != self._last[0]:
+            head = self.of(response.code, entity_headers(response), 0)
+            self._last = (made_of, head.removesuffix(b"0\r\n\r\n"))
+        body = response.body
+        return b"%b%d\r\n\r\n%b" % (self._last[1], len(body), body)
 
     def of(self, code: int, headers: Sequence[tuple[str, str]], length: int) -> bytes:
         """Return status line and headers; `length` -1: chunked transfer encoding."""

@@ -9,7 +9,7 @@ from edgekube.apiserver.request import Response
 
 WRITE_BYTES = 64 * 1024
 """Bytes written at once: what is copied and encrypted piece by piece stays in the processor's cache."""
-WRITES_PER_TURN = 12
+WRITES_PER_TURN = 8
 GZIP_MIN_BYTES = 128 * 1024
 """Bytes from which an answer is compressed, if the client takes that (Kubernetes compresses from 128 KiB)."""
 GZIP_WBITS = 16 + zlib.MAX_WBITS

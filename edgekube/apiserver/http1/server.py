@@ -15,13 +15,13 @@ from typing import Any
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
+from msgspec.structs import replace
 from multidict import CIMultiDict
 
 from edgekube.api.errors import BadRequest, RequestEntityTooLarge, StatusError, Timeout, Unauthorized
 from edgekube.apiserver.authn.authenticator import AuthenticatorChain, credentials_of
 from edgekube.apiserver.authn.impersonation import impersonated_user, is_impersonating
 from edgekube.apiserver.authn.user import ANONYMOUS, User
-from edgekube.apiserver.cache import WatchEvent
 from edgekube.apiserver.handler import ApiHandler, failure
 from edgekube.apiserver.http1.connection import (
     BODY_LIMIT,
@@ -41,7 +41,7 @@ from edgekube.apiserver.http1.reauthorization import Reauthorizer
 from edgekube.apiserver.http1.upgrade import requested_protocol
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.request import Request, Response
-from edgekube.apiserver.watch_stream import Event, Events, WatchStream, close
+from edgekube.apiserver.watch_stream import Events, WatchStream, close
 from edgekube.lib.aio import abort
 from edgekube.lib.metered_server import UNLIMITED, MeteredServer, set_allowance
 
@@ -140,7 +140,7 @@ class HttpServer:
             sent = _with_whole_target(sent, raw.raw_path, user=user)
             if extra is not None:
                 return await self._call(extra, raw, headers, user)
-            request = _known(sent._replace(body=await _body(raw, user)), user)
+            request = _known(replace(sent, body=await _body(raw, user)), user)
             with self.reauthorizer.tracking(raw.transport, sent):
                 streamed = await self._stream(raw, request)
         except StatusError as error:
@@ -240,10 +240,11 @@ class HttpServer:
             log.warning("watch of %s by %s: closed, the client does not read events", path, peer)
             abort(transport)
 
-        def write(batch: Sequence[Event | WatchEvent]) -> None:
+        def write(frames: Sequence[bytes]) -> None:
             if transport.is_closing():
                 return
-            transport.write(chunk_of(batch))
+            data = b"".join(frames)
+            transport.write(b"%x\r\n%b\r\n" % (len(data), data))
             if transport.get_write_buffer_size() > UNSENT_LIMIT:
                 drop()
 
@@ -251,7 +252,7 @@ class HttpServer:
             if isinstance(events, WatchStream):
                 events.deliver_to(write)
             async for batch in events:
-                write(batch)
+                write([event.frame for event in batch])
                 # Initial events are there all at once, however slow the link is.
                 if not await drain(transport):
                     drop()
@@ -271,12 +272,6 @@ class HttpServer:
             await close(events)
 
 
-def chunk_of(batch: Sequence[Event | WatchEvent]) -> bytes:
-    """Return events as one chunk of a body."""
-    data = batch[0].frame if len(batch) == 1 else b"".join([event.frame for event in batch])
-    return b"%x\r\n%b\r\n" % (len(data), data)
-
-
 def _with_whole_target(sent: RawRequest, target: str, *, user: User) -> RawRequest:
     """Return the request with all of a long URL; raises RequestEntityTooLarge for a stranger's."""
     if len(target) <= UNIDENTIFIED_TARGET_LIMIT:
@@ -284,7 +279,7 @@ def _with_whole_target(sent: RawRequest, target: str, *, user: User) -> RawReque
     if user.name == ANONYMOUS.name:
         raise RequestEntityTooLarge(f"URL too long: limit is {UNIDENTIFIED_TARGET_LIMIT} without credentials")
     path, query = parse_target(target)
-    return sent._replace(path=path, query=query)
+    return replace(sent, path=path, query=query)
 
 
 def _stop_reading_stranger(raw: web.BaseRequest, user: User) -> None:

@@ -6,6 +6,7 @@ written with optimistic locking. What differs between kinds is in tables (strate
 defaults, validation, parts).
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -72,6 +73,13 @@ class WriteRequest(msgspec.Struct, kw_only=True):
     warnings: list[str] = msgspec.field(default_factory=list)
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
     """Annotations of the request's audit event."""
+    in_stages: bool = False
+    """Whether the event loop turns between the stages of a create."""
+
+    async def next_stage(self) -> None:
+        """Let the other creates catch up: turns stay short, and a stage's code stays in the processor's caches."""
+        if self.in_stages:
+            await asyncio.sleep(0)
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
@@ -111,6 +119,7 @@ class Registry:
     async def create(self, action: WriteRequest, tree: Tree) -> WriteResult:
         """Create an object; raises AlreadyExists, Invalid and what admission raises."""
         row = action.target.row
+        await action.next_stage()
         found = self._normalise(action, tree)
         obj = found.tree
         check_namespace(obj, action.target)
@@ -123,14 +132,17 @@ class Registry:
         )
         defaults.apply(row, obj)
         prepare_create(row, obj)
+        await action.next_stage()
         attributes = self._attributes("create", action, obj)
         try:
             await self.admission.admit(attributes)
+            await action.next_stage()
             view = action.view
             causes = await view.validate(validation.create, obj) if view else validation.create(row, obj)
             self._validate(action, found, causes, attributes.missing)
             if action.warns:
                 action.warnings += warnings.created(row, obj)
+            await action.next_stage()
             await self.admission.validate(attributes)
             if (owning := self._own(action, obj, None)) is not None:
                 await owning

@@ -8,7 +8,7 @@ import msgspec
 
 from edgekube.api.kinds.core_v1 import EVENTS
 from edgekube.api.resource import AnyResource, Durability, Key
-from edgekube.apiserver.cache import with_revision
+from edgekube.apiserver.cache import CacheEntry, with_revision
 from edgekube.apiserver.registry.event_retention import EventRetention
 from edgekube.apiserver.registry.store_keys import path_of
 from edgekube.apiserver.request import Tree
@@ -73,8 +73,8 @@ class ObjectStorage:
 
     async def find_shared(self, row: AnyResource, key: Key) -> ReadOnlyTree | None:
         """Return a read-only decoded object, shared between callers; cheaper than `find`."""
-        stored = await self.read(row, key)
-        return None if stored is None else self._decoded(row, key, stored)
+        entry = (await self._caches.fresh(row)).get(key.namespace, key.name)
+        return None if entry is None else self._decoded(row, key, entry)
 
     async def list_shared(self, row: AnyResource, namespace: str) -> Sequence[ReadOnlyTree]:
         """Return a namespace's objects, decoded and read-only."""
@@ -82,17 +82,17 @@ class ObjectStorage:
         if not len(cache):
             return ()
         entries = cache.page(namespace).entries
-        return [self._decoded(row, entry.key, StoredObject(entry.raw, entry.revision)) for entry in entries]
+        return [self._decoded(row, entry.key, entry) for entry in entries]
 
-    def _decoded(self, row: AnyResource, key: Key, stored: StoredObject) -> ReadOnlyTree:
+    def _decoded(self, row: AnyResource, key: Key, entry: CacheEntry) -> ReadOnlyTree:
         known = self._shared.get((row.group_resource, key))
-        if known is not None and known[0] == stored.revision:
+        if known is not None and known[0] == entry.revision:
             return known[1]
         if len(self._shared) >= SHARED_LIMIT:
             self._shared.clear()
-        tree = stored.tree()
-        if len(stored.body) <= SHARED_BYTES:
-            self._shared[row.group_resource, key] = (stored.revision, tree)
+        tree = StoredObject(entry.raw, entry.revision).tree()
+        if len(entry.raw) <= SHARED_BYTES:
+            self._shared[row.group_resource, key] = (entry.revision, tree)
         return tree
 
     async def list(self, row: AnyResource, namespace: str) -> Sequence[Tree]:

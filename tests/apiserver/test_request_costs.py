@@ -1,0 +1,83 @@
+"""What requests and watch events cost, by counting calls."""
+
+import asyncio
+import sys
+from contextlib import contextmanager
+
+from edgekube.apiserver.handler import MANY_WRITES
+from edgekube.apiserver.http1.headers import ResponseHeaders
+from edgekube.apiserver.protobuf import PROTOBUF
+from edgekube.apiserver.request import Response
+from edgekube.apiserver.watch_stream import FRAMES_PER_TURN
+
+from .test_connections import MAPS, listening, request
+
+
+@contextmanager
+def recorded():
+    """Give the list of the package's functions that are called or resumed."""
+    names = []
+
+    def note(frame, event, _argument):
+        if event == "call" and frame.f_globals["__name__"].startswith("edgekube."):
+            names.append(frame.f_code.co_qualname)
+
+    sys.setprofile(note)
+    try:
+        yield names
+    finally:
+        sys.setprofile(None)
+
+
+async def frames(client, count):
+    found = []
+    while len(found) < count:
+        chunk = (await client.reader.readexactly(int(await client.reader.readline(), 16) + 2))[:-2]
+        while chunk:
+            end = 4 + int.from_bytes(chunk[:4])
+            found.append(chunk[4:end])
+            chunk = chunk[end:]
+    return found
+
+
+async def test_an_event_is_encoded_once_for_all_watchers_in_protobuf(api, config_map):
+    async with listening(api.server) as connect:
+        clients = [await connect() for _ in range(3)]
+        for client in clients:
+            client.writer.write(request("GET", f"{MAPS}?watch=1", more=f"Accept: {PROTOBUF}\r\n"))
+            await client.answer()
+        for count in (1, 3 * FRAMES_PER_TURN, 2):
+            with recorded() as calls:
+                made = await asyncio.gather(
+                    *(api.post(MAPS, config_map(f"m{count}-{n}")) for n in range(count))
+                )
+                heard = [await frames(client, count) for client in clients]
+            made.sort(key=lambda each: int(each["metadata"]["resourceVersion"]))
+            for each, *copies in zip(made, *heard, strict=True):
+                assert all(each["metadata"]["uid"].encode() in frame for frame in copies)
+            assert calls.count("encode_fields") == count
+
+
+async def test_many_creates_go_through_each_stage_together(api, config_map):
+    for _ in range(MANY_WRITES):
+        api.server.metrics.begin("create")
+    with recorded() as calls:
+        await asyncio.gather(*(api.post(MAPS, config_map(name)) for name in "ab"))
+    stages = ("Registry._normalise", "oversized", "Registry._own")
+    seen = [name for name in calls if name in stages]
+    assert seen.index("Registry._own") >= 4
+
+
+def test_a_kept_head_serves_only_its_like():
+    def undated(answer):
+        return [line for line in answer.split(b"\r\n") if not line.startswith(b"Date: ")]
+
+    heads = ResponseHeaders()
+    for other in (
+        {"body": b"0" * 10},
+        {"code": 201},
+        {"content_type": "a/b"},
+        {"headers": [("Audit-Id", "1")]},
+    ):
+        for response in (Response(), Response(**other)):
+            assert undated(heads.whole(response)) == undated(ResponseHeaders().whole(response))
