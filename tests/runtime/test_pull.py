@@ -20,8 +20,10 @@ from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import PodmanRuntime
 from edgekube.runtime.podman.pull import owner_of
 from edgekube.runtime.registry import blobs
-from edgekube.runtime.registry.client import RegistryRefusal
+from edgekube.runtime.registry.client import RegistryClient, RegistryRefusal
+from edgekube.runtime.registry.configuration import RegistryEndpoint
 from edgekube.runtime.registry.lan import Lan
+from edgekube.runtime.registry.layer_exchange import LayerExchange, tickets_of
 from runtime.machine import service_pid
 
 pytestmark = pytest.mark.root
@@ -34,6 +36,9 @@ storage: {{filesystem: {{rootdirectory: {folder}}}}}
 http: {{addr: "127.0.0.1:5000"}}
 auth: {{htpasswd: {{realm: test, path: {folder}/users}}}}
 """
+MANIFEST_TYPES = (
+    "application/vnd.oci.image.manifest.v1+json, application/vnd.docker.distribution.manifest.v2+json"
+)
 MB = 1 << 20
 BIG = 12 * MB
 NAME = "127.0.0.1:5001/big:1"
@@ -146,11 +151,39 @@ def test_a_link_that_breaks_again_and_again_carries_an_image_once(pulling, regis
     ]
 
 
-def test_a_neighbour_has_pulled_the_layers_but_the_login_is_still_needed(pulling, tmp_path):
+@pytest.fixture
+def files(tmp_path):
+    """A board's certificate and key."""
     pair, files = pki.new_authority("board", datetime.now(UTC)), (tmp_path / "crt", tmp_path / "key")
     files[0].write_bytes(pair.certificate)
     files[1].write_bytes(pair.key)
+    return files
 
+
+def test_three_boards_behind_a_link_that_breaks_fetch_a_layer_once(pulling, files, tmp_path):
+    boards, exchanges = {"127.0.0.2", "127.0.0.3", "127.0.0.4"}, []
+
+    async def pull(own):
+        client = RegistryClient(RegistryEndpoint(host="127.0.0.1:5001", path="big", insecure=True), LOGIN)
+        exchanges.append(LayerExchange(Lan(lambda: own, lambda: boards - {own}, *files), tmp_path))
+        cache = blobs.BlobCache(tmp_path, [client], owner=own, exchange=exchanges[-1])
+        async with client.ask("manifests/1", {"Accept": MANIFEST_TYPES}) as reply:
+            cache.add_manifest("big", manifest := await reply.read(MB))
+        return sum(
+            [len(piece) for digest in tickets_of("big", manifest) async for piece in cache.read(digest)]
+        )
+
+    async def test(_runtime):
+        async with Link(cut=5 * MB).up() as link:
+            sizes = await asyncio.gather(*map(pull, boards))
+        for each in exchanges:
+            each.server.clear()
+        assert BIG < min(sizes) < link.came < BIG * 1.1
+
+    pulling(test)
+
+
+def test_a_neighbour_has_pulled_the_layers_but_the_login_is_still_needed(pulling, files):
     async def test(runtime):
         first, second = runtime().images, runtime().images
         first.lan = Lan(lambda: "127.0.0.2", lambda: ["127.0.0.3"], *files)
