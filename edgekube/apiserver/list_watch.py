@@ -15,6 +15,8 @@ from edgekube.api.resource import AnyResource, Key
 from edgekube.api.selectors import FieldMatcher, LabelMatcher, parse_labels
 from edgekube.apiserver import field_selectors
 from edgekube.apiserver.cache import CacheEntry, ListPage, WatchCache
+from edgekube.apiserver.cache.snapshot import select_page_in_turns
+from edgekube.apiserver.cache.watcher import WatchFilter
 from edgekube.apiserver.codec import list_parts
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.request import Tree, truthy
@@ -120,15 +122,14 @@ class ListWatch:
             raise _expired(token)
         cache = await self._fresh(target.row, options.version or 0)
         at = max(options.token.rv, 0) if options.token else (options.version or 0) if options.exact else 0
+        chosen = WatchFilter(target.namespace, "", options.choice.labels, options.choice.fields)
         try:
-            return cache.page(
-                target.namespace, labels=options.choice.labels, fields=options.choice.fields, limit=options.limit,
-                after=options.token.after if options.token else "", at=at,
-            )  # fmt: skip
+            candidates = cache.candidates(chosen, after=token.after if token else "", at=at)
         except Expired as error:
             if options.token is None:
                 raise Expired(f"The resourceVersion for the provided list is too old: {at}") from error
             raise _expired(options.token) from error
+        return await select_page_in_turns(candidates, chosen, limit=options.limit)
 
     async def _fresh(self, row: AnyResource, version: int) -> WatchCache:
         """Return the cache once it shows all acknowledged writes; raises Timeout for a version in the future."""

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
+from edgekube.apiserver.cache.snapshot import MATCHES_PER_TURN
 from edgekube.apiserver.protobuf import PROTOBUF, encoded
 from edgekube.apiserver.representation import ITEMS_PER_TURN
 from edgekube.client.typed import Client
@@ -33,7 +34,7 @@ async def most_calls_in_a_turn(function, work):
     task, calls, turn = asyncio.ensure_future(work), Counter(), 0
 
     def count(frame, event, _argument):
-        calls[turn] += event == "call" and frame.f_code.co_name == function
+        calls[turn] += event == "call" and function in {frame.f_code.co_name, frame.f_code.co_qualname}
 
     sys.setprofile(count)
     try:
@@ -50,6 +51,17 @@ async def test_selectors_are_matched_against_likely_objects_only(api):
         calls, found = await most_calls_in_a_turn("matches", api.get(f"{MAPS}?labelSelector={selector}"))
         assert [item["metadata"]["name"] for item in found["items"]] == ["m007"]
         assert 0 < calls < len(NAMES)
+
+
+async def test_what_no_index_narrows_is_matched_a_few_at_a_time(api):
+    for limit in (0, MATCHES_PER_TURN - 1, len(NAMES) - 1):
+        path = f"{MAPS}?labelSelector=app!=m000&limit={limit}"
+        calls, found = await most_calls_in_a_turn("WatchFilter.matches", api.get(path))
+        assert [item["metadata"]["name"] for item in found["items"]] == NAMES[1:][: limit or None]
+        assert ("continue" in found["metadata"], calls) == (limit == MATCHES_PER_TURN - 1, MATCHES_PER_TURN)
+    calls, events = await most_calls_in_a_turn("WatchFilter.matches", api.watch(f"{MAPS}?watch=1"))
+    assert (calls, (await anext(events))[0].type) == (0, "ADDED")
+    await events.aclose()
 
 
 async def test_selected_pages_follow_changes_and_fit_together(api):

@@ -250,6 +250,8 @@ FIGURES = {
     "list by a label that none has": lambda server: server.list("?labelSelector=app%3Dnone", 10),
     "list by a node that none has": lambda server: server.list("?fieldSelector=spec.nodeName%3Dnone", 10),
     "longest turn: list": lambda server: server.held(PODS),
+    "longest turn: list by !=": lambda server: server.held(f"{PODS}?labelSelector=app!%3Da1"),
+    "longest turn: /metrics": lambda server: server.held("/metrics"),
     "longest turn: Table of 500": lambda server: server.held(f"{PODS}?limit=500", TABLE),
 }
 
@@ -276,6 +278,8 @@ async def main(pythons):
         say("list in protobuf, once", [await server.cost(in_protobuf, server.clients) for server in servers])
         say("longest turn: Table of all, once", [await server.held(PODS, TABLE) for server in servers])
         say("longest turn: all in protobuf, once", [await server.held(PODS, PROTOBUF) for server in servers])
+        for path in ("/openapi/v3/api/v1", "/openapi/v2"):
+            say(f"longest turn: {path}", [await server.held(path) for server in servers])
         say("longest collection of cycles", [(await server.stopwatch())[1] for server in servers])
         say("a full collection, forced", [await server.full_collection() for server in servers])
 

@@ -1,12 +1,15 @@
 """
 Measure how long a pod takes: from POST to Running as a watcher sees it, the image being there.
 
-Run as root: `python tests/bench/pod_start.py [runs]`. Nothing is asserted.
+Run as root: `python tests/bench/pod_start.py [runs [OTHER/bin/python ...]]`. Nothing is asserted.
+Each other Python is that of another commit's environment, and is measured afterwards.
 """
 
 import asyncio
+import subprocess
 import sys
 import time
+from pathlib import Path
 
 from sandboxed import busy, cluster, connected, gone, percentiles, pod, prepared
 
@@ -31,7 +34,7 @@ async def measure(options, runs):
                 found["bound"].append(bound - begun)
                 found["running"].append(running - begun)
                 found["gone"].append(await watcher.when(name, "Gone") - deleted)
-    print(f"{runs} pods one after another, {busy()}")
+    print(f"{sys.executable}: {runs} pods one after another, {busy()}")
     print(f"POST to bound:   {percentiles(found['bound'])}")
     print(f"POST to Running: {percentiles(found['running'])}")
     print(f"DELETE to gone:  {percentiles(found['gone'])}")
@@ -40,3 +43,7 @@ async def measure(options, runs):
 if __name__ == "__main__":
     with cluster() as options:
         asyncio.run(measure(options, int(sys.argv[1]) if len(sys.argv) > 1 else 50))
+    for other in sys.argv[2:]:
+        sys.stdout.flush()
+        # Elsewhere than here, or its programs would import this checkout.
+        subprocess.run([Path(other).absolute(), __file__, sys.argv[1]], cwd="/", check=True)

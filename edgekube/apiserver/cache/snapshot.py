@@ -1,5 +1,6 @@
 """Pages of lists, and the watch cache as it was at an earlier revision."""
 
+import asyncio
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -7,6 +8,9 @@ from itertools import islice
 
 from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.cache.watcher import WatchFilter
+
+MATCHES_PER_TURN = 256
+"""Entries that selectors are tried on before the event loop turns to others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,13 +33,32 @@ def roll_back(entries: list[CacheEntry], paths: Sequence[str], past: Mapping[str
         entries[place : place + exists] = () if former is None else (former,)
 
 
-def select_page(entries: Sequence[CacheEntry], chosen: WatchFilter, *, limit: int, revision: int) -> ListPage:
+def select_page(candidates: ListPage, chosen: WatchFilter, *, limit: int) -> ListPage:
     """Return the entries that a filter's selectors choose, at most `limit` (0: all)."""
-    everything = chosen.labels.empty and chosen.fields.empty
-    limit = min(limit or len(entries), len(entries))
-    found = entries if everything else list(islice(filter(chosen.matches, entries), limit + 1))
-    if len(found) <= limit:
-        return ListPage(found, revision)
-    return ListPage(
-        found[:limit], revision, found[limit - 1].path, len(found) - limit if everything else None
-    )
+    entries = candidates.entries
+    if not chosen.has_selectors:
+        return _first(entries, limit, revision=candidates.revision, remaining=len(entries) - limit)
+    found = islice(filter(chosen.matches, entries), min(limit, len(entries)) + 1 if limit else None)
+    return _first(list(found), limit, revision=candidates.revision)
+
+
+async def select_page_in_turns(candidates: ListPage, chosen: WatchFilter, *, limit: int) -> ListPage:
+    """Return what `select_page` does, and let others be answered meanwhile."""
+    entries = candidates.entries
+    if not chosen.has_selectors or len(entries) <= MATCHES_PER_TURN:
+        return select_page(candidates, chosen, limit=limit)
+    found: list[CacheEntry] = []
+    for start in range(0, len(entries), MATCHES_PER_TURN):
+        found += filter(chosen.matches, entries[start : start + MATCHES_PER_TURN])
+        if 0 < limit < len(found):
+            break
+        await asyncio.sleep(0)
+    return _first(found, limit, revision=candidates.revision)
+
+
+def _first(
+    found: Sequence[CacheEntry], limit: int, *, revision: int, remaining: int | None = None
+) -> ListPage:
+    if 0 < limit < len(found):
+        return ListPage(found[:limit], revision, found[limit - 1].path, remaining)
+    return ListPage(found, revision)

@@ -100,19 +100,23 @@ class WatchCache:
         Raises Expired when that is no longer known.
         """
         chosen = WatchFilter(namespace, "", labels, fields)
+        return select_page(self.candidates(chosen, after=after, at=at), chosen, limit=limit)
+
+    def candidates(self, chosen: WatchFilter, *, after: str = "", at: int = 0) -> ListPage:
+        """Return what `page` selects from: a copy, which later changes leave alone."""
         start, end = self._range(chosen)
         if after:
             start = max(start, bisect_right(self._paths, after))
         newest = max(self.revision, self.progress)
         at = min(at, newest)
         if at and (past := self._past(at)):
-            prefix = f"{namespace}/" if namespace else ""
+            prefix = f"{chosen.namespace}/" if chosen.namespace else ""
             within = {path: past[path] for path in past if path > after and path.startswith(prefix)}
             former = self._listed[start:end]
             roll_back(former, self._paths[start:end], within)
-            return select_page(former, chosen, limit=limit, revision=at)
+            return ListPage(former, at)
         entries = self._index.candidates(chosen, slice(start, end))
-        return select_page(entries, chosen, limit=limit, revision=at or newest)
+        return ListPage(entries, at or newest)
 
     def _range(self, chosen: WatchFilter) -> tuple[int, int]:
         """Return the part of the paths that a filter can match."""
@@ -185,7 +189,8 @@ class WatchCache:
         return watcher
 
     def _selected(self, chosen: WatchFilter) -> Sequence[CacheEntry]:
-        return list(filter(chosen.matches, self._index.candidates(chosen, slice(*self._range(chosen)))))
+        entries = self.candidates(chosen).entries
+        return list(filter(chosen.matches, entries)) if chosen.has_selectors else entries
 
     def _check(self, revision: int) -> None:
         if revision < self.floor:

@@ -31,6 +31,11 @@ class WatchFilter:
     labels: LabelMatcher = EVERYTHING
     fields: FieldMatcher = ANY_FIELDS
 
+    @property
+    def has_selectors(self) -> bool:
+        """Whether it asks for more than a namespace."""
+        return bool(self.name) or not (self.labels.empty and self.fields.empty)
+
     def matches(self, entry: CacheEntry | None) -> bool:
         """Whether an entry is selected."""
         return (
