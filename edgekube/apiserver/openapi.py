@@ -64,7 +64,7 @@ class OpenApiHandler:
                 return await self._document(request, row)
         for other in self._others():
             if other.whole and path == f"{V3_PATH}/{other.path}":
-                return _sent(
+                return await _sent(
                     request, other.whole, other.hash, for_ever=request.query.get("hash") == other.hash
                 )
         raise not_served()
@@ -91,7 +91,9 @@ class OpenApiHandler:
         kind, body = GNOSTIC[0] if wanted else JSON, self._documents[key]
         if "gzip" in request.headers.get("accept-encoding", ""):
             return Response(body=body, content_type=kind, headers=[*headers, ("Content-Encoding", "gzip")])
-        return Response(body=gzip.decompress(body), content_type=kind, headers=headers)
+        return Response(
+            body=await asyncio.to_thread(gzip.decompress, body), content_type=kind, headers=headers
+        )
 
     def _build_older(self, others: Sequence[OpenApiDocument], *, protobuf: bool) -> bytes:
         from edgekube.api.openapi import gnostic, v2  # noqa: PLC0415 - only for older clients
@@ -108,8 +110,8 @@ class OpenApiHandler:
         path = openapi.group_path(row.group, row.version)
         for_ever, digest = request.query.get("hash") == self._digest(""), self._digest(path)
         if request.headers.get("if-none-match") == f'"{digest}"':
-            return _sent(request, b"", digest, for_ever=for_ever)
-        return _sent(request, await self._compressed(row, path), digest, for_ever=for_ever)
+            return await _sent(request, b"", digest, for_ever=for_ever)
+        return await _sent(request, await self._compressed(row, path), digest, for_ever=for_ever)
 
     async def _compressed(self, row: AnyResource, path: str) -> bytes:
         key = (path, self._digest(path))
@@ -137,7 +139,7 @@ class OpenApiHandler:
         return hashlib.sha256(f"{self._version}\n{path}\n{text}{more}".encode()).hexdigest()[:32].upper()
 
 
-def _sent(request: Request, packed: bytes, digest: str, *, for_ever: bool) -> Response:
+async def _sent(request: Request, packed: bytes, digest: str, *, for_ever: bool) -> Response:
     """Return a document as the client takes it, or that it has it already."""
     tag = f'"{digest}"'
     headers = [("ETag", tag), ("Vary", "Accept, Accept-Encoding")]
@@ -147,4 +149,4 @@ def _sent(request: Request, packed: bytes, digest: str, *, for_ever: bool) -> Re
         return Response(code=304, headers=headers)
     if "gzip" in request.headers.get("accept-encoding", ""):
         return Response(body=packed, headers=[*headers, ("Content-Encoding", "gzip")])
-    return Response(body=gzip.decompress(packed), headers=headers)
+    return Response(body=await asyncio.to_thread(gzip.decompress, packed), headers=headers)
