@@ -1,7 +1,7 @@
 """Alternate representations: Table, PartialObjectMetadata and their lists (meta.k8s.io/v1)."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -17,6 +17,7 @@ from edgekube.apiserver.watch_stream import Event, Events, close, event
 META = "meta.k8s.io/v1"
 INCLUDES = ("", "Metadata", "Object", "None")
 LISTS = frozenset({"list", "deletecollection"})
+KUBECTL_LIMIT = "500"
 ITEMS_PER_TURN = 64
 """Items of a list that are transformed before the event loop turns to others."""
 
@@ -118,10 +119,26 @@ class ResponseTransformer:
         }
 
 
+def list_query(context: RequestContext) -> Mapping[str, str]:
+    """
+    Return the options of a list; for kubectl's tables without its default limit, which ListOptions lets a server ignore.
+
+    kubectl prints nothing before the last page, and allows itself five pages a second.
+    """
+    query = context.query
+    is_table = context.media.transform == "Table" and "includeObject" not in query
+    if is_table and query.get("limit") == KUBECTL_LIMIT and _is_kubectl(context):
+        return {**query, "limit": ""}
+    return query
+
+
+def _is_kubectl(context: RequestContext) -> bool:
+    return context.request.headers.get("user-agent", "").startswith("kubectl/")
+
+
 def _needed_for_table(context: RequestContext) -> Any:
     printer = printer_of(context.target.row)
-    is_kubectl = context.request.headers.get("user-agent", "").startswith("kubectl/")
-    return printer.kubectl_shape if is_kubectl else printer.shape
+    return printer.kubectl_shape if _is_kubectl(context) else printer.shape
 
 
 async def _shape_in_turns(

@@ -222,3 +222,11 @@ async def test_in_a_long_table_of_pods_only_kubectl_gets_less_metadata(api, monk
     assert short["cells"][:4] == whole["cells"][:4]
     assert set(short["object"]["metadata"]) == {"name", "namespace", "labels", "creationTimestamp"}
     assert "uid" in whole["object"]["metadata"]
+
+
+async def test_only_kubectl_gets_a_table_at_once_and_only_with_its_default_limit(api, monkeypatch):
+    monkeypatch.setattr("edgekube.apiserver.representation.KUBECTL_LIMIT", "1")
+    for name in "abc":
+        await api.post(MAPS, {"metadata": {"name": name}})
+    for agent, limit, rows in (("kubectl/v1", 1, 3), ("kubectl/v1", 2, 2), ("k9s", 1, 1)):
+        assert len((await api.get(f"{MAPS}?limit={limit}", accept=TABLE, user_agent=agent))["rows"]) == rows
