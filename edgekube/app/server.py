@@ -27,7 +27,6 @@ from edgekube.transport.mqtt import open_transport
 from edgekube.transport.streams import NodeStreamGateway
 from edgekube.transport.topics import Topics
 
-HEAD_START_SECONDS = 1.0
 COLLECT = (2_000, 0, 150)
 """
 When the cycle collector looks at the young, the middle and the old (gc.set_threshold). Nobody is answered
@@ -101,17 +100,7 @@ async def _compose(
         await plane.furnish()
         await plane.start(group)
         group.create_task(plane.run_broker(), name="broker")
-        if not options.broker:
-            await _wait_briefly(plane.broker.up)
         group.create_task(transport.run(), name="transport")
         group.create_task(downward.run(), name="transport-down")
         group.create_task(gateway.run(), name="streams")
-        # Once caches are being filled, the hub would get to the broker behind a whole fleet's handshakes.
-        await _wait_briefly(leader.hub.connected)
         group.create_task(leader.run(), name="lead")
-
-
-async def _wait_briefly(event: asyncio.Event) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(HEAD_START_SECONDS):
-            await event.wait()

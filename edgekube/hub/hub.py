@@ -131,7 +131,7 @@ class Hub:
         self._open_requests: set[tuple[str, str, int]] = set()
         self._request_places = PendingLimit(MAX_REQUESTS_PER_NODE)
         self._group: asyncio.TaskGroup | None = None
-        self.connected = asyncio.Event()
+        self._connected = asyncio.Event()
         self._connected_at = 0.0
         self._nodes = informers.of(NODES)
         self._nodes.subscribe(self._node_changed)
@@ -329,7 +329,7 @@ class Hub:
     def _connection_changed(self, transport: Transport, state: ConnectionState) -> None:
         if state is ConnectionState.DISCONNECTED:
             self._disconnected.add(transport)
-            self.connected.clear()
+            self._connected.clear()
             return
         self._disconnected.discard(transport)
         if self._disconnected:
@@ -337,12 +337,12 @@ class Hub:
         # Whatever was under way is lost: a new epoch makes every node resync and repeat.
         self.sessions.start_epoch()
         self._connected_at = asyncio.get_running_loop().time()
-        self.connected.set()
+        self._connected.set()
 
     async def _send_hello(self) -> None:
         """Greet at every new connection, and now and then, so that a lost last broadcast is noticed."""
         while True:
-            await self.connected.wait()
+            await self._connected.wait()
             epoch = self.sessions.epoch
             try:
                 await self.downlink.broadcast_hello()
@@ -370,7 +370,7 @@ class Hub:
                     continue
                 if (
                     not session.has_reported
-                    and self.connected.is_set()
+                    and self._connected.is_set()
                     and now - self._connected_at
                     > RECONNECT_TIMEOUT_SECONDS + reconnect_allowance(len(self._nodes))
                 ):
