@@ -37,6 +37,7 @@ def summary(*, cpu=1.0, memory=1 << 29, disk=40, received=0, **sensors):
     node = {
         "cpu": {"usageNanoCores": int(cpu * 1e9)}, "memory": {"workingSetBytes": memory}, "board": sensors,
         "fs": {"usedBytes": disk, "capacityBytes": 100}, "network": {"rxBytes": received, "txBytes": 0},
+        "today": {"dataBytes": received, "flashBytes": 0},
     }  # fmt: skip
     return json.dumps({"node": node}).encode()
 

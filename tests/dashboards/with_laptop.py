@@ -88,9 +88,12 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
             "boat",
             place="Harbour",
             model="raspberry-pi-zero-2-w",
-            annotations={"edgekube.io/link": "metered"},
+            annotations={"edgekube.io/link": "metered", "edgekube.io/data-budget": "50M"},
         )
-        fleet.measure("boat", temperatureCelsius=31, wifiSignalDbm=-66)
+        fleet.measure("boat", temperatureCelsius=31, wifiSignalDbm=-66, received=12_300_000)
+        await go(page, "/board/boat", "boat")
+        await expect(page.locator("main")).to_contain_text("12.3 of 50 MB")
+        await go(page, "/", "Everything")
         for name, place, workload in (("attic", "House", "jellyfin"), ("kitchen", "House", "pihole"), ("barn", "Farm", "weather"), ("greenhouse", "Garden", "irrigation")):  # fmt: skip
             await fleet.add(name, place=place)
             await run_on(fleet, name, workload)
@@ -107,6 +110,7 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
         await fleet.report("boat", ready="Unknown", ago=30000)
         await fleet.report("attic", ago=5000, HighTemperature="The chip is at 83 °C.")
         await fleet.report("barn", ago=260000, FlashWorn="93 % of the card's life is used.")
+        fleet.measure("barn", temperatureCelsius=44, flashWearPercent=93)
         fleet.measure(
             "attic", temperatureCelsius=83, flashWearPercent=41, underVoltageCount=0, wifiSignalDbm=-58
         )
@@ -145,6 +149,11 @@ async def test_a_hidden_page_has_no_watches_and_misses_nothing(fleet, api_server
         await page.evaluate(hide, False)
         await expect(page.locator("main:not(.old) h1")).to_have_text("pi7 is down.")
         await inspect(page, "forty")
+        await fleet.add("sim", annotations={"edgekube.io/data-budget": "50M"})
+        fleet.measure("sim", received=60_000_000)
+        await page.get_by_role("button", name="Data").click()
+        await expect(page.locator(".is-watch[data-says='sim: 120 %']")).to_be_visible()
+        await inspect(page, "data")
 
 
 async def test_a_thousand_boards_are_drawn_once_a_frame_and_only_where_they_changed(fleet, link, browser):

@@ -8,6 +8,9 @@ import { runState } from "./tasks.js";
 import { day, glue, plural, sentence, when } from "./words.js";
 
 const gigabytes = (bytes = 0) => `${+(bytes / 2 ** 30).toFixed(1)} GB`;
+const megabytes = (bytes) => +(bytes / 1e6).toFixed(1);
+const spent = (bytes, budget) => bytes !== undefined && `${megabytes(bytes)}${budget ? ` of ${megabytes(budget)}` : ""} MB`;
+const spending = (b) => !b.isSilent && { "Data today": spent(b.usage.dataTodayBytes, b.dataBudgetBytes), "Written today": spent(b.usage.flashTodayBytes, b.flashBudgetBytes) };
 
 /* What wears a board out: each with its value (false: not measured), whether that is bad, and what to compare it with. */
 function Health({ board: b }) {
@@ -77,7 +80,7 @@ export function Board({ path: [name] }) {
       <h2>Pods</h2>${b.workloads.length ? html`<${Pods} board=${b} />` : html`<p class="muted">None is here.</p>`}
       <h2>Last 24 hours</h2><${Plots} board=${b} /></section>
     <aside aria-label="About the board"><${Picture} board=${b} part=${part} label=${!!part} />
-      <div><h2>About it</h2><${Facts} of=${{ Place: b.place && html`<a href="#/place/${b.place}">${b.place}</a>`, Model: b.model, Address: b.address, Serial: b.serial, Kernel: b.kernel, Firmware: b.firmware, Agent: b.version }} />
+      <div><h2>About it</h2><${Facts} of=${{ Place: b.place && html`<a href="#/place/${b.place}">${b.place}</a>`, Model: b.model, Address: b.address, Serial: b.serial, Kernel: b.kernel, Firmware: b.firmware, Agent: b.version, ...spending(b) }} />
       <h2>In a terminal</h2><${Command} text="kubectl describe node ${b.name}" />
       ${b.problems[0]?.type === "Offline" && html`<h2>If its link comes and goes</h2><${Command} text="kubectl annotate node ${b.name} edgekube.io/link=intermittent" />`}
       ${!b.place && html`<h2>Say where it is</h2><${Command} text="kubectl label node ${b.name} topology.kubernetes.io/zone=PLACE" />`}</div></aside>

@@ -47,7 +47,7 @@ function Summary({ tasks }) {
   const share = (n, all, noun, verb) => (n < all ? `${count(n)} of ${plural(all, noun)} ${verb}${n === 1 ? "s" : ""}` : all === 1 ? `The ${noun} ${verb}s` : `${all === 2 ? "Both" : `All ${count(all)}`} ${noun}s ${verb}`);
   const worn = boards.filter((b) => b.usage.flashWearPercent >= 50).reduce((a, b) => (a?.usage.flashWearPercent > b.usage.flashWearPercent ? a : b), null);
   const interruptions = recentInterruptions(1).length;
-  return html`<p>${share(working, boards.length, "board", "work")}${alone > 0 && `, ${alone} on ${alone === 1 ? "its" : "their"} own without a link`}.${" "}
+  return html`<p>${share(working, boards.length, "board", "work")}${alone > 0 && `, ${alone} of them on ${alone === 1 ? "its" : "their"} own without a link`}.${" "}
       ${!tasks.length && !alone && wanted.length > 0 && `${share(running, wanted.length, "workload", "run")}. `}
       ${interruptions > 0 && html`<a href="#/history" onClick=${() => set({ period: 1 })}>${plural(interruptions, "interruption")} in 24 hours</a>`}</p>
     ${!tasks.length && worn && html`<p>Next to do: a new memory card for <a href="#/board/${worn.name}">${worn.name}</a>. ${glue(`${worn.usage.flashWearPercent} %`)} of its life is used.</p>`}`;

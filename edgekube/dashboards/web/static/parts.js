@@ -54,7 +54,9 @@ export class Command extends Component {
   };
   componentWillUnmount() { clearTimeout(this.timer); }
   render({ text }, { copied }) {
-    return html`<div class="command"><code ref=${(e) => (this.code = e)}>${text}</code><button onClick=${this.copy} aria-label="Copy: ${text}"><span aria-live="polite">${copied || "Copy"}</span></button></div>`;
+    // Browsers would break the line at a hyphen, also within --previous.
+    const words = text.split(" ").map((word, i) => html`${i > 0 && " "}<span>${word}</span>`);
+    return html`<div class="command"><code ref=${(e) => (this.code = e)}>${words}</code><button onClick=${this.copy} aria-label="Copy: ${text}"><span aria-live="polite">${copied || "Copy"}</span></button></div>`;
   }
 }
 

@@ -7,17 +7,19 @@ import { LEVELS, groupBy, worst } from "./tasks.js";
 import { plural } from "./words.js";
 
 const LEVEL_WORDS = { down: ["needs you now", "need you now"], watch: ["needs a look", "need a look"], alone: ["on its own", "on their own"], well: ["well", "well"] };
-/* Ways to colour the tray, by the field of a board's usage. */
+const dataPercent = (b) => (b.dataBudgetBytes ? Math.floor((100 * (b.usage.dataTodayBytes ?? 0)) / b.dataBudgetBytes) : 0);
+/* Ways to colour the tray: by what `read` gives, else by that field of a board's usage. */
 const LENSES = {
   state: { label: "State" },
   temperatureCelsius: { label: "Heat", steps: [45, 55, 65, 75], limit: 80, unit: " °C" },
   diskPercent: { label: "Disk", steps: [30, 45, 60, 75], limit: 85, unit: " %" },
   flashWearPercent: { label: "Card wear", steps: [20, 40, 60, 75], limit: 90, unit: " %" },
   memoryPercent: { label: "Memory", steps: [30, 50, 70, 85], limit: 95, unit: " %" },
+  data: { label: "Data budget", steps: [20, 40, 60, 80], limit: 100, unit: " %", read: dataPercent },
 };
 const FEW_PLACES = 24;
 
-const valueOf = (b) => (b.isSilent ? undefined : b.usage[state.lens]);
+const valueOf = (b) => (b.isSilent ? undefined : LENSES[state.lens].read?.(b) ?? b.usage[state.lens]);
 const isBad = (b) => (state.lens === "state" ? b.level !== "well" : valueOf(b) >= LENSES[state.lens].limit);
 
 /* A board's class and words under the chosen lens. */
@@ -52,7 +54,7 @@ export function Tray({ boards }) {
   const named = (parts.get(true) || []).sort((a, b) => rank(a) - rank(b)), rest = parts.get(false) || [], letter = (i) => rest[i]?.[0][0].toUpperCase();
   const draw = ([place, own], more) => html`<${TrayPlace} key=${place} place=${place} boards=${own} view=${lens + only} tab=${place === (named[0] || rest[0])[0] ? 0 : -1} ...${more} />`;
   return html`<section><div class="bar"><h2>${plural(boards.length, "board")}</h2>
-      <${Choice} label="Colour the boards by" options=${Object.entries(LENSES).map(([key, { label }]) => [key, label])} value=${lens} choose=${(key) => set({ lens: key, only: null })} /></div>
+      <${Choice} label="Colour the boards by" options=${Object.entries(LENSES).filter(([key]) => key !== "data" || boards.some((b) => b.dataBudgetBytes)).map(([key, { label }]) => [key, label])} value=${lens} choose=${(key) => set({ lens: key, only: null })} /></div>
     <div class="bar legend">${lens === "state" ? html`<${Levels} boards=${boards} />` : html`<${Ramp} ...${LENSES[lens]} />`}</div>
     <div onMouseOver=${tell} onFocusIn=${tell} onKeyDown=${walk}>
       <div class="tray">${named.map((each) => draw(each, { isNamed: true }))}</div>
