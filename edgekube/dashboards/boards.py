@@ -51,7 +51,11 @@ class BoardController:
     def observe_summary(self, node: str, summary: bytes) -> None:
         """Take a node's statistics summary (JSON)."""
         self._summaries[node] = summary
-        self._controller.queue.add_after(node, GATHER_SECONDS)
+        delay = GATHER_SECONDS
+        if len(self._nodes) > BOARDS_PER_SECOND:
+            # At the full second, with the others: waking up costs an idle server more than a Board.
+            delay -= asyncio.get_running_loop().time() % GATHER_SECONDS
+        self._controller.queue.add_after(node, delay)
 
     async def run(self) -> None:
         """Work until cancelled; `boards.synced` is set once every Node was looked at."""
