@@ -74,9 +74,13 @@ class ReplicatedHandler:
     async def _refresh(self, address: RequestInfo) -> None:
         """Wait until the caches show every write that any server has acknowledged."""
         revision = await self._catch_up()
-        if (row := await self._stored_row(address)) is not None:
-            if self._store.is_volatile(prefix_of(row)):
-                revision = await self._store.sync()
+        row = await self._stored_row(address)
+        if row is not None and self._store.is_volatile(prefix_of(row)):
+            revision = await self._store.sync()
+        # Connections outlive the caches, until the last writes are finished.
+        if not self._caches.is_following:
+            raise ServiceUnavailable("this server is shutting down", retry_after=1)
+        if row is not None:
             self._caches.record_progress(row, revision)
 
     async def _stored_row(self, address: RequestInfo) -> AnyResource | None:

@@ -172,6 +172,11 @@ class WatchCaches:
         """Whether every cache has its first list."""
         return all(cache.ready.is_set() for cache in self._caches.values())
 
+    @property
+    def is_following(self) -> bool:
+        """Whether the caches get the store's changes: not before `run`, nor after it."""
+        return self._group is not None
+
     def collect_metrics(self, rows: Iterable[AnyResource]) -> Iterable[MetricFamily]:
         """Yield the numbers of objects and of watch events; `rows` name the versions."""
         yield MetricFamily(
@@ -201,4 +206,7 @@ class WatchCaches:
             for path, cache in tuple(self._caches.items()):
                 self._start(path, cache, group)
             # The group ends with us, not with its last task: others may come.
-            await asyncio.Event().wait()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self._group = None
