@@ -361,6 +361,15 @@ async def test_a_pod_may_write_much_to_its_hosts_file(manager, config, pod_of):
     assert hosts.read_text() == wanted
 
 
+async def test_a_refresh_does_not_even_write_access_times(manager, config, pod_of):
+    pod = pod_of({})
+    await make(manager, pod)
+    hosts = PodFolder.of(config.pods_dir, pod).etc("hosts")
+    os.utime(hosts, (1, 1))
+    await make(manager, pod)
+    assert (hosts.stat().st_atime, hosts.stat().st_mtime) == (1, 1)
+
+
 def test_atomic_writes_drop_old_files(tmp_path):
     assert write_files(tmp_path / "v", {"a": VolumeFile(b"1"), "d/x": VolumeFile(b"2")})
     assert write_files(tmp_path / "v", {"a": VolumeFile(b"3")})

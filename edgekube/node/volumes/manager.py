@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import math
+import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -327,7 +328,15 @@ def _retry(remove: Callable[[], None], target: Path) -> None:
 
 def _read(path: Path, *, limit: int = -1) -> str:
     try:
-        with path.open("rb") as file:
+        with open(path, "rb", opener=_open_without_atime) as file:
             return file.read(limit).decode()
     except (OSError, UnicodeDecodeError):
         return ""
+
+
+def _open_without_atime(path: str, flags: int) -> int:
+    """Each rotation of a token reads the pod's files, and new access times are writes to the card."""
+    try:
+        return os.open(path, flags | os.O_NOATIME)
+    except PermissionError:  # Only a file's owner and root may ask for that.
+        return os.open(path, flags)
