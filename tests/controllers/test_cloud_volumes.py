@@ -11,7 +11,6 @@ from edgekube.cloud.base import InstanceMetadata, VolumeRequest
 from edgekube.cloud.open import open_cloud
 from edgekube.control.csi import CLOUD_DRIVER
 from edgekube.controllers.cloud.plan import VOLUME_FINALIZER
-from edgekube.controllers.volumes.plan import PROVISIONER
 
 DATA = Key("default", "data")
 
@@ -78,7 +77,8 @@ async def test_a_disk_is_made_attached_and_freed(world, cloud, policy):
 
 
 async def test_a_disk_made_just_before_a_crash_goes_with_its_claim(world, cloud):
-    claim = await create_claim(world, finalizers=[VOLUME_FINALIZER], annotations={PROVISIONER: CLOUD_DRIVER})
+    # Its user has taken the provisioner's annotation off.
+    claim = await create_claim(world, finalizers=[VOLUME_FINALIZER])
     await cloud.volumes.create(VolumeRequest(name=f"pvc-{claim.metadata.uid}", gibibytes=2, zone="a"))
     await world.client.delete(core.PERSISTENT_VOLUME_CLAIMS, DATA)
     await until(world, core.PERSISTENT_VOLUME_CLAIMS, lambda found: not found)

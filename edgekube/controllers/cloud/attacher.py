@@ -25,7 +25,7 @@ class CloudAttacher:
     def __init__(self, context: ControllerContext, disks: VolumeProvider) -> None:
         of = context.informers.of
         self.attachments = of(storage.VOLUME_ATTACHMENTS)
-        self._volumes, self._nodes, self._disks = of(core.PERSISTENT_VOLUMES), of(core.NODES), disks
+        self.volumes, self.nodes, self._disks = of(core.PERSISTENT_VOLUMES), of(core.NODES), disks
         self._writer = ObjectWriter(context.client, self.attachments)
 
     async def reconcile(self, key: Key) -> float | None:
@@ -45,8 +45,8 @@ class CloudAttacher:
         return None
 
     async def _attach(self, found: storage_v1.VolumeAttachment) -> None:
-        volume = self._volumes.get(Key("", found.spec.source.persistent_volume_name))
-        node = self._nodes.get(Key("", found.spec.node_name))
+        volume = self.volumes.get(Key("", found.spec.source.persistent_volume_name))
+        node = self.nodes.get(Key("", found.spec.node_name))
         if volume is None or volume.spec.csi is None or node is None:
             raise CloudError("the PersistentVolume or the Node does not exist")
         handle, machine = volume.spec.csi.volume_handle, node.spec.provider_id
@@ -87,4 +87,6 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller.watch(
         logic.attachments, lambda found: [key_of(found)] if found.spec.attacher == CLOUD_DRIVER else []
     )
+    controller.wait_for(logic.volumes)
+    controller.wait_for(logic.nodes)
     return controller

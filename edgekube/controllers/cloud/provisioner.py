@@ -64,7 +64,7 @@ class CloudProvisioner:
     def __init__(self, context: ControllerContext, disks: VolumeProvider) -> None:
         of = context.informers.of
         self.claims, self.volumes = of(core.PERSISTENT_VOLUME_CLAIMS), of(core.PERSISTENT_VOLUMES)
-        self._nodes, self._classes, self._disks = of(core.NODES), of(storage.STORAGE_CLASSES), disks
+        self.nodes, self.classes, self._disks = of(core.NODES), of(storage.STORAGE_CLASSES), disks
         self._claim_writer, self._volume_writer = (
             ObjectWriter(context.client, self.claims),
             ObjectWriter(context.client, self.volumes),
@@ -95,7 +95,7 @@ class CloudProvisioner:
             await self._claim_writer.patch(key_of(claim), finalizer_patch(claim.metadata, present=False))
 
     async def _provision(self, claim: Claim) -> None:
-        found = self._classes.get(Key("", rules.storage_class_name(claim)))
+        found = self.classes.get(Key("", rules.storage_class_name(claim)))
         selected = claim.metadata.annotations.get(rules.SELECTED_NODE, "")
         if (
             found is None
@@ -105,7 +105,7 @@ class CloudProvisioner:
             return
         zones = {
             node.metadata.labels[ZONE]
-            for node in self._nodes
+            for node in self.nodes
             if node.spec.provider_id
             and ZONE in node.metadata.labels
             and selected in {"", node.metadata.name}
@@ -139,6 +139,11 @@ class CloudProvisioner:
         await self._volume_writer.patch(key_of(volume), finalizer_patch(meta, present=False))
 
 
+def _is_ours(claim: Claim) -> bool:
+    meta = claim.metadata
+    return meta.annotations.get(PROVISIONER) == CLOUD_DRIVER or VOLUME_FINALIZER in meta.finalizers
+
+
 def _volume_name(claim: Claim) -> str:
     return f"pvc-{claim.metadata.uid}"
 
@@ -150,9 +155,8 @@ def build(context: ControllerContext) -> Controller[Key]:
         return Controller("cloud-provisioner", IdleReconciler())
     logic = CloudProvisioner(context, cloud.volumes)
     controller = Controller("cloud-provisioner", logic)
-    controller.watch(
-        logic.claims,
-        lambda claim: [key_of(claim)] if claim.metadata.annotations.get(PROVISIONER) == CLOUD_DRIVER else [],
-    )
+    controller.watch(logic.claims, lambda claim: [key_of(claim)] if _is_ours(claim) else [])
     controller.watch(logic.volumes, lambda volume: [key_of(volume)])
+    controller.wait_for(logic.nodes)
+    controller.wait_for(logic.classes)
     return controller

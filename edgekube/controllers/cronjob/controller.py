@@ -42,7 +42,7 @@ class CronJobReconciler:
     def __init__(self, context: ControllerContext) -> None:
         self.cron_jobs = context.informers.of(batch.CRON_JOBS)
         self.jobs = context.informers.of(batch.JOBS)
-        self._nodes = context.informers.of(NODES)
+        self.nodes = context.informers.of(NODES)
         self._writer = ObjectWriter(context.client, self.cron_jobs)
         self._job_writer = ObjectWriter(context.client, self.jobs)
         self._clock, self._zone = context.clock, context.options.time_zone
@@ -70,7 +70,7 @@ class CronJobReconciler:
     def _absent_node(self, owner: batch_v1.CronJob) -> str:
         """Return the node that a CronJob is pinned to, if that is not ready."""
         job = owner.spec.job_template.spec
-        node = self._nodes.get(Key("", pinned_node(job.template.spec))) if job else None
+        node = self.nodes.get(Key("", pinned_node(job.template.spec))) if job else None
         return node.metadata.name if node and not is_node_ready(node) else ""
 
     async def _start(self, owner: batch_v1.CronJob, decided: Plan) -> None:
@@ -132,4 +132,5 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller = Controller("cronjob", logic, workers=WORKERS)
     controller.watch(logic.cron_jobs, lambda cron_job: [key_of(cron_job)])
     controller.watch(logic.jobs, _owner)
+    controller.wait_for(logic.nodes)
     return controller

@@ -96,4 +96,6 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller.watch(logic.budgets, lambda budget: [key_of(budget)])
     pods_in = context.informers.index(core.PODS, namespace_of)
     controller.watch(logic.pods, logic.of_pod, size=lambda key: pods_in.count(key.namespace))
+    for cache in logic.owners.caches:
+        controller.wait_for(cache)
     return controller

@@ -39,6 +39,11 @@ class ScaleFinder:
             ("apps/v1", "StatefulSet"): informers.of(apps.STATEFUL_SETS),
             ("v1", "ReplicationController"): informers.of(core.REPLICATION_CONTROLLERS),
         }
+        self.caches: tuple[Informer[Any], ...] = (
+            self.replica_sets,
+            self.deployments,
+            *self._readers.values(),
+        )
         self._client, self._scheme = context.client, context.options.scheme
 
     async def expected_scale(self, pods: Iterable[core_v1.Pod]) -> ExpectedScale:

@@ -75,8 +75,8 @@ class TaintEvictionReconciler:
         self._writer = ObjectWriter(context.client, self.pods)
         self._tick = context.tick
         self._options = context.options
-        self._claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
-        self._volumes = context.informers.of(core.PERSISTENT_VOLUMES)
+        self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
+        self.volumes = context.informers.of(core.PERSISTENT_VOLUMES)
         self._returning: dict[Key, float] = {}
         """Since when the condition of a pod that is back has had its reason."""
         self._events = context.events.recorder("taint-eviction-controller")
@@ -182,9 +182,9 @@ class TaintEvictionReconciler:
     def _is_pinned(self, pod: core_v1.Pod) -> bool:
         """Tell whether a copy would only wait for the same node, and start there beside the pod."""
         claims = filter(
-            None, (self._claims.get(key) for key, is_ephemeral in pod_claims(pod) if not is_ephemeral)
+            None, (self.claims.get(key) for key, is_ephemeral in pod_claims(pod) if not is_ephemeral)
         )
-        volumes = filter(None, (self._volumes.get(Key("", claim.spec.volume_name)) for claim in claims))
+        volumes = filter(None, (self.volumes.get(Key("", claim.spec.volume_name)) for claim in claims))
         return "kubernetes.io/hostname" in pod.spec.node_selector or any(
             each.spec.node_affinity and (each.spec.local or each.spec.host_path) for each in volumes
         )
@@ -218,4 +218,6 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller = Controller("taint-eviction", logic, workers=WORKERS)
     controller.watch(logic.pods, logic.keys_of_pod)
     controller.watch(logic.nodes, logic.keys_of_node)
+    controller.wait_for(logic.claims)
+    controller.wait_for(logic.volumes)
     return controller

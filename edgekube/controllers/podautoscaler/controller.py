@@ -157,4 +157,5 @@ def build(context: ControllerContext) -> Controller[Key]:
     logic = HorizontalPodAutoscalerReconciler(context)
     controller = Controller("horizontal-pod-autoscaler", logic, workers=WORKERS)
     controller.watch(logic.autoscalers, lambda owner: [key_of(owner)])
+    controller.wait_for(context.informers.of(core.PODS))
     return controller

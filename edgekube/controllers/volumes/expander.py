@@ -48,9 +48,9 @@ class ClaimExpander:
 
     def __init__(self, context: ControllerContext) -> None:
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
-        self._volumes = context.informers.of(core.PERSISTENT_VOLUMES)
+        self.volumes = context.informers.of(core.PERSISTENT_VOLUMES)
         self._writer = ObjectWriter(context.client, self.claims)
-        self._volume_writer = ObjectWriter(context.client, self._volumes)
+        self._volume_writer = ObjectWriter(context.client, self.volumes)
         self._expander = context.events.recorder("volume_expand")
         self._resizer = context.events.recorder(f"external-resizer {rules.LOCAL_PATH}")
 
@@ -60,7 +60,7 @@ class ClaimExpander:
         size = requested_expansion(claim) if claim is not None else ""
         if claim is None or not size:
             return None
-        volume = self._volumes.get(Key("", claim.spec.volume_name))
+        volume = self.volumes.get(Key("", claim.spec.volume_name))
         if volume is None or volume.metadata.annotations.get(PROVISIONED_BY) != rules.LOCAL_PATH:
             text = "waiting for an external controller to expand this PVC"
             self._expander.normal(claim, "ExternalExpanding", text)
@@ -81,4 +81,5 @@ def build(context: ControllerContext) -> Controller[Key]:
     logic = ClaimExpander(context)
     controller = Controller("volume-expand", logic)
     controller.watch(logic.claims, lambda claim: [key_of(claim)] if requested_expansion(claim) else [])
+    controller.wait_for(logic.volumes)
     return controller

@@ -78,7 +78,7 @@ class LocalPathProvisioner:
         self.claims = context.informers.of(core.PERSISTENT_VOLUME_CLAIMS)
         self.volumes = context.informers.of(core.PERSISTENT_VOLUMES)
         self.nodes = context.informers.of(core.NODES)
-        self._classes = context.informers.of(storage.STORAGE_CLASSES)
+        self.classes = context.informers.of(storage.STORAGE_CLASSES)
         self._writer = ObjectWriter(context.client, self.claims)
         self._volume_writer = ObjectWriter(context.client, self.volumes)
         self._events = context.events.recorder(NAME)
@@ -95,7 +95,7 @@ class LocalPathProvisioner:
         claim = self.claims.get(key)
         if claim is None or not _ours(claim) or claim.metadata.deletion_timestamp:
             return
-        found = self._classes.get(Key("", rules.storage_class_name(claim)))
+        found = self.classes.get(Key("", rules.storage_class_name(claim)))
         name = claim.metadata.annotations.get(rules.SELECTED_NODE, "")
         if found is None or not name or self.volumes.get(Key("", f"pvc-{claim.metadata.uid}")) is not None:
             return
@@ -149,4 +149,5 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller.watch(logic.claims, lambda claim: [key_of(claim)] if _ours(claim) else [])
     controller.watch(logic.volumes, lambda volume: [key_of(volume)])
     controller.watch(logic.nodes, lambda _: [key_of(volume) for volume in going.of("going")])
+    controller.wait_for(logic.classes)
     return controller
