@@ -6,7 +6,6 @@ from typing import Any
 import msgspec
 
 from edgekube.api.cel import CelError, compile_with
-from edgekube.api.cel.value_size import check_selector_size
 from edgekube.api.devices import CLASS_SELECTORS
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors, repeated
@@ -175,6 +174,8 @@ def _request(request: Tree, path: str, errors: FieldErrors) -> None:
 
 
 def _selectors(tree: Tree, path: str, errors: FieldErrors) -> None:
+    from edgekube.api.cel.value_size import check_selector_size  # noqa: PLC0415 - it imports this package
+
     for where, selector in list_items(tree, f"{path}.selectors", errors):
         text = selector.get("cel", {}).get("expression", "")
         if len(text) > MAX_EXPRESSION_BYTES:
