@@ -51,7 +51,7 @@ def kill_pods(find: Callable[[], Iterable[int]], *, grace: float = MONITOR_GRACE
     """
     Kill processes until `find` yields no pid; monitors only after `grace` seconds.
 
-    A container whose monitor has not noted its end is running in podman's eyes, until the next boot.
+    A container whose monitor has not noted its end is running in podman's eyes, until an agent finds out.
     """
     spared_until = time.monotonic() + grace
     while (found := list(find())) and time.monotonic() < spared_until + TERMINATION_TIMEOUT_SECONDS:

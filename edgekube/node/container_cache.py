@@ -94,6 +94,7 @@ class ContainerCache:
         backoff = Backoff[str](first=0.5, limit=15.0)
         delay = 0.0
         while True:
+            self._relist.clear()
             try:
                 await self._list()
                 backoff.forget("list")
@@ -101,7 +102,6 @@ class ContainerCache:
             except ContainerRuntimeError as error:
                 log.warning("cannot list containers, retrying: %s", error)
                 delay = backoff.next("list")
-            self._relist.clear()
             try:
                 async with asyncio.timeout(delay):
                     await self._relist.wait()

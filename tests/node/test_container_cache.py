@@ -2,6 +2,7 @@
 
 import asyncio
 
+from edgekube.lib.aio import race
 from edgekube.node.container_cache import ContainerCache
 from edgekube.node.container_labels import POD_UID
 from edgekube.runtime.base import ContainerInfo, ContainerPhase
@@ -20,3 +21,27 @@ def test_a_container_that_is_gone_does_not_come_back_by_the_word_of_its_maker():
     asyncio.run(cache.refresh("c1"))
     cache.made(made)
     assert cache.of_pod("u") == ()
+
+
+async def test_a_relist_that_is_asked_for_during_a_list_follows_it(monkeypatch):
+    monkeypatch.setattr("edgekube.node.container_cache.SETTLE", 0.01)
+    containers, lists = FakeRuntime().containers, asyncio.Queue()
+
+    class SlowContainers:
+        events = containers.events
+
+        async def list(self):
+            lists.put_nowait(answered := asyncio.Event())
+            await answered.wait()
+            return await containers.list()
+
+    cache = ContainerCache(SlowContainers(), lambda _uid: None, period=3600.0)
+
+    async def list_twice():
+        first = await lists.get()
+        await cache._relist.wait()
+        first.set()
+        await lists.get()
+
+    async with asyncio.timeout(10):
+        await race(cache.run(), list_twice())

@@ -335,6 +335,33 @@ async def test_the_monitors_of_ended_execs_go_away(node):
     assert delays <= {"5"}
 
 
+@pytest.mark.parametrize("end", ["killed", "stopped"])
+async def test_the_end_of_a_container_is_noticed_without_its_monitor(node, end):
+    containers, (container, _) = node.runtime.containers, await node.run(*SLEEP)
+    pids = node.machine.podman(
+        "inspect", "--format", "{{.State.ConmonPid}} {{.State.Pid}}", container
+    ).split()
+
+    async def listed() -> ContainerInfo:
+        return next(info for info in await containers.list() if info.id == container)
+
+    def kill(pid: str) -> None:
+        subprocess.run([*node.machine.enter, "sh", "-c", f"kill -KILL {pid}"], check=True)
+
+    kill(pids[0])
+    assert (await listed()).phase is ContainerPhase.RUNNING
+    if end == "killed":
+        kill(pids[1])
+    else:
+        await containers.stop(container, grace=0)
+    async with asyncio.timeout(20):
+        while (info := await listed()).phase is not ContainerPhase.EXITED:
+            await asyncio.sleep(0.2)
+    assert (info.exit_code, info.oom_killed) == (137, False)
+    assert info.finished_at >= info.started_at
+    await containers.remove(container)
+
+
 def command_lines() -> list[list[str]]:
     found = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):

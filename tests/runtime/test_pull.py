@@ -332,6 +332,8 @@ def test_a_pull_over_its_limit_fetches_no_large_layer(pulling, tmp_path):
             with pytest.raises(PullTooLarge):
                 await runtime().images.pull(NAME, LOGIN, max_bytes=5 * MB)
             assert kept(tmp_path) < MB
+        # What is asked for again after a break counts once.
+        async with Link(cut=8 * MB).up():
             assert await runtime().images.pull(NAME, LOGIN, max_bytes=BIG + MB)
 
     pulling(test)

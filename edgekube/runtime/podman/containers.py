@@ -3,9 +3,7 @@
 import asyncio
 import contextlib
 import math
-import os
-import signal
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -35,6 +33,7 @@ from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
 from edgekube.runtime.podman.process_users import ProcessUsers
+from edgekube.runtime.podman.processes import ContainerProcesses
 from edgekube.runtime.podman.translate import (
     PHASES,
     cgroup_of,
@@ -48,12 +47,8 @@ from edgekube.runtime.podman.translate import (
 from edgekube.runtime.podman.written import written_bytes
 
 ACTIONS = {"create": "created", "start": "started", "died": "died", "oom": "oom", "remove": "removed"}
-KILL_TIMEOUT = 10.0
-"""Seconds that the kernel may take to end killed processes."""
 CHANGE_TIMEOUT = 60.0
 """Seconds that podman may take to change a container's state: SD cards are slow."""
-FIRST_LOOK, LAST_LOOK = 0.01, 0.25
-"""Seconds between two looks at whether a container that was told to stop has ended."""
 
 INITIALIZED = "initialized"
 """Podman's word for a container whose program waits for its start."""
@@ -62,7 +57,7 @@ IMPROPER_STATE = "container state improper"
 REMOVALS = 3
 """Attempts at a removal while the container ends by itself."""
 
-SIZE_TIMEOUT = 150.0
+VOLUME_TIMEOUT = 150.0
 """Seconds that deleting a volume may take."""
 
 
@@ -77,7 +72,7 @@ class PodmanContainers:
         self._image_mounts = images
         self._removed = RemovedContainers(storage)
         self._users = ProcessUsers(storage)
-        self._cgroups = cgroups
+        self._cgroups, self._processes = cgroups, ContainerProcesses(cgroups)
         self._ooms = ooms
         self._starts = starts
         self._paths: dict[str, str] = {}
@@ -137,7 +132,7 @@ class PodmanContainers:
             raise
         except ContainerRuntimeError:
             # The OCI runtime may know of a process that podman knows nothing of: nobody else would end it.
-            await self._kill(identity, path)
+            await self._processes.kill(identity, path)
             raise
 
     async def stop(self, container: str, *, grace: float) -> None:
@@ -149,25 +144,16 @@ class PodmanContainers:
         item = await self._details(container)
         identity, path = item["Id"], self._cgroup(item)
         if PHASES.get(item["State"]["Status"]) not in {ContainerPhase.RUNNING, ContainerPhase.PAUSED}:
-            await self._kill(identity, path)
+            await self._processes.kill(identity, path)
             return
         self._ooms.stopping(identity)
         processes = self._cgroups.processes(path)
         if processes:
             await self._signal(identity, item["Config"]["StopSignal"])
-            await self._until_ended(path, processes, main=item["State"]["Pid"], seconds=grace)
+            await self._processes.until_ended(path, processes, main=item["State"]["Pid"], seconds=grace)
         # Without a readable cgroup podman has to wait; it counts whole seconds.
         seconds = 0 if processes else math.ceil(grace)
         await self._post(identity, f"stop?timeout={seconds}", patience=seconds)
-
-    async def _kill(self, container: str, path: str) -> None:
-        """Kill what the container's cgroup still has, whatever podman says of it; returns when that has ended."""
-        processes = self._cgroups.processes(path) if container in path else ()
-        for pid in processes:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-        if processes:
-            await self._until_ended(path, processes, main=-1, seconds=KILL_TIMEOUT)
 
     async def _signal(self, container: str, name: str | int) -> None:
         """Send a signal to the main process; no-op if it has ended."""
@@ -177,17 +163,6 @@ class PodmanContainers:
         except PodmanApiError as error:
             if error.cause != IMPROPER_STATE:
                 raise port_error(error, container) from error
-
-    async def _until_ended(self, path: str, before: Collection[int], *, main: int, seconds: float) -> None:
-        """Return when the main process (`main`, if it is among those of `before`) has ended, or all have."""
-        loop = asyncio.get_running_loop()
-        deadline, pause = loop.time() + seconds, FIRST_LOOK
-        while (now := self._cgroups.processes(path)) and (main in now or main not in before):
-            left = deadline - loop.time()
-            if left <= 0:
-                return
-            await asyncio.sleep(min(pause, left))
-            pause = min(pause * 1.5, LAST_LOOK)
 
     async def remove(self, container: str) -> None:
         """Remove with the volumes that its image declares."""
@@ -205,7 +180,7 @@ class PodmanContainers:
                     # It ended between podman's look and podman's signal: the next look finds it ended.
                     if error.cause != IMPROPER_STATE or not left:
                         raise
-        await self._kill(container, self._paths.get(container, ""))
+        await self._processes.kill(container, self._paths.get(container, ""))
         self._forget(container)
 
     async def update(self, container: str, limits: ResourceLimits) -> None:
@@ -275,7 +250,7 @@ class PodmanContainers:
         filters = msgspec.json.encode({"dangling": ["true"]}).decode()
         for volume in await self._podman.request(ApiRequest("GET", "/volumes/json", {"filters": filters})):
             if volume.get("Anonymous"):
-                request = ApiRequest("DELETE", f"/volumes/{volume['Name']}", timeout=SIZE_TIMEOUT)
+                request = ApiRequest("DELETE", f"/volumes/{volume['Name']}", timeout=VOLUME_TIMEOUT)
                 with contextlib.suppress(PodmanApiError):
                     await self._podman.request(request)
 
@@ -315,7 +290,7 @@ class PodmanContainers:
 
     async def _info(self, item: dict[str, Any]) -> ContainerInfo:
         info = self._users.added_to(listed(item, oom_killed=False))
-        if info.phase is ContainerPhase.CREATED and self._starts.has(info.id):
+        if await self._is_doubtful(info):
             with contextlib.suppress(ContainerNotFound):
                 info = await self.inspect(info.id)
         self._removed.note(info.id, info.labels)
@@ -327,6 +302,13 @@ class PodmanContainers:
         if info.phase is ContainerPhase.EXITED and await self._killed(info):
             info = replace(info, oom_killed=True)
         return info
+
+    async def _is_doubtful(self, info: ContainerInfo) -> bool:
+        """Tell whether podman's list may have missed a container's start or end."""
+        if info.phase is ContainerPhase.RUNNING:
+            path = await self._path(info.id)
+            return bool(path) and not self._cgroups.processes(path)
+        return info.phase is ContainerPhase.CREATED and self._starts.has(info.id)
 
     def _unseen(self, info: ContainerInfo, path: str) -> ContainerInfo:
         """Return the state of a container whose program was started, though podman says that it never was."""
@@ -362,11 +344,14 @@ class PodmanContainers:
         return path
 
     async def _details(self, container: str) -> dict[str, Any]:
-        """Return podman's inspect data, having told it of a start that it does not know of."""
+        """Return podman's inspect data, having told it of a start or an end that it does not know of."""
         details = await self._inspect(container)
         if details["State"]["Status"] == INITIALIZED and self._starts.has(details["Id"]):
             # Its service died between the start and the note of it: started again, the program goes on as it is.
             await self._post(details["Id"], "start")
+            details = await self._inspect(container)
+        if self._processes.has_ended_unnoticed(details):
+            self._starts.record_exit(details["Id"], SIGKILLED)
             details = await self._inspect(container)
         return details
 

@@ -5,11 +5,12 @@ Podman notes a start only after the program runs. If its service dies in between
 that never ran. The records say what was started, and let podman repeat a start that it does not know of.
 """
 
+import contextlib
 import shlex
 import shutil
 from pathlib import Path
 
-from edgekube.lib.files import write_changed
+from edgekube.lib.files import write_changed, write_unsynced
 
 RUNTIMES = ("crun", "runc")
 BUNDLES = Path("storage", "overlay-containers")
@@ -93,6 +94,14 @@ class StartRecords:
             except (FileNotFoundError, ValueError):
                 continue
         return None
+
+    def record_exit(self, container: str, code: int) -> None:
+        """Write the exit file that podman waits for, in place of a monitor that was killed; `code` unless it told one."""
+        file, told = self._run / "tmp" / "exits" / container, self.ended(container)
+        # Somebody else's podman has its files elsewhere. After an error the next look tries again.
+        with contextlib.suppress(OSError):
+            if file.parent.is_dir() and not file.exists():
+                write_unsynced(file, b"%d" % (told[0] if told else code))
 
     def _folder(self, container: str) -> Path:
         return self._run / BUNDLES / container / "userdata"

@@ -109,6 +109,8 @@ class BlobCache:
         self._asked: set[Path] = set()
         self.bytes_left = math.inf
         """What registries may still send; beyond it `read` raises PullTooLarge."""
+        self._charged: dict[str, int] = {}
+        """By digest: up to which byte a blob is counted."""
         self._last_transfer = time.monotonic()
 
     def idle_seconds(self) -> float:
@@ -190,7 +192,7 @@ class BlobCache:
             begun = False
             try:
                 async with upstream.ask(f"blobs/{digest}", headers) as reply:
-                    self._charge(digest, reply)
+                    self._charge(digest, reply, start=start)
                     async for piece in _after(reply, start):
                         begun = True
                         yield piece
@@ -206,9 +208,17 @@ class BlobCache:
                 return
         raise failure
 
-    def _charge(self, digest: str, reply: RegistryResponse) -> None:
-        length = reply.headers.get("content-length", "")
-        self.bytes_left -= int(length) if length.isdecimal() else sys.maxsize
+    def _charge(self, digest: str, reply: RegistryResponse, *, start: int) -> None:
+        """Count what a reply announces, but for the bytes of a broken transfer that it resumes."""
+        text = reply.headers.get("content-length", "")
+        length = int(text) if text.isdecimal() else sys.maxsize
+        if reply.status == 206:
+            end = start + length
+            self.bytes_left -= max(0, end - max(start, self._charged.get(digest, 0)))
+        else:
+            end = length
+            self.bytes_left -= length
+        self._charged[digest] = end
         if self.bytes_left < 0:
             raise PullTooLarge(digest)
 
