@@ -33,7 +33,6 @@ from edgekube.board.clock import LinuxClock
 from edgekube.board.linux import LinuxBoard
 from edgekube.board.system_files import SystemFiles
 from edgekube.lib.aio import keep_running
-from edgekube.lib.errors import EdgekubeError
 from edgekube.network.announce import AddressAnnouncer
 from edgekube.network.neighbour_socket import dual_stack_socket
 from edgekube.network.nftables.foreign import NftablesForeignRules
@@ -74,10 +73,6 @@ log = logging.getLogger(__name__)
 
 REPORTING = 50
 """Tenths of seconds in which the last reports must have gone out."""
-
-
-class AgentError(EdgekubeError):
-    """The agent cannot run; `str()` says what to do."""
 
 
 def run(options: AgentOptions) -> int:

@@ -12,6 +12,7 @@ from edgekube.app.membership import Membership, NotJoined
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import RUN, AgentPaths, ServerPaths
 from edgekube.client import kubeconfig
+from edgekube.client.errors import KubeconfigError
 from edgekube.lib.files import write_unsynced
 from edgekube.provision import fixed_settings, systemd, units
 from edgekube.provision.install import DesiredInstallation, ObservedServices, fingerprint
@@ -125,6 +126,6 @@ def is_api_ready(settings: Settings) -> bool:
 
     try:
         access = kubeconfig.load((ServerPaths(settings.data_dir / SERVER).kubeconfig,))
-    except kubeconfig.KubeconfigError:
+    except KubeconfigError:
         return False
     return Api(access._replace(server=local_url(settings))).ready()

@@ -11,6 +11,7 @@ from edgekube.app.options import UpOptions
 from edgekube.app.paths import NODE_RUN, ServerPaths
 from edgekube.app.service_notify import ServiceNotifier
 from edgekube.client import kubeconfig
+from edgekube.client.errors import KubeconfigError
 from edgekube.node.shutdown import MARKER
 
 
@@ -23,7 +24,7 @@ def run(options: UpOptions) -> int:
     up.start_supervisor(options)
     notifier.send("READY=1", f"STATUS=logs are in {options.data_dir / 'logs'}")
     while (machine := sandbox.find(options.run_dir, options.name)) and not stopping.wait(notifier.period):
-        with contextlib.suppress(kubeconfig.KubeconfigError, up.UpError):
+        with contextlib.suppress(KubeconfigError, up.UpError):
             up.Api(kubeconfig.load((ServerPaths(options.data_dir / "server").kubeconfig,))).call(
                 "GET", "/livez"
             )

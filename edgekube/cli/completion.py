@@ -5,6 +5,8 @@ import os
 from collections.abc import Iterable
 from typing import Any
 
+from edgekube.cli.commands import BY_NAME, COMMANDS, declare
+
 SHELLS = ("bash", "zsh", "fish", "powershell")
 
 
@@ -29,7 +31,6 @@ def answer() -> None:
     import argcomplete  # noqa: PLC0415 - only here
 
     from edgekube.cli import kubectl  # noqa: PLC0415
-    from edgekube.cli.main import BY_NAME, COMMANDS, declare  # noqa: PLC0415 - main imports this module
     from edgekube.cli.parsing import add_api_options, split_verb  # noqa: PLC0415
 
     words = os.environ.get("COMP_LINE", "").split()[1:]

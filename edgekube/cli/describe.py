@@ -6,6 +6,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+from edgekube.cli import describe_pod, describe_related
+from edgekube.cli.describe_lines import conditions, header_of, indented, pair
 from edgekube.cli.output import plain_table
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import ResourceRef, Session, open_session
@@ -25,8 +27,6 @@ DEFAULTS: Mapping[str, Any] = {
     "terminationGracePeriodSeconds": 30, "terminationMessagePolicy": "File", "unavailableReplicas": 0,
 }  # fmt: skip
 """Values that the server fills in; only others are worth a line."""
-LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
-WIDTH = 16
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -37,8 +37,6 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Print details of every object that is named."""
-    from edgekube.cli import describe_related  # noqa: PLC0415 - it lays its lines out as this module does
-
     with open_session(options) as session:
         found = 0
         for ref in session.refs(options.what):
@@ -71,9 +69,7 @@ CHOSEN_KEYS = frozenset({
 def render(tree: Mapping[str, Any], kind: str) -> str:
     """Return the object as aligned `Name: value` lines, secrets' values left out."""
     if kind == "Pod":
-        from edgekube.cli.describe_pod import lines_of  # noqa: PLC0415 - only here
-
-        return "".join(line + "\n" for line in lines_of(tree))
+        return "".join(line + "\n" for line in describe_pod.lines_of(tree))
     lines = list(header_of(tree))
     body = {name: value for name, value in tree.items() if name not in {"metadata", "apiVersion", "kind"}}
     if kind == "Secret":
@@ -82,52 +78,6 @@ def render(tree: Mapping[str, Any], kind: str) -> str:
     for name, value in body.items():
         lines += _field(name, value, 0)
     return "".join(line + "\n" for line in lines)
-
-
-def header_of(tree: Mapping[str, Any]) -> Iterator[str]:
-    """Yield what all objects begin with."""
-    meta = tree["metadata"]
-    yield pair("Name", meta["name"])
-    if meta.get("namespace"):
-        yield pair("Namespace", meta["namespace"])
-    yield from mapping("Labels", meta.get("labels"))
-    notes = {name: value for name, value in (meta.get("annotations") or {}).items() if name != LAST_APPLIED}
-    yield from mapping("Annotations", notes)
-    for owner in meta.get("ownerReferences") or ():
-        if owner.get("controller"):
-            yield pair("Controlled By", f"{owner['kind']}/{owner['name']}")
-    if meta.get("finalizers"):
-        yield pair("Finalizers", ", ".join(meta["finalizers"]))
-    yield pair("Terminating" if meta.get("deletionTimestamp") else "Created", meta.get("deletionTimestamp") or meta.get("creationTimestamp", ""))  # fmt: skip
-
-
-def pair(name: str, value: object, *, indent: int = 0) -> str:
-    """Return an aligned line."""
-    return f"{' ' * indent}{name + ':':<{WIDTH}} {value}"
-
-
-def mapping(name: str, values: Mapping[str, Any] | None) -> Iterator[str]:
-    """Yield `name=value` below each other, `<none>` for an empty mapping."""
-    title = name + ":"
-    for key, value in sorted((values or {}).items()):
-        yield f"{title:<{WIDTH}} {key}={value}"
-        title = ""
-    if title:
-        yield pair(name, "<none>")
-
-
-def conditions(rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    """Yield the table of an object's conditions; reasons stand where something is worth one."""
-    yield "Conditions:"
-    cells = [[each["type"], each["status"], each.get("reason", ""), each.get("message", "")] for each in rows]
-    width = 4 if any(row[3] for row in cells) else 3 if any(row[2] for row in cells) else 2
-    header = ["Type", "Status", "Reason", "Message"][:width]
-    yield from indented(plain_table(header, [row[:width] for row in cells]))
-
-
-def indented(text: str) -> Iterator[str]:
-    """Yield lines two spaces in."""
-    yield from (f"  {line}" for line in text.splitlines())
 
 
 def _field(name: str, value: Any, depth: int) -> Iterator[str]:

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from edgekube.cli.describe import conditions, header_of, mapping, pair
+from edgekube.cli.describe_lines import conditions, header_of, mapping, pair
 
 SOURCES = {
     "configMap": "name", "secret": "secretName", "persistentVolumeClaim": "claimName", "hostPath": "path",

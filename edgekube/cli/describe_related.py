@@ -5,7 +5,7 @@ from decimal import Decimal
 from typing import Any
 
 from edgekube.api.errors import Forbidden
-from edgekube.cli.describe import indented, pair
+from edgekube.cli.describe_lines import indented, pair
 from edgekube.cli.output import plain_table
 from edgekube.cli.session import Session
 

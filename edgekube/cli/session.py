@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from edgekube.cli.parsing import UsageError
 from edgekube.client import kubeconfig
 from edgekube.client.discovery import ApiResource, Discovery, UnknownResource
+from edgekube.client.errors import KubeconfigError
 from edgekube.client.rest import JSON, RestClient
 from edgekube.provision import fixed_settings
 
@@ -55,7 +56,7 @@ def config_of(options: argparse.Namespace) -> kubeconfig.ClientConfig:
     paths = kubeconfig_files(options.kubeconfig, os.environ)
     if not any(os.path.lexists(path) for path in paths):
         where = ", ".join(map(str, paths))
-        raise kubeconfig.KubeconfigError(
+        raise KubeconfigError(
             f"no kubeconfig at {where}\n"
             "For the cluster on this machine, write one: sudo edgekube kubeconfig --merge\n"
             "For another, copy its kubeconfig there, or name it by --kubeconfig."

@@ -16,6 +16,7 @@ from edgekube.cli.machine import need_root, own_address
 from edgekube.cli.parsing import Parser, UsageError, timeout
 from edgekube.cli.session import kubeconfig_files
 from edgekube.client import kubeconfig
+from edgekube.client.errors import KubeconfigError
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -85,7 +86,7 @@ def _check_agent_flags(flags: Sequence[str]) -> None:
 def kubeconfig_option(file: Path) -> tuple[str, ...]:
     """Return the option that leads to a cluster's kubeconfig, nothing if that cluster is in use already."""
     used = kubeconfig_files("", os.environ)
-    with contextlib.suppress(kubeconfig.KubeconfigError):
+    with contextlib.suppress(KubeconfigError):
         current, wanted = kubeconfig.load(used), kubeconfig.load((file,))
         if (current.server, current.authority) == (wanted.server, wanted.authority):
             return ()

@@ -28,6 +28,10 @@ class Unreachable(EdgekubeError):
     """The API server did not answer; whether a write happened is unknown."""
 
 
+class KubeconfigError(EdgekubeError):
+    """The kubeconfig cannot be read, or does not say what is needed."""
+
+
 BY_CODE: dict[int, type[StatusError]] = {
     cls.code: cls
     for cls in (

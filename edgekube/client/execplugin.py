@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edgekube.client.kubeconfig import KubeconfigError
+from edgekube.client.errors import KubeconfigError
 
 TIMEOUT_SECONDS = 60.0
 """How long the program may take; some open a browser."""

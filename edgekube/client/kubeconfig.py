@@ -13,14 +13,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from edgekube.client.errors import KubeconfigError
 from edgekube.lib import yaml
-from edgekube.lib.errors import EdgekubeError
 
 SECTIONS = ("contexts", "clusters", "users")
-
-
-class KubeconfigError(EdgekubeError):
-    """The kubeconfig cannot be read, or does not say what is needed."""
 
 
 class ClientConfig(NamedTuple):

@@ -17,7 +17,7 @@ from pyroute2.netlink.nfnetlink.nftsocket import AsyncNFTSocket
 
 from edgekube.network.base import NetworkError
 
-REQUEST, ACK, DUMP, CREATE, EXCL, REPLACE, APPEND = 1, 4, 0x300, 0x400, 0x200, 0x100, 0x800
+REQUEST, ACK, DUMP, CREATE, APPEND = 1, 4, 0x300, 0x400, 0x800
 
 _NESTED = 0x8000
 _TYPE_MASK = 0x3FFF

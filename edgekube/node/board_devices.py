@@ -7,7 +7,7 @@ from edgekube.api.devices import SHARED_KINDS, resource_name
 from edgekube.board.peripherals import CSI_CAMERA, Peripheral
 from edgekube.board.system_files import SystemFiles
 from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
-from edgekube.runtime.base import Device, Mount
+from edgekube.runtime.spec import Device, Mount
 
 SHARES = 100
 """Containers that may have one shared device; its ids are `<name>/<number>`."""

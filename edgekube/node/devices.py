@@ -22,7 +22,7 @@ from edgekube.node.container_claims import NO_CLAIMS, ContainerClaims
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.pod.spec import is_sidecar
 from edgekube.node.pod_folder import PodFolder
-from edgekube.runtime.base import Device, Mount
+from edgekube.runtime.spec import Device, Mount
 
 log = logging.getLogger(__name__)
 

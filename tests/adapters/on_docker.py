@@ -7,15 +7,11 @@ import pytest
 from adapters.dockerd import DockerMachine
 from contract.test_runtime import *  # noqa: F403 - the suite, with the fixtures below
 from contract.test_runtime import World, records, served_world, until
-from edgekube.runtime.base import (
-    POD_UID_LABEL,
-    ContainerRuntimeError,
-    ContainerSecurityContext,
-    ImagePullError,
-)
+from edgekube.runtime.base import POD_UID_LABEL, ContainerRuntimeError, ImagePullError
 from edgekube.runtime.docker import open_runtime
 from edgekube.runtime.docker.translate import LOG_PATH
 from edgekube.runtime.image_archive import write_archive
+from edgekube.runtime.spec import ContainerSecurityContext
 from runtime.machine import IMAGE, make_image
 
 

@@ -11,7 +11,7 @@ from edgekube.app.paths import DEFAULT, ServerPaths
 from edgekube.app.up import up
 from edgekube.cli import down, status
 from edgekube.cli.cluster_flags import up_options
-from edgekube.cli.main import BY_NAME, parser_of
+from edgekube.cli.commands import BY_NAME, parser_of
 from edgekube.cli.parsing import UsageError
 from edgekube.lib.errors import EdgekubeError
 

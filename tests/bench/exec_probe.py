@@ -18,9 +18,9 @@ from sandboxed import busy, percentiles
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from edgekube.runtime.base import ContainerSpec
 from edgekube.runtime.exec_sync import exec_in_session
 from edgekube.runtime.podman import open_runtime
+from edgekube.runtime.spec import ContainerSpec
 from runtime.machine import IMAGE, PodmanMachine, make_image
 
 CLEANUP_SECONDS = 7

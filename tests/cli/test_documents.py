@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from edgekube.cli.commands import BY_NAME, parser_of
 from edgekube.cli.kubectl import VERBS
-from edgekube.cli.main import BY_NAME, parser_of
 from edgekube.cli.parsing import split_verb
 
 TOP = Path(__file__).parents[2]

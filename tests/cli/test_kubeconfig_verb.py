@@ -13,6 +13,7 @@ import yaml
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
 from edgekube.client import kubeconfig
+from edgekube.client.errors import KubeconfigError
 
 
 @pytest.fixture
@@ -60,7 +61,7 @@ def test_what_cannot_be_read_is_not_replaced(data_dir, tmp_path):
     file = tmp_path / "home" / ".kube" / "config"
     file.parent.mkdir(parents=True)
     file.write_text("clusters: [")
-    with pytest.raises(kubeconfig.KubeconfigError, match="config"):
+    with pytest.raises(KubeconfigError, match="config"):
         merge(data_dir)
     assert file.read_text() == "clusters: ["
 

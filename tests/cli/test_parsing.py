@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from edgekube.cli import lab
+from edgekube.cli.commands import BY_NAME, parser_of
 from edgekube.cli.hints import pasteable
-from edgekube.cli.main import BY_NAME, leaves, message_of, parser_of, run
+from edgekube.cli.main import leaves, message_of, run
 from edgekube.cli.parsing import NotSupported, UsageError, split_verb
 from edgekube.runtime.image_archive import write_archive
 

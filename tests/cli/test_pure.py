@@ -13,9 +13,9 @@ from edgekube.api.kinds import core_v1
 from edgekube.api.patch import merge_patch
 from edgekube.cli import templates
 from edgekube.cli.apply import covers, manifests, three_way
+from edgekube.cli.commands import COMMANDS, parser_of
 from edgekube.cli.describe import render
 from edgekube.cli.kubectl import VERBS
-from edgekube.cli.main import COMMANDS, parser_of
 from edgekube.cli.output import continued_table, plain_table, rows_of
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.rollout import progress

@@ -23,10 +23,10 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.base import Unreachable
-from edgekube.client.errors import error_of
+from edgekube.client.errors import KubeconfigError, error_of
 from edgekube.client.execplugin import run_plugin
 from edgekube.client.https import HttpsTransport
-from edgekube.client.kubeconfig import ClientConfig, KubeconfigError
+from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
 from edgekube.lib import pki
 

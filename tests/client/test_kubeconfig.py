@@ -6,6 +6,7 @@ import pytest
 import yaml
 
 from edgekube.client import kubeconfig
+from edgekube.client.errors import KubeconfigError
 
 
 def config(name, server, **user):
@@ -60,7 +61,7 @@ def test_what_we_render_reads_back(tmp_path):
 def test_mistakes_are_named(tmp_path, tree, wrong):
     file = tmp_path / "a"
     file.write_text(tree if isinstance(tree, str) else yaml.safe_dump(tree))
-    with pytest.raises(kubeconfig.KubeconfigError, match=wrong):
+    with pytest.raises(KubeconfigError, match=wrong):
         kubeconfig.load((file,))
 
 

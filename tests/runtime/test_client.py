@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from edgekube.runtime.base import ImagePullError, RuntimeUnavailable
+from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import THREADS, ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.connection import PodmanSocket
-from edgekube.runtime.podman.errors import PodmanApiError
 from edgekube.runtime.podman.image_mounts import ImageMounts
 from edgekube.runtime.podman.images import PodmanImages
 
@@ -109,11 +109,11 @@ async def test_errors_carry_podmans_words(tmp_path, ask):
     body = b'{"cause":"inner","message":"outer","response":409}'
     head = b"HTTP/1.1 409 Conflict\r\nContent-Length: %d\r\n\r\n" % len(body)
     async with answering(tmp_path, head + body) as service:
-        with pytest.raises(PodmanApiError, match="outer") as caught:
+        with pytest.raises(EngineApiError, match="outer") as caught:
             await ask(service)
         assert (caught.value.status, caught.value.cause) == (409, "inner")
     async with answering(tmp_path, b"HTTP/1.1 500 Oh\r\nContent-Length: 5\r\n\r\nplain") as service:
-        with pytest.raises(PodmanApiError, match="plain"):
+        with pytest.raises(EngineApiError, match="plain"):
             await ask(service)
 
 

@@ -3,8 +3,9 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.runtime.base import ContainerPhase, ContainerSpec, ImagePullError, InvalidContainerSpec
+from edgekube.runtime.base import ContainerPhase, ImagePullError, InvalidContainerSpec
 from edgekube.runtime.fake import FakeMachine, FakeRuntime
+from edgekube.runtime.spec import ContainerSpec
 
 
 @pytest.fixture

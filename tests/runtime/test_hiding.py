@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.runtime.base import ContainerRuntimeError, ContainerSpec, Mount
+from edgekube.runtime.base import ContainerRuntimeError
 from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.docker.translate import create_body
 from edgekube.runtime.image_archive import ArchiveEntry, write_archive
+from edgekube.runtime.spec import ContainerSpec, Mount
 from runtime.test_podman import node
 
 __all__ = ["node"]

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.runtime.base import InvalidContainerSpec, Mount
+from edgekube.runtime.base import InvalidContainerSpec
+from edgekube.runtime.spec import Mount
 from runtime.test_podman import Node, node
 
 __all__ = ["node"]

@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from edgekube.runtime.base import EXEC_OUTPUT_BYTES, ContainerSecurityContext, ContainerSpec, ResourceLimits
+from edgekube.runtime.base import EXEC_OUTPUT_BYTES
 from edgekube.runtime.podman import open_runtime
+from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, ResourceLimits
 from runtime.machine import IMAGE, make_image
 
 pytestmark = pytest.mark.root

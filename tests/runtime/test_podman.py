@@ -18,15 +18,12 @@ from edgekube.runtime.base import (
     SECRETS_LABEL,
     ContainerInfo,
     ContainerPhase,
-    ContainerSecurityContext,
-    ContainerSpec,
-    Device,
     InvalidContainerSpec,
-    ResourceLimits,
     RuntimeUnavailable,
 )
 from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import PodmanRuntime, PodmanService, ServicePaths, open_runtime
+from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Device, ResourceLimits
 from runtime.machine import IMAGE, PodmanMachine, make_image, service_pid
 
 pytestmark = pytest.mark.root

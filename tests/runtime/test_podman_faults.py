@@ -8,13 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.runtime.base import (
-    ContainerPhase,
-    ContainerRuntimeError,
-    Mount,
-    RuntimeUnavailable,
-    StartInterrupted,
-)
+from edgekube.runtime.base import ContainerPhase, ContainerRuntimeError, RuntimeUnavailable, StartInterrupted
+from edgekube.runtime.spec import Mount
 from runtime.machine import PodmanMachine
 from runtime.test_podman import Node, node, over
 

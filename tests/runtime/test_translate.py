@@ -2,15 +2,9 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.runtime.base import (
-    ContainerPhase,
-    ContainerSecurityContext,
-    ContainerSpec,
-    Device,
-    Mount,
-    ResourceLimits,
-)
+from edgekube.runtime.base import ContainerPhase
 from edgekube.runtime.podman.translate import create_body, image, inspected, listed, seconds, signal_number
+from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Device, Mount, ResourceLimits
 
 LOG = Path("/var/log/x")
 

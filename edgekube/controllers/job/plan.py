@@ -178,7 +178,7 @@ def _create_by_index(
     for index in free_indexes(missing + len(last), taken, job.spec.completions or 0):
         before = last.get(index)
         failures = index_failure_count(before) + 1 if before else 0
-        wait = _wait(finished_at(before, parse), _backoff(failures), now) if before else 0.0
+        wait = finished_at(before, parse) + _backoff(failures) - now if before else 0.0
         if wait > 0:
             waits.append(wait)
         elif len(decided.create) < missing:
@@ -194,12 +194,7 @@ def _backoff_left(counts: PodCounts, now: float, *, parse: ParseTime) -> float:
     """Return the seconds until failed pods are replaced; grows with the failures since the last success."""
     last_success = max((finished_at(pod, parse) for pod in counts.succeeded_pods), default=0.0)
     failed = [at for pod in counts.failed_pods if (at := finished_at(pod, parse)) > last_success]
-    return _wait(max(failed), _backoff(len(failed)), now) if failed else 0.0
-
-
-def _wait(finished: float, backoff: float, now: float) -> float:
-    """Return what is left of a back-off, never more than all of it: the node's clock may be ahead."""
-    return min(finished + backoff - now, backoff)
+    return max(failed) + _backoff(len(failed)) - now if failed else 0.0
 
 
 def _requeue_at_deadline(job: batch_v1.Job, decided: Plan, now: float, *, started: float) -> None:

@@ -11,7 +11,7 @@ from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, 
 from edgekube.node.plugins import device_messages as api
 from edgekube.node.plugins import grpc
 from edgekube.node.plugins.protobuf import Message, decode
-from edgekube.runtime.base import Device, Mount
+from edgekube.runtime.spec import Device, Mount
 
 log = logging.getLogger(__name__)
 

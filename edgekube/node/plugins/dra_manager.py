@@ -18,7 +18,7 @@ from edgekube.api.types import meta_v1
 from edgekube.control.resource_claims import ClaimedDevices
 from edgekube.lib.files import write_changed
 from edgekube.node.devices import DeviceError, cdi_device
-from edgekube.runtime.base import Device
+from edgekube.runtime.spec import Device
 
 if TYPE_CHECKING:
     from edgekube.node.plugins.dra_client import DraClient

@@ -23,8 +23,9 @@ from edgekube.node.pod.state import WorkerState
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes.base import VolumeError
 from edgekube.node.volumes.etc import pod_fqdn, pod_hostname
-from edgekube.runtime.base import ContainerSpec, ImageInfo
+from edgekube.runtime.base import ImageInfo
 from edgekube.runtime.registry.reference import parse_reference
+from edgekube.runtime.spec import ContainerSpec
 
 LABEL_BYTES = 256 << 10
 """Most that an image's labels may have: each look at the node's containers repeats them for each of them."""

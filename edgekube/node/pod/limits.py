@@ -10,7 +10,8 @@ from edgekube.api.types import core_v1
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.pod.allocation import effective_resources, requests_of
 from edgekube.node.pod.spec import is_sidecar, qos_class
-from edgekube.runtime.base import ContainerSecurityContext, ImageInfo, ResourceLimits
+from edgekube.runtime.base import ImageInfo
+from edgekube.runtime.spec import ContainerSecurityContext, ResourceLimits
 
 MIN_SHARES, SHARES_PER_CPU = 2, 1024
 MIN_QUOTA = 1000

@@ -17,7 +17,8 @@ from edgekube.node.pod.resize import granted_resources, resize_message
 from edgekube.node.pod.spec import container_named
 from edgekube.node.pod.state import Failure, GrantResources, ResizeContainer, WorkerState
 from edgekube.node.pod_cgroups import cgroup_resources
-from edgekube.runtime.base import ContainerPhase, ContainerRuntimeError, ResourceLimits, RuntimeUnavailable
+from edgekube.runtime.base import ContainerPhase, ContainerRuntimeError, RuntimeUnavailable
+from edgekube.runtime.spec import ResourceLimits
 
 
 class Resizer:

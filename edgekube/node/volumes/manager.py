@@ -29,7 +29,7 @@ from edgekube.node.volumes import claim, etc
 from edgekube.node.volumes.base import TokenSource, VolumeContext, VolumeError, on_disk
 from edgekube.node.volumes.sub_path import SubPath, SubPathMounts
 from edgekube.node.volumes.table import KINDS, READ_ONLY, kind_of
-from edgekube.runtime.base import Device, Mount
+from edgekube.runtime.spec import Device, Mount
 
 if TYPE_CHECKING:
     from edgekube.node.volumes.network.mounts import NetworkMounts

@@ -13,11 +13,9 @@ from edgekube.runtime.base import (
     ContainerEvent,
     ContainerInfo,
     ContainerNotFound,
-    ContainerSpec,
     ContainerStats,
     ImageNotFound,
     InvalidContainerSpec,
-    ResourceLimits,
     RuntimeHandlerNotFound,
     RuntimeUnavailable,
 )
@@ -35,6 +33,7 @@ from edgekube.runtime.docker.translate import (
 )
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
+from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
 ACTIONS = {"create": "created", "start": "started", "oom": "oom", "die": "died", "destroy": "removed"}
 KILL_SECONDS = 60.0

@@ -9,11 +9,12 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
-from edgekube.runtime.base import ContainerRuntimeError, Mount
+from edgekube.runtime.base import ContainerRuntimeError
 from edgekube.runtime.docker.connection import DockerSocket, Tree, json_lines
 from edgekube.runtime.docker.translate import HOSTNAME, NETNS, bind_mount, helper_name
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.engine.session import EngineSession
+from edgekube.runtime.spec import Mount
 
 IMAGE = "localhost/edgekube-empty:1"
 PROGRAM_FOLDERS = ("/usr", "/bin", "/lib", "/lib64")

@@ -3,18 +3,10 @@
 from collections.abc import Mapping
 from datetime import datetime
 
-from edgekube.runtime.base import (
-    ContainerInfo,
-    ContainerPhase,
-    ContainerSecurityContext,
-    ContainerSpec,
-    ImageInfo,
-    InvalidContainerSpec,
-    Mount,
-    ResourceLimits,
-)
+from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo, InvalidContainerSpec
 from edgekube.runtime.docker.connection import Tree
 from edgekube.runtime.registry.reference import parse_reference
+from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 
 PREFIX = "docker.edgekube.io/"
 OWNER, IMAGE, LOG_PATH, NETNS, HOSTNAME = (

@@ -14,7 +14,6 @@ from edgekube.runtime.base import (
     ContainerNotFound,
     ContainerPhase,
     ContainerRuntimeError,
-    ContainerSpec,
     ImageInfo,
     ImageNotFound,
     RegistryCredentials,
@@ -23,6 +22,7 @@ from edgekube.runtime.base import (
 from edgekube.runtime.cri_log import CriLogWriter
 from edgekube.runtime.fake.process import FakeProcess, ProcessContext
 from edgekube.runtime.fake.shell import Builtin, run
+from edgekube.runtime.spec import ContainerSpec
 
 FIRST_PID = 5_000_000
 """Above the kernel's largest pid, so that nobody signals a real process by mistake."""

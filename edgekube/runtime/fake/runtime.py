@@ -12,7 +12,6 @@ from edgekube.runtime.base import (
     ContainerNotFound,
     ContainerPhase,
     ContainerRuntimeError,
-    ContainerSpec,
     ContainerStats,
     ExecResult,
     ImageInfo,
@@ -22,7 +21,6 @@ from edgekube.runtime.base import (
     PullTooLarge,
     RegistryCredentials,
     RegistryUnavailable,
-    ResourceLimits,
     RuntimeHandlerNotFound,
     RuntimeInfo,
     RuntimeUnavailable,
@@ -32,6 +30,7 @@ from edgekube.runtime.fake.machine import FakeContainer, FakeMachine, process_co
 from edgekube.runtime.fake.process import FakeProcess
 from edgekube.runtime.fake.shell import run
 from edgekube.runtime.saved_images import read_image_names
+from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
 BACKLOG = 65536
 """Pieces of output a session may hold unread; what comes after is dropped."""

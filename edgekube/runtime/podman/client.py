@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from edgekube.runtime.base import RuntimeUnavailable
-from edgekube.runtime.podman.errors import PodmanApiError
+from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.podman_py import load_podman_client
 
 API_VERSION = "4.0.0"
@@ -47,7 +47,7 @@ class PodmanClientPool:
     """
     A PodmanClient for the service at `path`, and the threads that use it.
 
-    `timeout` in seconds limits the wait for each answer. All methods raise PodmanApiError and RuntimeUnavailable.
+    `timeout` in seconds limits the wait for each answer. All methods raise EngineApiError and RuntimeUnavailable.
     """
 
     def __init__(self, path: Path, *, timeout: float = 30.0) -> None:
@@ -105,7 +105,7 @@ class PodmanClientPool:
             if response is None:
                 raise RuntimeUnavailable(self._why(error)) from error
             message = getattr(error, "explanation", "") or str(error)
-            raise PodmanApiError(response.status_code, message, str(error.args[0])) from error
+            raise EngineApiError(response.status_code, message, str(error.args[0])) from error
 
     def _why(self, error: OSError) -> str:
         if "timed out" in f"{error} {error.__cause__}":

@@ -17,17 +17,16 @@ from edgekube.runtime.base import (
     ContainerNotFound,
     ContainerPhase,
     ContainerRuntimeError,
-    ContainerSpec,
     ContainerStats,
     InvalidContainerSpec,
-    ResourceLimits,
     RuntimeHandlerNotFound,
     RuntimeUnavailable,
 )
 from edgekube.runtime.cgroups import Cgroups
+from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.erasure import RemovedContainers
-from edgekube.runtime.podman.errors import PodmanApiError, port_error
+from edgekube.runtime.podman.errors import port_error
 from edgekube.runtime.podman.image_mounts import ImageMounts
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import SIGKILLED, OomWatcher
@@ -45,6 +44,7 @@ from edgekube.runtime.podman.translate import (
     update_body,
 )
 from edgekube.runtime.podman.written import written_bytes
+from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
 ACTIONS = {"create": "created", "start": "started", "died": "died", "oom": "oom", "remove": "removed"}
 CHANGE_TIMEOUT = 60.0
@@ -94,7 +94,7 @@ class PodmanContainers:
             raise InvalidContainerSpec(str(error)) from error
         try:
             return await self._create(body)
-        except PodmanApiError as error:
+        except EngineApiError as error:
             if "already in use" not in f"{error} {error.cause}":
                 raise port_error(error, spec.name) from error
             try:
@@ -108,7 +108,7 @@ class PodmanContainers:
                 await self.remove(other.id)
         try:
             return await self._create(body)
-        except PodmanApiError as error:
+        except EngineApiError as error:
             raise port_error(error, spec.name) from error
 
     async def start(self, container: str) -> None:
@@ -160,7 +160,7 @@ class PodmanContainers:
         try:
             params = {"signal": name}
             await self._podman.send(ApiRequest("POST", f"/containers/{container}/kill", params))
-        except PodmanApiError as error:
+        except EngineApiError as error:
             if error.cause != IMPROPER_STATE:
                 raise port_error(error, container) from error
 
@@ -174,7 +174,7 @@ class PodmanContainers:
                 try:
                     await self._podman.request(request)
                     break
-                except PodmanApiError as error:
+                except EngineApiError as error:
                     if error.status == 404:
                         break
                     # It ended between podman's look and podman's signal: the next look finds it ended.
@@ -251,7 +251,7 @@ class PodmanContainers:
         for volume in await self._podman.request(ApiRequest("GET", "/volumes/json", {"filters": filters})):
             if volume.get("Anonymous"):
                 request = ApiRequest("DELETE", f"/volumes/{volume['Name']}", timeout=VOLUME_TIMEOUT)
-                with contextlib.suppress(PodmanApiError):
+                with contextlib.suppress(EngineApiError):
                     await self._podman.request(request)
 
     async def _check_handler(self, handler: str) -> None:
@@ -360,7 +360,7 @@ class PodmanContainers:
             details: dict[str, Any] = await self._podman.call(
                 lambda client: client.containers.get(container).attrs
             )
-        except PodmanApiError as error:
+        except EngineApiError as error:
             if again and "no such process" in str(error):
                 # It ended while podman read its cgroup.
                 return await self._inspect(container, again=False)
@@ -372,7 +372,7 @@ class PodmanContainers:
         try:
             path = f"/containers/{container}/{verb}"
             await self._podman.send(ApiRequest("POST", path, body=body, timeout=CHANGE_TIMEOUT + patience))
-        except PodmanApiError as error:
+        except EngineApiError as error:
             raise port_error(error, container) from error
 
     def _prune(self, running: set[str]) -> None:

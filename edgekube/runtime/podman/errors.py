@@ -9,10 +9,8 @@ from edgekube.runtime.base import (
 )
 from edgekube.runtime.engine.connection import EngineApiError
 
-PodmanApiError = EngineApiError
 
-
-def port_error(error: PodmanApiError, container: str) -> ContainerRuntimeError:
+def port_error(error: EngineApiError, container: str) -> ContainerRuntimeError:
     """Return the port's error for what podman said about a container (its id or name)."""
     text = f"{error} {error.cause}"
     if "no such container" in text or "no container with" in text:

@@ -11,10 +11,12 @@ from typing import Any
 
 from edgekube.lib.beneath import open_beneath
 from edgekube.lib.mounts import mount_overlay, unmount
-from edgekube.runtime.base import ContainerSpec, InvalidContainerSpec, Mount
+from edgekube.runtime.base import InvalidContainerSpec
+from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import PodmanClientPool
-from edgekube.runtime.podman.errors import PodmanApiError, port_error
+from edgekube.runtime.podman.errors import port_error
 from edgekube.runtime.podman.image_users import Account, account_of
+from edgekube.runtime.spec import ContainerSpec, Mount
 
 KNOWN_ACCOUNTS = 256
 
@@ -53,7 +55,7 @@ class ImageMounts:
             found = await asyncio.to_thread(
                 self._read_account, item["GraphDriver"]["Data"], user or item["User"]
             )
-        except PodmanApiError as error:
+        except EngineApiError as error:
             raise port_error(error, spec.name) from error
         except OSError as error:
             raise InvalidContainerSpec(f'image "{spec.image}": {error.strerror}') from error
@@ -78,7 +80,7 @@ class ImageMounts:
         try:
             item = await self._podman.call(lambda client: client.images.get(mount.source).attrs)
             root = await asyncio.to_thread(self._mounted, item["Id"], item["GraphDriver"]["Data"])
-        except (PodmanApiError, OSError, KeyError) as error:
+        except (EngineApiError, OSError, KeyError) as error:
             raise InvalidContainerSpec(f'image volume "{mount.source}": {error}') from error
         try:
             path = await asyncio.to_thread(_part, root, mount.sub_path)

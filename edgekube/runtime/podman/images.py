@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, ImageNotFound, RegistryCredentials
+from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
-from edgekube.runtime.podman.errors import PodmanApiError
 from edgekube.runtime.podman.image_mounts import ImageMounts
 from edgekube.runtime.podman.translate import image as image_info
 from edgekube.runtime.registry.lan import Lan
@@ -47,7 +47,7 @@ class PodmanImages:
         """Return one by name or id."""
         try:
             return image_info(await self._podman.call(lambda client: client.images.get(image).attrs))
-        except PodmanApiError as error:
+        except EngineApiError as error:
             if error.status == 404:
                 raise ImageNotFound(str(error)) from error
             raise
@@ -69,7 +69,7 @@ class PodmanImages:
         try:
             params = {"force": "false"}
             await self._podman.request(ApiRequest("DELETE", f"/images/{quote(image, safe='')}", params))
-        except PodmanApiError as error:
+        except EngineApiError as error:
             if error.status != 404:
                 raise ContainerRuntimeError(str(error)) from error
         await self._mounts.unmount_removed()
@@ -109,6 +109,6 @@ class PodmanImages:
             raise ContainerRuntimeError(f"{archive}: no such file")
         try:
             answer = await self._podman.call(send)
-        except (PodmanApiError, ValueError) as error:
+        except (EngineApiError, ValueError) as error:
             raise ContainerRuntimeError(f"{archive}: {error}") from error
         return tuple(answer["Names"] or ())

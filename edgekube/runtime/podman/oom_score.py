@@ -3,7 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 
-from edgekube.runtime.base import ContainerSpec
+from edgekube.runtime.spec import ContainerSpec
 
 CAP_SYS_RESOURCE = 24
 

@@ -16,8 +16,8 @@ import msgspec
 
 from edgekube.lib.aio import drop
 from edgekube.runtime.base import ImagePullError, PullTooLarge, RegistryCredentials, RegistryUnavailable
+from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
-from edgekube.runtime.podman.errors import PodmanApiError
 from edgekube.runtime.registry.blobs import remove_older_than
 from edgekube.runtime.registry.client import RegistryClient
 from edgekube.runtime.registry.configuration import (
@@ -191,7 +191,7 @@ class ImagePuller:
                 report: dict[str, Any] = msgspec.json.decode(line)
                 failure = report.get("error") or failure
                 identity = report.get("id") or identity
-        except (PodmanApiError, msgspec.DecodeError) as error:
+        except (EngineApiError, msgspec.DecodeError) as error:
             raise ImagePullError(f"{image}: {error}") from error
         if failure or not identity:
             raise ImagePullError(f"{image}: {failure or 'podman named no image'}")

@@ -12,11 +12,12 @@ from typing import Any
 
 from edgekube.lib.http1 import ClientConnection
 from edgekube.runtime.base import ContainerRuntimeError, ExecResult, ProcessSession
+from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.engine.session import PATIENCE, POLL, EngineSession
 from edgekube.runtime.exec_sync import exec_in_session
 from edgekube.runtime.podman.conmon import EXEC_EXITS, LEAVE_STDIN_OPEN
 from edgekube.runtime.podman.connection import PodmanSocket
-from edgekube.runtime.podman.errors import PodmanApiError, port_error
+from edgekube.runtime.podman.errors import port_error
 from edgekube.runtime.podman.oci_exec import OciExecutor
 
 REOPEN = b"2 0 0\n"
@@ -54,7 +55,7 @@ class PodmanSession(EngineSession):
             return
         try:
             answer: dict[str, Any] = await self._engine.request("GET", f"{self._target}/json")
-        except PodmanApiError as error:
+        except EngineApiError as error:
             if self._exits is not None:
                 with contextlib.suppress(OSError, ValueError):
                     self._code = int((self._exits / "exit").read_text())
@@ -111,7 +112,7 @@ class PodmanSessions:
                 undo.callback(shutil.rmtree, exits, ignore_errors=True)
                 connection = await self._podman.upgrade(f"{target}/start", body={"Detach": False, "Tty": tty})
                 undo.pop_all()
-        except PodmanApiError as error:
+        except EngineApiError as error:
             raise port_error(error, container) from error
         return PodmanSession(
             self._podman, connection, target=target, tty=tty, close_stdin=not tty, exits=exits
@@ -135,7 +136,7 @@ class PodmanSessions:
         details = await self._running(container)
         try:
             connection = await self._podman.upgrade(f"/containers/{container}/attach", params=query)
-        except PodmanApiError as error:
+        except EngineApiError as error:
             raise port_error(error, container) from error
         # conmon ends the stdin of a container made for one visitor when anybody leaves, also who only listened.
         config = details["Config"]
@@ -171,7 +172,7 @@ class PodmanSessions:
     async def _details(self, container: str) -> dict[str, Any]:
         try:
             answer: dict[str, Any] = await self._podman.request("GET", f"/containers/{container}/json")
-        except PodmanApiError as error:
+        except EngineApiError as error:
             raise port_error(error, container) from error
         return answer
 

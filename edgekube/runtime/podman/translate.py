@@ -7,16 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from edgekube.runtime.base import (
-    ContainerInfo,
-    ContainerPhase,
-    ContainerSecurityContext,
-    ContainerSpec,
-    ImageInfo,
-    Mount,
-    ResourceLimits,
-)
+from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.runtime.podman.conmon import LEAVE_STDIN_OPEN
+from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 
 Tree = dict[str, Any]
 

@@ -1,0 +1,89 @@
+"""The table of verbs. Modules are imported when their verb is used."""
+
+import importlib
+from typing import Any, NamedTuple
+
+from edgekube.cli.parsing import Parser, add_api_options, add_kubeconfig_options
+
+MACHINE, OBJECTS, PODS, FLEET, OTHER = "Machines", "Objects", "Pods", "Cluster", "Other"
+API, KUBECONFIG, NOTHING = "api", "kubeconfig", ""
+"""What a verb needs: a connection to an API server, a kubeconfig, neither."""
+
+
+class Command(NamedTuple):
+    """One verb: its help, and where its two functions are (`module:add:run`)."""
+
+    group: str
+    name: str
+    help: str
+    module: str
+    add: str = "add"
+    run: str = "run"
+    needs: str = API
+    linux: bool = False
+    """Works on Linux only."""
+
+
+COMMANDS = (
+    Command(MACHINE, "up", "start a cluster on this machine and wait until it is ready", "up", needs=NOTHING, linux=True),
+    Command(MACHINE, "down", "stop the cluster on this machine; its data stays", "down", needs=NOTHING, linux=True),
+    Command(MACHINE, "status", "show what runs on this machine, what is wrong, and what to do", "status", needs=NOTHING, linux=True),
+    Command(MACHINE, "install", "run server, agent or both as services that start at every boot", "install", needs=NOTHING, linux=True),
+    Command(MACHINE, "uninstall", "remove pods, services, settings and data from this machine", "uninstall", needs=NOTHING, linux=True),
+    Command(MACHINE, "doctor", "check this machine or all nodes, and fix their boot settings", "doctor"),
+    Command(MACHINE, "bundle", "collect packages and images for boards without a network", "bundle", needs=NOTHING),
+    Command(MACHINE, "service", "run an installed service in the foreground, as its unit does", "service", needs=NOTHING, linux=True),
+    Command(MACHINE, "server", "run the control plane in the foreground", "server", needs=NOTHING, linux=True),
+    Command(MACHINE, "agent", "run a node in the foreground", "agent", needs=NOTHING, linux=True),
+    Command(MACHINE, "ingress", "run the ingress controller in the foreground, with HAProxy", "ingress", needs=KUBECONFIG, linux=True),
+    Command(MACHINE, "image", "import images from archives into this machine's node", "image", needs=NOTHING, linux=True),
+    Command(MACHINE, "lab", "run a test cluster of several machines in network namespaces", "lab", needs=NOTHING, linux=True),
+    Command(OBJECTS, "get", "display one or many resources", "get"),
+    Command(OBJECTS, "describe", "show details of a resource and its events", "describe"),
+    Command(OBJECTS, "apply", "create or update resources from manifests", "apply"),
+    Command(OBJECTS, "delete", "delete resources by file, name or selector", "delete"),
+    Command(OBJECTS, "scale", "set the number of replicas", "rollout", "add_scale", "run_scale"),
+    Command(OBJECTS, "rollout", "manage the rollout of a workload", "rollout", "add_rollout", "run_rollout"),
+    Command(PODS, "logs", "print the logs of containers", "logs"),
+    Command(PODS, "exec", "execute a command in a container", "exec", "add_exec", "run_exec"),
+    Command(PODS, "attach", "attach to a running container", "exec", "add_attach", "run_attach"),
+    Command(PODS, "top", "display the CPU and memory use of nodes, pods or boards", "top"),
+    Command(FLEET, "cordon", "mark a node as unschedulable", "drain", "add_cordon", "run_cordon"),
+    Command(FLEET, "uncordon", "mark a node as schedulable", "drain", "add_cordon", "run_uncordon"),
+    Command(FLEET, "drain", "evict the pods of a node in preparation for maintenance", "drain"),
+    Command(FLEET, "dashboard", "open the web page that says whether everything is all right", "dashboard"),
+    Command(FLEET, "mqtt", "publish the state of boards to Home Assistant and other MQTT dashboards", "mqtt"),
+    Command(FLEET, "kubeconfig", "print this machine's admin kubeconfig, or merge it into yours", "kubeconfig", needs=NOTHING),
+    Command(FLEET, "board", "list, approve, remove, prepare and check boards", "board", needs=NOTHING),
+    Command(FLEET, "token", "create, list and delete join tokens for nodes", "token"),
+    Command(FLEET, "snapshot", "save the cluster's state to a file, or restore it", "snapshot"),
+    Command(FLEET, "etcd", "list the members of a cluster of several servers, or remove one", "etcd"),
+    Command(FLEET, "store", "move a stopped server's state between the embedded store and etcd", "store", needs=NOTHING, linux=True),
+    Command(FLEET, "secrets-encrypt", "show or replace the key that Secrets are encrypted with on the server's disk", "secrets_encrypt"),
+    Command(OTHER, "completion", "print the completion script for a shell", "completion", needs=NOTHING),
+    Command(OTHER, "version", "print the client and server version", "version"),
+    Command(OTHER, "help", "show help for a command", "", needs=NOTHING),
+)  # fmt: skip
+BY_NAME = {command.name: command for command in COMMANDS}
+
+
+def parser_of(command: Command, *, add_help: bool = True) -> Parser:
+    """Return the parser of one verb."""
+    text = command.help[0].upper() + command.help[1:] + "."
+    parser = Parser(prog=f"edgekube {command.name}", description=text, add_help=add_help)
+    declare(command, parser)
+    return parser
+
+
+def declare(command: Command, parser: Any) -> None:
+    """Declare a verb's options."""
+    getattr(module_of(command), command.add)(parser)
+    if command.needs == API:
+        add_api_options(parser)
+    elif command.needs == KUBECONFIG:
+        add_kubeconfig_options(parser)
+
+
+def module_of(command: Command) -> object:
+    """Import the module of a verb."""
+    return importlib.import_module(f"edgekube.cli.{command.module}")
