@@ -86,7 +86,7 @@ advance_clock() {
 }
 
 install_edgekube() {
-    set -- "$ROLE" ${NAME:+--node-name "$NAME"} ${SERVER:+--server "$SERVER"}
+    set -- "$ROLE" --no-start ${NAME:+--node-name "$NAME"} ${SERVER:+--server "$SERVER"}
     [ ! -s "$here/token" ] || set -- "$@" --token-file "$here/token"
     if [ -d "$here/bundle" ]; then
         sh "$here/bundle/install.sh" "$@"
@@ -97,7 +97,11 @@ install_edgekube() {
         [ -z "$SERVER" ]  # With a server to join, wait for the package.
         return
     fi
-    edgekube board prepare ${SKIP:+--skip "$SKIP"}
+    # This reloads systemd, which feeds no watchdog meanwhile: services start afterwards, even if it fails.
+    status=0
+    edgekube board prepare ${SKIP:+--skip "$SKIP"} || status=$?
+    edgekube install
+    return $status
 }
 
 # Every user of the board can read this partition: the secrets go.

@@ -83,4 +83,6 @@ def test_pi_os_12_by_the_imagers_script(laptop, prepared):
     machine.cmdline.write_text(firmware.load(boot).cmdline)
     machine.reboot()
     assert_is_node(laptop, machine, "pi-12")
+    log = machine.run(f"cat {LOG}")
+    assert log.rindex("60-edgekube.conf") < log.index("restart edgekube-agent"), log
     assert machine.run("stat -c %a /etc/wpa_supplicant/edgekube.conf") == "600\n"
