@@ -2,8 +2,10 @@
 
 from edgekube.api.cut_off import CUT_OFF, STOP, WHEN_CUT_OFF
 from edgekube.api.types import core_v1
+from edgekube.control.node_affinity import required_node_affinity
 from edgekube.control.taints import NO_EXECUTE, NOT_READY, UNREACHABLE, tolerates
 
+HOSTNAME = "kubernetes.io/hostname"
 ABSENCE_TAINTS = (UNREACHABLE, NOT_READY)
 MIN_LEASE_SECONDS, DEFAULT_LEASE_SECONDS, MAX_LEASE_SECONDS = 10, 300, 365 * 86400
 PROMPT_BOARDS, SECONDS_PER_BOARD = 100, 0.15
@@ -40,4 +42,20 @@ def cut_off_reason(pod: core_v1.Pod) -> str:
 
 def pinned_node(template: core_v1.PodSpec) -> str:
     """Return the one node that pods of a template can run on; "" if it names none."""
-    return template.node_name or template.node_selector.get("kubernetes.io/hostname", "")
+    return template.node_name or selected_node(template)
+
+
+def selected_node(spec: core_v1.PodSpec) -> str:
+    """Return the one node that nodeSelector or required node affinity name; else ""."""
+    if name := spec.node_selector.get(HOSTNAME):
+        return name
+    required = required_node_affinity(spec)
+    names = {_named_node(term) for term in required.node_selector_terms} if required else set()
+    return names.pop() if len(names) == 1 else ""
+
+
+def _named_node(term: core_v1.NodeSelectorTerm) -> str:
+    for each in (*term.match_fields, *(each for each in term.match_expressions if each.key == HOSTNAME)):
+        if each.operator == "In" and len(each.values) == 1:
+            return each.values[0]
+    return ""

@@ -52,7 +52,7 @@ def review_in_child(pid: int, port: int, *, silence_seconds: int, quiet_seconds:
     """
     wait = float(PROBING_SECONDS)
     for sock in _sockets_at(pid, port):
-        state, retransmits, probes, data_ms, ack_ms = TCP_INFO.unpack(
+        state, retransmits, probes, data_ms, ack_ms = parse_tcp_info(
             sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
         )
         if state != ESTABLISHED or not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
@@ -67,6 +67,13 @@ def review_in_child(pid: int, port: int, *, silence_seconds: int, quiet_seconds:
         else:
             wait = min(wait, left)
     return max(wait, 1.0)
+
+
+def parse_tcp_info(data: bytes) -> tuple[int, ...]:
+    """Return the fields of TCP_INFO; raises OSError where it is cut short, as qemu-user does."""
+    if len(data) < TCP_INFO.size:
+        raise OSError(errno.ENOPROTOOPT, f"TCP_INFO has only {len(data)} bytes")
+    return TCP_INFO.unpack(data)
 
 
 def _sockets_at(pid: int, port: int) -> Iterator[socket.SocketType]:

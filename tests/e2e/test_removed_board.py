@@ -1,8 +1,10 @@
 """`kubectl delete node` of a stolen board: it is out at once and for good; who may come back joins anew."""
 
 import json
+import re
 import subprocess
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -48,6 +50,7 @@ def test_a_removed_board_is_out_until_it_joins_anew(cluster):
     assert at_the_api(cluster) == "200"
     assert at_the_broker(cluster).returncode == 0
     eventually(lambda: cluster.api.node_ready("edge1"), "the node is Ready")
+    eventually(lambda: established(cluster), "it has a session")
     watch = watching(cluster)
     cluster.kubectl("delete", "node", "edge1")
     watch.communicate(timeout=20)
@@ -103,5 +106,10 @@ def watching(cluster):
 def established(cluster):
     """Return the connections to the broker, except the master's own."""
     lines = cluster.inside("ss", "-Htnp", "state", "established", "dport", "=", ":8883").stdout.splitlines()
-    inner = cluster.pid_of("edgekube.cli.main agent")
+    try:
+        status = Path(f"/proc/{cluster.pid_of('edgekube.cli.main agent')}/status").read_text()
+    except OSError:
+        return []  # No agent runs.
+    # ss names a process by its pid in the sandbox.
+    inner = re.search(r"NSpid:.*\t(\d+)", status)[1]
     return [line for line in lines if f"pid={inner}," in line]

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 from edge.simulation import now, template, until
@@ -10,7 +11,8 @@ from edgekube.api.errors import Invalid
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
-from edgekube.control.cut_off import cut_off_reason
+from edgekube.api.types import core_v1
+from edgekube.control.cut_off import HOSTNAME, cut_off_reason, pinned_node
 
 pytestmark = pytest.mark.looptime
 
@@ -120,3 +122,15 @@ async def test_after_a_boot_pods_start_by_priority(cluster):
     await until(lambda: barn.running("app"))
     first, second = (max(each.started_at for each in barn.containers(name)) for name in ("db", "app"))
     assert 8 <= second - first < 25
+
+
+@pytest.mark.parametrize(
+    ("operator", "terms", "pinned"),
+    [("In", [["a"]], "a"), ("In", [["a", "b"]], ""), ("In", [["a"], ["b"]], ""), ("NotIn", [["a"]], "")],
+)
+async def test_an_affinity_to_one_node_pins_as_a_selector_does(operator, terms, pinned):
+    terms = [
+        {"matchExpressions": [{"key": HOSTNAME, "operator": operator, "values": each}]} for each in terms
+    ]
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
+    assert pinned_node(msgspec.convert({"affinity": {"nodeAffinity": required}}, core_v1.PodSpec)) == pinned

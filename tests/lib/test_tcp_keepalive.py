@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from edgekube.lib.tcp_keepalive import enable_in_child, review_in_child
+from edgekube.lib.tcp_keepalive import enable_in_child, parse_tcp_info, review_in_child
 
 pytestmark = pytest.mark.root
 
@@ -38,3 +38,8 @@ def test_data_sent_into_silence_does_not_keep_a_connection(accepted):
         if select.select([accepted], [], [], 0.05)[0]:
             break
     assert accepted.recv(1, socket.MSG_DONTWAIT) == b""
+
+
+def test_an_emulators_short_answer_is_an_error_that_callers_expect(accepted):
+    with pytest.raises(OSError, match="only 4 bytes"):
+        parse_tcp_info(accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 4))

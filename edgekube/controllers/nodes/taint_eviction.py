@@ -14,7 +14,13 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH
 from edgekube.control.clock import format_time
-from edgekube.control.cut_off import ABSENCE_TAINTS, cut_off_reason, lease_seconds, stops_when_cut_off
+from edgekube.control.cut_off import (
+    ABSENCE_TAINTS,
+    cut_off_reason,
+    lease_seconds,
+    selected_node,
+    stops_when_cut_off,
+)
 from edgekube.control.disruption_target import disruption_status
 from edgekube.control.index import node_of
 from edgekube.control.mirror_pods import is_mirror_pod
@@ -185,7 +191,7 @@ class TaintEvictionReconciler:
             None, (self.claims.get(key) for key, is_ephemeral in pod_claims(pod) if not is_ephemeral)
         )
         volumes = filter(None, (self.volumes.get(Key("", claim.spec.volume_name)) for claim in claims))
-        return "kubernetes.io/hostname" in pod.spec.node_selector or any(
+        return bool(selected_node(pod.spec)) or any(
             each.spec.node_affinity and (each.spec.local or each.spec.host_path) for each in volumes
         )
 
