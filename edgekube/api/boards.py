@@ -26,6 +26,7 @@ PROBES_LABEL = "edgekube.io/neighbour-probes"
 """Label of a Node that answers those probes. Unlike an annotation it goes when the agent is downgraded."""
 LINK_ANNOTATION = "edgekube.io/link"
 """Annotation of a Node: `intermittent` or `metered` say that its silence is no fault."""
+LINK_KINDS = ("intermittent", "metered")
 
 JOIN_USER = "system:edgekube-join"
 """Who creates boards' CertificateSigningRequests; the annotations of anybody else's prove nothing."""

@@ -124,7 +124,7 @@ class AuthorizerChain:
         return False
 
     def reason(self, user: User, access: AccessRequest) -> str:
-        """Return the reason why the request is allowed, such as the RoleBinding; "" when no authorizer gives one."""
+        """Return the reason for the decision, such as the RoleBinding; "" when no authorizer gives one."""
         for authorizer in self._authorizers:
             if authorizer.allows(user, access) is not None:
                 tell = getattr(authorizer, "reason", None)
@@ -143,15 +143,15 @@ class AuthorizerChain:
         """Raise Forbidden unless the user has the permission."""
         if not self.allows(user, access):
             self.attempts["denied"] += 1
-            raise forbidden_error(user, access)
+            raise forbidden_error(user, access, reason=self.reason(user, access))
         self.attempts["allowed"] += 1
 
 
-def forbidden_error(user: User, access: AccessRequest) -> Forbidden:
+def forbidden_error(user: User, access: AccessRequest, *, reason: str = "") -> Forbidden:
     """Return the refusal as Kubernetes words it."""
     resource = f"{access.plural}.{access.group}" if access.group else access.plural
     subject = f'{resource} "{access.name}" is forbidden' if access.name else f"{resource} is forbidden"
-    why = f'User "{user.name}" cannot {access}'
+    why = f'User "{user.name}" cannot {access}' + (f": {reason}" if reason else "")
     return Forbidden(
         f"{subject if access.plural else 'forbidden'}: {why}",
         group=access.group, kind=access.plural, name=access.name,

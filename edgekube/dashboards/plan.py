@@ -8,7 +8,7 @@ from typing import get_args
 import msgspec
 
 from edgekube.api import quantity
-from edgekube.api.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, SERIAL_ANNOTATION
+from edgekube.api.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, LINK_KINDS, SERIAL_ANNOTATION
 from edgekube.api.budgets import read_budgets
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
 from edgekube.api.labels import BOARD_MODEL
@@ -101,7 +101,7 @@ def _problems(
         if each.status == "True" and each.type != "Ready"
     }
     if status in SILENCE:
-        expected = node.metadata.annotations.get(LINK_ANNOTATION) in {"intermittent", "metered"}
+        expected = node.metadata.annotations.get(LINK_ANNOTATION) in LINK_KINDS
         kind: str = (
             status if status != "Offline" else "NoLink" if expected else "CutOff" if cut_off else status
         )

@@ -176,7 +176,8 @@ async def test_users_of_the_own_broker_may_only_do_what_each_is_allowed(
 
 
 @pytest.mark.parametrize(
-    "values", [{"url": "http://a"}, {"url": "mqtt://a:x"}, {"url": "mqtt://u:p@a"}, {"url": "mqtt://a..b"}, {"allow": "#"}, {"discovery-prefix": "+"}]
+    "values", [{"url": "http://a"}, {"url": "mqtt://a:x"}, {"url": "mqtt://u:p@a"}, {"url": "mqtt://a..b"}, {"allow": "#"},
+               {"allow": "deployment/web/restart"}, {"discovery-prefix": "+"}]
 )  # fmt: skip
 def test_wrong_settings_are_refused_by_name(values):
     with pytest.raises(InvalidSettings, match=next(iter(values))):

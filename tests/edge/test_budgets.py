@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from edge.simulation import template, until
+from edgekube.api.boards import LINK_ANNOTATION
 from edgekube.api.budgets import DATA_BUDGET, FLASH_BUDGET, METERED_HOURS, read_budgets
 from edgekube.api.errors import Invalid
 from edgekube.api.kinds import core_v1 as core
@@ -20,6 +21,8 @@ async def test_over_budget_large_pulls_and_telemetry_wait_and_control_goes_on(cl
     barn = await cluster.add_board("barn")
     with pytest.raises(Invalid, match="bytes a day"):
         await barn.annotate({DATA_BUDGET: "50m"})
+    with pytest.raises(Invalid, match="intermittent or metered"):
+        await barn.annotate({LINK_ANNOTATION: "Metered"})
     await barn.annotate({DATA_BUDGET: "1M"})
     barn.hardware.set_stats(link_bytes={"wwan0": 1_200_000, "eth0": 10**9}, uplinks=("wwan0",))
     await until(lambda: barn.condition("OverBudget")[0] == "True")

@@ -6,10 +6,15 @@ import json
 import pytest
 
 from edge.simulation import until
+from edgekube.api.budgets import DATA_BUDGET
+from edgekube.api.errors import Forbidden
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.batch_v1 import JOBS
 from edgekube.api.kinds.networking_v1 import NETWORK_POLICIES
 from edgekube.api.resource import Key
+from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
+from edgekube.app.local_api.server import ReadMostlyAuthorizer
 from edgekube.node.link.event_journal import MAX_BYTES, EventJournal
 from edgekube.node.link.outbox import Outbox
 from edgekube.transport.wire import EventReport, MessageKind
@@ -97,6 +102,31 @@ async def test_events_and_statistics_arrive_later_and_a_power_cut_is_marked(clus
     await until(lambda: not (barn.folder / "backlog").exists())
     assert json.loads(cluster.history.encode("barn"))["series"]["temperatureCelsius"][0] == 71
     assert [len(await cluster.events(reason)) for reason in ("Frost", "RecordsLost")] == [1, 1]
+
+
+async def test_over_budget_events_are_written_once_so_that_a_power_cut_is_marked(cluster):
+    barn = await cluster.add_board("barn")
+    await barn.annotate({DATA_BUDGET: "1M"})
+    barn.hardware.set_stats(link_bytes={"wwan0": 1_200_000}, uplinks=("wwan0",))
+    await until(lambda: barn.condition("OverBudget")[0] == "True")
+    barn.cut_off()
+    await until(lambda: not barn.link.in_sync)
+    barn.kubelet.context.tell("Frost", "The water is frozen")
+    await until((barn.folder / "backlog").exists)
+    barn.kubelet.context.tell("Thaw", "The water runs")
+    await asyncio.sleep(40)
+    await barn.reboot()
+    barn.reconnect()
+    await until(lambda: not (barn.folder / "backlog").exists())
+    await until(lambda: not barn.link.events.unconfirmed())
+    assert [len(await cluster.events(reason)) for reason in ("Thaw", "RecordsLost")] == [0, 1]
+
+
+def test_the_local_api_says_why_it_refuses_root():
+    rights, root = AuthorizerChain([ReadMostlyAuthorizer()]), User("root", ())
+    rights.require(root, AccessRequest(verb="list", plural="pods"))
+    with pytest.raises(Forbidden, match="ask a server"):
+        rights.require(root, AccessRequest(verb="list", group="batch", plural="cronjobs"))
 
 
 async def test_events_keep_to_their_bytes_mark_the_gap_and_let_control_go_first():

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from edgekube.api.boards import LINK_ANNOTATION, LINK_KINDS
 from edgekube.api.budgets import PARSERS
 from edgekube.api.cut_off import RUN, STOP, WHEN_CUT_OFF
 from edgekube.api.validation.field_errors import FieldErrors
@@ -35,6 +36,14 @@ def budgets(tree: Tree, errors: FieldErrors) -> None:
             PARSERS[name](annotations[name])
         except ValueError as error:
             errors.invalid(f"metadata.annotations[{name}]", annotations[name], str(error))
+
+
+def link(tree: Tree, errors: FieldErrors) -> None:
+    """Check what a Node says of its link: a misspelt `metered` would cost money."""
+    if (value := _annotations(tree).get(LINK_ANNOTATION)) and value not in LINK_KINDS:
+        errors.invalid(
+            f"metadata.annotations[{LINK_ANNOTATION}]", value, f"must be {' or '.join(LINK_KINDS)}"
+        )
 
 
 def _annotations(tree: Tree) -> Mapping[str, str]:

@@ -4,7 +4,7 @@ from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.validation import names
-from edgekube.api.validation.edge_annotations import budgets
+from edgekube.api.validation.edge_annotations import budgets, link
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors
 
 Tree = dict[str, Any]
@@ -17,6 +17,7 @@ def node(tree: Tree, errors: FieldErrors) -> None:
     _taints(spec.get("taints", ()), errors)
     for index, text in enumerate(spec.get("podCIDRs", ())):
         errors.each(f"spec.podCIDRs[{index}]", text, names.cidr(text))
+    link(tree, errors)
     status(tree, {}, errors)
 
 

@@ -47,12 +47,16 @@ class ReadMostlyAuthorizer:
     def __init__(self) -> None:
         self.was_asked = False
 
-    def allows(self, _user: User, access: AccessRequest) -> bool | None:
-        """Return True or None."""
+    def allows(self, _user: User, access: AccessRequest) -> bool:
+        """Decide; it is the last to be asked."""
         self.was_asked = True
         if access.plural == "pods" and access.subresource:
-            return access.subresource in pod_streams.KINDS or None
-        return (access.plural in ROWS and access.verb in {"get", "list", "watch"}) or None
+            return access.subresource in pod_streams.KINDS
+        return access.plural in ROWS and access.verb in {"get", "list", "watch"}
+
+    def reason(self, _user: User, _access: AccessRequest) -> str:
+        """Return what root needs to know of a refusal."""
+        return "a board only shows its own pods, Services, events and Node; ask a server for the rest"
 
 
 class LocalApi:

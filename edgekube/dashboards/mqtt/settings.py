@@ -15,7 +15,10 @@ BROKER_PREFIX, USER_PREFIX = "mqtt-broker-", "mqtt-user-"
 DISCOVERY_PREFIX = "homeassistant"
 SHORT_FORMS = {"cordon": "node/+/cordon", "reboot": "node/+/reboot", "restart": "+/+/restart"}
 _NAME = r"(\+|[a-z0-9][a-z0-9.-]*)"
-_COMMAND = re.compile(rf"node/{_NAME}/(cordon|reboot)|(\+|deployment|statefulset|daemonset)/{_NAME}/restart")
+_WORKLOAD = r"(\+|[a-z0-9][a-z0-9-]*\.[a-z0-9][a-z0-9.-]*)"
+_COMMAND = re.compile(
+    rf"node/{_NAME}/(cordon|reboot)|(\+|deployment|statefulset|daemonset)/{_WORKLOAD}/restart"
+)
 _ROUNDS = 101
 """mosquitto's own number; passwords are drawn, not chosen."""
 

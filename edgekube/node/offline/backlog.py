@@ -122,7 +122,9 @@ class Backlog:
 
     async def _store(self) -> None:
         found = self._snapshot(whole=False)
-        has_news = found.events != self._stored.events and not self._context.budget.is_over
+        # No budget holds the first write back: without a file, nothing would tell of what a power cut took.
+        is_sparing = self._context.budget.is_over and not self._stored.is_whole
+        has_news = found.events != self._stored.events and not is_sparing
         if self._now() - self._stored_at >= (self._pause if has_news else IDLE_SAVE_SECONDS):
             self._stored, self._stored_at = found, self._now()
             self._pause = min(max(2 * self._pause, LOOK_SECONDS), SAVE_SECONDS)
