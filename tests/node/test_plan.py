@@ -144,6 +144,14 @@ def test_what_had_succeeded_before_a_reboot_is_not_done_again(pod_of):
     assert look(pod, done[0], cut).steps == (EnsureImage("init"), CreateContainer("init", 1))
 
 
+@pytest.mark.parametrize(
+    ("phase", "restarts"), [(ContainerPhase.CREATED, 1), (ContainerPhase.RUNNING, 2), (EXITED, 2)]
+)
+def test_a_restart_counts_once_the_container_has_started(pod_of, phase, restarts):
+    status = look(pod_of(), container(attempt=1, phase=EXITED), container(attempt=2, phase=phase)).status
+    assert status.container_statuses[0].restart_count == restarts
+
+
 def test_when_to_look_again(pod_of):
     back_off = look(
         pod_of(), container(phase=EXITED, code=1), memory=ready(restarts={"main": Restart(40, NOW - 60)})

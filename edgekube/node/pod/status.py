@@ -224,9 +224,7 @@ def _container(seen: PodSnapshot, row: ContainerView, *, ended: bool) -> core_v1
         image=row.container.image,
         image_id=shown.labels.get(container_labels.IMAGE_ID, shown.image_id) if shown else "",
         container_id=f"{shown.runtime}://{shown.id}" if shown else "",
-        restart_count=container_labels.attempt_of(current.labels)
-        if current
-        else max(row.next_attempt - 1, 0),
+        restart_count=_restart_count(row),
         ready=_is_ready(row),
         started=None if row.role is ContainerRole.VISITOR else row.started,
         state=state,
@@ -256,6 +254,12 @@ def _user(info: ContainerInfo | None) -> core_v1.ContainerUser | None:
     return core_v1.ContainerUser(
         linux=core_v1.LinuxContainerUser(uid=user.uid, gid=user.gid, supplemental_groups=groups)
     )
+
+
+def _restart_count(row: ContainerView) -> int:
+    """Count an attempt from its start on: clients that see the number rise expect that it has run."""
+    attempt = container_labels.attempt_of(row.current.labels) if row.current else row.next_attempt
+    return attempt if row.running or row.exited else max(attempt - 1, 0)
 
 
 def _is_ready(row: ContainerView) -> bool:
