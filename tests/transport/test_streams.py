@@ -26,10 +26,10 @@ class World:
         self.broker.taps.append(lambda _who, m: setattr(self, "largest", max(self.largest, len(m.payload))))
         self.tasks = []
 
-    def start(self, handler):
+    def start(self, handler, *, open_timeout=WAIT):
         hub = MemoryTransport(self.broker, client_id="hub", will=Message(TOPICS.hub_will, b""))
         node = MemoryTransport(self.broker, client_id="n1", will=Message(TOPICS.node_will("n1"), b""))
-        self.gateway = NodeStreamGateway(hub, TOPICS, open_timeout=1.0)
+        self.gateway = NodeStreamGateway(hub, TOPICS, open_timeout=open_timeout)
         self.acceptor = StreamServer(node, TOPICS, "n1", handler)
         self.tasks = [asyncio.create_task(x.run()) for x in (hub, node, self.gateway, self.acceptor)]
 
@@ -43,9 +43,9 @@ class World:
 
 
 @asynccontextmanager
-async def world_of(handler):
+async def world_of(handler, **options):
     world = World()
-    world.start(handler)
+    world.start(handler, **options)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     try:
@@ -272,7 +272,7 @@ async def test_a_peer_that_forgot_the_stream_says_so():
 
 
 async def test_a_node_that_is_away_or_silent():
-    async with world_of(echo) as world:
+    async with world_of(echo, open_timeout=0.1) as world:
         world.gateway._is_connected = lambda node: node != "n2"
         with pytest.raises(ServiceUnavailable):
             await world.gateway.open("n2", ASK)
