@@ -78,9 +78,10 @@ def begun(board, name):
 
 
 def fill(path):
-    """Use up what is left, to the last byte."""
+    """Use up what is left, to the last byte; not what an eviction frees meanwhile."""
+    most = shutil.disk_usage(path.parent).free + (1 << 20)
     with path.open("ab", buffering=0) as file, contextlib.suppress(OSError):
-        while True:
+        while file.tell() < most:
             file.write(bytes(1 << 14))
 
 
@@ -89,7 +90,9 @@ def test_a_full_disk_evicts_who_filled_it_and_recovers(board):
     board.kubectl("wait", "--for=condition=Ready", "pod/quiet", "--timeout=60s")
     before = begun(board, "quiet")
     disk, running = board.options.data_dir / "agent", agent(board)
-    much = (shutil.disk_usage(disk).free >> 20) - SIZE * 20 // 100
+    # Just short of the threshold: else the pod may be evicted while it still writes.
+    left = SIZE * 43 // 100
+    much = (shutil.disk_usage(disk).free >> 20) - left
     script = f"head -c {much}m /dev/zero > /data/much; sleep 3600"
     put(
         board,
@@ -98,7 +101,7 @@ def test_a_full_disk_evicts_who_filled_it_and_recovers(board):
             volumeMounts=[{"name": "data", "mountPath": "/data"}],
         ),
     )  # fmt: skip
-    eventually(lambda: shutil.disk_usage(disk).free >> 20 <= SIZE * 20 // 100, "the pod wrote all of it")
+    eventually(lambda: shutil.disk_usage(disk).free >> 20 <= left + 1, "the pod wrote all of it")
     fill(disk / "ballast")
     eventually(lambda: "node.kubernetes.io/disk-pressure" in taints(board), "the node is tainted")
     assert conditions(board)["DiskPressure"]["reason"] == "KubeletHasDiskPressure"
