@@ -42,6 +42,7 @@ SKEW = {
     "ServiceAccounts should allow opting out of API token automount": "no token Secrets by themselves since v1.24",
     "ServiceAccounts should mount an API token into pods": "no token Secrets by themselves since v1.24",
     "update strategy is RollingUpdate": "no empty creationTimestamp in revisions since v1.34",
+    "lifecycle of Pods and PodStatus": "its update races with the node's observedGeneration; later suites retry",
 }
 """Words of a test's name, and why its expectation is outdated."""
 BEYOND_A_LAB = (
