@@ -125,20 +125,23 @@ class Cluster(Tools):
         )
 
     def pid_of(self, words: str) -> int:
-        """Return the host's pid of the sandbox's process whose command line holds `words`."""
+        """Return the host's pid of the sandbox's oldest process whose command line holds `words`, or 0."""
         handle = sandbox.find(self.options.run_dir, self.options.name)
         assert handle is not None
         namespace = os.readlink(f"/proc/{handle.pid}/ns/pid")
+        found = []
         for entry in Path("/proc").iterdir():
             if not entry.name.isdigit() or int(entry.name) == handle.pid:
                 continue
             try:
                 line = (entry / "cmdline").read_bytes().replace(b"\0", b" ").decode()
                 if words in line and os.readlink(entry / "ns/pid") == namespace:
-                    return int(entry.name)
+                    # A child has its parent's command line until it executes, and pids wrap around.
+                    started = (entry / "stat").read_text().rpartition(")")[2].split()[19]
+                    found.append((int(started), int(entry.name)))
             except OSError:
                 continue
-        return 0
+        return min(found, default=(0, 0))[1]
 
     def kill(self, words: str, number: int = signal.SIGKILL) -> int:
         """Signal that process once it runs, and return its pid; pid 0 would be the tests' own process group."""

@@ -102,7 +102,7 @@ def datagrams(host, port, count):
     answers = Counter()
     for _ in range(int(count)):
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as line:
-            line.settimeout(1.0)
+            line.settimeout(PATIENCE)
             line.connect((host, int(port)))
             try:
                 line.send(b"who?")

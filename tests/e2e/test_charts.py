@@ -71,8 +71,8 @@ def says(cluster, k):
 
     def wait(word):
         address = k("get", "svc", "shop", "-o", "jsonpath={.spec.clusterIP}")
-        ask = ("busybox", "wget", "-qO-", f"http://{address}/")
-        eventually(lambda: word in cluster.inside(*ask).stdout, f"the shop says {word}", seconds=20)
+        ask = ("timeout", "5", "busybox", "wget", "-qO-", f"http://{address}/")
+        eventually(lambda: word in cluster.inside(*ask).stdout, f"the shop says {word}")
 
     return wait
 

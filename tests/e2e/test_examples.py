@@ -85,12 +85,12 @@ def test_an_example_runs_and_answers(cluster, name):
                     "-n", space, "rollout", "status", f"deploy/{document['metadata']['name']}", timeout=90
                 )
         node = cluster.kubectl("get", "nodes", "-o", "jsonpath={.items[0].status.addresses[0].address}")
-        ask = ("busybox", "wget", "-qO-", f"http://{ANSWERS[name].replace('NODE', node)}")
+        ask = ("timeout", "5", "busybox", "wget", "-qO-", f"http://{ANSWERS[name].replace('NODE', node)}")
 
         def answer():
             return cluster.inside(*ask).stdout.strip()
 
-        eventually(answer, f"{shlex.join(ask)} answers", seconds=20)
+        eventually(answer, f"{shlex.join(ask)} answers")
         for container, pod in containers(documents):
             claims = {volume["name"] for volume in pod["volumes"] if "persistentVolumeClaim" in volume}
             (place,) = (mount["mountPath"] for mount in container["volumeMounts"] if mount["name"] in claims)

@@ -102,8 +102,7 @@ def test_kill_each_part_while_writing(victim):
 
 
 def test_pods_run_on_while_the_master_is_away(victim):
-    server = victim.pid_of("edgekube.cli.main server")
-    os.kill(server, signal.SIGSTOP)
+    server = victim.kill("edgekube.cli.main server", signal.SIGSTOP)
     try:
         shown = victim.inside(
             "podman", "--url", "unix:///run/edgekube-node/podman.sock", "ps", "-q"
@@ -127,7 +126,7 @@ def test_a_node_with_an_old_certificate_gets_a_new_one(victim):
     )
     node.broker_certificate.write_bytes(old)
     # Who runs looks once an hour.
-    os.kill(victim.pid_of("edgekube.cli.main agent"), signal.SIGKILL)
+    victim.kill("edgekube.cli.main agent")
     eventually(lambda: node.broker_certificate.read_bytes() != old, "the certificate is renewed")
     assert pki.not_after(node.broker_certificate.read_bytes()) - datetime.now(UTC) > pki.LEAF_LIFETIME * 0.9
     eventually(lambda: victim.api.node_ready("edge1"), "the node is Ready again")

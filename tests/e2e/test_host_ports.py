@@ -37,6 +37,6 @@ def test_pods_share_a_host_port_by_address_and_protocol(cluster, k):
         url = f"http://{host}:{PORT}/hostname"
         return cluster.inside("curl", "-gs", "--connect-timeout", "5", *flags, url).stdout.strip()
 
-    eventually(lambda: answer("127.0.0.1", "--interface", address) == "pod1", "127.0.0.1 answers", 15)
+    eventually(lambda: answer("127.0.0.1", "--interface", address) == "pod1", "127.0.0.1 answers")
     assert answer("127.0.0.1") == "pod1"
     eventually(lambda: answer(address) == "pod2", "the node's address answers")

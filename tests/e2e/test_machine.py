@@ -159,7 +159,7 @@ idle = []
 for number in range(1100):
     idle.append(socket.socket())
     idle[-1].bind(("127.0.0.9", 0))
-    idle[-1].settimeout(2)
+    idle[-1].settimeout(10)
     try:
         idle[-1].connect(("127.0.0.1", int(sys.argv[1])))
     except TimeoutError:

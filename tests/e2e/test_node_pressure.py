@@ -178,7 +178,7 @@ def test_a_killed_podman_harms_no_pod(board):
     eventually(lambda: phase(board, "fresh") == "Running", "a new pod runs")
     assert board.pid_of("system service --time=0") not in (0, old)
     assert (begun(board, "steady"), phase(board, "steady")) == (before, "Running")
-    assert conditions(board)["Ready"]["status"] == "True"
+    eventually(lambda: conditions(board)["Ready"]["status"] == "True", "the node is ready")
     board.kubectl("delete", "pod", "steady", "fresh", "--wait=false")
 
 
@@ -192,7 +192,9 @@ def test_a_stopped_agent_leaves_pods_running_and_a_shutdown_ends_them(board):
     before = begun(board, "calm")
     old = board.kill("edgekube.cli.main agent", signal.SIGTERM)
     eventually(lambda: agent(board) not in (0, old), "the agent is started again")
-    eventually(lambda: conditions(board)["Ready"]["status"] == "True", "the node is ready")
+    # Ready may still be the old agent's word, while the new one has not even a signal handler.
+    put(board, pod("next", STAY))
+    eventually(lambda: phase(board, "next") == "Running", "the new agent works")
     assert (begun(board, "calm"), phase(board, "calm")) == (before, "Running")
     # What an init system without systemd does when the machine goes down.
     board.inside("touch", f"{RUN_DIR}/shutdown")

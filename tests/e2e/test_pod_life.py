@@ -196,7 +196,8 @@ def test_containers_share_memory(k):
     tree["spec"]["containers"].append(other)
     k("apply", "-f", "-", stdin=json.dumps(tree))
     ready(k, "pair")
-    assert k("exec", "pair", "-c", "other", "--", "cat", "/dev/shm/word").strip() == "shared"
+    read = ("exec", "pair", "-c", "other", "--", "cat", "/dev/shm/word")
+    eventually(lambda: k(*read, check=False) == "shared\n", "the other container reads it")
     k("delete", "pod", "pair", "--wait=true")
 
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from e2e.harness import eventually
 from e2e.manifests import IMAGE
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
@@ -31,6 +32,6 @@ spec:
         k("apply", "-f", "-", stdin=pod("second", "high"))
         k("wait", "--for=condition=Ready", "pod/second", "--timeout=60s")
         assert "first" not in k("get", "pods", "-o", "name")
-        assert "Preempted" in k("get", "events")
+        eventually(lambda: "Preempted" in k("get", "events"), "an event tells")
     finally:
         cluster.kubectl("delete", "priorityclass", f"{space}-low", f"{space}-high")

@@ -34,7 +34,16 @@ def test_an_ingress_leads_to_pods_of_ipv6(cluster):
     assert "Hello from demo-" in demo.run(cluster.options, print)
     cluster.kubectl("apply", "-f", "-", stdin=json.dumps(SITE))
     address = cluster.options.node_addresses[0]
-    ask = ("busybox", "wget", "-qO-", "--header", "Host: demo.example.com", f"http://[{address}]/")
+    ask = (
+        "timeout",
+        "5",
+        "busybox",
+        "wget",
+        "-qO-",
+        "--header",
+        "Host: demo.example.com",
+        f"http://[{address}]/",
+    )
     eventually(lambda: "Hello from demo-" in cluster.inside(*ask).stdout, "the site answers")
     eventually(lambda: address in cluster.kubectl("get", "ingress", "demo"), "its address is shown")
     assert "vxlan" in cluster.inside("ip", "-details", "link", "show", "ekvx").stdout

@@ -51,4 +51,4 @@ def test_pods_reach_the_api_and_down_leaves_nothing(lab, tmp_path):
         assert "edgekube" in run(*inside)
     finally:
         run(BIN / "edgekube", "down", *place)
-    eventually(lambda: run("sh", "-ec", LEFT, "sh", tmp_path) == before, "nothing is left", seconds=20)
+    eventually(lambda: run("sh", "-ec", LEFT, "sh", tmp_path) == before, "nothing is left")

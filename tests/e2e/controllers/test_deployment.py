@@ -59,6 +59,7 @@ def test_a_rolling_update_never_lets_it_fall_short(cluster, space, k):
 
 def test_paused_and_resumed(cluster, space, k):
     k("apply", "-f", "-", stdin=WEB)
+    eventually(lambda: k("get", "rs", "-o", "name"), "it has its first ReplicaSet")
     k("rollout", "pause", "deployment/web")
     k("set", "env", "deployment/web", "V=2")
     k("scale", "deployment", "web", "--replicas=1")

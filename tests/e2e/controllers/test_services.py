@@ -42,6 +42,9 @@ def test_a_node_port_answers_on_the_node(cluster, space, k):
     k("patch", "svc", "web", "-p", '{"spec":{"type":"NodePort"}}')
     port = cluster.json("-n", space, "get", "svc", "web")["spec"]["ports"][0]["nodePort"]
     eventually(
-        lambda: cluster.inside("busybox", "wget", "-qO-", f"http://10.50.0.2:{port}/").stdout == "hi\n",
+        lambda: (
+            cluster.inside("timeout", "5", "busybox", "wget", "-qO-", f"http://10.50.0.2:{port}/").stdout
+            == "hi\n"
+        ),
         "it answers",
     )
