@@ -18,7 +18,7 @@ from edgekube.api.errors import BadRequest, UnsupportedMediaType
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Normalised, Schemas
 from edgekube.apiserver.body_limits import SMALL_BYTES, check_json, check_tree
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Tree
 from edgekube.lib import yaml
 from edgekube.lib.decoding import has_more_values
 
@@ -281,33 +281,6 @@ def encode(tree: Tree) -> bytes:
     ordered = {"kind": tree["kind"], "apiVersion": tree["apiVersion"], "metadata": None, **tree}
     ordered["metadata"] = metadata
     return msgspec.json.encode(ordered)
-
-
-def list_parts(row: AnyResource, items: Iterable[bytes], metadata: Tree) -> Sequence[bytes]:
-    """Return a `…List` of encoded objects as the parts of a body."""
-    head = msgspec.json.encode(
-        {"kind": f"{row.kind}List", "apiVersion": row.api_version, "metadata": metadata}
-    )
-    parts = list(items) or [b""]
-    parts[0] = b"".join((head[:-1], b',"items":[', parts[0]))
-    parts[-1] += b"]}"
-    return parts
-
-
-def omit_item_types(response: Response, row: AnyResource) -> None:
-    """Leave kind and apiVersion out of a list's items, as Kubernetes does for built-in kinds."""
-    prefix = msgspec.json.encode({"kind": row.kind, "apiVersion": row.api_version})[:-1] + b","
-    parts = response.parts
-    # What the least and the greatest begin with, all do.
-    ends = (pick(islice(parts, 1, None), default=b"") for pick in (min, max))
-    if isinstance(parts, list) and all(end.startswith(prefix) for end in ends):
-        parts[0] = parts[0].replace(b'"items":[' + prefix, b'"items":[{', 1)
-        response.separator, response.skipped = b",{", len(prefix)
-        return
-    members = msgspec.json.decode(response.body, type=dict[str, msgspec.Raw])
-    items = msgspec.json.decode(members["items"], type=list[dict[str, msgspec.Raw]])
-    bare = [{name: item[name] for name in item if name not in {"kind", "apiVersion"}} for item in items]
-    response.body = msgspec.json.encode({**members, "items": bare})
 
 
 def encode_status(status: Tree) -> bytes:

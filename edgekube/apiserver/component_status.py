@@ -12,8 +12,8 @@ import msgspec
 from edgekube.api.errors import NotFound
 from edgekube.api.resource import AnyResource, Resource, Scope
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.apiserver.codec import list_parts
 from edgekube.apiserver.list_watch import selection_of
+from edgekube.apiserver.lists import list_of
 from edgekube.apiserver.request import Response
 from edgekube.apiserver.request_context import RequestContext
 
@@ -44,7 +44,7 @@ async def list_(context: RequestContext) -> Response:
         for name, component in context.services.components.items()
         if choice.labels.matches({}) and choice.fields.matches({"metadata.name": name})
     ]
-    return Response(body=list_parts(COMPONENT_STATUSES, await asyncio.gather(*chosen), {}))
+    return list_of(COMPONENT_STATUSES, await asyncio.gather(*chosen))
 
 
 async def _status(name: str, component: Component) -> bytes:

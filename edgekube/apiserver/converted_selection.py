@@ -6,17 +6,18 @@ The watch cache knows the stored version's fields only, so these objects are sel
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import Any
 
 import msgspec
 
+from edgekube.api.resource import Key
 from edgekube.api.selectors import FieldMatcher
 from edgekube.apiserver import field_selectors, verbs
 from edgekube.apiserver.cache import WatchEvent
-from edgekube.apiserver.codec import list_parts
+from edgekube.apiserver.lists import items_in_turns, list_of, without_items
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext, VerbHandler
-from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.versions import ServedVersion
 from edgekube.apiserver.watch_stream import Event, Events, close, event
 
@@ -41,28 +42,29 @@ class ConvertedSelection:
 
     async def list_(self, context: RequestContext) -> Response:
         """List; a page may have fewer items than its limit, as the API allows."""
-        return Response(body=msgspec.json.encode(await self._page(context)))
+        items, metadata = await self._page(context)
+        return list_of(context.target.row, items, metadata=metadata)
 
     async def delete(self, context: RequestContext) -> Response:
         """Delete the collection."""
-        row, options, gone = context.target.row, verbs.delete_options(context), []
-        for meta in (item["metadata"] for item in (await self._page(context))["items"]):
-            target = RequestTarget(row, meta.get("namespace", ""), meta["name"])
-            if outcome := await context.services.registry.delete_if_exists(context.action(), target, options):
-                gone.append(outcome.body)
-        return Response(body=list_parts(row, gone, {}))
+        items, _ = await self._page(context)
+        metas = (msgspec.json.decode(item)["metadata"] for item in items)
+        return await verbs.delete_each(
+            context, [Key(meta.get("namespace", ""), meta["name"]) for meta in metas]
+        )
 
     async def watch(self, context: RequestContext) -> Response:
         """Watch; an object that begins or ceases to match is added or deleted."""
         events = await context.services.list_watch.watch(context.target, _unselected(context))
         return Response(events=self._events(events))
 
-    async def _page(self, context: RequestContext) -> Tree:
-        parts = await context.services.list_watch.list(context.target, _unselected(context))
-        page: Tree = msgspec.json.decode(Response(body=parts).body)
-        page["metadata"].pop("remainingItemCount", None)
-        matches = await self._matches(page["items"])
-        return {**page, "items": [item for item, match in zip(page["items"], matches, strict=True) if match]}
+    async def _page(self, context: RequestContext) -> tuple[Sequence[bytes], Tree]:
+        listed = await context.services.list_watch.list(context.target, _unselected(context))
+        items, metadata = list[bytes](), without_items(listed)["metadata"]
+        metadata.pop("remainingItemCount", None)
+        async for some in items_in_turns(listed):
+            items += compress(some, await self._matches(list(map(msgspec.json.decode, some))))
+        return items, metadata
 
     async def _events(self, events: Events) -> Events:
         try:

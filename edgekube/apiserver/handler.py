@@ -22,11 +22,12 @@ from edgekube.api.warnings import DEPRECATED
 from edgekube.apiserver import reviews
 from edgekube.apiserver.audit.auditor import AuditContext, Auditor
 from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.codec import encode_status, omit_item_types, yaml_of
+from edgekube.apiserver.codec import encode_status, yaml_of
 from edgekube.apiserver.converted_selection import selecting
 from edgekube.apiserver.field_selectors import convert_selector
 from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher
 from edgekube.apiserver.kubelet import resource_metrics
+from edgekube.apiserver.lists import without_item_types
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.negotiation import PROTOBUF, YAML, choose, not_acceptable
 from edgekube.apiserver.registry import errors
@@ -168,7 +169,7 @@ class ApiHandler:
         if context.media.transform:
             response = await self._transformer.present(context, response)
         elif context.verb in LISTS and not (context.target.row.custom or request.is_in_process):
-            omit_item_types(response, context.target.row)
+            response = await without_item_types(response, context.target.row)
         if context.media.type == YAML and response.events is None:
             response.body, response.content_type = yaml_of(response.body), YAML
         elif context.media.type == PROTOBUF:
@@ -297,6 +298,8 @@ async def _viewed(context: RequestContext, view: ServedVersion, serve: VerbHandl
         context.target = shown
     if response.events is not None:
         response.events = view.events(response.events)
+    elif context.verb in LISTS:
+        response = await view.listed(response)
     elif whole:
         response.body = await view.body(response.body)
     return response

@@ -6,7 +6,6 @@ import random
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from operator import attrgetter
 
 import msgspec
 
@@ -17,9 +16,9 @@ from edgekube.apiserver import field_selectors
 from edgekube.apiserver.cache import CacheEntry, ListPage, WatchCache
 from edgekube.apiserver.cache.snapshot import select_page_in_turns
 from edgekube.apiserver.cache.watcher import WatchFilter
-from edgekube.apiserver.codec import list_parts
+from edgekube.apiserver.lists import list_of_entries
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.request import Tree, truthy
+from edgekube.apiserver.request import Response, Tree, truthy
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.apiserver.watch_stream import Events, WatchOptions, WatchStream, error_stream
@@ -93,8 +92,8 @@ class ListWatch:
         self._caches = caches
         self._issuer = secrets.token_hex(4)
 
-    async def list(self, target: RequestTarget, query: Mapping[str, str]) -> Sequence[bytes]:
-        """Return the `…List` as parts of a body."""
+    async def list(self, target: RequestTarget, query: Mapping[str, str]) -> Response:
+        """Return the `…List`."""
         options = _list_options(target, query)
         page, token = await self._page(options), options.token
         if token is None or token.rv == INCONSISTENT:
@@ -105,7 +104,7 @@ class ListWatch:
             metadata["continue"] = msgspec.structs.replace(token, after=page.next).text()
             if page.remaining is not None:
                 metadata["remainingItemCount"] = page.remaining
-        return list_parts(target.row, map(attrgetter("raw"), page.entries), metadata)
+        return list_of_entries(target.row, page.entries, metadata=metadata)
 
     async def keys(self, target: RequestTarget, query: Mapping[str, str]) -> Sequence[Key]:
         """Return the keys of the selected objects."""
@@ -154,10 +153,11 @@ class ListWatch:
         )
         try:
             cache = await self._fresh(target.row, version or 0)
-            after = None if initial or not version else version
-            watcher = cache.watch(
-                after, namespace=target.namespace, labels=choice.labels, fields=choice.fields
-            )
+            labels, fields = choice.labels, choice.fields
+            if initial or not version:
+                watcher = await cache.watch_in_turns(target.namespace, labels=labels, fields=fields)
+            else:
+                watcher = cache.watch(version, namespace=target.namespace, labels=labels, fields=fields)
         except (Expired, Timeout) as error:
             return error_stream(error)
         return WatchStream(target.row, watcher, terms)

@@ -33,7 +33,7 @@ async def answer(response: Response, *, fallback: bool) -> Response:
     if encodable(str(tree.get("apiVersion", "")), str(tree.get("kind", ""))):
         more = await _further_items(slices, {"apiVersion": tree["apiVersion"], "kind": tree["kind"]})
         response.parts = encode_parts(tree, more, table=field_table())
-        response.separator, response.skipped, response.content_type = b"", 0, PROTOBUF
+        response.separator, response.content_type = b"", PROTOBUF
     elif not fallback and response.content_type == JSON:
         raise not_acceptable()
     return response

@@ -1,7 +1,6 @@
 """Alternate representations: Table, PartialObjectMetadata and their lists (meta.k8s.io/v1)."""
 
-import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any
 
@@ -9,6 +8,7 @@ import msgspec
 
 from edgekube.api.errors import BadRequest
 from edgekube.api.resource import AnyResource
+from edgekube.apiserver.lists import END, ITEMS_PER_TURN, items_in_turns, without_items
 from edgekube.apiserver.printers import printer_of
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext
@@ -18,8 +18,6 @@ META = "meta.k8s.io/v1"
 INCLUDES = ("", "Metadata", "Object", "None")
 LISTS = frozenset({"list", "deletecollection"})
 KUBECTL_LIMIT = "500"
-ITEMS_PER_TURN = 64
-"""Items of a list that are transformed before the event loop turns to others."""
 
 
 class ResponseTransformer:
@@ -46,10 +44,8 @@ class ResponseTransformer:
 
         if len(response.parts) > ITEMS_PER_TURN:
             needed = _needed_for_table(context) if (transform, include) == ("Table", "") else Tree
-            response.parts = await _shape_in_turns(
-                response.parts, shape, decode=msgspec.json.Decoder(needed).decode
-            )
-        elif (tree := msgspec.json.decode(response.body)).get("kind") != "Status":
+            return await _shape_in_turns(response, shape, decode=msgspec.json.Decoder(needed).decode)
+        if (tree := msgspec.json.decode(response.body)).get("kind") != "Status":
             response.body = msgspec.json.encode(shape(tree))
         return response
 
@@ -142,19 +138,16 @@ def _needed_for_table(context: RequestContext) -> Any:
 
 
 async def _shape_in_turns(
-    parts: Sequence[bytes], shape: Callable[[Tree], Tree], *, decode: Callable[[bytes], Tree]
-) -> Sequence[bytes]:
-    """Transform the parts of a long list (`list_parts`), of which only a few are decoded at a time."""
-    first = msgspec.json.decode(parts[0] + b"]}")
-    first["items"] = [decode(msgspec.json.encode(first["items"][0]))]
-    items = [*parts[1:-1], parts[-1].removesuffix(b"]}")]
-    shaped = [msgspec.json.encode(shape(first)).removesuffix(b"]}")]
-    for start in range(0, len(items), ITEMS_PER_TURN):
-        await asyncio.sleep(0)
-        some = shape({**first, "items": list(map(decode, items[start : start + ITEMS_PER_TURN]))})
-        shaped.append(msgspec.json.encode(some.get("rows") or some["items"])[1:-1])
-    shaped[-1] += b"]}"
-    return shaped
+    listed: Response, shape: Callable[[Tree], Tree], *, decode: Callable[[bytes], Tree]
+) -> Response:
+    """Transform a long list, of which only a few items are decoded at a time."""
+    empty, parts = without_items(listed), []
+    async for items in items_in_turns(listed):
+        some = shape({**empty, "items": list(map(decode, items))})
+        parts.append(msgspec.json.encode(some.get("rows") or some["items"])[1:-1])
+    parts[0] = msgspec.json.encode(shape(empty)).removesuffix(END) + parts[0]
+    parts[-1] += END
+    return Response(body=parts)
 
 
 def _in_version(shaped: Tree, version: str) -> Tree:

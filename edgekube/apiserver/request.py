@@ -1,7 +1,6 @@
 """Requests and responses, independent of HTTP."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -33,18 +32,16 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 class Response:
     """One response: a body, or the events of a watch."""
 
-    __slots__ = ("code", "content_type", "events", "headers", "parts", "separator", "skipped")
+    __slots__ = ("code", "content_type", "events", "headers", "parts", "separator")
 
     def __init__(
         self, *, code: int = 200, body: bytes | Sequence[bytes] = b"", content_type: str = JSON,
-        headers: list[tuple[str, str]] | None = None, events: Events | None = None,
+        headers: list[tuple[str, str]] | None = None, events: Events | None = None, separator: bytes = b",",
     ) -> None:  # fmt: skip
         self.code = code
         self.parts: Sequence[bytes] = (body,) if isinstance(body, bytes) else body
         """What the body is made of: a long list need never be in memory as a whole."""
-        self.separator = b","
-        self.skipped = 0
-        """Bytes at the beginning of every part but the first, in whose place the separator is sent."""
+        self.separator = separator
         self.content_type = content_type
         self.headers = headers or []
         self.events = events
@@ -52,11 +49,11 @@ class Response:
     @property
     def body(self) -> bytes:
         """The whole body."""
-        return self.parts[0] if len(self.parts) == 1 else self._joined(0, len(self.parts))
+        return self.separator.join(self.parts)
 
     @body.setter
     def body(self, body: bytes) -> None:
-        self.parts, self.separator, self.skipped = (body,), b",", 0
+        self.parts, self.separator = (body,), b","
 
     @property
     def length(self) -> int:
@@ -64,7 +61,7 @@ class Response:
         parts = self.parts
         if len(parts) == 1:
             return len(parts[0])
-        return sum(map(len, parts)) + (len(parts) - 1) * (len(self.separator) - self.skipped)
+        return sum(map(len, parts)) + (len(parts) - 1) * len(self.separator)
 
     def slices(self, count: int) -> Iterator[bytes | memoryview]:
         """Yield the body in about so many slices, each joined just before it is sent."""
@@ -75,12 +72,8 @@ class Response:
             return
         step = -(-len(self.parts) // count)
         for start in range(0, len(self.parts), step):
-            yield self._joined(start, start + step)
-
-    def _joined(self, start: int, end: int) -> bytes:
-        """Return some parts, each with the separator before it."""
-        first, rest = b"" if start else self.parts[0], self.parts[max(start, 1) : end]
-        return self.separator.join([first, *map(itemgetter(slice(self.skipped, None)), rest)])
+            some = self.parts[start : start + step]
+            yield self.separator.join([b"", *some] if start else some)
 
 
 def truthy(value: str | None) -> bool:

@@ -1,5 +1,6 @@
 """Handlers of the verbs that every resource has, as a table."""
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -8,12 +9,15 @@ import msgspec
 
 from edgekube.api import patch
 from edgekube.api.errors import BadRequest, Cause, MethodNotAllowed, UnsupportedMediaType
+from edgekube.api.resource import Key
 from edgekube.api.validation.field_errors import shown
 from edgekube.apiserver import apply
 from edgekube.apiserver.body_limits import check_tree
-from edgekube.apiserver.codec import StrictDecodingError, from_json, list_parts
+from edgekube.apiserver.codec import StrictDecodingError, from_json
+from edgekube.apiserver.lists import list_of
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
+from edgekube.apiserver.registry.storage import OBJECTS_PER_TURN
 from edgekube.apiserver.registry.strategy import strategy_of
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
 from edgekube.apiserver.representation import list_query
@@ -38,7 +42,7 @@ async def get(context: RequestContext) -> Response:
 
 async def list_(context: RequestContext) -> Response:
     """Read a collection."""
-    return Response(body=await context.services.list_watch.list(context.target, list_query(context)))
+    return await context.services.list_watch.list(context.target, list_query(context))
 
 
 async def watch(context: RequestContext) -> Response:
@@ -163,15 +167,21 @@ def delete_options(context: RequestContext) -> DeleteOptions:
 
 async def delete_collection(context: RequestContext) -> Response:
     """Delete what the selectors choose; answers with what was deleted."""
+    return await delete_each(context, await context.services.list_watch.keys(context.target, context.query))
+
+
+async def delete_each(context: RequestContext, keys: Sequence[Key]) -> Response:
+    """Delete objects of the request's resource; answers with what was deleted."""
     target, options, action = context.target, delete_options(context), context.action()
     gone = []
-    keys = await context.services.list_watch.keys(target, context.query)
-    for key in keys:
+    for number, key in enumerate(keys, 1):
+        if number % OBJECTS_PER_TURN == 0:
+            await asyncio.sleep(0)  # What is being deleted already waits for no write.
         one = RequestTarget(target.row, key.namespace, key.name)
         outcome = await context.services.registry.delete_if_exists(action, one, options)
         if outcome is not None:
             gone.append(outcome.body)
-    return Response(body=list_parts(target.row, gone, {}))
+    return list_of(target.row, gone)
 
 
 VERBS: Mapping[str, VerbHandler] = {

@@ -14,7 +14,8 @@ from edgekube.api.conversion import convert
 from edgekube.api.errors import Cause, InternalError
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import ALTERNATE_VERSIONS
-from edgekube.apiserver.request import Tree
+from edgekube.apiserver.lists import items_in_turns, list_of, without_items
+from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.watch_stream import Event, Events, close, event
 
 Convert = Callable[[list[Tree], str], Awaitable[list[Tree]]]
@@ -47,21 +48,19 @@ class ServedVersion:
         return causes
 
     async def body(self, body: bytes) -> bytes:
-        """Convert a response body: an object, or a list; others are unchanged."""
+        """Convert a response body that is an object; others are unchanged."""
         tree = msgspec.json.decode(body)
-        if tree.get("kind") == f"{self.storage.kind}List":
-            items = await self.convert(tree["items"], self.row.api_version)
-            tree = {
-                **tree,
-                "kind": f"{self.row.kind}List",
-                "apiVersion": self.row.api_version,
-                "items": items,
-            }
-        elif tree.get("kind") == self.storage.kind and "metadata" in tree:
-            tree = await self.shown(tree)
-        else:
+        if tree.get("kind") != self.storage.kind or "metadata" not in tree:
             return body
-        return msgspec.json.encode(tree)
+        return msgspec.json.encode(await self.shown(tree))
+
+    async def listed(self, stored: Response) -> Response:
+        """Convert a list, a few items at a time."""
+        items: list[bytes] = []
+        async for some in items_in_turns(stored):
+            trees = await self.convert(list(map(msgspec.json.decode, some)), self.row.api_version)
+            items += map(msgspec.json.encode, trees)
+        return list_of(self.row, items, metadata=without_items(stored)["metadata"])
 
     async def events(self, events: Events) -> AsyncIterator[Sequence[Event]]:
         """Convert a watch's events."""

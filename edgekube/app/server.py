@@ -2,13 +2,12 @@
 
 import asyncio
 import contextlib
-import gc
 import os
 import signal
 
 import uvloop
 
-from edgekube.app import credentials, open_files, single_heap
+from edgekube.app import credentials, cycle_collector, open_files, single_heap
 from edgekube.app.control_plane import ControlPlane
 from edgekube.app.credentials import Credentials
 from edgekube.app.options import ServerOptions
@@ -27,19 +26,10 @@ from edgekube.transport.mqtt import open_transport
 from edgekube.transport.streams import NodeStreamGateway
 from edgekube.transport.topics import Topics
 
-COLLECT = (2_000, 0, 150)
-"""
-When the cycle collector looks at the young, the middle and the old (gc.set_threshold). Nobody is answered
-meanwhile, so the first two stay small. An API object is some 100 containers and no cycle: Python's own figures
-have a fleet's objects walked again and again, a quarter of the CPU time of creating 4,000 pods.
-"""
-
 
 def run(options: ServerOptions) -> int:
     """Run until SIGTERM or SIGINT."""
-    gc.set_threshold(*COLLECT)
-    gc.collect()
-    gc.freeze()  # Modules stay for good, and are half of what a full collection would walk.
+    cycle_collector.configure()
     single_heap.share_between_threads()
     open_files.raise_limit()
     os.umask(0o077)

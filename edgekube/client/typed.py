@@ -1,5 +1,6 @@
 """API client with typed objects: get, list, create, update, patch, delete and watch over a transport."""
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
@@ -15,6 +16,8 @@ T = TypeVar("T")
 MERGE_PATCH = "application/merge-patch+json"
 STRATEGIC_MERGE_PATCH = "application/strategic-merge-patch+json"
 JSON_PATCH = "application/json-patch+json"
+DECODED_PER_TURN = 64
+"""Items of a list that are decoded before the event loop turns to others."""
 
 
 class _RawList(msgspec.Struct):
@@ -89,7 +92,11 @@ class Client:
         )
         raw = _decode(body, _RawList)
         decoder = msgspec.json.Decoder(resource.type)
-        items = [_read(decoder, item) for item in raw.items]
+        items: list[T] = []
+        for item in raw.items:
+            items.append(_read(decoder, item))
+            if len(items) % DECODED_PER_TURN == 0:
+                await asyncio.sleep(0)
         return ObjectList(items, raw.metadata.resource_version, raw.metadata.continue_)
 
     async def create(

@@ -11,9 +11,10 @@ import pytest
 
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.apiserver.cache.snapshot import MATCHES_PER_TURN
+from edgekube.apiserver.lists import ITEMS_PER_TURN
 from edgekube.apiserver.protobuf import PROTOBUF, encoded
-from edgekube.apiserver.representation import ITEMS_PER_TURN
-from edgekube.client.typed import Client
+from edgekube.apiserver.registry import storage
+from edgekube.client.typed import DECODED_PER_TURN, Client
 from edgekube.control.informer import OBJECTS_PER_TURN, Informer
 
 from .conftest import ADMIN
@@ -64,6 +65,43 @@ async def test_what_no_index_narrows_is_matched_a_few_at_a_time(api):
     await events.aclose()
 
 
+async def test_initial_events_are_selected_in_turns_and_no_change_is_missed(api):
+    both = asyncio.gather(api.watch(f"{MAPS}?watch=1&labelSelector=app!=m000"), api.delete(f"{MAPS}/m299"))
+    calls, (events, _) = await most_calls_in_a_turn("WatchFilter.matches", both)
+    assert 0 < calls < len(NAMES)
+    seen = []
+    while "DELETED" not in seen:
+        seen += [event.type for event in await anext(events)]
+    assert len(seen) == len(NAMES)
+    await events.aclose()
+
+
+async def test_whatever_looks_at_every_object_takes_turns(api):
+    space = "/api/v1/namespaces/default"
+    await api.post(f"{space}/serviceaccounts", {"metadata": {"name": "default"}})
+    for name in NAMES[: ITEMS_PER_TURN + 1]:
+        named = {"metadata": {"name": name}}
+        await api.post(f"{space}/pods", named | {"spec": {"containers": [{"name": "c", "image": "i"}]}})
+        await api.post(f"{space}/events", named | {"involvedObject": {"namespace": "default"}})
+    stricter = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "baseline"}}}
+    for function, most, work in (
+        ("violations", storage.OBJECTS_PER_TURN, lambda: api.put(space, stricter)),
+        ("Registry._delete", storage.OBJECTS_PER_TURN, lambda: api.delete(f"{space}/pods?dryRun=All")),
+        ("_read", DECODED_PER_TURN, lambda: Client(api.server.local(ADMIN)).list(CONFIG_MAPS)),
+        ("convert", ITEMS_PER_TURN, lambda: api.get("/apis/events.k8s.io/v1/events")),
+    ):
+        calls, found = await most_calls_in_a_turn(function, work())
+        assert 0 < calls <= most, function
+    assert [item["metadata"]["name"] for item in found["items"]] == NAMES[: ITEMS_PER_TURN + 1]
+    assert all("regarding" in item and "kind" not in item for item in found["items"])
+
+
+async def test_items_are_sent_as_they_are_cached(api):
+    one, other = [(await api.send("GET", MAPS)).parts[1] for _ in range(2)]
+    assert one is other
+    assert b'"kind"' not in one
+
+
 async def test_selected_pages_follow_changes_and_fit_together(api):
     rng, labels = random.Random(1), {name: name for name in NAMES}
     for _ in range(30):
@@ -95,9 +133,11 @@ async def test_tables_and_metadata_are_made_a_few_at_a_time(api):
 
 async def test_protobuf_is_encoded_a_few_items_at_a_time(api):
     for form in ("", ";as=PartialObjectMetadataList;v=v1;g=meta.k8s.io"):
-        calls, found = await most_calls_in_a_turn("_time", api.send("GET", MAPS, accept=PROTOBUF + form))
+        calls, found = await most_calls_in_a_turn(
+            "_MessageEncoder.encode", api.send("GET", MAPS, accept=PROTOBUF + form)
+        )
         assert found.body == encoded(await api.get(MAPS, accept=f"application/json{form}"))
-        assert 0 < calls < len(NAMES)
+        assert 0 < calls < 2 * len(NAMES)  # An item is two messages at least.
 
 
 async def test_a_list_is_written_a_few_pieces_at_a_time(api):

@@ -31,7 +31,7 @@ MAPS = "/api/v1/namespaces/default/configmaps"
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"
 PROTOBUF = "application/vnd.kubernetes.protobuf"
 FIXED = b"HTTP/1.1 200 OK\r\nContent-Length: 1700\r\n\r\n" + bytes(1700)
-PIECE = bytes(64 * 1024)
+PIECE = bytes(120 * 1024)
 TURNS = 5
 
 
@@ -189,10 +189,35 @@ class Server:
         self.process.send_signal(signal.SIGUSR1)
         return [float(word) for word in (await self.process.stdout.readline()).split()]
 
-    async def held(self, path, accept="application/json"):
+    async def held(self, path, accept="application/json", *, method="GET", body=b""):
         await self.stopwatch()
-        await self.clients[0].send("GET", path, accept=accept)
+        await self.clients[0].send(method, path, body, accept)
         return (await self.stopwatch())[0]
+
+    async def held_by_watch(self, query):
+        (watcher,) = await self.connect(1)
+        await self.stopwatch()
+        await watcher.send("GET", f"{PODS}?watch=1&{query}")
+        await watcher.event()
+        watcher.writer.transport.abort()
+        return (await self.stopwatch())[0]
+
+    async def held_by_stricter_namespace(self):
+        body = b'{"metadata":{"labels":{"pod-security.kubernetes.io/enforce":"restricted"}}}'
+        return await self.held("/api/v1/namespaces/default?dryRun=All", method="PUT", body=body)
+
+    async def held_by_handshakes(self):
+        await self.stopwatch()
+        self.watchers += await asyncio.gather(*(self.connect(1) for _ in range(50)))
+        return (await self.stopwatch())[0]
+
+    async def held_by_conversion(self):
+        event = (
+            b'{"metadata":{"name":"e%d"},"involvedObject":{"kind":"Pod","namespace":"default","name":"p0"}}'
+        )
+        events = [("POST", "/api/v1/namespaces/default/events", event % n) for n in range(1000)]
+        await self.cost(events, self.clients[:1])
+        return await self.held("/apis/events.k8s.io/v1/events")
 
     async def fan_out(self, name, accept):
         """Return CPU and wall time from a PUT to the last of 100 watchers, each as p50 and p99."""
@@ -251,8 +276,20 @@ FIGURES = {
     "list by a node that none has": lambda server: server.list("?fieldSelector=spec.nodeName%3Dnone", 10),
     "longest turn: list": lambda server: server.held(PODS),
     "longest turn: list by !=": lambda server: server.held(f"{PODS}?labelSelector=app!%3Da1"),
+    "longest turn: watch by !=": lambda server: server.held_by_watch("labelSelector=app!%3Da1"),
     "longest turn: /metrics": lambda server: server.held("/metrics"),
     "longest turn: Table of 500": lambda server: server.held(f"{PODS}?limit=500", TABLE),
+}
+HELD_ONCE = {
+    "Table of all, once": lambda server: server.held(PODS, TABLE),
+    "all in protobuf, once": lambda server: server.held(PODS, PROTOBUF),
+    "/openapi/v3/api/v1": lambda server: server.held("/openapi/v3/api/v1"),
+    "/openapi/v2": lambda server: server.held("/openapi/v2"),
+    "a stricter Namespace": Server.held_by_stricter_namespace,
+    "Events, converted": Server.held_by_conversion,
+    "delete all, dry run": lambda server: server.held(f"{PODS}?dryRun=All", method="DELETE"),
+    "YAML of 100": lambda server: server.held(f"{PODS}?limit=100", "application/yaml"),
+    "50 handshakes": Server.held_by_handshakes,
 }
 
 
@@ -276,10 +313,8 @@ async def main(pythons):
                 say(f"100 watchers, {name}, {cut}", seconds)
         in_protobuf = [("GET", PODS, b"", PROTOBUF)]
         say("list in protobuf, once", [await server.cost(in_protobuf, server.clients) for server in servers])
-        say("longest turn: Table of all, once", [await server.held(PODS, TABLE) for server in servers])
-        say("longest turn: all in protobuf, once", [await server.held(PODS, PROTOBUF) for server in servers])
-        for path in ("/openapi/v3/api/v1", "/openapi/v2"):
-            say(f"longest turn: {path}", [await server.held(path) for server in servers])
+        for what, measure in HELD_ONCE.items():
+            say(f"longest turn: {what}", [await measure(server) for server in servers])
         say("longest collection of cycles", [(await server.stopwatch())[1] for server in servers])
         say("a full collection, forced", [await server.full_collection() for server in servers])
 

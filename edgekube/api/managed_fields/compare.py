@@ -88,7 +88,7 @@ def unchanged(said: dict[str, Any], live: dict[str, Any], field_schema: FieldSch
 def _compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
     """Compare two different values that are both maps, or both lists with items of their own."""
     change = FieldChanges()
-    before, after = _children(old, field_schema), _children(new, field_schema)
+    before, after = _children(old, field_schema, other=new), _children(new, field_schema, other=old)
     for element, (item, child) in after.items():
         if element not in before:
             change.changed[element] = added(item, child, field_schema)
@@ -122,12 +122,15 @@ def _walkable(value: Any, field_schema: FieldSchema | None) -> bool:
     return (isinstance(value, dict) and field_schema.maps) or (isinstance(value, list) and field_schema.lists)
 
 
-def _children(value: Any, field_schema: FieldSchema) -> dict[str, tuple[Any, FieldSchema | None]]:
+def _children(
+    value: Any, field_schema: FieldSchema, *, other: Any
+) -> dict[str, tuple[Any, FieldSchema | None]]:
+    """Return what is in a value by path element; of a map only what `other` does not have alike."""
     if isinstance(value, dict):
         children = field_schema.children
         return {
             f"f:{name}": (item, child)
             for name, item in value.items()
-            if (child := children[name]) is not None
+            if (name not in other or item != other[name]) and (child := children[name]) is not None
         }
     return {element: (item, child) for element, item, child in items_of(value, field_schema)}

@@ -153,20 +153,20 @@ def created(new: Tree, field_schema: FieldSchema, ignored: Container[str]) -> Fi
         if child is None:
             continue
         if name == "spec":
-            found[element] = _of_spec(msgspec.json.encode(item), child, field_schema)
+            found[element] = _of_part(msgspec.json.encode(item), child, field_schema)
         elif element not in SYSTEM:
             found[element] = field_sets.ordered(added(item, child, field_schema))
         elif name == "metadata":
             said = {key: value for key, value in item.items() if f"f:{key}" not in SYSTEM["f:metadata"]}
-            if fields := added(said, child, field_schema):
-                found[element] = field_sets.ordered(fields)
+            if fields := _of_part(msgspec.json.encode(said), child, field_schema):
+                found[element] = fields
     return found
 
 
 @remembered
-def _of_spec(spec: bytes, child: FieldSchema, parent: FieldSchema) -> Fields:
-    """Return what is owned of a spec: those of pods are by the hundred the same."""
-    return field_sets.ordered(added(msgspec.json.decode(spec), child, parent))
+def _of_part(part: bytes, child: FieldSchema, parent: FieldSchema) -> Fields:
+    """Return what is owned of a spec or of metadata: those of pods are by the hundred the same."""
+    return field_sets.ordered(added(msgspec.json.decode(part), child, parent))
 
 
 def versions_of(managers: Managers) -> set[str]:
@@ -187,7 +187,8 @@ def written(
         theirs = changes[owned.api_version]
         left = field_sets.difference(owned.fields, theirs.removed)
         if other != who:
-            left = field_sets.difference(left, without_server_fields(theirs.changed, ignored))
+            taken = changed if theirs is change else without_server_fields(theirs.changed, ignored)
+            left = field_sets.difference(left, taken)
         if left:
             found[other] = owned if left == owned.fields else OwnedFields(left, owned.time, owned.api_version)
     before = found.get(who)

@@ -65,8 +65,9 @@ class FieldSchema:
             return field_sets.value_of(item)
         if not isinstance(item, dict):
             return None
-        found = {key: item.get(key, self.defaults.get(key)) for key in self.keys}
-        known = {key: value for key, value in found.items() if value is not None}
+        known = {
+            key: value for key in self.keys if (value := item.get(key, self.defaults.get(key))) is not None
+        }
         return field_sets.key_of(known) if known else None
 
 

@@ -58,6 +58,8 @@ def difference(left: Fields, right: Fields) -> Fields:
 
 
 def _difference(left: Fields, right: Fields) -> Fields | None:
+    if left == right:
+        return None
     stays = member(left) and not member(right)
     inner = {k: v for k, v in left.items() if k != SELF}
     rest = difference(inner, {k: v for k, v in right.items() if k != SELF})

@@ -4,7 +4,7 @@ import struct
 from base64 import b64decode
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 import msgspec
@@ -14,6 +14,8 @@ from edgekube.api.protobuf.decode import MAGIC
 from edgekube.api.protobuf.table import Field, FieldTable
 from edgekube.api.protobuf.wire import BYTES, FIXED64, VARINT, write_bytes, write_number, write_varint
 
+KEPT_BYTES = 4096
+"""Bytes of JSON up to which a field's last value is kept."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SECOND = timedelta(seconds=1)
 
@@ -49,22 +51,52 @@ class _MessageEncoder:
 
     def __init__(self, message: str, table: FieldTable) -> None:
         self._fields, self._table = table.fields(message).values(), table
-        self._writers: Sequence[tuple[str, Write]] = ()
+        self._writers: Sequence[tuple[str, bytes, Write]] = ()
         self._inline = [field.name for field in self._fields if field.kind == "inline"]
 
     def encode(self, tree: dict[str, Any]) -> bytes:
         if not self._writers:
-            self._writers = [(field.name, _writer(field, self._table)) for field in self._fields]
+            self._writers = [(field.name, *_field_writer(field, self._table)) for field in self._fields]
         if self._inline:
             tree = tree | dict.fromkeys(self._inline, tree)
-        out = []
-        for name, write in self._writers:
+        out: list[bytes] = []
+        for name, tag, write in self._writers:
             if name in tree and (value := tree[name]) is not None:
-                out.append(write(value))
+                data = write(value)
+                if tag:
+                    size = len(data)
+                    out += (tag, size.to_bytes() if size < 0x80 else write_varint(size), data)
+                else:
+                    out.append(data)
         return b"".join(out)
 
 
 _encoder = cache(_MessageEncoder)
+
+
+def _field_writer(field: Field, table: FieldTable) -> tuple[bytes, Write]:
+    """Return the tag of a single length-delimited field and what encodes its content; of others b"" and their writer."""
+    if field.repeated or field.kind == "map":
+        return b"", _keeping_last(_writer(field, table))
+    content = _encoder(field.message, table).encode if field.kind == "message" else _WRITERS.get(field.kind)
+    return (write_varint(field.number << 3 | BYTES), content) if content else (b"", _writer(field, table))
+
+
+def _keeping_last(write: Write) -> Write:
+    """Reuse a field's last encoding: neighbours in a list, and one event and the next, have most of them alike."""
+    last = (b"", b"")
+
+    def kept(value: Any) -> bytes:
+        nonlocal last
+        # Compared as JSON: to Python 1 equals True, and the value may be changed later.
+        text, (known, encoded) = msgspec.json.encode(value), last
+        if text != known:
+            encoded = write(value)
+            if len(text) <= KEPT_BYTES:
+                last = (text, encoded)
+        return encoded
+
+    return kept
 
 
 def _writer(field: Field, table: FieldTable) -> Write:
@@ -116,6 +148,7 @@ def _int_or_string(value: int | str) -> bytes:
     return write_number(1, 1) + write_number(2, 0) + write_bytes(3, value.encode())
 
 
+@lru_cache(maxsize=64)
 def _time(value: str) -> bytes:
     since = datetime.fromisoformat(value) - _EPOCH
     return write_number(1, since // _SECOND) + write_number(2, since.microseconds * 1000)

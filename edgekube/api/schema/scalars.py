@@ -18,6 +18,7 @@ QUANTITY = "io.k8s.apimachinery.pkg.api.resource.Quantity"
 INT_OR_STRING = "io.k8s.apimachinery.pkg.util.intstr.IntOrString"
 
 _RFC3339 = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?(Z|[+-]\d\d:\d\d)", re.ASCII)
+_CANONICAL_TIME = re.compile(r"\d{4}-\d\d-\d\dT(?!24)\d\d:\d\d:\d\dZ", re.ASCII)
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?", re.ASCII)
 
 
@@ -112,8 +113,17 @@ def int_or_string(value: Any, path: Path, found: DecodeErrors) -> Any:
 
 def time(value: Any, path: Path, found: DecodeErrors) -> Any:
     """Make a time UTC in whole seconds."""
+    if _is_canonical_time(value):
+        return value
     moment = _moment(value, path, found)
     return value if moment is None else f"{moment.replace(microsecond=0, tzinfo=None).isoformat()}Z"
+
+
+def _is_canonical_time(value: Any) -> bool:
+    try:
+        return bool(_CANONICAL_TIME.fullmatch(value) and datetime.fromisoformat(value))
+    except (TypeError, ValueError):
+        return False
 
 
 def micro_time(value: Any, path: Path, found: DecodeErrors) -> Any:

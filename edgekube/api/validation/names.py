@@ -236,12 +236,15 @@ def percent(text: str) -> list[str]:
     return [] if _PERCENT.fullmatch(text) else [_PERCENT_ERROR]
 
 
+_IPV4 = re.compile(r"\.".join(["(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"] * 4))
 _ZEROS = re.compile(r"(^|[./])0[0-9]")
 MAPPED = "IPv4-mapped IPv6 address"
 
 
 def ip_address(text: str) -> list[str]:
     """Check an IPv4 or IPv6 address (KEP-4858: one that all programs read alike)."""
+    if _IPV4.fullmatch(text):
+        return []  # Every status of a pod has four, and `ipaddress` is slow.
     wrong = ["must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"]
     try:
         found = ipaddress.ip_address(text)

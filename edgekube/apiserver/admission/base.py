@@ -1,6 +1,6 @@
 """Admission control: the chain of plug-ins that every write passes between defaulting and validation."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from time import perf_counter
 from typing import Any, Protocol, TypeVar, cast
@@ -91,6 +91,10 @@ class ObjectReader(Protocol):
 
     async def list(self, row: AnyResource, namespace: str) -> Sequence[Tree]:
         """Return a namespace's objects of one resource; next to free when there are none."""
+        ...
+
+    def list_in_turns(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[Tree]:
+        """Yield what `list` returns, and let others be answered meanwhile: for what there may be thousands of."""
         ...
 
     def is_empty(self, row: AnyResource) -> bool:

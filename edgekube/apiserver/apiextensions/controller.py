@@ -236,12 +236,12 @@ class CrdController:
             return 0
         await self._serve(definition)
         row = self._storage_row(definition, {})
-        for obj in await self._registry.storage.all(row):
+        async for obj in self._registry.storage.list_in_turns(row, ""):
             meta = obj["metadata"]
             target = RequestTarget(row, meta.get("namespace", ""), meta["name"])
             with suppress(NotFound):
                 await self._registry.delete(WriteRequest(target=target, user=SERVER_USER), DeleteOptions())
-        return len(list(await self._registry.storage.all(row)))
+        return len(await self._registry.storage.list_stored(row, ""))
 
     async def _release(self, name: str) -> None:
         def released(tree: Tree) -> Tree:

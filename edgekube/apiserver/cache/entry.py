@@ -31,8 +31,20 @@ class CacheEntry(msgspec.Struct, frozen=True, gc=False):
     revision: int
     created: int
     """The revision at which it was created."""
-    raw: bytes
-    """The whole object as JSON, with its resourceVersion."""
+    type_meta: bytes
+    """The beginning of its JSON, up to metadata: kind and apiVersion, which items of lists do not have."""
+    members: bytes
+    """The rest of it."""
+
+    @property
+    def raw(self) -> bytes:
+        """The whole object as JSON, with its resourceVersion."""
+        return self.type_meta + self.members
+
+    def at(self, revision: int) -> "CacheEntry":
+        """Return the same object with another resourceVersion."""
+        members = with_revision(self.raw, revision)[len(self.type_meta) :]
+        return msgspec.structs.replace(self, revision=revision, members=members)
 
     @property
     def key(self) -> Key:
@@ -80,7 +92,7 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
     paths = [path for first, _, second in places.values() for path in (first, second) if path != [""]]
     decoder = msgspec.json.Decoder(_partial(tuple(tuple(path) for path in paths if path[0] != "metadata")))
 
-    shared = lru_cache(256)(str)
+    shared = lru_cache(256)(lambda value: value)
     """Most values are those of many other objects."""
     last_labels: Mapping[str, str] = {}
 
@@ -93,6 +105,8 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
             fields[label] = shared(_text(head, path) or absent or _text(head, instead))
         if (meta.labels or {}) != last_labels:
             last_labels = meta.labels or {}
+        raw = with_revision(record.value, record.revision)
+        start = raw.index(METADATA)
         return CacheEntry(
             namespace=fields["metadata.namespace"],
             name=meta.name,
@@ -101,7 +115,8 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
             fields=fields,
             revision=record.revision,
             created=record.create_revision,
-            raw=with_revision(record.value, record.revision),
+            type_meta=shared(raw[:start]),
+            members=raw[start:],
         )
 
     return decode

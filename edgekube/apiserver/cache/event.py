@@ -3,9 +3,7 @@
 from collections.abc import Callable
 from enum import Enum
 
-import msgspec
-
-from edgekube.apiserver.cache.entry import CacheEntry, with_revision
+from edgekube.apiserver.cache.entry import CacheEntry
 
 
 class EventType(Enum):
@@ -64,7 +62,7 @@ class CacheEvent:
     @property
     def weight(self) -> int:
         """Bytes of memory that the event keeps."""
-        return len(self.entry.raw) + (len(self.previous.raw) if self.previous else 0)
+        return len(self.entry.members) + (len(self.previous.members) if self.previous else 0)
 
     def drop_encoded(self) -> None:
         """Drop the encoded events: only a watch that begins in the past needs them again."""
@@ -89,5 +87,4 @@ class CacheEvent:
         """Who selects an object no longer is shown its last selected form, at the new revision."""
         if kind is not EventType.DELETED or self.deleted or self.previous is None:
             return self.entry
-        raw = with_revision(self.previous.raw, self.revision)
-        return msgspec.structs.replace(self.previous, revision=self.revision, raw=raw)
+        return self.previous.at(self.revision)

@@ -15,11 +15,11 @@ import msgspec
 
 from edgekube.api.errors import Expired
 from edgekube.api.selectors import ANY_FIELDS, EVERYTHING, FieldMatcher, LabelMatcher
-from edgekube.apiserver.cache.entry import CacheEntry, Decode, with_revision
+from edgekube.apiserver.cache.entry import CacheEntry, Decode
 from edgekube.apiserver.cache.event import CacheEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
 from edgekube.apiserver.cache.selector_index import SelectorIndex
-from edgekube.apiserver.cache.snapshot import ListPage, roll_back, select_page
+from edgekube.apiserver.cache.snapshot import ListPage, roll_back, select_page, select_page_in_turns
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 from edgekube.apiserver.cache.watcher_index import WatcherIndex
 from edgekube.store.base import Compacted, Record, RecordPage, Store, StoreEvent, StoreUnavailable
@@ -188,6 +188,18 @@ class WatchCache:
         self._watchers.add(watcher)
         return watcher
 
+    async def watch_in_turns(self, namespace: str, *, labels: LabelMatcher, fields: FieldMatcher) -> Watcher:
+        """Return what `watch(None)` does, and let others be answered while the initial events are selected."""
+        watcher = self.watch(self.revision, namespace=namespace, labels=labels, fields=fields)
+        try:
+            page = await select_page_in_turns(self.candidates(watcher.filter), watcher.filter, limit=0)
+        except BaseException:
+            watcher.close()
+            raise
+        watcher.begin_with(page.entries)
+        self.told += len(page.entries)
+        return watcher
+
     def _selected(self, chosen: WatchFilter) -> Sequence[CacheEntry]:
         entries = self.candidates(chosen).entries
         return list(filter(chosen.matches, entries)) if chosen.has_selectors else entries
@@ -250,8 +262,7 @@ class WatchCache:
 
     @staticmethod
     def _gone(last: CacheEntry, revision: int) -> CacheEvent:
-        entry = msgspec.structs.replace(last, revision=revision, raw=with_revision(last.raw, revision))
-        return CacheEvent(entry, last, deleted=True)
+        return CacheEvent(last.at(revision), last, deleted=True)
 
     def _take(self, page: RecordPage) -> None:
         """

@@ -123,11 +123,15 @@ class Watcher:
         """The revision up to which everything was delivered: a bookmark's resourceVersion (once `synced`)."""
         return self._pending[0].entry.revision - 1 if self._pending else self._current()
 
+    def begin_with(self, initial: Sequence[CacheEntry]) -> None:
+        """Set the initial events, before the first batch is read."""
+        self._initial = deque(initial)
+
     def offer(self, event: WatchEvent) -> None:
         """Queue an event that the client selects; only the cache calls this."""
         if self._lost:
             return
-        self._pending_bytes = self._pending_bytes + len(event.entry.raw) if self._pending else 0
+        self._pending_bytes = self._pending_bytes + len(event.entry.members) if self._pending else 0
         if len(self._pending) >= self._limit or self._pending_bytes > PENDING_BYTES:
             self.expire()
             return
@@ -182,7 +186,7 @@ class Watcher:
         events: list[WatchEvent] = []
         size = 0
         while self._initial and len(events) < INITIAL_BATCH and size < INITIAL_BATCH_BYTES:
-            size += len(self._initial[0].raw)
+            size += len(self._initial[0].members)
             events.append(WatchEvent(EventType.ADDED, self._initial.popleft()))
         return events
 

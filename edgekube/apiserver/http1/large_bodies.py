@@ -7,9 +7,12 @@ from collections.abc import AsyncIterator, Mapping
 from edgekube.apiserver.http1.headers import entity_headers
 from edgekube.apiserver.request import Response
 
-WRITE_BYTES = 64 * 1024
-"""Bytes written at once: what is copied and encrypted piece by piece stays in the processor's cache."""
-WRITES_PER_TURN = 8
+WRITE_BYTES = 120 * 1024
+"""
+Bytes written at once: what is copied and encrypted piece by piece stays in the processor's cache. A piece
+ends with an item, and should still fit two of the kernel's segments of 64 KiB.
+"""
+WRITES_PER_TURN = 4
 GZIP_MIN_BYTES = 128 * 1024
 """Bytes from which an answer is compressed, if the client takes that (Kubernetes compresses from 128 KiB)."""
 GZIP_WBITS = 16 + zlib.MAX_WBITS

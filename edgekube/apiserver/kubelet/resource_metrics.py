@@ -12,8 +12,8 @@ from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.kinds.metrics_v1beta1 import POD_METRICS
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.cache import CacheEntry
-from edgekube.apiserver.codec import list_parts
 from edgekube.apiserver.list_watch import selection_of
+from edgekube.apiserver.lists import list_of
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext, VerbHandler
@@ -125,7 +125,7 @@ async def _get(context: RequestContext) -> Response:
 
 
 async def _list(context: RequestContext) -> Response:
-    return Response(body=list_parts(context.target.row, await _selected(context), {}))
+    return list_of(context.target.row, await _selected(context))
 
 
 VERBS: Mapping[str, VerbHandler] = {"get": _get, "list": _list}

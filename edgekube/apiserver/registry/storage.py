@@ -1,6 +1,7 @@
 """Object storage: reads from the watch caches, writes to the store."""
 
-from collections.abc import Iterable, Mapping, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -35,6 +36,8 @@ ReadOnlyTree = Mapping[str, Any]
 """A decoded object that is shared, and so must not be changed."""
 SHARED_LIMIT, SHARED_BYTES = 256, 32 << 10
 """How many objects of what size are kept decoded: Namespaces, ServiceAccounts, classes, which every write asks for."""
+OBJECTS_PER_TURN = 8
+"""Objects that are decoded and judged before the event loop turns to others."""
 
 
 class ObjectStorage:
@@ -98,6 +101,14 @@ class ObjectStorage:
     async def list(self, row: AnyResource, namespace: str) -> Sequence[Tree]:
         """Return a namespace's objects, decoded, without resourceVersion."""
         return [stored.tree() for stored in await self.list_stored(row, namespace)]
+
+    async def list_in_turns(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[Tree]:
+        """Yield what `list` returns, at most `limit` (0: all), a few in each turn of the event loop."""
+        cache = await self._caches.fresh(row)
+        for number, entry in enumerate(cache.page(namespace, limit=limit).entries, 1):
+            yield StoredObject(entry.raw, entry.revision).tree()
+            if number % OBJECTS_PER_TURN == 0:
+                await asyncio.sleep(0)
 
     async def list_stored(self, row: AnyResource, namespace: str) -> Sequence[StoredObject]:
         """Return a namespace's objects as JSON."""

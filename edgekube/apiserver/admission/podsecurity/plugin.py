@@ -5,7 +5,7 @@ Pods are refused or warned about, workloads (Deployments and so on) only warned 
 that becomes stricter warns about the pods it already has.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -123,8 +123,8 @@ class PodSecurity:
         new, old = policy_of(labels, self._default).enforce, policy_of(before, self._default).enforce
         if new == old or not _stricter(new, old):
             return
-        pods = await self._storage.list(PODS, name)
-        attributes.warnings += _about(pods[:PODS_CHECKED_LIMIT], new, name, self._exempt)
+        pods = self._storage.list_in_turns(PODS, name, limit=PODS_CHECKED_LIMIT)
+        attributes.warnings += await _about(pods, new, name, self._exempt)
 
 
 def _stricter(new: Standard, old: Standard) -> bool:
@@ -136,10 +136,12 @@ def _stricter(new: Standard, old: Standard) -> bool:
     )
 
 
-def _about(pods: Sequence[Tree], standard: Standard, namespace: str, exempt: Exemptions) -> list[str]:
+async def _about(
+    pods: AsyncIterator[Tree], standard: Standard, namespace: str, exempt: Exemptions
+) -> list[str]:
     """Return warnings about pods, those with the same faults together."""
     faults: dict[str, list[str]] = {}
-    for pod in pods:
+    async for pod in pods:
         if pod["spec"].get("runtimeClassName") in exempt.runtime_classes:
             continue
         if found := violations(standard, pod["metadata"], pod["spec"]):

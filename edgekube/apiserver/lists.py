@@ -1,0 +1,77 @@
+"""
+Bodies of lists: a part for each item, so that a long one is never copied or decoded as a whole.
+
+Kind and apiVersion, with which all items begin, are in the separator between the parts: leaving them out costs nothing.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Sequence
+
+import msgspec
+
+from edgekube.api.resource import AnyResource
+from edgekube.apiserver.cache import CacheEntry
+from edgekube.apiserver.request import Response, Tree
+
+ITEMS, END = b'"items":[', b"]}"
+ITEMS_PER_TURN = 64
+"""Items of a list that are transformed before the event loop turns to others."""
+
+
+def list_of(row: AnyResource, items: Iterable[bytes], *, metadata: Tree | None = None) -> Response:
+    """Return a `…List` of encoded objects."""
+    return _list(row, list(items), metadata=metadata or {})
+
+
+def list_of_entries(row: AnyResource, entries: Sequence[CacheEntry], *, metadata: Tree) -> Response:
+    """Return a `…List` of cached objects; those of a custom resource may be stored in several versions."""
+    type_meta = entries[0].type_meta if entries else b""
+    parts = [entry.members for entry in entries if entry.type_meta == type_meta]
+    if len(parts) < len(entries) or type_meta != _type_meta(row):
+        return list_of(row, [entry.raw for entry in entries], metadata=metadata)
+    return _list(row, parts, metadata=metadata, type_meta=type_meta)
+
+
+def _list(row: AnyResource, parts: list[bytes], *, metadata: Tree, type_meta: bytes = b"") -> Response:
+    empty = {"kind": f"{row.kind}List", "apiVersion": row.api_version, "metadata": metadata, "items": ()}
+    parts[:1] = [b"".join((msgspec.json.encode(empty).removesuffix(END), type_meta, *parts[:1]))]
+    parts[-1] += END
+    return Response(body=parts, separator=b"," + type_meta)
+
+
+def _type_meta(row: AnyResource) -> bytes:
+    return msgspec.json.encode({"kind": row.kind, "apiVersion": row.api_version})[:-1] + b","
+
+
+def without_items(listed: Response) -> Tree:
+    """Return kind, apiVersion and metadata of a list."""
+    tree: Tree = msgspec.json.decode(listed.parts[0].partition(ITEMS)[0] + ITEMS + END)
+    return tree
+
+
+async def items_in_turns(listed: Response) -> AsyncIterator[Sequence[bytes]]:
+    """Yield the encoded items of a list, a few in each turn of the event loop."""
+    parts, type_meta = list(listed.parts), listed.separator[1:]
+    parts[0] = parts[0].partition(ITEMS + type_meta)[2]
+    parts[-1] = parts[-1].removesuffix(END)
+    for start in range(0, len(parts) if parts[0] else 0, ITEMS_PER_TURN):
+        if start:
+            await asyncio.sleep(0)
+        yield [type_meta + part for part in parts[start : start + ITEMS_PER_TURN]]
+
+
+async def without_item_types(listed: Response, row: AnyResource) -> Response:
+    """Return a list whose items have no kind and apiVersion, as Kubernetes writes those of built-in kinds."""
+    if type_meta := listed.separator[1:]:
+        assert isinstance(listed.parts, list)
+        listed.parts[0] = listed.parts[0].replace(ITEMS + type_meta, ITEMS + b"{", 1)
+        return Response(body=listed.parts, separator=b",{")
+    items = [_untyped(item) async for some in items_in_turns(listed) for item in some]
+    return list_of(row, items, metadata=without_items(listed)["metadata"])
+
+
+def _untyped(item: bytes) -> bytes:
+    members = msgspec.json.decode(item, type=dict[str, msgspec.Raw])
+    return msgspec.json.encode(
+        {name: members[name] for name in members if name not in {"kind", "apiVersion"}}
+    )
