@@ -11,7 +11,8 @@ from typing import Any
 import msgspec
 
 from edgekube.board.base import PreflightFailure
-from edgekube.cli.session import open_server_session, open_session
+from edgekube.cli import etcd
+from edgekube.cli.session import Session, open_server_session, open_session
 from edgekube.lib.decoding import decode_json
 from edgekube.lib.errors import EdgekubeError
 
@@ -30,6 +31,7 @@ def run(options: argparse.Namespace) -> int:
     """Print what the nodes found; the exit code is 1 if something is fatal, or a node does not answer."""
     with open_server_session(options) as session:
         nodes = session.get("/api/v1/nodes", labelSelector=options.selector)["items"]
+        servers = _check_servers(session)
     with ThreadPoolExecutor(PARALLEL) as pool:
         results = dict(
             zip(
@@ -41,11 +43,15 @@ def run(options: argparse.Namespace) -> int:
     if options.output:
         print(
             json.dumps(
-                {"nodes": {name: list(map(asdict, found)) for name, found in results.items()}}, indent=2
+                {
+                    "nodes": {name: list(map(asdict, found)) for name, found in results.items()},
+                    "servers": list(map(asdict, servers)),
+                },
+                indent=2,
             )
         )
     else:
-        print("\n".join(summary(results)))
+        print("\n".join((*(each.describe() for each in servers), *summary(results))))
     return int(any(failure.fatal for found in results.values() for failure in found))
 
 
@@ -66,6 +72,25 @@ def summary(results: Mapping[str, Sequence[PreflightFailure]]) -> Iterator[str]:
 
 def _one_line(text: str) -> str:
     return "".join(filter(str.isprintable, " ".join(text.split())))
+
+
+def _check_servers(session: Session) -> list[PreflightFailure]:
+    """Return what is wrong with one of several servers: the boards notice nothing until a second fails."""
+    try:
+        members = etcd.call(session)["members"]
+    except EdgekubeError:
+        # A single server, or a user who is no administrator.
+        return []
+    return [
+        PreflightFailure(
+            f"server {each['name'] or each['address']}: {each['problem']}",
+            "see: edgekube etcd member-list",
+            fatal=False,
+            reason="ServerProblem",
+        )
+        for each in members
+        if each["problem"]
+    ]
 
 
 def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:

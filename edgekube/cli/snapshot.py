@@ -121,6 +121,8 @@ def _restore(options: argparse.Namespace) -> int:
         print(f"it lets these boards in: {', '.join(boards)}")
         print("if one was removed after it was saved, restore again with --remove-board NAME")
     print(f"restored {options.file} into {paths.root}; start the server")
+    if paths.member.exists():
+        print("restore on no other server: the others take their state from this one")
     if restore.kept_file(paths).exists():
         print(
             f"to bring the old state back: {command_line('snapshot', 'undo', '--data-dir', str(paths.root))}"

@@ -160,6 +160,7 @@ def test_a_dead_server_is_replaced_by_the_same_line(masters):
 
     masters.lab.power("master2", "off")
     eventually(lambda: endpoints() == ["10.50.0.2", "10.50.0.4"], "the Service leads to the living")
+    assert "server master2: its etcd" in masters.edgekube("master", "doctor", "--fleet").stdout
     assert "start master2" in masters.edgekube("master", "secrets-encrypt", "rotate-keys").stderr
     assert "no majority" in masters.edgekube("master", "etcd", "leave", "master3").stderr
     shutil.rmtree(masters.lab.paths_of("master2").root)
@@ -242,6 +243,16 @@ def test_a_snapshot_restored_on_one_server_reaches_all(masters):
     assert masters.call("master3", watch)["object"]["code"] == 410
     eventually(lambda: not runs(), "the later pod is gone")
     assert revision_of(create(masters, "master3", "after-snapshot")) > revision_of(later)
+
+
+def test_a_snapshot_restored_on_every_server_makes_one_cluster(masters):
+    for name in masters.names:
+        masters.lab.power(name, "off")
+        masters.offline(name, "snapshot", "restore", str(masters.lab.options.directory / "snapshot"))
+    masters.lab.power("master2", "on")
+    masters.wait_healthy("master2")
+    masters.lab.start(["master", "master3"])
+    assert_all_is_kept(masters)
 
 
 def test_servers_leave_and_found_no_cluster_of_their_own(masters):

@@ -2,8 +2,7 @@
 
 import asyncio
 import logging
-from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
@@ -21,11 +20,13 @@ from edgekube.app.joining.tokens import JoinToken
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import SERVERS_PATH, ServerPaths
 from edgekube.lib.files import write_changed
+from edgekube.lib.tls import ignore_dates
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.peers import ask_peer
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 RETRY_SECONDS, ASK_SECONDS, JOIN_SECONDS = 1.0, 2.0, 30.0
 MAX_ANSWER_BYTES = 16 << 20
 SHARED_FILES = (
@@ -78,18 +79,29 @@ async def join(options: ServerOptions, before: MemberState | None) -> MemberStat
     return save_state(paths, answer.state)
 
 
+async def ask_directly(
+    paths: ServerPaths, endpoint: tuple[str, int], *, method: str, returns: type[T]
+) -> T | None:
+    """Return what a server says of itself, None if it does not answer; raises OSError without a certificate."""
+    # With a wrong clock here, all others would else seem to be lost.
+    context = ignore_dates(peer_tls(paths).context())
+    try:
+        return await ask_peer(
+            endpoint, context, method=method, argument=None, returns=returns, seconds=ASK_SECONDS
+        )
+    except StoreUnavailable:
+        return None
+
+
 async def generations_of(paths: ServerPaths, state: MemberState) -> dict[str, int]:
     """Return the generations of the other servers that answer, by address."""
-    found = {}
-
-    async def ask(address: str) -> None:
-        with suppress(StoreUnavailable):
-            found[address] = await ask_peer(
-                (address, state.peer_port), peer_tls(paths).context(), method="generation", argument=None, returns=int, seconds=ASK_SECONDS
-            )  # fmt: skip
-
-    await asyncio.gather(*map(ask, state.peers))
-    return found
+    answers = await asyncio.gather(
+        *(
+            ask_directly(paths, (each, state.peer_port), method="generation", returns=int)
+            for each in state.peers
+        )
+    )
+    return {each: answer for each, answer in zip(state.peers, answers, strict=True) if answer is not None}
 
 
 async def is_superseded(paths: ServerPaths, state: MemberState) -> bool:

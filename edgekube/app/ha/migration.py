@@ -83,7 +83,7 @@ def to_etcd(paths: ServerPaths) -> None:
 def to_sqlite(paths: ServerPaths) -> list[str]:
     """Make the only server a single one; return the flags that it had from the cluster. Raises EdgekubeError."""
     state = _own_member(paths)
-    if state.peers:
+    if state.peers and state.phase is not Phase.FOUNDING:
         raise MembershipError(
             f"the cluster has more servers ({', '.join(state.peers)}); remove them first by `edgekube etcd leave NAME`, "
             "or, if they are lost, by `edgekube server --cluster-reset`"
@@ -141,7 +141,6 @@ def _begin_generation(paths: ServerPaths, state: MemberState) -> None:
         phase=Phase.FOUNDING,
         generation=state.generation + 1,
         initial_cluster="",
-        peers=(),
         address="",
     )
 

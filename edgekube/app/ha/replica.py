@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -17,6 +18,7 @@ from edgekube.app.credentials import Credentials, renew
 from edgekube.app.ha import joining
 from edgekube.app.ha.brokers import BrokerLinks
 from edgekube.app.ha.cell import Cell
+from edgekube.app.ha.health import ServerHealth
 from edgekube.app.ha.leadership import Leadership
 from edgekube.app.ha.peer_service import PeerService
 from edgekube.app.ha.roster import Roster
@@ -45,8 +47,8 @@ ISOLATED_READ_SECONDS = 1.0
 GENERATION_SECONDS = 5.0
 REMINDER_SECONDS = 60.0
 NO_QUORUM = (
-    "This server does not reach a majority of etcd's members; pods keep running. See `edgekube etcd member-list`, and "
-    "start the missing ones."
+    "This server does not reach a majority of etcd's members; pods keep running. See `edgekube etcd member-list`, "
+    "check this server's clock, and start the missing ones."
 )
 RESET = " If they are lost for good, stop this server and run `edgekube server --cluster-reset` once."
 
@@ -81,6 +83,7 @@ class Replica:
         peers.methods |= {
             **store.methods, **handler.methods, **self._cell.methods,
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
+            "health": (None, lambda _peer, _nothing: self._health()),
             "join": (joining.ServerJoinRequest, lambda _peer, request: roster.admit(request)),
             "leave": (str, lambda _peer, name: roster.remove(name)),
             "summary": (str, lambda _peer, node: self._summary_of(node)),
@@ -124,6 +127,7 @@ class Replica:
                     log.warning("waiting for %s. %s", error, self._advice)
                     due = now() + REMINDER_SECONDS
                     # Certificates that expired while the server was off: at its start the clock was in doubt.
+                    # A wrong one spoils none: they begin with their CA, and are only replaced by later ones.
                     renew(self._options, self._paths, datetime.now(UTC))
                 await asyncio.sleep(RETRY_SECONDS)
             else:
@@ -148,6 +152,9 @@ class Replica:
                 return await self._store.revision()
         except (StoreUnavailable, TimeoutError) as error:
             raise StoreUnavailable(f"{str(error) or 'etcd does not answer'}. {self._advice}") from error
+
+    async def _health(self) -> ServerHealth:
+        return ServerHealth(is_ready=self._plane.api.readiness["etcd"](), time=time.time())
 
     async def _summary_of(self, node: str) -> bytes | None:
         try:

@@ -3,12 +3,14 @@
 import asyncio
 import ipaddress
 import logging
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
 from edgekube.api.errors import BadRequest, Conflict, NotFound, ServiceUnavailable
 from edgekube.app.ha.etcd_process import peer_url
+from edgekube.app.ha.health import health_of
 from edgekube.app.ha.joining import SHARED_FILES, ServerJoinAnswer, ServerJoinRequest
 from edgekube.app.ha.state import FIXED_SETTINGS, MemberState, Phase, flag_of, settings_of
 from edgekube.app.options import ServerOptions
@@ -87,19 +89,25 @@ class Roster:
     async def describe(self) -> list[dict[str, Any]]:
         """Return etcd's members as `edgekube etcd member-list` shows them; this needs no quorum."""
         everybody = sorted(await members.list_members(self._client), key=lambda member: member.name)
-        statuses = await asyncio.gather(*(members.probe(self._client, member) for member in everybody))
-        alive, leader = {each.address for each in self._election.alive}, self._election.leader
-        rows = []
-        for member, status in zip(everybody, statuses, strict=True):
-            problem = status.error if status else "its etcd does not answer"
-            if not problem and not self._options.store and member.address not in alive:
+        return list(await asyncio.gather(*map(self._describe, everybody)))
+
+    async def _describe(self, member: Member) -> dict[str, Any]:
+        election, status = self._election, await members.probe(self._client, member)
+        problem, clock = status.error if status else "its etcd does not answer", ""
+        if not problem and not self._options.store:
+            health = await health_of(self._options, member.address)
+            if member.address not in {each.address for each in election.alive} or (
+                health and not health.is_ready
+            ):
                 problem = "its API server is not ready"
-            rows.append({
-                "name": member.name, "address": member.address, "id": f"{member.id:x}", "voter": not member.is_learner,
-                "healthy": not problem, "problem": problem, "leader": not problem and leader is not None and leader.address == member.address,
-                "version": status.version if status else "", "dbSize": status.size_bytes if status else 0,
-            })  # fmt: skip
-        return rows
+            # It leaves the member healthy: nobody knows which of the two clocks is wrong.
+            clock = health.clock_problem(time.time(), election.identity.name) if health else ""
+        return {
+            "name": member.name, "address": member.address, "id": f"{member.id:x}", "voter": not member.is_learner,
+            "healthy": not problem, "problem": "; ".join(filter(None, (problem, clock))),
+            "leader": not problem and election.leader is not None and election.leader.address == member.address,
+            "version": status.version if status else "", "dbSize": status.size_bytes if status else 0,
+        }  # fmt: skip
 
     async def run(self) -> None:
         """As the leader: promote learners and place Raft's leader, until cancelled."""

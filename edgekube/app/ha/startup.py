@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from edgekube.app import credentials
-from edgekube.app.ha import etcd_process, joining, migration
+from edgekube.app.ha import etcd_process, founding, joining, migration
 from edgekube.app.ha.etcd_process import MemberRemoved
 from edgekube.app.ha.replica import Replica
 from edgekube.app.ha.state import (
@@ -60,9 +60,12 @@ async def _first_state(options: ServerOptions, paths: ServerPaths) -> MemberStat
     if state is None and options.server:
         if paths.store.exists():
             raise MembershipError(
-                f"--server: {paths.root} has a cluster of its own; remove it to join another"
+                f"--server: {paths.root} has a cluster of its own; leave out --server to go on with it, or remove it to join another"
             )
         state = await joining.join(options, None)
+    if state is None and options.virtual_ip and not paths.store.exists():
+        await founding.check_virtual_ip(options)
+    founding.warn_of_foreign_token(options)
     state = state or MemberState(phase=Phase.FOUNDING, is_external=bool(options.store))
     if state.phase is Phase.REMOVED:
         raise _removed(paths)
@@ -71,10 +74,16 @@ async def _first_state(options: ServerOptions, paths: ServerPaths) -> MemberStat
             raise MembershipError(
                 "this machine has no address yet, and a member keeps its first; use --advertise"
             )
+        state = await founding.give_way(options, state)
+    if state.phase is Phase.FOUNDING:
         # The time, too: a snapshot restored on a new card knows no earlier generation.
         generation = max(state.generation, int(time.time()))
         return msgspec.structs.replace(
-            state, name=state.name or own_name(options), address=options.advertise, generation=generation
+            state,
+            name=state.name or own_name(options),
+            address=options.advertise,
+            generation=generation,
+            peers=(),
         )
     return state
 

@@ -64,7 +64,7 @@ class MemberState(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     initial_cluster: str = ""
     settings: dict[str, Any] = {}
     peers: tuple[str, ...] = ()
-    """Addresses of the other servers."""
+    """Addresses of the other servers; while founding, of those before the reset or restore."""
     peer_port: int = 0
     is_external: bool = False
     """Whether etcd is somebody else's (--store)."""

@@ -29,7 +29,7 @@ def lock(path: Path) -> int:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         os.close(handle)
-        raise StoreUnavailable(f"{path} is in use by another process") from error
+        raise StoreUnavailable(f"{path} is in use by another process; stop the server first") from error
     return handle
 
 

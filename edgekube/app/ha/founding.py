@@ -1,0 +1,58 @@
+"""Checks against a second cluster beside the first: both would take writes, at one virtual IP."""
+
+import asyncio
+import logging
+from contextlib import suppress
+
+import msgspec
+
+from edgekube.app.ha.joining import is_superseded
+from edgekube.app.ha.state import MembershipError, MemberState, Phase, save_state
+from edgekube.app.joining.tokens import InvalidToken, JoinToken
+from edgekube.app.options import ServerOptions, in_url
+from edgekube.app.paths import ServerPaths
+from edgekube.lib import pki
+
+log = logging.getLogger(__name__)
+
+PROBE_SECONDS = 1.0
+
+
+async def check_virtual_ip(options: ServerOptions) -> None:
+    """Raise MembershipError if a server answers at the virtual IP of a cluster that is yet to be founded."""
+    try:
+        async with asyncio.timeout(PROBE_SECONDS):
+            _, writer = await asyncio.open_connection(options.virtual_ip, options.port)
+    except OSError:
+        return
+    writer.close()
+    raise MembershipError(
+        "--virtual-ip: a server answers there already, and this one would found another cluster; to join, leave out "
+        f"--cluster-init and give --server https://{in_url(options.virtual_ip)}:{options.port} --token-file FILE"
+    )
+
+
+async def give_way(options: ServerOptions, state: MemberState) -> MemberState:
+    """Return the state of a founding server, its reset or restore taken back if a former peer runs after one of its own."""
+    paths = ServerPaths(options.data_dir)
+    before = msgspec.structs.replace(
+        state, phase=Phase.MEMBER, generation=state.generation - 1, address=options.advertise
+    )
+    try:
+        if not await is_superseded(paths, before):
+            return state
+    except OSError:
+        # Lost certificates are a reason to restore; they are made anew later.
+        return state
+    log.warning("another server was reset or restored, too, and started first: its state counts")
+    return save_state(paths, before)
+
+
+def warn_of_foreign_token(options: ServerOptions) -> None:
+    """Say so if a member is told to join another cluster; it starts all the same, for the token may be a leftover."""
+    paths = ServerPaths(options.data_dir)
+    with suppress(OSError, InvalidToken):
+        if options.server and options.token_file:
+            token = JoinToken.parse(options.token_file.read_text(errors="replace"))
+            if token.authority != pki.fingerprint((paths.tls / "server-ca.crt").read_bytes()):
+                log.warning("--server is ignored: %s has another cluster than the token's", paths.root)

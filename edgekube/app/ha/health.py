@@ -1,0 +1,32 @@
+"""What servers tell each other of themselves for `edgekube etcd member-list`."""
+
+from datetime import timedelta
+
+import msgspec
+
+from edgekube.app.ha.joining import ask_directly
+from edgekube.app.options import ServerOptions
+from edgekube.app.paths import ServerPaths
+
+MAX_SKEW_SECONDS = 60
+
+
+class ServerHealth(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
+    """Whether a server reaches etcd and the leader, and what its clock says."""
+
+    is_ready: bool
+    time: float
+
+    def clock_problem(self, now: float, name: str) -> str:
+        """Return how far the clock is from `now`, that of the server `name`; "" if that does no harm."""
+        skew = round(self.time - now)
+        if abs(skew) <= MAX_SKEW_SECONDS:
+            return ""
+        return f"its clock is {timedelta(seconds=abs(skew))} {'ahead of' if skew > 0 else 'behind'} {name}'s"
+
+
+async def health_of(options: ServerOptions, address: str) -> ServerHealth | None:
+    """Ask the server at an address; None if it does not answer, or is too old for the question."""
+    return await ask_directly(
+        ServerPaths(options.data_dir), (address, options.peer_port), method="health", returns=ServerHealth
+    )
