@@ -9,8 +9,10 @@ Nothing is persisted: no secret reaches the broker's disk.
 import asyncio
 import json
 import logging
+import math
 import os
 import signal
+import time
 from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -37,6 +39,8 @@ CALM = 30.0
 """Seconds the broker must live for the back-off to start afresh."""
 MAX_LOG_BYTES, LOG_CHECK_SECONDS = 1 << 20, 60.0
 START_TIMEOUT = 15.0
+RELOAD_SECONDS = 3.0
+"""For which mosquitto may be reading its files; it forgets a SIGHUP that comes meanwhile."""
 METERED_QUIET_SECONDS = 46.0
 """
 A connection that sends nothing for so long is a metered board's, and is spared TCP's probes (1.5 MB a day).
@@ -171,6 +175,8 @@ class Broker:
         """Boards that are let in and those that were, by the names in their certificates."""
         self._boards, self._removed = self._load()
         self._servers: Sequence[str] = ()
+        self._reloaded_at = -math.inf
+        self._reload_in_doubt = asyncio.Event()
 
     @property
     def options(self) -> BrokerOptions:
@@ -221,7 +227,23 @@ class Broker:
     def reload(self) -> None:
         """Make mosquitto read its files again, certificates among them; connections stay."""
         if self.pid:
+            if time.monotonic() - self._reloaded_at < RELOAD_SECONDS:
+                self._reload_in_doubt.set()
+            self._signal_reload()
+
+    def _signal_reload(self) -> None:
+        self._reloaded_at = time.monotonic()
+        with suppress(ProcessLookupError):  # The next one reads the files anyway.
             os.kill(self.pid, signal.SIGHUP)
+
+    async def _repeat_reloads(self) -> None:
+        """Repeat the last of several reloads in a row."""
+        while True:
+            await self._reload_in_doubt.wait()
+            self._reload_in_doubt.clear()
+            await asyncio.sleep(RELOAD_SECONDS)
+            if not self._reload_in_doubt.is_set():
+                self._signal_reload()
 
     def restart(self) -> None:
         """End mosquitto with all its sessions; `run` starts another."""
@@ -246,7 +268,9 @@ class Broker:
             async with asyncio.TaskGroup() as group:
                 watcher = group.create_task(self._watch(), name="broker-accepts")
                 limiter = group.create_task(limit_log(path.with_name("mosquitto.log")), name="broker-log")
+                repeater = group.create_task(self._repeat_reloads(), name="broker-reloads")
                 code = await process.wait()
+                repeater.cancel()
                 limiter.cancel()
                 watcher.cancel()
             log.error(
