@@ -11,6 +11,7 @@ from edgekube.api.cel import (
     compile_with,
     compiled_rules,
 )
+from edgekube.api.cel.functions import FUNCTIONS
 from edgekube.api.validation.field_errors import FieldErrors
 
 
@@ -40,6 +41,18 @@ from edgekube.api.validation.field_errors import FieldErrors
     "{'a': 1, 'b': 2}.exists(k, v, k == 'b' && v == 2)", "[3, 4].transformList(i, v, i > 0, v * 2) == [8]",
     "{'a': 1, 'b': 2}.transformMap(k, v, v + 1) == {'a': 2, 'b': 3}", "[7].transformMap(i, v, i == 0, v) == {0: 7}",
     "['x'].transformMapEntry(i, v, {v: i}) == {'x': 0}", "[[1, 2]].all(i, row, row.all(j, v, v == j + i + 1))",
+    "[0, 1].exists(x, 1 / x == 1) && ![0, 2].all(x, 1 / x == 1)", "[[0], [0, 1]].exists(i, l, l.exists(x, 1 / x == 1))",
+    "size('äb') == 2 && 'ä'.size() == 1 && size(b'ab') == 2", "'ÄB'.lowerAscii() == 'Äb'", "'abab'.lastIndexOf('ab', 1) == 0",
+    "string(true) + string(duration('1h')) + string(1.5) == 'true3600s1.5'", "bool('true') && !bool('0')",
+    "string(timestamp(10)) == '1970-01-01T00:00:10Z' && int(timestamp(10)) == 10", "type('a') == string && type(1) == int",
+    "timestamp(0).getHours('Europe/Berlin') == 1 && timestamp(0).getDayOfWeek('-02:30') == 3", "size(strings.quote('\"')) == 4",
+    "[2, 1, 2].distinct().sort() == lists.range(3).slice(1, 3)", "[[1], [2]].flatten().last().value() == 2 && ![].first().hasValue()",
+    "['bb', 'ä'].sortBy(x, size(x)) == ['ä', 'bb']", "{'a': 'ä'}.transformMap(k, v, size(v)) == {'a': 1}",
+    "['ä'].all(s, s.size() == 1 && size(s) in [1]) && self.items.size() == 2 && self.items[0].name.size() == 1",
+    "optional.unwrap([self.?a, self.?b]) == [1]", "has(self.?items[0].name) && !has(self.?b.c)",
+    "ip('::0:1') == ip('::1') && !isIP('fe80::1%eth0') && !isIP('::ffff:1.2.3.4') && !isCIDR('10.0.0.0/255.0.0.0')",
+    "!ip('169.254.0.1').isGlobalUnicast() && ip('224.0.0.1').isLinkLocalMulticast() && ip('ff02::1').isLinkLocalMulticast()",
+    "url('/b c').getEscapedPath() == '/b%20c' && url('/?k').getQuery() == {'k': ['']} && !isURL('https://a:b/')",
     "self.a in [1, 2] ? true : false", "duration('1h') > duration('59m')", "timestamp('2026-01-01T00:00:00Z').getFullYear() == 2026",
 ])  # fmt: skip
 def test_what_holds(text):
@@ -58,7 +71,8 @@ def test_what_cannot_be_compiled(text, why):
 
 @pytest.mark.parametrize(("text", "why"), [
     ("self.missing == 1", "no such key: missing"), ("1 / 0 == 1", "division by zero"), ("self.a", "must evaluate to a bool"),
-    ("'a'.substring(3) == ''", "index out of range"),
+    ("'a'.substring(3) == ''", "index out of range"), ("[0, 1].all(x, 1 / x == 1)", "division by zero"),
+    ("[0, 2].exists(x, 1 / x == 1)", "division by zero"), ("lists.range(1000000) == []", "at most"),
 ])  # fmt: skip
 def test_what_cannot_be_evaluated(text, why):
     with pytest.raises(CelError, match=why):
@@ -74,6 +88,12 @@ def rule(text, **more):
 
 
 RULES = [
+    (schema(properties={"namespace": {"type": "string"}}, **{"x-kubernetes-validations": rule("self.namespace == self.__namespace__")}),
+     {"spec": {"namespace": "a"}}, None, []),
+    (schema(properties={"a": {"type": "string", "nullable": True}}, **{"x-kubernetes-validations": rule("!has(self.a)")}),
+     {"spec": {"a": None}}, None, []),
+    (schema(properties={"a": {"type": "string", "format": "duration", "x-kubernetes-validations": rule("self == duration('24h')")}}),
+     {"spec": {"a": "1d"}}, None, []),
     (schema(properties={"a": {"type": "integer"}}, **{"x-kubernetes-validations": rule("self.a > 1", message="too few")}),
      {"spec": {"a": 1}}, None, [("spec", 'Invalid value: "object": too few')]),
     (schema(**{"x-kubernetes-validations": rule("self.a > 1", messageExpression="'got ' + string(self.a)", fieldPath=".a", reason="FieldValueForbidden")}, properties={"a": {"type": "integer"}}),
@@ -203,3 +223,31 @@ def test_variables_that_nobody_gives(text, missing):
         return
     with pytest.raises(CelError, match=f"undeclared reference to '{missing}'"):
         compile_with(text, ["self"])
+
+
+@pytest.mark.parametrize("text", [
+    "l.exists(a, l.exists(b, false))", "l.filter(a, false) == []", "l.exists_one(a, false)", "l.map(a, false, a) == []",
+    "l.all((a), true)", "l.all(a, l.all(b, true) || true) || true", "l.exists(a, l.exists(b, b.x))", "l.sortBy(a, a) == l",
+])  # fmt: skip
+def test_no_loop_outlasts_its_budget(text):
+    budget = Budget(10)
+    with pytest.raises(CostExceeded):
+        compile_expression(text).evaluate({"l": list(range(30))}, budget=budget)
+    assert budget.turns >= -1
+
+
+def test_sets_are_not_compared_item_by_item():
+    class Item(str):
+        __slots__ = ()
+        __hash__ = str.__hash__
+
+        def __eq__(self, other):
+            pytest.fail(f"{self} was compared with {other}")
+
+    for name in ("sets_contains", "sets_equivalent", "sets_intersects"):
+        assert not FUNCTIONS[name]([Item("a")], [Item("b")])
+
+
+def test_calls_outside_of_loops_keep_to_the_time():
+    with pytest.raises(CostExceeded):
+        compile_expression("[1]" + ".reverse()" * 20).evaluate({}, budget=Budget(seconds=-1))

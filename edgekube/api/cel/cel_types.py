@@ -71,8 +71,8 @@ Find = Callable[[str], Tree]
 """Returns the definition that a `$ref` names."""
 
 
-def _nowhere(name: str) -> Tree:
-    raise KeyError(name)
+def _nowhere(_name: str) -> Tree:
+    return {}
 
 
 def type_of_schema(schema: Tree, name: str, find: Find = _nowhere, *, root: bool = False) -> CelType | None:
@@ -108,7 +108,7 @@ def _fields(schema: Tree, name: str, find: Find, *, root: bool) -> Mapping[str, 
     found = {key: _inner(inner, f"{name}.{key}", find) for key, inner in properties.items()}
     known = {key: kind for key, kind in found.items() if kind is not None}
     # Reserved words may be written as they are, too.
-    return {key: kind for key, kind in known.items() if key in _WORDS} | {
+    return {key: kind for key, kind in known.items() if key in RESERVED_WORDS} | {
         escape(key): kind for key, kind in known.items()
     }
 
@@ -121,7 +121,7 @@ def _identified(properties: Tree) -> bool:
 
 
 ESCAPED = {"__dot__": ".", "__dash__": "-", "__slash__": "/", "__underscores__": "__"}
-_WORDS = frozenset({
+RESERVED_WORDS = frozenset({
     "true", "false", "null", "in", "as", "break", "const", "continue", "else", "for", "function", "if", "import",
     "let", "loop", "package", "namespace", "return",
 })  # fmt: skip
@@ -130,7 +130,7 @@ _IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 def escape(name: str) -> str:
     """Return a property's name as rules write it."""
-    if name in _WORDS:
+    if name in RESERVED_WORDS:
         return f"__{name}__"
     if _IDENTIFIER.fullmatch(name) and "__" not in name:
         return name

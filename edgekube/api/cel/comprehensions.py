@@ -51,7 +51,7 @@ def _rewrite(tokens: list[Token], index: int) -> None:
         return
     second = end_of(tokens, index + 4, ",)")
     begin = index + 4 if second == end else second + 1
-    tokens[begin].text = f"[{own}.k, {tokens[begin].text}"
+    tokens[begin].space += f"[{own}.k, "
     tokens[end].text = f"]).{MAP}()"
 
 

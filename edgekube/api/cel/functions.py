@@ -2,23 +2,32 @@
 Kubernetes' CEL functions, besides the standard ones (k8s.io/apiserver/pkg/cel/library).
 
 Receivers come first: `'a b'.split(' ')` calls `split('a b', ' ')`. Quantities are maps with their
-amount in nanos; addresses and URLs are their texts, checked.
+amount in nanos.
 """
 
-import ipaddress
 import re
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from itertools import islice, pairwise
 from typing import Any
-from urllib.parse import parse_qs, urlsplit
 
 from edgekube.api import quantity
-from edgekube.api.cel import comprehensions, namespaced_functions, optionals, regex_find
+from edgekube.api.cel import (
+    addresses,
+    comprehensions,
+    lists,
+    namespaced_functions,
+    optionals,
+    regex_find,
+    standard,
+)
 
 NANO = 10**9
 PRECISION_LENGTH = 4
 """Characters of a precision (`.999`)."""
+_ESCAPES = {
+    ord(plain): f"\\{letter}" for plain, letter in zip('\a\b\f\n\r\t\v\\"', 'abfnrtv\\"', strict=True)
+}
 
 
 def _split(text: str, separator: str, limit: int = -1) -> list[str]:
@@ -49,9 +58,12 @@ def _index_of(where: Any, what: Any, start: int = 0) -> int:
     return next((number for number, item in enumerate(where) if item == what), -1)
 
 
-def _last_index_of(where: Any, what: Any) -> int:
+def _last_index_of(where: Any, what: Any, last: int | None = None) -> int:
     if isinstance(where, str):
-        return where.rfind(what)
+        # rfind() may take quadratic time.
+        text = where if last is None else where[: last + len(what)]
+        found = text[::-1].find(what[::-1])
+        return found if found < 0 else len(text) - found - len(what)
     return max((number for number, item in enumerate(where) if item == what), default=-1)
 
 
@@ -153,45 +165,11 @@ def _compare(left: Any, right: Any) -> int:
     return int(one > other) - int(one < other)
 
 
-def _url(text: str) -> str:
-    parts = urlsplit(text)
-    if not parts.scheme and not text.startswith("/"):
-        raise ValueError(f"URL parse error during conversion from string: {text}")
-    return text
-
-
-def _ip(text: str) -> str:
-    """Return an address; of a range the one it is written with."""
-    text = text.partition("/")[0]
-    ipaddress.ip_address(text)
-    return text
-
-
-def _cidr(text: str) -> str:
-    if "/" not in text:
-        raise ValueError(f"network address parse error during conversion from string: {text}")
-    ipaddress.ip_network(text, strict=False)
-    return text
-
-
-def _contains_ip(network: str, address: str) -> bool:
-    return ipaddress.ip_address(address) in ipaddress.ip_network(network, strict=False)
-
-
-def _contains_cidr(network: str, other: str) -> bool:
-    outer, inner = (ipaddress.ip_network(text, strict=False) for text in (network, other))
-    if isinstance(outer, ipaddress.IPv4Network) and isinstance(inner, ipaddress.IPv4Network):
-        return inner.subnet_of(outer)
-    return (
-        isinstance(outer, ipaddress.IPv6Network)
-        and isinstance(inner, ipaddress.IPv6Network)
-        and inner.subnet_of(outer)
-    )
-
-
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     **namespaced_functions.FUNCTIONS, **optionals.FUNCTIONS, **comprehensions.FUNCTIONS,
-    "lowerAscii": lambda text: text.lower(), "upperAscii": lambda text: text.upper(), "trim": lambda text: text.strip(),
+    **addresses.FUNCTIONS, **lists.FUNCTIONS, **standard.FUNCTIONS,
+    "lowerAscii": lambda text: text.encode().lower().decode(), "upperAscii": lambda text: text.encode().upper().decode(),
+    "strings_quote": lambda text: f'"{text.translate(_ESCAPES)}"', "trim": lambda text: text.strip(),
     "split": _split, "join": lambda parts, separator="": separator.join(parts), "replace": _replace,
     "substring": _substring, "charAt": _char_at, "indexOf": _index_of, "lastIndexOf": _last_index_of,
     "reverse": lambda value: value[::-1], "format": _format, "find": _find, "findAll": _find_all,
@@ -201,19 +179,7 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "sign": lambda value: _compare(value, 0), "add": lambda a, b: {"quantity": str(_amount(a) + _amount(b))},
     "sub": lambda a, b: {"quantity": str(_amount(a) - _amount(b))}, "compareTo": _compare,
     "isGreaterThan": lambda a, b: _compare(a, b) > 0, "isLessThan": lambda a, b: _compare(a, b) < 0,
-    "url": _url, "isURL": _tries(_url), "getScheme": lambda text: urlsplit(text).scheme,
-    "getHostname": lambda text: urlsplit(text).hostname or "", "getHost": lambda text: urlsplit(text).netloc.rpartition("@")[2],
-    "getPort": lambda text: str(urlsplit(text).port or ""), "getEscapedPath": lambda text: urlsplit(text).path,
-    "getQuery": lambda text: parse_qs(urlsplit(text).query),
-    "ip": _ip, "isIP": _tries(ipaddress.ip_address), "ip_isCanonical": lambda text: str(ipaddress.ip_address(text)) == text, "family": lambda text: ipaddress.ip_address(text).version,
-    "isLoopback": lambda text: ipaddress.ip_address(text).is_loopback,
-    "isUnspecified": lambda text: ipaddress.ip_address(text).is_unspecified,
-    "isLinkLocalMulticast": lambda text: ipaddress.ip_address(text).is_multicast and ipaddress.ip_address(text).is_link_local,
-    "isLinkLocalUnicast": lambda text: ipaddress.ip_address(text).is_link_local,
-    "isGlobalUnicast": lambda text: not (ipaddress.ip_address(text).is_multicast or ipaddress.ip_address(text).is_loopback),
-    "cidr": _cidr, "isCIDR": _tries(_cidr), "containsIP": _contains_ip, "containsCIDR": _contains_cidr,
-    "prefixLength": lambda text: ipaddress.ip_network(text, strict=False).prefixlen,
-    "masked": lambda text: str(ipaddress.ip_network(text, strict=False)),
+    "isURL": _tries(addresses.parse_url), "isIP": _tries(addresses.parse_ip), "isCIDR": _tries(addresses.parse_cidr),
 }  # fmt: skip
 
 

@@ -10,6 +10,9 @@ from edgekube.api.cel.optionals import optional
 NAMESPACES: Mapping[str, frozenset[str]] = {
     "sets": frozenset({"contains", "equivalent", "intersects"}),
     "jsonpatch": frozenset({"escapeKey"}),
+    "lists": frozenset({"range"}),
+    "optional": frozenset({"unwrap"}),
+    "strings": frozenset({"quote"}),
     "ip": frozenset({"isCanonical"}),
     "format": frozenset({
         "named", "dns1123Label", "dns1123Subdomain", "dns1035Label", "qualifiedName", "dns1123LabelPrefix",
@@ -93,9 +96,6 @@ def _is_semver(text: str, normalize: Any = None) -> bool:
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     qualified_name("jsonpatch", "escapeKey"): lambda text: text.replace("~", "~0").replace("/", "~1"),
-    qualified_name("sets", "contains"): lambda one, other: all(item in one for item in other),
-    qualified_name("sets", "equivalent"): lambda one, other: all(i in one for i in other) and all(i in other for i in one),
-    qualified_name("sets", "intersects"): lambda one, other: any(item in one for item in other),
     qualified_name("format", "named"): _named,
     **{qualified_name("format", name): _format(name) for name in NAMESPACES["format"] - {"named"}},
     "validate": _validate,

@@ -30,6 +30,12 @@ def rewrite_optionals(tokens: list[Token]) -> None:
             if end < len(tokens):
                 tokens[end].text += f".{MAPS[token.text]}()"
                 token.text = "__list__().map"
+    for index in range(len(tokens) - 1):
+        if tokens[index].text == "has" and tokens[index + 1].mark == "(":
+            end = end_of(tokens, index + 2, ")")
+            if end < len(tokens) and tokens[end - 1].text.startswith(SELECT):
+                tokens[index].text = ""
+                tokens[end].text += ".hasValue()"
 
 
 class _Chain:

@@ -2,12 +2,14 @@
 
 import time
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
 from edgekube.api.cel.engine import engine
 from edgekube.api.cel.functions import FUNCTIONS
+from edgekube.api.cel.quantifiers import UNDECIDED, lenient_functions
 from edgekube.api.cel.regex_match import COST_EXCEEDED, matches, matching_work
 from edgekube.api.cel.rewrite import MATCHES, TURN, needs_rewrite, rewrite
 from edgekube.api.cel.undeclared_variables import undeclared
@@ -31,11 +33,12 @@ STANDARD = frozenset({
 Functions = Mapping[str, Callable[..., Any]]
 LOOP_TURNS, CPU_SECONDS = 500_000, 1.0
 """What the expressions of one request may do (Kubernetes counts costs of operations; these are about as much)."""
-CLOCK_TURNS = 0x3F
-"""Every so many turns (less one) the clock is read."""
+CLOCK_STEPS = 8
+"""Every so many turns and calls of an expression the clock is read."""
 PATTERN_FUNCTIONS: Functions = {MATCHES: matches, **{name: FUNCTIONS[name] for name in ("find", "findAll")}}
 """Functions of a text and a pattern, which cost more the longer both are."""
 EXTRA_FUNCTIONS = frozenset({TURN, *PATTERN_FUNCTIONS, *FUNCTIONS})
+EVALUATION_ERRORS = (ValueError, TypeError, RuntimeError, ArithmeticError, LookupError, AttributeError)
 WORK_PER_TURN = 100
 """How much `matching_work` of a pattern is worth a turn."""
 BUDGET_EXCEEDED = (
@@ -59,24 +62,25 @@ class Budget:
     counts as many turns as it may take long.
     """
 
-    __slots__ = ("_deadline", "seconds", "spent", "turns")
+    __slots__ = ("_deadline", "_steps", "seconds", "spent", "turns")
 
     def __init__(self, turns: int = LOOP_TURNS, *, seconds: float = CPU_SECONDS) -> None:
         self.turns, self.seconds = turns, seconds
         self.spent = False
-        self._deadline = 0.0
+        self._deadline, self._steps = 0.0, 0
 
     def begin(self) -> None:
         """Begin one expression; raises CostExceeded when nothing is left."""
         if self.turns <= 0:
             raise CostExceeded(BUDGET_EXCEEDED)
         self.turns -= 1
-        self.spent, self._deadline = False, 0.0
+        self.spent, self._deadline, self._steps = False, 0.0, 0
 
-    def turn(self) -> bool:
-        """Take one turn; raises ValueError, which ends the expression."""
-        self.turns -= 1
-        if not self.turns & CLOCK_TURNS:
+    def turn(self, turns: int = 1) -> bool:
+        """Take turns; raises ValueError, which ends the expression."""
+        self.turns -= turns
+        self._steps += 1
+        if not self._steps % CLOCK_STEPS:
             now = time.thread_time()
             if not self._deadline:
                 self._deadline = now + self.seconds
@@ -88,15 +92,14 @@ class Budget:
         return True
 
     def paid(self, name: str) -> Callable[..., Any]:
-        """Return a function by its name; one of a text and a pattern takes its turns before it begins."""
-        if name not in PATTERN_FUNCTIONS:
-            return self.turn if name == TURN else FUNCTIONS[name]
-        function = PATTERN_FUNCTIONS[name]
+        """Return a function by its name. All keep to the time; one of a text and a pattern takes turns, too."""
+        if name == TURN:
+            return lambda: self.turn()  # noqa: PLW0108 - an expression must not name the number
+        function = PATTERN_FUNCTIONS.get(name) or FUNCTIONS[name]
 
-        def paid(text: str, pattern: str, *more: Any) -> Any:
-            self.turns -= matching_work(text, pattern) // WORK_PER_TURN
-            self.turn()
-            return function(text, pattern, *more)
+        def paid(*arguments: Any) -> Any:
+            self.turn(1 + matching_work(*arguments[:2]) // WORK_PER_TURN if name in PATTERN_FUNCTIONS else 0)
+            return function(*arguments)
 
         return paid
 
@@ -130,13 +133,26 @@ class Program:
         for name, function in (functions or {}).items():
             context.add_function(name, function)
         try:
-            return self._compiled.execute(context)
-        except KeyError as error:
-            raise CelError(f"no such key: {error.args[0] if error.args else error}") from error
-        except (ValueError, TypeError, RuntimeError, ArithmeticError, LookupError, AttributeError) as error:
+            value = self._execute(context, budget)
+        except EVALUATION_ERRORS as error:
             if budget.spent:
                 raise CostExceeded(COST_EXCEEDED) from error
-            raise CelError(str(error)) from error
+            missing = isinstance(error, KeyError) and error.args
+            raise CelError(f"no such key: {error.args[0]}" if missing else str(error)) from error
+        if budget.spent:
+            raise CostExceeded(COST_EXCEEDED)
+        return value
+
+    def _execute(self, context: Any, budget: Budget) -> Any:
+        try:
+            return self._compiled.execute(context)
+        except EVALUATION_ERRORS:
+            if not budget.spent and TURN in self._calls and any(name in self.text for name in UNDECIDED):
+                for name, function in lenient_functions().items():
+                    context.add_function(name, function)
+                with suppress(*EVALUATION_ERRORS):
+                    return _compile_lenient(self.text).execute(context)
+            raise
 
     def holds(
         self,
@@ -191,6 +207,11 @@ def _compile(text: str) -> Program:
         if name[0] not in "_@!-" and name not in FUNCTIONS and name not in STANDARD:
             raise CelError(f"compilation failed: undeclared reference to '{name}' (in container '')")
     return program
+
+
+@lru_cache(maxsize=64)
+def _compile_lenient(text: str) -> Any:
+    return engine().compile(rewrite(text, lenient=True))
 
 
 _compile_short, _compile_long = lru_cache(maxsize=512)(_compile), lru_cache(maxsize=64)(_compile)

@@ -10,7 +10,7 @@ TYPES = frozenset({
 })  # fmt: skip
 """Names that every expression may use as values."""
 MACROS = frozenset({
-    "all", "exists", "exists_one", "existsOne", "filter", "map", "optMap", "optFlatMap", "bind",
+    "all", "exists", "exists_one", "existsOne", "filter", "map", "optMap", "optFlatMap", "bind", "sortBy",
 })  # fmt: skip
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import date, timedelta
 from typing import Any
 
-from edgekube.api.cel.cel_types import UNKNOWN, CelType, escape, type_of_schema
+from edgekube.api.cel.cel_types import RESERVED_WORDS, UNKNOWN, CelType, escape, type_of_schema
 from edgekube.api.cel.cost import check_cost
 from edgekube.api.cel.functions import parse_timestamp
 from edgekube.api.cel.optionals import optional
@@ -19,8 +19,8 @@ from edgekube.api.validation.field_errors import FieldErrors
 
 Tree = dict[str, Any]
 REASONS = ("FieldValueInvalid", "FieldValueForbidden", "FieldValueRequired", "FieldValueDuplicate")
-_DURATION = re.compile(r"(-?\d+(?:\.\d+)?)(h|ms|us|µs|ns|m|s)")
-_SECONDS = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
+_DURATION = re.compile(r"(-?\d+(?:\.\d+)?)(w|d|h|ms|us|µs|ns|m|s)")
+_SECONDS = {"w": 604800.0, "d": 86400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,8 +129,8 @@ def _rule(rule: Tree) -> Rule:
 
 
 def _needs(schema: Tree) -> bool:
-    """Whether values have to be converted to CEL types: times, doubles, names that are not identifiers."""
-    if schema.get("type") == "number" or schema.get("format") in _FORMATS:
+    """Whether values have to be converted to CEL types: times, doubles, nulls, names that are not identifiers."""
+    if schema.get("type") == "number" or schema.get("format") in _FORMATS or schema.get("nullable"):
         return True
     names = schema.get("properties") or {}
     if any(escape(name) != name for name in names):
@@ -212,13 +212,16 @@ def _note(errors: FieldErrors, reason: str, path: str, kind: str, message: str) 
 
 
 def _cel(value: Any, schema: Tree | None) -> Any:
+    """Return a value as rules see it: a null field is absent, and `namespace` is there escaped and as it is."""
     if value is None or schema is None:
         return value
     if isinstance(value, dict):
         known = schema.get("properties") or {}
         return {
-            (escape(k) if k in known else k): _cel(item, field_schema(schema, k)) for k, item in value.items()
-        }
+            (escape(k) if k in known else k): _cel(item, field_schema(schema, k))
+            for k, item in value.items()
+            if item is not None or k not in known
+        } | {k: _cel(value[k], known[k]) for k in RESERVED_WORDS & known.keys() if value.get(k) is not None}
     if isinstance(value, list):
         items = schema.get("items")
         return [_cel(item, items) for item in value]

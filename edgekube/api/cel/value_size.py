@@ -9,6 +9,7 @@ from math import prod
 
 from edgekube.api.cel.cost import MACROS
 from edgekube.api.cel.lexer import tokens_of
+from edgekube.api.cel.lists import MAX_RANGE
 from edgekube.api.cel.parser import CelSyntaxError, Node, parse
 from edgekube.api.cel.program import CelError, CostExceeded
 
@@ -16,13 +17,16 @@ SIZE_LIMIT, DEVICE_SIZE, ATTRIBUTE_SIZE, DOUBLE_SIZE = 1_000_000, 2_000, 64, 320
 """Characters, when written out."""
 ATTRIBUTE_DEPTH = 3
 """Selections in `device.attributes[domain].name`."""
-BINDING = frozenset({*MACROS, "optMap", "optFlatMap"})
+BINDING = frozenset({*MACROS, "optMap", "optFlatMap", "sortBy"})
 GROWTH: Mapping[str, Callable[[Sequence[int]], int]] = {
-    **dict.fromkeys(("join", "map", "transformList", "transformMap", "transformMapEntry"), prod),
+    **dict.fromkeys(("join", "map", "sortBy", "transformList", "transformMap", "transformMapEntry"), prod),
     "replace": lambda sizes: prod(sizes[::2]),
     "format": lambda sizes: 200 * sum(sizes[:1]) + 8 * sum(sizes[1:]),
-    "escapeKey": lambda sizes: 2 * sum(sizes),
-    "jsonpatch_escapeKey": lambda sizes: 2 * sum(sizes),
+    **dict.fromkeys(
+        ("escapeKey", "jsonpatch_escapeKey", "quote", "strings_quote"), lambda sizes: 2 * sum(sizes)
+    ),
+    "getEscapedPath": lambda sizes: 12 * sum(sizes),
+    **dict.fromkeys(("range", "lists_range"), lambda _: 6 * MAX_RANGE),
 }
 """Size of a result by those of receiver and arguments; their sum for all other functions."""
 

@@ -1,0 +1,85 @@
+"""CEL functions of IP addresses, CIDRs and URLs (k8s.io/apiserver/pkg/cel/library); values are their canonical texts."""
+
+from collections.abc import Callable, Mapping
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from typing import Any
+from urllib.parse import parse_qs, quote, urlsplit
+
+
+def parse_ip(text: str) -> IPv4Address | IPv6Address:
+    """Return an address; raises ValueError."""
+    address = ip_address(text)
+    if isinstance(address, IPv6Address) and (address.scope_id or address.ipv4_mapped):
+        raise ValueError(f"IP address {text} has a zone or is IPv4-mapped")
+    return address
+
+
+def parse_cidr(text: str) -> str:
+    """Return a CIDR with the address that it is written with; raises ValueError."""
+    address, _, length = text.partition("/")
+    if length != str(_network(text).prefixlen):
+        raise ValueError(f"network address parse error during conversion from string: {text}")
+    return f"{parse_ip(address)}/{length}"
+
+
+def parse_url(text: str) -> str:
+    """Return an absolute URL or path; raises ValueError."""
+    parts = urlsplit(text)
+    _, colon, port = _host(text).rpartition("]")[2].rpartition(":")
+    if (
+        not (parts.scheme or text.startswith("/"))
+        or " " in parts.netloc
+        or (colon and port.strip("0123456789"))
+    ):
+        raise ValueError(f"URL parse error during conversion from string: {text}")
+    return text
+
+
+def _host(url: str) -> str:
+    return urlsplit(url).netloc.rpartition("@")[2]
+
+
+def _network(text: str) -> IPv4Network | IPv6Network:
+    return ip_network(text, strict=False)
+
+
+def _contains_cidr(network: str, other: str) -> bool:
+    outer, inner = _network(network), _network(other)
+    return inner.network_address in outer and inner.prefixlen >= outer.prefixlen
+
+
+def _is_global_unicast(text: str) -> bool:
+    address = ip_address(text)
+    special = address.is_multicast or address.is_loopback or address.is_link_local or address.is_unspecified
+    return not special and text != "255.255.255.255"
+
+
+def _is_link_local_multicast(text: str) -> bool:
+    address = ip_address(text)
+    if isinstance(address, IPv4Address):
+        return address in IPv4Network("224.0.0.0/24")
+    return address.is_multicast and address.packed[1] & 0x0F == 2  # The scope (RFC 4291, 2.7).
+
+
+FUNCTIONS: Mapping[str, Callable[..., Any]] = {
+    "url": parse_url,
+    "getScheme": lambda text: urlsplit(text).scheme,
+    "getHostname": lambda text: urlsplit(text).hostname or "",
+    "getHost": _host,
+    "getPort": lambda text: str(urlsplit(text).port or ""),
+    "getEscapedPath": lambda text: quote(urlsplit(text).path, safe="%/:@!$&'()*+,;=[]"),
+    "getQuery": lambda text: parse_qs(urlsplit(text).query, keep_blank_values=True),
+    "ip": lambda text: str(parse_ip(text.partition("/")[0])),
+    "ip_isCanonical": lambda text: str(parse_ip(text)) == text,
+    "family": lambda text: ip_address(text).version,
+    "isLoopback": lambda text: ip_address(text).is_loopback,
+    "isUnspecified": lambda text: ip_address(text).is_unspecified,
+    "isLinkLocalMulticast": _is_link_local_multicast,
+    "isLinkLocalUnicast": lambda text: ip_address(text).is_link_local,
+    "isGlobalUnicast": _is_global_unicast,
+    "cidr": parse_cidr,
+    "containsIP": lambda network, address: ip_address(address) in _network(network),
+    "containsCIDR": _contains_cidr,
+    "prefixLength": lambda text: _network(text).prefixlen,
+    "masked": lambda text: str(_network(text)),
+}
