@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from edgekube.api.errors import BadRequest, NotAcceptable
+from edgekube.api.errors import BadRequest, NotAcceptable, RequestEntityTooLarge
 from edgekube.api.protobuf import FieldTable, decode, encode
 from edgekube.api.protobuf.wire import write_bytes, write_number
 from edgekube.api.schema import Schemas
@@ -263,3 +263,15 @@ def test_what_kube_apiserver_encoded_in_both_ways(table):
             del item["kind"], item["apiVersion"]
         assert decode(b64decode(recorded["protobuf"]), table=table) == tree
         assert decode(encode(tree, table=table), table=table) == tree
+
+
+@pytest.mark.parametrize(("way", "raw"), [
+    ((), write_number(15, 1) * 100), ((1,), write_bytes(11, b"") * 100), ((1, 8), write_number(1, 1) * 100),
+    ((2, 14, 4), bytes(100)), ((1, 17, 7, 1), json.dumps([0] * 100).encode()),
+], ids=["unknown", "one key", "time", "packed", "json"])  # fmt: skip
+def test_fields_are_counted_while_they_are_read(table, way, raw):
+    for number in reversed(way):
+        raw = write_bytes(number, raw)
+    assert decode(body("v1", "Pod", raw), table=table, max_fields=120)
+    with pytest.raises(RequestEntityTooLarge):
+        decode(body("v1", "Pod", raw), table=table, max_fields=100)
