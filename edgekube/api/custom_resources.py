@@ -62,6 +62,8 @@ class CustomKind:
     """Selectable fields: their label, and where they are."""
     scale: ScalePaths | None = None
     rules: Rules | None = None
+    deprecation: str = ""
+    """The warning that all requests for this version get."""
     revision: str = ""
     """Changes with the definition."""
 

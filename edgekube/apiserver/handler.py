@@ -196,7 +196,8 @@ class ApiHandler:
             target = RequestTarget(entry.row, address.namespace, address.name, address.subresource)
         else:
             target = resolve(self.services.scheme, address)
-        told = DEPRECATED.get((address.group, address.plural))
+        custom = target.row.custom
+        told = custom.deprecation if custom else DEPRECATED.get((address.group, address.plural))
         return RequestContext(self.services, request, verb, target, media, [told] if told else [])
 
     def _server_of(self, context: RequestContext, address: RequestInfo) -> VerbHandler:

@@ -407,3 +407,30 @@ async def test_the_metadata_of_embedded_objects_has_known_fields_only(api):
     refused = await api.post(f"{WIDGETS}?fieldValidation=Strict", tree, 400)
     assert 'unknown field "spec.metadata.nmae"' in refused["message"]
     assert (await api.post(WIDGETS, tree))["spec"]["metadata"] == {"name": "p"}
+
+
+async def test_a_replaced_definition_still_takes_its_objects_along(api):
+    await define(api, definition())
+    path = f"{DEFINITIONS}/widgets.example.com"
+    await api.put(path, definition())
+    assert (await api.delete(path))["metadata"]["finalizers"] == [
+        "customresourcecleanup.apiextensions.k8s.io"
+    ]
+
+
+async def test_an_update_needs_a_version_and_one_of_status_keeps_metadata(api):
+    await define(api, definition())
+    await api.post(WIDGETS, widget() | {"metadata": {"name": "w", "labels": {"a": "b"}}})
+    assert "must be specified for an update" in (await api.put(f"{WIDGETS}/w", widget(), 422))["message"]
+    change = {"metadata": {"labels": None, "annotations": {"c": "d"}}, "status": {"size": 1}}
+    meta = (await api.patch(f"{WIDGETS}/w/status", change))["metadata"]
+    assert (meta["labels"], meta.get("annotations")) == ({"a": "b"}, None)
+
+
+async def test_a_deprecated_version_warns(api):
+    tree = definition(deprecated=True)
+    tree["spec"]["versions"] += definition(name="v2", storage=False)["spec"]["versions"]
+    await define(api, tree)
+    told = '299 - "example.com/v1 Widget is deprecated; use example.com/v2 Widget"'
+    assert ("Warning", told) in (await api.send("GET", WIDGETS)).headers
+    assert "Warning" not in dict((await api.send("GET", WIDGETS.replace("v1", "v2"))).headers)

@@ -19,12 +19,11 @@ _PAIRS = frozenset({"all", "exists", "existsOne", "transformList", "transformMap
 
 def check(text: str, scope: Scope) -> tuple[CelType, str]:
     """Return an expression's type, and its mistakes as cel-go prints them ("" for none)."""
-    try:
-        tree = parse(text)
-    except CelSyntaxError:
-        return UNKNOWN, ""
     checker = _Checker()
-    kind = checker.infer(tree, scope)
+    try:
+        kind = checker.infer(parse(text), scope)
+    except (CelSyntaxError, RecursionError):
+        return UNKNOWN, ""
     return kind, "\n".join(_shown(text, at, why) for at, why in sorted(set(checker.mistakes)))
 
 

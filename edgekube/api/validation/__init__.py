@@ -50,6 +50,7 @@ from edgekube.api.validation import (
     stateful_set,
     storage,
     webhooks,
+    workload,
 )
 from edgekube.api.validation.field_errors import FieldErrors
 
@@ -152,6 +153,10 @@ _UPDATE: dict[tuple[str, str], _Update] = {
     ("rbac.authorization.k8s.io", "RoleBinding"): rbac.binding_update,
     ("rbac.authorization.k8s.io", "ClusterRoleBinding"): rbac.binding_update,
 }
+_COUNTING = (
+    ("apps", "Deployment"), ("apps", "ReplicaSet"), ("apps", "StatefulSet"), ("apps", "DaemonSet"), ("batch", "Job"),
+    ("", "ReplicationController"), ("autoscaling", "HorizontalPodAutoscaler"), ("policy", "PodDisruptionBudget"),
+)  # fmt: skip
 _UPDATE_OF_SUBRESOURCE: dict[tuple[str, str, str], _Update] = {
     ("networking.k8s.io", "Ingress", "status"): ingress.status,
     ("certificates.k8s.io", "CertificateSigningRequest", "status"): certificate_request.status,
@@ -163,6 +168,7 @@ _UPDATE_OF_SUBRESOURCE: dict[tuple[str, str, str], _Update] = {
     ("", "Pod", "ephemeralcontainers"): pod_update.ephemeral_containers,
     ("", "Pod", "resize"): pod_resize.resize,
     ("", "Pod", "status"): pod_status.pod_status,
+    **{(group, kind, "status"): workload.counts for group, kind in _COUNTING},
 }
 
 

@@ -4,13 +4,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from edgekube.api import cel, jsonpath, structural
-from edgekube.api.validation import names
+from edgekube.api.validation import names, webhooks
 from edgekube.api.validation.field_errors import IMMUTABLE, FieldErrors
 
 Tree = dict[str, Any]
 COLUMN_TYPES = ("boolean", "date", "integer", "number", "string")
 COLUMN_FORMATS = ("byte", "date", "date-time", "double", "float", "int32", "int64", "password")
-MOST_FIELDS = 8
+MOST_FIELDS, LONGEST_WARNING = 8, 256
 SELECTABLE = frozenset({"string", "boolean", "integer"})
 
 
@@ -82,6 +82,11 @@ def _versions(spec: Tree, errors: FieldErrors) -> None:
 
 
 def _version(version: Tree, path: str, errors: FieldErrors) -> None:
+    warning, where = version.get("deprecationWarning", ""), f"{path}.deprecationWarning"
+    if warning and not version.get("deprecated"):
+        errors.invalid(where, warning, "can only be set for deprecated versions")
+    elif len(warning) > LONGEST_WARNING or not warning.isprintable():
+        errors.invalid(where, warning, f"must be at most {LONGEST_WARNING} printable characters")
     schema = version.get("schema", {}).get("openAPIV3Schema")
     if schema is None:
         errors.required(f"{path}.schema.openAPIV3Schema", "schemas are required")
@@ -156,9 +161,7 @@ def _conversion(conversion: Tree, path: str, errors: FieldErrors) -> None:
     if webhook is None or "clientConfig" not in webhook:
         errors.required(f"{path}.webhook.clientConfig", "required when strategy is set to Webhook")
         return
-    config = webhook["clientConfig"]
-    if ("url" in config) == ("service" in config):
-        errors.required(f"{path}.webhook.clientConfig", "exactly one of url or service is required")
+    webhooks.client_config(webhook["clientConfig"], f"{path}.webhook.clientConfig", errors)
     if not webhook.get("conversionReviewVersions"):
         errors.required(f"{path}.webhook.conversionReviewVersions")
     elif "v1" not in webhook["conversionReviewVersions"]:

@@ -3,7 +3,7 @@
 from typing import Any
 
 from edgekube.api.validation import workload
-from edgekube.api.validation.deployment import int_or_percent
+from edgekube.api.validation.deployment import share_of_pods
 from edgekube.api.validation.field_errors import FieldErrors
 
 Tree = dict[str, Any]
@@ -28,8 +28,8 @@ def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
 
 def _rolling_update(rolling: Tree, path: str, errors: FieldErrors) -> None:
     unavailable, surge = rolling.get("maxUnavailable", 0), rolling.get("maxSurge", 0)
-    int_or_percent(unavailable, f"{path}.maxUnavailable", errors)
-    int_or_percent(surge, f"{path}.maxSurge", errors)
+    share_of_pods(unavailable, f"{path}.maxUnavailable", errors)
+    share_of_pods(surge, f"{path}.maxSurge", errors)
     none = (0, "0%")
     if unavailable not in none and surge not in none:
         errors.invalid(f"{path}.maxSurge", surge, "may not be set when maxUnavailable is non-zero")

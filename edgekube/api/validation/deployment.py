@@ -34,6 +34,13 @@ def int_or_percent(value: int | str, path: str, errors: FieldErrors) -> None:
         errors.invalid(path, value, NOT_NEGATIVE)
 
 
+def share_of_pods(value: int | str, path: str, errors: FieldErrors) -> None:
+    """Check a number, or a percentage up to 100."""
+    int_or_percent(value, path, errors)
+    if isinstance(value, str) and not names.percent(value) and int(value[:-1]) > 100:
+        errors.invalid(path, value, "must not be greater than 100%")
+
+
 def _strategy(strategy: Tree, errors: FieldErrors) -> None:
     path = "spec.strategy"
     rolling = strategy.get("rollingUpdate")
@@ -46,9 +53,7 @@ def _strategy(strategy: Tree, errors: FieldErrors) -> None:
 
 def _rolling_update(rolling: Tree, path: str, errors: FieldErrors) -> None:
     unavailable, surge = rolling.get("maxUnavailable", 0), rolling.get("maxSurge", 0)
-    int_or_percent(unavailable, f"{path}.maxUnavailable", errors)
+    share_of_pods(unavailable, f"{path}.maxUnavailable", errors)
     int_or_percent(surge, f"{path}.maxSurge", errors)
     if unavailable in (0, "0%") and surge in (0, "0%"):
         errors.invalid(f"{path}.maxUnavailable", unavailable, "may not be 0 when `maxSurge` is 0")
-    if isinstance(unavailable, str) and not names.percent(unavailable) and int(unavailable[:-1]) > 100:
-        errors.invalid(f"{path}.maxUnavailable", unavailable, "must not be greater than 100%")

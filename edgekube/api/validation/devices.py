@@ -6,14 +6,21 @@ from typing import Any
 import msgspec
 
 from edgekube.api.cel import CelError, compile_with
+from edgekube.api.cel.cel_types import BOOL, DYN, STRING, UNKNOWN, map_of, record
+from edgekube.api.cel.type_checker import type_error
 from edgekube.api.devices import CLASS_SELECTORS
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors, repeated
+from edgekube.api.validation.placement import node_selector
 from edgekube.api.validation.resources import is_extended
 
 Tree = dict[str, Any]
 MAX_ITEMS, MAX_SUBREQUESTS, MAX_TAINTS, MAX_RESERVATIONS = 32, 8, 16, 256
 MAX_EXPRESSION_BYTES = MAX_PARAMETER_BYTES = 10 * 1024
+_DEVICE = record(
+    "kubernetes.DRADevice", driver=STRING, allowMultipleAllocations=BOOL, attributes=map_of(map_of(DYN)),
+    capacity=map_of(map_of(UNKNOWN)),
+)  # fmt: skip
 _NO_REQUEST = (
     "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'"
 )
@@ -49,10 +56,11 @@ def spec_unchanged(tree: Tree, old: Tree, errors: FieldErrors) -> None:
 def claim_status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     """Check a write to a ResourceClaim's status."""
     status, before = tree.get("status", {}), old.get("status", {})
-    users = [
-        each.get("uid")
-        for _, each in list_items(status, "status.reservedFor", errors, limit=MAX_RESERVATIONS)
-    ]
+    users = []
+    for where, user in list_items(status, "status.reservedFor", errors, limit=MAX_RESERVATIONS):
+        users.append(user.get("uid"))
+        for name in ("resource", "name", "uid") if user not in before.get("reservedFor", ()) else ():
+            errors.given(user, name, where)
     for index in sorted(repeated(users)):
         errors.duplicate(f"status.reservedFor[{index}]", users[index])
     if users and "allocation" not in status:
@@ -65,6 +73,8 @@ def claim_status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         )
     if "allocation" in status and "allocation" in before:
         errors.unchanged(status, before, "allocation", "status")
+    elif "nodeSelector" in status.get("allocation", {}):
+        node_selector(status["allocation"]["nodeSelector"], "status.allocation.nodeSelector", errors)
     _allocation(tree, errors)
 
 
@@ -164,6 +174,7 @@ def _request(request: Tree, path: str, errors: FieldErrors) -> None:
         )
     for where, toleration in list_items(request, f"{path}.tolerations", errors, limit=MAX_TAINTS):
         errors.one_of(toleration, "operator", where, supported=("Equal", "Exists"))
+        errors.well_formed(toleration, where, key=names.qualified, value=names.label_value)
     amounts = request.get("capacity", {}).get("requests", {})
     if len(amounts) > MAX_ITEMS:
         errors.too_many(f"{path}.capacity.requests", len(amounts), MAX_ITEMS)
@@ -184,6 +195,8 @@ def _selectors(tree: Tree, path: str, errors: FieldErrors) -> None:
             try:
                 compile_with(text, ("device",))
                 check_selector_size(text)
+                if why := type_error(text, {"device": _DEVICE}, "bool", "dyn"):
+                    errors.invalid(f"{where}.cel.expression", text, why)
             except CelError as error:
                 errors.invalid(f"{where}.cel.expression", text, str(error))
 

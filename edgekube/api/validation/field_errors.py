@@ -1,6 +1,6 @@
 """Collected validation errors of fields (apimachinery's field.ErrorList)."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
@@ -62,6 +62,14 @@ class FieldErrors:
         """Note a value as invalid once for each detail."""
         for detail in details:
             self.invalid(field, value, detail)
+
+    def well_formed(
+        self, tree: dict[str, Any], path: str, /, **rules: Callable[[str], Iterable[str]]
+    ) -> None:
+        """Check each named field that is set by its rule."""
+        for name, rule in rules.items():
+            if value := tree.get(name):
+                self.each(f"{path}.{name}", value, rule(value))
 
     def at_least(self, tree: dict[str, Any], name: str, path: str, *, least: int = 0) -> None:
         """Note a number that is below `least` (0 or 1)."""

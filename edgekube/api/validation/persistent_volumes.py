@@ -3,7 +3,9 @@
 from typing import Any
 
 from edgekube.api import quantity
+from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import POSITIVE, FieldErrors
+from edgekube.api.validation.placement import node_selector
 from edgekube.api.validation.volumes import PERSISTENT_SOURCES, source
 
 Tree = dict[str, Any]
@@ -17,7 +19,9 @@ _CLAIM_FROZEN = "spec is immutable after creation except resources.requests and 
 def volume(tree: Tree, errors: FieldErrors) -> None:
     """Check a PersistentVolume."""
     spec = tree.get("spec", {})
-    _access_modes(spec, "", errors)
+    _modes_and_classes(spec, "spec", errors)
+    if "nodeAffinity" in spec and errors.given(spec["nodeAffinity"], "required", "spec.nodeAffinity"):
+        node_selector(spec["nodeAffinity"]["required"], "spec.nodeAffinity.required", errors)
     if not spec.get("capacity"):
         errors.required("spec.capacity")
     elif "storage" not in spec["capacity"]:
@@ -25,7 +29,6 @@ def volume(tree: Tree, errors: FieldErrors) -> None:
     else:
         _storage(spec["capacity"]["storage"], "spec.capacity[storage]", errors)
     errors.one_of(spec, "persistentVolumeReclaimPolicy", "spec", supported=_RECLAIM)
-    errors.one_of(spec, "volumeMode", "spec", supported=_MODES)
     if source(spec, PERSISTENT_SOURCES, "spec", errors=errors) is None:
         errors.required("spec", "must specify a volume type")
 
@@ -42,14 +45,17 @@ def volume_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
 
 def claim(tree: Tree, errors: FieldErrors) -> None:
     """Check a PersistentVolumeClaim."""
-    spec = tree.get("spec", {})
-    _access_modes(spec, "at least 1 access mode is required", errors)
-    errors.one_of(spec, "volumeMode", "spec", supported=_MODES)
+    claim_spec(tree.get("spec", {}), "spec", errors)
+
+
+def claim_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
+    """Check the spec of a claim or of its template."""
+    _modes_and_classes(spec, path, errors, no_mode="at least 1 access mode is required")
     amount = spec.get("resources", {}).get("requests", {}).get("storage")
     if amount is None:
-        errors.required("spec.resources[storage]")
+        errors.required(f"{path}.resources[storage]")
     else:
-        _storage(amount, "spec.resources[storage]", errors)
+        _storage(amount, f"{path}.resources[storage]", errors)
 
 
 def claim_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
@@ -78,15 +84,19 @@ def _requested(spec: Tree) -> int:
     return quantity.value(spec.get("resources", {}).get("requests", {}).get("storage", "0"))
 
 
-def _access_modes(spec: Tree, detail: str, errors: FieldErrors) -> None:
+def _modes_and_classes(spec: Tree, path: str, errors: FieldErrors, *, no_mode: str = "") -> None:
+    errors.well_formed(
+        spec, path, storageClassName=names.subdomain, volumeAttributesClassName=names.subdomain
+    )
+    errors.one_of(spec, "volumeMode", path, supported=_MODES)
     modes = spec.get("accessModes", ())
     if not modes:
-        errors.required("spec.accessModes", detail)
+        errors.required(f"{path}.accessModes", no_mode)
     for mode in modes:
         if mode not in _ACCESS_MODES:
-            errors.unsupported("spec.accessModes", mode, _ACCESS_MODES)
+            errors.unsupported(f"{path}.accessModes", mode, _ACCESS_MODES)
     if len(modes) > 1 and "ReadWriteOncePod" in modes:
-        errors.forbidden("spec.accessModes", "may not use ReadWriteOncePod with other access modes")
+        errors.forbidden(f"{path}.accessModes", "may not use ReadWriteOncePod with other access modes")
 
 
 def _storage(amount: str, path: str, errors: FieldErrors) -> None:

@@ -45,14 +45,18 @@ def node_requirement(term: Tree, path: str, errors: FieldErrors) -> None:
     errors.each(f"{path}.key", term.get("key", ""), names.qualified(term.get("key", "")))
 
 
+def node_selector(selector: Tree, path: str, errors: FieldErrors) -> None:
+    """Check a NodeSelector."""
+    terms, here = selector.get("nodeSelectorTerms", ()), f"{path}.nodeSelectorTerms"
+    if not terms:
+        errors.required(here, "must have at least one node selector term")
+    for index, term in enumerate(terms):
+        _node_term(term, f"{here}[{index}]", errors)
+
+
 def _node_affinity(affinity: Tree, path: str, errors: FieldErrors) -> None:
     if _REQUIRED in affinity:
-        terms = affinity[_REQUIRED].get("nodeSelectorTerms", ())
-        here = f"{path}.{_REQUIRED}.nodeSelectorTerms"
-        if not terms:
-            errors.required(here, "must have at least one node selector term")
-        for index, term in enumerate(terms):
-            _node_term(term, f"{here}[{index}]", errors)
+        node_selector(affinity[_REQUIRED], f"{path}.{_REQUIRED}", errors)
     for index, preferred in enumerate(affinity.get(_PREFERRED, ())):
         here = f"{path}.{_PREFERRED}[{index}]"
         _weight(preferred, here, errors)

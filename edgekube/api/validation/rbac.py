@@ -66,6 +66,7 @@ def _binding(tree: Tree, errors: FieldErrors, *, roles: tuple[str, ...]) -> None
     errors.one_of(ref, "kind", "roleRef", supported=roles)
     if not ref.get("name"):
         errors.required("roleRef.name")
+    errors.well_formed(ref, "roleRef", name=names.path_segment)
     for index, subject in enumerate(tree.get("subjects") or ()):
         path = f"subjects[{index}]"
         errors.one_of(subject, "kind", path, supported=_SUBJECTS)

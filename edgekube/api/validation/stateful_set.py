@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from edgekube.api.validation import metadata, names, workload
-from edgekube.api.validation.deployment import int_or_percent
+from edgekube.api.validation import metadata, names, persistent_volumes, workload
+from edgekube.api.validation.deployment import share_of_pods
 from edgekube.api.validation.field_errors import FieldErrors
 
 Tree = dict[str, Any]
@@ -38,6 +38,10 @@ def stateful_set(tree: Tree, errors: FieldErrors) -> None:
         path, meta = f"spec.volumeClaimTemplates[{number}].metadata", claim.get("metadata", {})
         metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)
         metadata.annotations(meta.get("annotations", {}), f"{path}.annotations", errors)
+        errors.given(meta, "name", path)
+        persistent_volumes.claim_spec(
+            claim.get("spec", {}), f"spec.volumeClaimTemplates[{number}].spec", errors
+        )
     workload.workload(_mountable(tree), "StatefulSet", errors)
 
 
@@ -70,6 +74,6 @@ def _strategy(strategy: Tree, errors: FieldErrors) -> None:
     if strategy.get("type") == "RollingUpdate" and rolling:
         errors.at_least(rolling, "partition", f"{path}.rollingUpdate")
         if (most := rolling.get("maxUnavailable")) is not None:
-            int_or_percent(most, f"{path}.rollingUpdate.maxUnavailable", errors)
+            share_of_pods(most, f"{path}.rollingUpdate.maxUnavailable", errors)
             if most in (0, "0%"):
                 errors.invalid(f"{path}.rollingUpdate.maxUnavailable", most, "cannot be 0")

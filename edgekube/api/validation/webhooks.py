@@ -64,7 +64,7 @@ def _hook(hook: Tree, path: str, errors: FieldErrors) -> None:
     for field in ("namespaceSelector", "objectSelector"):
         if field in hook:
             label_selector(hook[field], f"{path}.{field}", errors)
-    _client(hook.get("clientConfig", {}), f"{path}.clientConfig", errors)
+    client_config(hook.get("clientConfig", {}), f"{path}.clientConfig", errors)
     _versions(hook.get("admissionReviewVersions", ()), f"{path}.admissionReviewVersions", errors)
     match_conditions(hook.get("matchConditions", ()), f"{path}.matchConditions", errors)
 
@@ -129,7 +129,8 @@ def _resources(resources: list[str], path: str, errors: FieldErrors) -> None:
         )
 
 
-def _client(config: Tree, path: str, errors: FieldErrors) -> None:
+def client_config(config: Tree, path: str, errors: FieldErrors) -> None:
+    """Check where a webhook is called."""
     url, service = config.get("url"), config.get("service")
     if (url is None) == (service is None):
         errors.required(path, _EXACTLY_ONE)
@@ -166,7 +167,7 @@ def _service(service: Tree, path: str, errors: FieldErrors) -> None:
     if names.port_number(port):
         errors.invalid(f"{path}.port", port, f"port is not valid: {names.port_number(port)[0]}")
     where = service.get("path")
-    if where is None:
+    if not where:
         return
     if not where.startswith("/"):
         errors.invalid(f"{path}.path", where, "must start with a '/'")

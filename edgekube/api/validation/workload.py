@@ -1,4 +1,4 @@
-"""Validation of workloads' selectors and pod templates."""
+"""Validation of workloads' selectors, pod templates and status."""
 
 from typing import Any
 
@@ -36,6 +36,14 @@ def workload(tree: Tree, kind: str, errors: FieldErrors) -> None:
         errors.forbidden(
             "spec.template.spec.activeDeadlineSeconds", "activeDeadlineSeconds in ReplicaSet is not Supported"
         )
+
+
+def counts(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+    """Check a status whose numbers all count something."""
+    status = tree.get("status", {})
+    for name, value in status.items():
+        if isinstance(value, int):
+            errors.at_least(status, name, "status")
 
 
 def pod_template(template: Tree, path: str, errors: FieldErrors) -> None:

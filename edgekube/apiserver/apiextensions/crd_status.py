@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.apiextensions.resources import storage_version
-from edgekube.apiserver.registry.strategy import CRD_FINALIZER
+from edgekube.apiserver.registry.deletion import CRD_FINALIZER
 from edgekube.apiserver.request import Tree
 
 ACCEPTED, ESTABLISHED, TERMINATING = "NamesAccepted", "Established", "Terminating"

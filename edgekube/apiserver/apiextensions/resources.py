@@ -53,8 +53,17 @@ def _kind(definition: Tree, version: Tree, rules: Rules | None) -> CustomKind:
         fields={path.removeprefix("."): jsonpath.fields(path) or () for path in chosen},
         scale=_scale(scale) if scale else None,
         rules=rules,
+        deprecation=_deprecation(definition["spec"], version) if version.get("deprecated") else "",
         revision=f"{definition['metadata']['uid']}.{definition['metadata'].get('generation', 1)}",
     )
+
+
+def _deprecation(spec: Tree, version: Tree) -> str:
+    group, kind, own = spec["group"], spec["names"]["kind"], version["name"]
+    current = (one["name"] for one in spec["versions"] if one.get("served") and not one.get("deprecated"))
+    best = min((own, *current), key=priority)
+    advice = "" if best == own else f"; use {group}/{best} {kind}"
+    return str(version.get("deprecationWarning", f"{group}/{own} {kind} is deprecated{advice}"))
 
 
 def _column(column: Tree) -> PrinterColumn:

@@ -18,6 +18,7 @@ from edgekube.apiserver.request import Tree
 
 ORPHAN = "orphan"
 FOREGROUND = "foregroundDeletion"
+CRD_FINALIZER = "customresourcecleanup.apiextensions.k8s.io"
 POLICIES = ("Background", "Foreground", "Orphan")
 DEFAULT_GRACE = 30
 MAX_GRACE = 10 * 365 * 86400
@@ -88,6 +89,9 @@ def plan(row: AnyResource, obj: Tree, options: DeleteOptions, now: datetime) -> 
     """Decide what deleting `obj` means now."""
     grace = GRACE_PERIODS.get(row.group_resource, _no_grace)(obj, options)
     finalizers = _finalizers(obj["metadata"].get("finalizers") or [], options.propagation)
+    cleanup = CLEANUP_FINALIZERS.get(row.group_resource)
+    if cleanup and cleanup not in finalizers and "deletionTimestamp" not in obj["metadata"]:
+        finalizers = [*finalizers, cleanup]
     held = bool(finalizers or OTHER_FINALIZERS.get(row.group_resource, _nothing)(obj))
     if not grace and not held:
         return DeletionDecision(remove=True)
@@ -168,4 +172,6 @@ def _terminating(namespace: Tree) -> None:
 GRACE_PERIODS = {"pods": _pod_grace}
 OTHER_FINALIZERS = {"namespaces": lambda namespace: (namespace.get("spec") or {}).get("finalizers")}
 """What else keeps an object: a Namespace's own finalizers."""
+CLEANUP_FINALIZERS = {"customresourcedefinitions.apiextensions.k8s.io": CRD_FINALIZER}
+"""Set by the first deletion: an update before it would drop them."""
 ON_TERMINATION = {"namespaces": (_terminating,)}

@@ -6,7 +6,7 @@ resource never touch status, writes to `status` never touch anything but status 
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from edgekube.api.defaults.pod import pod_level_requests
 from edgekube.api.qos import qos_class
@@ -36,6 +36,8 @@ class Strategy:
     """Whether PUT of a missing object creates it."""
     allow_unconditional_update: bool = True
     """Whether an update may leave out resourceVersion."""
+    status_keeps: tuple[str, ...] = ()
+    """Metadata that a write to status does not change, besides owners and finalizers."""
     status_durability: Durability = Durability.SOFT
     durable_change: Callable[[Tree, Tree | None], bool] | None = None
     """Which writes (new and old form) of a volatile kind are durable all the same."""
@@ -149,10 +151,7 @@ def set_local_available(service: Tree) -> None:
 
 
 def set_definition_defaults(definition: Tree) -> None:
-    """Set the finalizer that deletes a definition's objects, and an empty status."""
-    finalizers = definition["metadata"].setdefault("finalizers", [])
-    if CRD_FINALIZER not in finalizers:
-        finalizers.append(CRD_FINALIZER)
+    """Give a new definition its status."""
     definition["status"] = {
         "acceptedNames": {"kind": "", "plural": ""},
         "conditions": [],
@@ -160,14 +159,16 @@ def set_definition_defaults(definition: Tree) -> None:
     }
 
 
-CRD_FINALIZER = "customresourcecleanup.apiextensions.k8s.io"
-
 DEFAULT = Strategy()
 PLAIN = Strategy(generation_of=())
-CUSTOM = Strategy(generation_of_rest=True)
-CUSTOM_WITHOUT_STATUS = Strategy(generation_of_rest=True, keeps_status=True)
+CUSTOM = Strategy(
+    generation_of_rest=True, allow_unconditional_update=False, status_keeps=("labels", "annotations")
+)
+CUSTOM_WITHOUT_STATUS = replace(CUSTOM, keeps_status=True)
 CREATED_BY_UPDATE = Strategy(generation_of=(), allow_create_on_update=True)
-DEPLOYMENT = Strategy(on_create=(set_empty_status,), generation_of=("spec", "annotations"))
+DEPLOYMENT = Strategy(
+    on_create=(set_empty_status,), generation_of=("spec", "annotations"), status_keeps=("labels",)
+)
 
 EMPTY_STATUS = Strategy(on_create=(set_empty_status,))
 NETWORKING: Mapping[str, Strategy] = {
@@ -206,6 +207,7 @@ CONFIGURATION: Mapping[str, Strategy] = {
     "deviceclasses.resource.k8s.io": Strategy(returns_deleted=True),
     # Durable: after a power cut a device must not be given out a second time.
     "resourceclaims.resource.k8s.io": Strategy(
+        status_keeps=("labels", "annotations"),
         on_create=(set_empty_status,),
         generation_of=(),
         returns_deleted=True,
@@ -325,17 +327,10 @@ def prepare_status(row: AnyResource, new: Tree, old: Tree) -> None:
     for field in old.keys() | new.keys():
         if field not in {"status", "metadata", "kind", "apiVersion"}:
             _carry(new, old, field)
-    before = old["metadata"]
-    for field in (
-        "ownerReferences",
-        "finalizers",
-        *(("labels",) if row.group_resource == "deployments.apps" else ()),
-    ):
-        if field in before:
-            new["metadata"][field] = before[field]
-        else:
-            new["metadata"].pop(field, None)
-    for hook in strategy_of(row).on_update:
+    strategy = strategy_of(row)
+    for field in ("ownerReferences", "finalizers", *strategy.status_keeps):
+        _carry(new["metadata"], old["metadata"], field)
+    for hook in strategy.on_update:
         hook(new, old)
 
 
