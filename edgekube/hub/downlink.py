@@ -77,7 +77,7 @@ class Downlink:
         """Nodes whose own objects may differ from what they were sent."""
         self._has_begun = self._has_lost_broadcast = False
         self._compress = lru_cache(8)(compress)
-        """Boards that come at the same time lack the same."""
+        """Boards that come at the same time, or use the same Service, lack the same."""
         self.controller: Controller[str] = Controller("hub-downlink", self, workers=WORKERS)
         self._own, self._shared = (
             NodeObjects(informers, self._node_changed, cron_pods=cron_pods),
@@ -145,7 +145,7 @@ class Downlink:
             desired = self._own.versions(node)
             deltas = self._own.deltas(diff_versions(desired, session.known_versions), desired)
             try:
-                await self._send_acknowledged(node, session, _encode(session.sender, deltas))
+                await self._send_acknowledged(node, session, self._encode(session.sender, deltas))
             except Disconnected:
                 self._outdated.add(node)
                 raise
@@ -157,18 +157,19 @@ class Downlink:
         """Return the answer to a resync. What is surplus goes by not being on the final list."""
         sender, desired, has = session.sender, session.known_versions, asked.digest.get
         equal, shared = self._shared.compare(asked.checksums)
-        payloads = [
-            msgspec.msgpack.encode(
-                sender.wrap(*self._compress(MessageKind.OBJECTS, msgspec.msgpack.encode(Objects(batch))))
-            )
-            for batch in split_messages(delta for key, delta in shared.items() if has(key) != delta.version)
-        ]
+        payloads = self._encode(sender, (delta for key, delta in shared.items() if has(key) != delta.version))
         found = diff_versions(desired, {ref: has(str(ref), "") for ref in desired})
-        payloads += _encode(sender, self._own.deltas(found, desired))
+        payloads += self._encode(sender, self._own.deltas(found, desired))
         digest = {key: delta.version for key, delta in shared.items()}
         digest |= {str(ref): version for ref, version in desired.items()}
         end = SnapshotEnd(digest, equal, self._sessions.broadcast_sender.seq)
         return [*payloads, sender.encode(MessageKind.SNAPSHOT_END, end)]
+
+    def _encode(self, sender: SequenceSender, deltas: Iterable[ObjectDelta]) -> list[bytes]:
+        bodies = (msgspec.msgpack.encode(Objects(batch)) for batch in split_messages(deltas))
+        return [
+            msgspec.msgpack.encode(sender.wrap(*self._compress(MessageKind.OBJECTS, body))) for body in bodies
+        ]
 
     async def _send_replies(self, node: str, session: NodeSession) -> None:
         replies, topic = session.pending_replies, self._topics.to_node(node)
@@ -182,7 +183,7 @@ class Downlink:
             session.written_seqs -= done
 
     async def _sync_broadcast(self) -> None:
-        payloads = _encode(self._sessions.broadcast_sender, self._shared.take_changes())
+        payloads = self._encode(self._sessions.broadcast_sender, self._shared.take_changes())
         if self._has_lost_broadcast and not payloads:
             # Who did not get it sees the gap.
             payloads = [self._sessions.broadcast_sender.encode(MessageKind.HELLO)]
@@ -225,7 +226,3 @@ class Downlink:
             cache.subscribe(lambda _old, _new: self.controller.queue.add(ALL_NODES))
         self._shared.follow(resource_path(core.NODES), self._nodes)
         self._nodes.subscribe(lambda _old, _new: self.send_soon(ALL_NODES))
-
-
-def _encode(sender: SequenceSender, deltas: Iterable[ObjectDelta]) -> list[bytes]:
-    return [sender.encode(MessageKind.OBJECTS, Objects(batch)) for batch in split_messages(deltas)]

@@ -13,7 +13,7 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.reconcile import Controller
 from edgekube.hub.mark_written import MarkWritten, PendingLimit
 from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
-from edgekube.lib.rate_limit import FloodGate, SourceRateLimit, TokenBucket
+from edgekube.lib.rate_limit import FloodGate, SourceBuckets, SourceRateLimit, TokenBucket
 from edgekube.transport.wire import EventReport
 
 MAX_PENDING_PER_NODE = 500
@@ -34,6 +34,19 @@ class _PendingReport:
     attempts: int = 0
 
 
+class RoutineEventLimit:
+    """Nodes that say more than their share have a gate of their own, so that a few cannot shut that of the others."""
+
+    def __init__(self) -> None:
+        self._shares = SourceBuckets(TokenBucket(0.05, 100))
+        self._modest = FloodGate(30, 1000)
+        self._busy = SourceRateLimit(each=TokenBucket(10, MAX_PENDING_PER_NODE), total=FloodGate(30, 1000))
+
+    def take(self, node: str, now: float) -> bool:
+        """Count an event, and tell whether it is to be written."""
+        return self._modest.take(now) if self._shares.take(node, now) else self._busy.take(node, now)
+
+
 class EventReportWriter:
     """Writes the newest version of each event; keys are those of the Events."""
 
@@ -44,7 +57,7 @@ class EventReportWriter:
         self._scheme = scheme or Scheme()
         self._pending: dict[Key, _PendingReport] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
-        self._routine = SourceRateLimit(each=TokenBucket(10, MAX_PENDING_PER_NODE), total=FloodGate(30, 1000))
+        self._routine = RoutineEventLimit()
         self._created: OrderedDict[Key, None] = OrderedDict()
         self.controller: Controller[Key] = Controller("hub-events", self, workers=8)
 

@@ -44,7 +44,6 @@ from edgekube.hub.uplink import Uplink
 from edgekube.hub.volume_reports import VolumeReportWriter
 from edgekube.lib.decoding import MalformedData
 from edgekube.transport.base import ConnectionState, Disconnected, Message, Transport
-from edgekube.transport.stats_delta import apply_delta
 from edgekube.transport.topics import Topics, node_of
 from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelChanged
 from edgekube.transport.wire import (
@@ -157,6 +156,9 @@ class Hub:
     def observe_summary(self, node: str, summary: bytes) -> None:
         """Take a node's newest summary."""
         self.stats[node] = summary
+        self._announce_summary(node, summary)
+
+    def _announce_summary(self, node: str, summary: bytes) -> None:
         for handler in self._summary_handlers:
             handler(node, summary)
 
@@ -235,7 +237,8 @@ class Hub:
 
     def _stats_delta_received(self, node: str, _envelope: Envelope, body: StatsDelta) -> None:
         try:
-            self.observe_summary(node, apply_delta(self.stats.get(node, b""), body))
+            self.stats.apply(node, body)
+            self._announce_summary(node, self.stats[node])
         except MalformedData:
             self.notify(node, (MessageKind.STATS_WANTED, StatsWanted()))
 

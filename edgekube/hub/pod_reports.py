@@ -1,6 +1,5 @@
 """Writes pod statuses reported by nodes, and deletes terminated pods. Keys are pods as their node names them."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -23,10 +22,10 @@ WORKERS = 64
 MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 MAX_PENDING_PER_NODE = 2000
 """Pods of one node with something unwritten; more wait for the node to repeat them."""
-FOREIGN_STATUS_FIELDS = frozenset({
-    "nominatedNodeName", "resourceClaimStatuses", "extendedResourceClaimStatus", "nodeAllocatableResourceClaimStatuses",
-    "qosClass",
-})  # fmt: skip
+FOREIGN_STATUS_FIELDS = (
+    "nominated_node_name", "resource_claim_statuses", "extended_resource_claim_status",
+    "node_allocatable_resource_claim_statuses", "qos_class",
+)  # fmt: skip
 """Status fields that are not the node's to remove."""
 
 
@@ -98,10 +97,7 @@ class PodReportWriter:
         return ObjectWriter(self._clients(node), self._pods)
 
     async def _write_status(self, pod: core_v1.Pod, body: PodStatusReport) -> None:
-        report = decode_json(body.status, core_v1.PodStatus)
-        if is_plainly_stored(pod.status, report):
-            return
-        patch = status_patch(to_json_tree(pod.status), to_json_tree(report))
+        patch = status_patch(pod.status, decode_json(body.status, core_v1.PodStatus))
         if not patch:
             return
         meta = {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version}
@@ -122,38 +118,31 @@ async def _delete_pod(writer: ObjectWriter[core_v1.Pod], pod: core_v1.Pod) -> No
         await writer.delete(pod, grace=0)
 
 
-def is_plainly_stored(current: core_v1.PodStatus, report: core_v1.PodStatus) -> bool:
-    """Tell cheaply, of most such reports, that `status_patch` is empty: a new hub hears of every pod again."""
-    if not current.conditions or (scheduled := current.conditions[-1]).type != "PodScheduled":
-        return False
-    return report.observed_generation in {None, scheduled.observed_generation} and current == replace(
-        report, conditions=(*report.conditions, scheduled), qos_class=report.qos_class or current.qos_class
-    )
-
-
-def status_patch(current: Mapping[str, Any], report: Mapping[str, Any]) -> dict[str, Any]:
+def status_patch(current: core_v1.PodStatus, report: core_v1.PodStatus) -> dict[str, Any]:
     """Return the merge patch that makes `current` what the node reports, without what is not the node's."""
-    wanted = dict(report)
-    reported = {condition["type"] for condition in report.get("conditions", ())}
-    foreign = [c for c in current.get("conditions", ()) if c["type"] not in reported | KUBELET_CONDITIONS]
-    conditions = [*report.get("conditions", ()), *foreign]
-    if "startTime" in report and all(condition["type"] != "PodScheduled" for condition in conditions):
+    foreign = {name: getattr(report, name) or getattr(current, name) for name in FOREIGN_STATUS_FIELDS}
+    wanted = replace(report, conditions=_merged_conditions(current, report), **foreign)
+    if wanted == current:
+        return {}
+    old, new = to_json_tree((current, wanted))
+    return {name: new.get(name) for name in new | old if new.get(name) != old.get(name)}
+
+
+def _merged_conditions(
+    current: core_v1.PodStatus, report: core_v1.PodStatus
+) -> tuple[core_v1.PodCondition, ...]:
+    """Return the node's conditions and those of others; another order alone is no change."""
+    own = KUBELET_CONDITIONS.union([each.type for each in report.conditions])
+    merged = [*report.conditions, *[each for each in current.conditions if each.type not in own]]
+    if report.start_time and all(each.type != "PodScheduled" for each in merged):
         # As a kubelet says of pods that no scheduler saw: mirror pods, and those made with a nodeName.
-        conditions.append(
-            {"type": "PodScheduled", "status": "True", "lastTransitionTime": report["startTime"]}
+        merged.append(
+            core_v1.PodCondition(type="PodScheduled", status="True", last_transition_time=report.start_time)
         )
-    if generation := report.get("observedGeneration"):
-        seen = {"observedGeneration": generation}
-        conditions = [one | seen if one["type"] == "PodScheduled" else one for one in conditions]
-    if conditions:
-        wanted["conditions"] = conditions
-    if _same_conditions(conditions, current.get("conditions", ())):
-        wanted["conditions"] = current.get("conditions")
-    patch = {name: value for name, value in wanted.items() if current.get(name) != value}
-    patch.update({name: None for name in current if name not in wanted and name not in FOREIGN_STATUS_FIELDS})
-    return patch
-
-
-def _same_conditions(one: Any, other: Any) -> bool:
-    """Tell whether two lists say the same in whatever order."""
-    return len(one) == len(other) and {c["type"]: c for c in one} == {c["type"]: c for c in other}
+    if seen := report.observed_generation:
+        merged = [
+            replace(each, observed_generation=seen) if each.type == "PodScheduled" else each
+            for each in merged
+        ]
+    is_same = len(merged) == len(current.conditions) and set(merged) == set(current.conditions)
+    return current.conditions if is_same else tuple(merged)

@@ -1,21 +1,26 @@
-"""The newest summary of each node (kubelet summary API shape, JSON), kept compressed: a sixth of the memory."""
+"""The newest summary of each node (kubelet summary API shape, JSON), kept compressed."""
 
-import zlib
 from collections.abc import Iterator, MutableMapping
+
+from edgekube.transport.stats_delta import PackedSummary, apply_delta
+from edgekube.transport.wire import StatsDelta
 
 
 class NodeSummaries(MutableMapping[str, bytes]):
     """By node name."""
 
     def __init__(self) -> None:
-        self._packed: dict[str, bytes] = {}
+        self._packed: dict[str, PackedSummary] = {}
+
+    def apply(self, node: str, delta: StatsDelta) -> None:
+        """Change a node's summary; raises MalformedData."""
+        self._packed[node] = apply_delta(self._packed.get(node) or PackedSummary.of(b""), delta)
 
     def __getitem__(self, node: str) -> bytes:
-        return zlib.decompress(self._packed[node])
+        return self._packed[node].unpack()
 
     def __setitem__(self, node: str, summary: bytes) -> None:
-        packer = zlib.compressobj(1, wbits=12, memLevel=4)
-        self._packed[node] = packer.compress(summary) + packer.flush()
+        self._packed[node] = PackedSummary.of(summary)
 
     def __delitem__(self, node: str) -> None:
         del self._packed[node]

@@ -7,8 +7,9 @@ for deep nesting above all, ends here.
 """
 
 import zlib
+from functools import cache
 from itertools import accumulate
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
 import msgspec
 
@@ -42,9 +43,15 @@ def decode_json(data: bytes | str, shape: Any = Any) -> Any:
 def decode_msgpack(data: bytes, shape: type[T]) -> T:
     """Return the msgpack value of the type `shape`; raises MalformedData."""
     try:
-        return msgspec.msgpack.decode(data, type=shape)
+        return cast("T", _msgpack_decoder(shape).decode(data))  # type: ignore[arg-type]  # a type is hashable
     except _REFUSALS as error:
         raise MalformedData(str(error)) from error
+
+
+@cache
+def _msgpack_decoder(shape: Any) -> msgspec.msgpack.Decoder[Any]:
+    """Reading a type that is no Struct takes msgspec longer than reading a message."""
+    return msgspec.msgpack.Decoder(shape)
 
 
 def inflate(data: bytes, limit: int) -> bytes:

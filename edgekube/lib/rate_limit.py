@@ -38,11 +38,11 @@ class FloodGate(TokenBucket):
         return False
 
 
-class SourceRateLimit:
-    """A bucket for each source in front of one for all, so that no single source uses up the whole."""
+class SourceBuckets:
+    """A bucket like `each` for every source, up to MAX_SOURCES."""
 
-    def __init__(self, *, each: TokenBucket, total: TokenBucket) -> None:
-        self._each, self._total = each, total
+    def __init__(self, each: TokenBucket) -> None:
+        self._each = each
         self._buckets: dict[str, TokenBucket] = {}
 
     def take(self, source: str, now: float) -> bool:
@@ -51,4 +51,15 @@ class SourceRateLimit:
         self._buckets[source] = bucket
         if len(self._buckets) > MAX_SOURCES:
             del self._buckets[next(iter(self._buckets))]
-        return bucket.take(now) and self._total.take(now)
+        return bucket.take(now)
+
+
+class SourceRateLimit:
+    """A bucket for each source in front of one for all, so that no single source uses up the whole."""
+
+    def __init__(self, *, each: TokenBucket, total: TokenBucket) -> None:
+        self._sources, self._total = SourceBuckets(each), total
+
+    def take(self, source: str, now: float) -> bool:
+        """Count an event of `source` if it is allowed, and tell whether it is."""
+        return self._sources.take(source, now) and self._total.take(now)

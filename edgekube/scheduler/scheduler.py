@@ -77,17 +77,12 @@ class Scheduler:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._sink.run(), name="scheduler-events")
             while True:
-                for _ in range(self._pods_per_turn()):
+                for _ in range(pods_per_turn(self.queue.depths()["active"], self._decision_seconds)):
                     pod = await self.queue.get()
                     await self._slots.acquire()
                     group.create_task(self._schedule(pod, group), name=f"schedule-{pod.key}")
                 # A decision takes no await of its own: let the bindings and watches breathe.
                 await asyncio.sleep(0)
-
-    def _pods_per_turn(self) -> int:
-        if self.queue.depths()["active"] <= MAX_BINDINGS:
-            return 1
-        return int(TURN_SECONDS / max(self._decision_seconds, TURN_SECONDS / MAX_PODS_PER_TURN)) or 1
 
     def _decide(self, pod: PodInfo) -> ScheduleResult | Unschedulable:
         began, plugins = time.perf_counter(), self._profiles[_profile(pod)]
@@ -212,6 +207,13 @@ class Scheduler:
             and not pod.metadata.deletion_timestamp
             and are_claims_generated(pod)
         )
+
+
+def pods_per_turn(waiting: int, decision_seconds: float) -> int:
+    """Return how many pods get their nodes in one turn of the event loop: several only of a long queue."""
+    if waiting <= MAX_BINDINGS:
+        return 1
+    return int(TURN_SECONDS / max(decision_seconds, TURN_SECONDS / MAX_PODS_PER_TURN)) or 1
 
 
 def _profile(pod: PodInfo) -> str:

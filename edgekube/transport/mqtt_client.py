@@ -127,7 +127,7 @@ class MqttClient(aiomqtt.Client):
 
     def _on_socket_register_write(self, client: PahoClient, userdata: Any, sock: socket.socket) -> None:  # noqa: ARG002 - paho's callback
         """
-        Write when the socket takes more, from the loop's next turn on; called in any thread.
+        Write in the loop's next turn, and the rest when the socket takes more; called in any thread.
 
         The broker may have closed the connection by then: aiomqtt would watch a file descriptor that is closed,
         or another connection's.
@@ -135,6 +135,8 @@ class MqttClient(aiomqtt.Client):
 
         def register() -> None:
             if client.socket() is sock:
+                self._flush(client)
+            if client.socket() is sock and client.want_write():
                 try:
                     self._loop.add_writer(sock.fileno(), self._flush, client)
                 except RuntimeError:  # uvloop has given the socket up.

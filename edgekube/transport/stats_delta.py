@@ -6,6 +6,7 @@ Works on the JSON text, so the hub gets back the very bytes. Ten idle pods cost 
 
 import re
 import zlib
+from typing import Self
 
 import msgspec
 
@@ -34,18 +35,43 @@ def encode_delta(before: bytes, summary: bytes) -> StatsDelta | None:
     return StatsDelta(zlib.crc32(before), zlib.compress(msgspec.msgpack.encode(changes), 9))
 
 
-def apply_delta(before: bytes, delta: StatsDelta) -> bytes:
+class PackedSummary(msgspec.Struct, frozen=True, gc=False):
+    """A summary as a hub keeps it. From the first delta on its values are apart: the rest is searched and packed once."""
+
+    text: bytes
+    """Compressed; if there are `values`, with `%b` in their places."""
+    values: bytes = b""
+    """A msgpack array."""
+
+    @classmethod
+    def of(cls, text: bytes) -> Self:
+        """Pack a whole summary."""
+        packer = zlib.compressobj(1, wbits=12, memLevel=4)
+        return cls(packer.compress(text) + packer.flush())
+
+    def unpack(self) -> bytes:
+        """Return the JSON."""
+        text = zlib.decompress(self.text)
+        return text % tuple(msgspec.msgpack.decode(self.values)) if self.values else text
+
+
+def apply_delta(before: PackedSummary, delta: StatsDelta) -> PackedSummary:
     """Return the summary that a delta stands for; raises MalformedData, also if it was made of another one."""
-    if len(before) > MAX_SUMMARY_BYTES or zlib.crc32(before) != delta.base:
+    whole = before.unpack()
+    if len(whole) > MAX_SUMMARY_BYTES or zlib.crc32(whole) != delta.base:
         raise MalformedData("the summary before it is not known")
-    parts = _VALUE.split(before, MAX_VALUES)
+    text, values = (before.text, msgspec.msgpack.decode(before.values)) if before.values else _split(whole)
     changes = decode_msgpack(inflate(delta.changes, MAX_VALUES * MAX_VALUE_BYTES), list[int | bytes])
     try:
-        parts[1::2] = [
+        values = [
             change if isinstance(change, bytes) else b"%d" % (int(was) + change) if change else was
-            for was, change in zip(parts[1::2], changes, strict=True)
+            for was, change in zip(values, changes, strict=True)
         ]
     except ValueError as error:
         raise MalformedData("the changes do not fit the summary before") from error
-    parts[1::2] = [b'":' + value for value in parts[1::2]]
-    return b"".join(parts)
+    return PackedSummary(text, msgspec.msgpack.encode(values))
+
+
+def _split(summary: bytes) -> tuple[bytes, list[bytes]]:
+    parts = _VALUE.split(summary.replace(b"%", b"%%"), MAX_VALUES)
+    return PackedSummary.of(b'":%b'.join(parts[::2])).text, parts[1::2]

@@ -1,7 +1,6 @@
 """What keeps a hub cheap when boards are many, and right when it is one of several."""
 
 from collections import Counter
-from itertools import product
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.coordination_v1 import LEASES
@@ -9,10 +8,8 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.informer import Informers
 from edgekube.control.reporter import NodeEvent
 from edgekube.hub.cells import CellAnswer, CellReport, OtherCells
-from edgekube.hub.event_reports import EventReportWriter
+from edgekube.hub.event_reports import EventReportWriter, RoutineEventLimit
 from edgekube.hub.leases import NodeLeases
-from edgekube.hub.node_view import to_json_tree
-from edgekube.hub.pod_reports import is_plainly_stored, status_patch
 from edgekube.lib.rate_limit import FloodGate, TokenBucket
 from edgekube.transport.wire import EventReport, MessageKind
 from hub.conftest import TOPICS, until
@@ -60,19 +57,12 @@ async def test_of_a_fleet_that_comes_back_only_lost_nodes_all_get_their_leases_a
     assert {each.metadata.name for each in (await world.client.list(LEASES)).items} == {"first", "lost"}
 
 
-def test_a_status_is_taken_for_stored_only_if_its_patch_is_empty():
-    ready, unready, scheduled = (
-        core_v1.PodCondition(type=kind, status=status, observed_generation=1)
-        for kind, status in (("Ready", "True"), ("Ready", "False"), ("PodScheduled", "True"))
-    )
-    lists = ((), (ready,), (unready,), (ready, scheduled), (ready, unready), (scheduled,))
-    statuses = [
-        core_v1.PodStatus(conditions=conditions, qos_class=qos, observed_generation=generation)
-        for conditions, qos, generation in product(lists, ("", "Burstable"), (None, 1, 2))
-    ]
-    spared = [pair for pair in product(statuses, statuses) if is_plainly_stored(*pair)]
-    assert spared
-    assert not any(status_patch(*map(to_json_tree, pair)) for pair in spared)
+def test_boards_that_flood_do_not_silence_the_others():
+    limit, flood = RoutineEventLimit(), 0
+    for second in range(200):
+        flood += sum(limit.take(f"stolen{tick % 8}", second + tick / 80) for tick in range(80))
+        assert limit.take(f"n{second % 5}", second + 1)
+    assert flood < 3000
 
 
 def test_nothing_of_a_flood_passes_until_it_has_ebbed():

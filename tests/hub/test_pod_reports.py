@@ -1,13 +1,45 @@
 """What is written of a pod's reported status."""
 
+import msgspec
+
+from edgekube.api.types import core_v1
 from edgekube.hub.pod_reports import status_patch
+
+
+def patch_of(*statuses):
+    return status_patch(*msgspec.convert(statuses, list[core_v1.PodStatus]))
 
 
 def test_a_pod_that_no_scheduler_saw_is_scheduled_and_written_once():
     report = {"startTime": "2026-01-01T00:00:00Z", "conditions": [{"type": "Ready", "status": "True"}]}
-    written = status_patch({}, report)
+    written = patch_of({}, report)
     assert {c["type"]: c["status"] for c in written["conditions"]} == {
         "Ready": "True",
         "PodScheduled": "True",
     }
-    assert status_patch(written, report) == {}
+    assert patch_of(written, report) == {}
+
+
+def test_the_status_patch_leaves_what_is_not_the_nodes():
+    scheduled = {"type": "PodScheduled", "status": "True"}
+    gate = {"type": "example.com/gate", "status": "True"}
+    old_ready, ready = {"type": "Ready", "status": "False"}, {"type": "Ready", "status": "True"}
+    current = {
+        "phase": "Pending",
+        "qosClass": "BestEffort",
+        "conditions": [scheduled, gate, old_ready],
+        "message": "m",
+    }
+    report = {"phase": "Running", "conditions": [ready, scheduled]}
+    assert patch_of(current, report) == {
+        "phase": "Running", "conditions": [ready, scheduled, gate], "message": None,
+    }  # fmt: skip
+    after = {"phase": "Running", "qosClass": "BestEffort", "conditions": [gate, scheduled, ready]}
+    assert patch_of(after, report) == {}
+
+
+def test_the_schedulers_condition_follows_the_generation_that_the_node_saw():
+    scheduled, seen = {"type": "PodScheduled", "status": "True"}, {"observedGeneration": 2}
+    written = patch_of({"conditions": [scheduled]}, seen)
+    assert written == seen | {"conditions": [scheduled | seen]}
+    assert patch_of(written, seen) == {}

@@ -15,7 +15,6 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.typed import Client
 from edgekube.control.reporter import NodeEvent
 from edgekube.hub.node_reports import disconnected_conditions, metadata_patch, node_status_patch
-from edgekube.hub.pod_reports import status_patch
 from edgekube.transport.base import Disconnected, Message
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import (
@@ -402,24 +401,6 @@ async def test_whatever_a_bad_board_says_others_go_on_and_nothing_is_tried_for_e
         await until(lambda: not any(part.queue._working or len(part.queue) for part in hub.controllers))
         assert not {part.name: part.queue._timers for part in hub.controllers if part.queue._timers}
     assert "Traceback" not in caplog.text
-
-
-def test_the_status_patch_leaves_what_is_not_the_nodes():
-    scheduled = {"type": "PodScheduled", "status": "True"}
-    gate = {"type": "example.com/gate", "status": "True"}
-    old_ready, ready = {"type": "Ready", "status": "False"}, {"type": "Ready", "status": "True"}
-    current = {
-        "phase": "Pending",
-        "qosClass": "BestEffort",
-        "conditions": [scheduled, gate, old_ready],
-        "message": "m",
-    }
-    report = {"phase": "Running", "conditions": [ready, scheduled]}
-    assert status_patch(current, report) == {
-        "phase": "Running", "conditions": [ready, scheduled, gate], "message": None,
-    }  # fmt: skip
-    after = {"phase": "Running", "qosClass": "BestEffort", "conditions": [gate, scheduled, ready]}
-    assert status_patch(after, report) == {}
 
 
 def test_a_node_that_was_unknown_turns_ready_now():

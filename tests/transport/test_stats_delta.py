@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from edgekube.lib.decoding import MalformedData
 from edgekube.node.stats import is_due
-from edgekube.transport.stats_delta import apply_delta, encode_delta
+from edgekube.transport.stats_delta import PackedSummary, apply_delta, encode_delta
 from edgekube.transport.wire import StatsDelta
 
 VALUES = (
@@ -22,9 +22,12 @@ VALUES = (
 @given(st.lists(st.tuples(VALUES, VALUES), max_size=4))
 def test_the_very_bytes_come_back(pairs):
     before, after = (
-        msgspec.json.encode([{"name": "web-1", "a": pair[side]} for pair in pairs]) for side in (0, 1)
+        msgspec.json.encode([{"name": "web-1 %b", "a": pair[side]} for pair in pairs]) for side in (0, 1)
     )
-    assert apply_delta(before, encode_delta(before, after)) == after
+    packed = apply_delta(PackedSummary.of(before), encode_delta(before, after))
+    again = apply_delta(packed, encode_delta(after, before))
+    assert (packed.unpack(), again.unpack()) == (after, before)
+    assert again.text is packed.text
 
 
 def test_idle_pods_cost_next_to_nothing_and_other_pods_a_whole_summary():
@@ -41,7 +44,10 @@ def test_idle_pods_cost_next_to_nothing_and_other_pods_a_whole_summary():
 def test_changes_that_do_not_fit_are_refused(changes):
     before = b'{"a":1.5}'
     with pytest.raises(MalformedData):
-        apply_delta(before, StatsDelta(zlib.crc32(before), zlib.compress(msgspec.msgpack.encode(changes))))
+        apply_delta(
+            PackedSummary.of(before),
+            StatsDelta(zlib.crc32(before), zlib.compress(msgspec.msgpack.encode(changes))),
+        )
 
 
 @pytest.mark.parametrize(
