@@ -136,7 +136,7 @@ async def follow(row: AnyResource, watcher: Watcher, terms: WatchOptions) -> Eve
                 yield (bookmark(row, watcher.revision, initial=True),)
             batch = await watcher.batch()
             if batch:
-                yield [Event(item.type.value, item.entry.raw, item) for item in batch]
+                yield [Event(item.type.value, item.raw, item) for item in batch]
                 continue
             if watcher.closed or loop.time() >= end:
                 return

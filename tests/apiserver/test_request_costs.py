@@ -58,6 +58,15 @@ async def test_an_event_is_encoded_once_for_all_watchers_in_protobuf(api, config
             assert calls.count("encode_fields") == count
 
 
+async def test_watchers_share_one_copy_of_an_object(api, config_map):
+    watches = [await api.watch(f"{MAPS}?watch=1") for _ in range(2)]
+    await api.post(MAPS, config_map("a"))
+    (one,), (other,) = [await anext(events) for events in watches]
+    assert one.raw is other.raw
+    for events in watches:
+        await events.aclose()
+
+
 async def test_many_creates_go_through_each_stage_together(api, config_map):
     for _ in range(MANY_WRITES):
         api.server.metrics.begin("create")

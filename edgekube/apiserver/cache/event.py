@@ -22,7 +22,7 @@ LINE_PREFIXES = {kind: b'{"type":"%s","object":' % kind.value.encode() for kind 
 class WatchEvent:
     """One watch event, shared by all watchers that get it."""
 
-    __slots__ = ("_frame", "_other", "entry", "previous", "type")
+    __slots__ = ("_frame", "_other", "_raw", "entry", "previous", "type")
 
     def __init__(self, kind: EventType, entry: CacheEntry, *, previous: CacheEntry | None = None) -> None:
         self.type = kind
@@ -30,8 +30,15 @@ class WatchEvent:
         """What a MODIFIED object was before."""
         self.entry = entry
         """The object to show; `entry.revision` is the event's."""
+        self._raw = b""
         self._frame: bytes | None = None
         self._other: tuple[Framing, bytes] | None = None
+
+    @property
+    def raw(self) -> bytes:
+        """The object's JSON: one copy, however many slow watchers hold it."""
+        self._raw = self._raw or self.entry.raw
+        return self._raw
 
     def framed(self, framing: Framing) -> bytes:
         """Return the event in another encoding, which its watchers share as well."""
