@@ -2,12 +2,13 @@
 
 from collections.abc import Mapping
 
+HOSTNAME = "kubernetes.io/hostname"
 RESTRICTED_DOMAIN = "node-restriction.kubernetes.io"
 """Labels of this domain are for administrators only."""
 RESERVED_DOMAINS = ("kubernetes.io", "k8s.io")
 KUBELET_DOMAINS = ("kubelet.kubernetes.io", "node.kubernetes.io")
 KUBELET_LABELS = frozenset({
-    "kubernetes.io/hostname", "kubernetes.io/os", "kubernetes.io/arch", "beta.kubernetes.io/os",
+    HOSTNAME, "kubernetes.io/os", "kubernetes.io/arch", "beta.kubernetes.io/os",
     "beta.kubernetes.io/arch", "beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type",
     "topology.kubernetes.io/zone", "topology.kubernetes.io/region",
     "failure-domain.beta.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/region",

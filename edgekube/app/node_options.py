@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from edgekube.api import quantity
-from edgekube.api.node_labels import forbidden_labels
+from edgekube.api.node_labels import HOSTNAME, forbidden_labels
 from edgekube.lib.duration import parse_duration
 from edgekube.node.config import ImageGcSettings
 from edgekube.node.eviction.settings import BadThreshold, EvictionSettings, parse_amount
@@ -50,7 +50,7 @@ class NodeOptions:
 def labels(text: str) -> dict[str, str]:
     """Return `disk=ssd,room=` as a mapping; raises ValueError, also for labels that only an administrator may set."""
     found = dict(_label(part) for part in _words(text))
-    for key in forbidden_labels(found, {}) + [key for key in found if key == "kubernetes.io/hostname"]:
+    for key in forbidden_labels(found, {}) + [key for key in found if key == HOSTNAME]:
         raise ValueError(f"a node may not give itself {key}; use: kubectl label node NAME {key}={found[key]}")
     return found
 

@@ -128,7 +128,12 @@ def _save(session: Session, name: str, *, kind: str, values: Mapping[str, str]) 
     try:
         return session.client.send("POST", SECRETS, body)
     except AlreadyExists:
-        return session.client.send("PUT", f"{SECRETS}/{name}", body)
+        secret = session.client.send("PUT", f"{SECRETS}/{name}", body)
+        print(
+            f'Warning: secret "{name}" replaced: its former password and commands no longer count',
+            file=sys.stderr,
+        )
+        return secret
 
 
 def _state(session: Session, secret: Any) -> tuple[str, str]:

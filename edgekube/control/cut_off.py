@@ -1,11 +1,11 @@
 """Questions about pods whose board is, or may be, cut off from the server. Pure."""
 
 from edgekube.api.cut_off import CUT_OFF, STOP, WHEN_CUT_OFF
+from edgekube.api.node_labels import HOSTNAME
 from edgekube.api.types import core_v1
 from edgekube.control.node_affinity import required_node_affinity
 from edgekube.control.taints import NO_EXECUTE, NOT_READY, UNREACHABLE, tolerates
 
-HOSTNAME = "kubernetes.io/hostname"
 ABSENCE_TAINTS = (UNREACHABLE, NOT_READY)
 MIN_LEASE_SECONDS, DEFAULT_LEASE_SECONDS, MAX_LEASE_SECONDS = 10, 300, 365 * 86400
 PROMPT_BOARDS, SECONDS_PER_BOARD = 100, 0.15

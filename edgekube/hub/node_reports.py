@@ -8,6 +8,7 @@ from typing import Any
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, SHUTTING_DOWN
+from edgekube.api.node_labels import HOSTNAME
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.api.validation.resources import is_extended
@@ -186,8 +187,9 @@ def metadata_patch(current: meta_v1.ObjectMeta, report: meta_v1.ObjectMeta) -> d
         name: value for name, value in report.labels.items() if current.labels.get(name) != value
     }
     labels.update({name: None for name in owned - set(report.labels) if name in current.labels})
-    labels.pop("kubernetes.io/hostname", None) if "kubernetes.io/hostname" not in report.labels else None
-    names = ",".join(sorted(set(report.labels) | (owned & {"kubernetes.io/hostname"})))
+    if HOSTNAME not in report.labels:
+        labels.pop(HOSTNAME, None)
+    names = ",".join(sorted(set(report.labels) | (owned & {HOSTNAME})))
     wanted = {**report.annotations, AGENT_LABELS: names}
     annotations = {name: v for name, v in wanted.items() if current.annotations.get(name) != v}
     return {k: v for k, v in (("labels", labels), ("annotations", annotations)) if v}

@@ -82,10 +82,7 @@ def make_rshared(folder: Path) -> None:
 def is_shared(folder: Path) -> bool:
     """Tell whether `folder` is, or would be, in a shared mount."""
     path = folder.resolve()
-    shared = {
-        _unescaped(fields[4]): fields[6].startswith(b"shared:")
-        for fields in map(bytes.split, Path("/proc/self/mountinfo").read_bytes().splitlines())
-    }
+    shared = {_unescaped(fields[4]): fields[6].startswith(b"shared:") for fields in _mountinfo()}
     return next((shared[name] for name in map(bytes, (path, *path.parents)) if name in shared), False)
 
 
@@ -106,7 +103,11 @@ def is_mounted(path: Path) -> bool:
 
 
 def _mount_points() -> list[bytes]:
-    return [_unescaped(line.split()[4]) for line in Path("/proc/self/mountinfo").read_bytes().splitlines()]
+    return [_unescaped(fields[4]) for fields in _mountinfo()]
+
+
+def _mountinfo() -> list[list[bytes]]:
+    return [line.split() for line in Path("/proc/self/mountinfo").read_bytes().splitlines()]
 
 
 def _unescaped(name: bytes) -> bytes:

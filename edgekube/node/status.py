@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from edgekube.api.node_features import DECLARED_FEATURES
+from edgekube.api.node_labels import HOSTNAME
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.board.base import Board, BoardFacts, BoardStats
@@ -119,7 +120,7 @@ def node_labels(facts: BoardFacts, config: KubeletConfig) -> dict[str, str]:
     """Return the node's labels: well-known ones, the board's, the configured ones."""
     return {
         **facts.labels,
-        "kubernetes.io/hostname": config.node_name,
+        HOSTNAME: config.node_name,
         "kubernetes.io/arch": facts.architecture,
         "kubernetes.io/os": facts.operating_system or "linux",
         **config.labels,

@@ -66,10 +66,14 @@ def test_debug_sees_the_processes_of_its_target(cluster, k, space):
     k("delete", "pod", "web", "--wait=true")
 
 
-def test_stdin_stays_open_for_the_next_visitor(k):
+def test_stdin_stays_open_for_the_next_visitor(cluster, space, k):
     words = ("run", "cat", "-i", "--leave-stdin-open", f"--image={IMAGE}", "--image-pull-policy=IfNotPresent")
     k(*words, "--restart=Never", "--", "sh", "-c", "cat; echo closed", stdin="one\n")
-    assert "two" in k("attach", "-i", "cat", stdin="two\n")
+    with cluster.popen(
+        "-n", space, "attach", "-i", "cat", stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0
+    ) as visitor:
+        visitor.stdin.write(b"two\n")
+        assert b"two\n" in visitor.stdout
     eventually(lambda: k("logs", "cat") == "one\ntwo\n", "the log has both")
     assert status_of(k, "cat")["phase"] == "Running"
     k("delete", "pod", "cat", "--now")

@@ -33,3 +33,9 @@ def test_it_kills_the_containers_of_the_pod_whose_time_is_over(tmp_path):
         assert processes["libpod-1"].wait(30) == -9
         assert time.monotonic() >= deadline
         assert processes["conmon"].poll() is None
+
+
+def test_a_program_that_cannot_run_is_not_made_a_service_whose_failure_reboots(tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.executable", "/bin/false")
+    with pytest.raises(OSError, match="the guard exits with code 1"):
+        asyncio.run(start_guard(tmp_path))

@@ -9,7 +9,7 @@ from edgekube.api import budgets
 from edgekube.api.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
 from edgekube.api.cut_off import CUT_OFF
 from edgekube.api.kinds.core_v1 import NODES, PODS
-from edgekube.api.node_labels import forbidden_labels
+from edgekube.api.node_labels import HOSTNAME, forbidden_labels
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.validation import names
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
@@ -18,7 +18,7 @@ from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.report_limits import BroadcastBudgets, check_report
 from edgekube.apiserver.request import Tree
 
-MIRROR, HOSTNAME = "kubernetes.io/config.mirror", "kubernetes.io/hostname"
+MIRROR = "kubernetes.io/config.mirror"
 CLIENT_SIGNER = "kubernetes.io/kube-apiserver-client-kubelet"
 SERVING_SIGNER = "kubernetes.io/kubelet-serving"
 CLAIM_STATUS = frozenset({

@@ -17,6 +17,7 @@ from edgekube.api.errors import Invalid, NotFound
 from edgekube.api.join_tokens import USED_BY, TokenTerms
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
+from edgekube.api.node_labels import HOSTNAME
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import certificates_v1 as certificates
 from edgekube.api.types import core_v1, meta_v1
@@ -31,7 +32,7 @@ from edgekube.lib.errors import EdgekubeError
 
 log = logging.getLogger(__name__)
 
-HOSTNAME, MASTERS = "kubernetes.io/hostname", "system:masters"
+MASTERS = "system:masters"
 Request = certificates.CertificateSigningRequest
 RequestInfo = signers.CertificateRequestInfo
 

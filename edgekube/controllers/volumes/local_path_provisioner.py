@@ -9,6 +9,7 @@ import msgspec
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.node_labels import HOSTNAME
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.control import persistent_volumes as rules
@@ -24,7 +25,6 @@ FINALIZER = "edgekube.io/local-path"
 STORAGE_PATH = "edgekube.io/storage-path"
 """Annotation of a Node: the directory for its volumes."""
 DEFAULT_PATH = "/var/lib/edgekube/storage"
-HOSTNAME = "kubernetes.io/hostname"
 MODES = frozenset({"ReadWriteOnce", "ReadWriteOncePod"})
 
 

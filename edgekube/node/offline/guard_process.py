@@ -31,19 +31,22 @@ async def start_guard(folder: Path) -> None:
     """Return when a guard watches the folder; raises OSError."""
     if _is_guarded(folder):
         return
-    starter, program = (
-        AS_SERVICE if reboot_command() else AS_PROCESS,
-        Path(__file__).with_name("fence_guard.py"),
-    )
-    process = await asyncio.create_subprocess_exec(
-        *starter, sys.executable, "-IS", program, folder, stdin=asyncio.subprocess.DEVNULL
-    )
-    code = await process.wait()
+    starter = AS_SERVICE if reboot_command() else AS_PROCESS
+    program = (sys.executable, "-IS", Path(__file__).with_name("fence_guard.py"))
+    # As a service, a program that is damaged would reboot the board after every boot.
+    if code := await _run(*program, folder / "nothing-to-guard"):
+        raise OSError(f"the guard exits with code {code}; install edgekube again")
+    code = await _run(*starter, *program, folder)
     for _ in range(0 if code else START_POLLS):
         if _is_guarded(folder):
             return
         await asyncio.sleep(POLL_SECONDS)
     raise OSError(f"{starter[0]} exited with code {code} and no guard runs; see the agent's log")
+
+
+async def _run(*command: str | Path) -> int:
+    process = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.DEVNULL)
+    return await process.wait()
 
 
 def _is_guarded(folder: Path) -> bool:
