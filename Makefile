@@ -78,6 +78,11 @@ ansible-lint: $(VENV)/test.stamp
 hardware: $(VENV)/test.stamp
 	VM_MEMORY=1024 $(BIN)/python tests/board/on_kernel.py
 
+# Connections that live on while 1,000 Services come and go.
+.PHONY: network
+network: $(VENV)/test.stamp
+	OTHER_SERVICES=1000 $(BIN)/pytest tests/e2e/test_network.py -k lives_on
+
 # Two sites with the same addresses behind NAT, a Service over both: by wireguard-go, then by a kernel's WireGuard.
 .PHONY: sites
 sites: $(VENV)/test.stamp
@@ -132,7 +137,7 @@ $(VENV)/docker/usr:
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day edge homelab sites dashboards boards services hardware clients conformance bench SKIP=none ROUNDS=50
+	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day edge homelab network sites dashboards boards services hardware clients conformance bench SKIP=none ROUNDS=50
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .

@@ -48,6 +48,8 @@ def plan_peers(nodes: Iterable[core_v1.Node], node_name: str) -> PeerTable:
     only6 = here is not None and not here.cidr and bool(here.cidr6)
     claims = [(name, place.cidr6 if only6 else place.cidr) for name, place in places.items()]
     rightful, conflicts = _rightful(claims)
+    # A new Node has no key yet and no address, which follows the key. Routes made meanwhile would pass for probed ones.
+    is_probing = here is None or bool(here.probe_key) or not (here.address or here.address6)
     own = ""
     peers: dict[str, Peer] = {}
     for name, place in places.items():
@@ -56,9 +58,7 @@ def plan_peers(nodes: Iterable[core_v1.Node], node_name: str) -> PeerTable:
             own = address
         elif address and name in rightful:
             six = ("", "") if only6 else (place.address6, place.cidr6)
-            peers[name] = Peer(
-                address, rightful[name], *six, place.probe_key if here and here.probe_key else ""
-            )
+            peers[name] = Peer(address, rightful[name], *six, place.probe_key if is_probing else "")
     return PeerTable(peers, own, conflicts)
 
 

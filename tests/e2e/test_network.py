@@ -9,6 +9,7 @@ nothing of the cluster.
 import contextlib
 import http.client
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
@@ -21,8 +22,8 @@ from e2e.places import Place
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 DNS = "10.96.0.10"
-OTHERS = 1000
-"""Services that come, change and go beside established connections."""
+OTHERS = int(os.environ.get("OTHER_SERVICES", "100"))
+"""Services that come, change and go beside established connections; `make network` has 1,000."""
 WEB = node_web("0.0.0.0:8080")
 SERVICES = {
     "web": {"ports": [{"name": "http", "port": 80, "targetPort": "http"}]},
@@ -343,6 +344,7 @@ def test_a_connection_lives_on_while_other_services_come_and_go(world):
             eventually(
                 lambda place=place: place.ask("get", f"http://{made[-1]}/")[0] in world.lab.names,
                 f"the last Service answers on {place.machine}",
+                seconds=150,
             )
         change = {"spec": {"sessionAffinity": "ClientIP"}}
         call_all(callers, [("PATCH", f"{path}/other-{number}", change) for number in range(0, OTHERS, 4)])

@@ -4,10 +4,12 @@ import asyncio
 from contextlib import asynccontextmanager
 from ipaddress import IPv4Network
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.api.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.cluster_cache import ClusterCache
@@ -183,3 +185,12 @@ async def test_a_node_in_the_wrong_is_told_so_until_it_is_over():
         cache.nodes.delete(Key("", "there"))
         await asyncio.sleep(1)
         assert heard[1:] == [""]
+
+
+def test_a_node_whose_first_report_has_not_come_back_trusts_no_address():
+    meta = msgspec.structs.replace(
+        THERE.metadata, labels={PROBES_LABEL: "true"}, annotations={PROBE_KEY_ANNOTATION: "key"}
+    )
+    there = msgspec.structs.replace(THERE, metadata=meta)
+    new = msgspec.structs.replace(HERE, status=core_v1.NodeStatus())
+    assert [plan_peers([here, there], "here").peers["there"].probe_key for here in (new, HERE)] == ["key", ""]
