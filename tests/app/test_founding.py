@@ -10,7 +10,7 @@ import pytest
 
 from edgekube.app import credentials
 from edgekube.app.ha import founding, joining, migration
-from edgekube.app.ha.health import ServerHealth
+from edgekube.app.ha.health import ServerHealth, health_of
 from edgekube.app.ha.peer_service import PeerService
 from edgekube.app.ha.startup import _first_state
 from edgekube.app.ha.state import MembershipError, MemberState, Phase, load_state, save_state
@@ -102,6 +102,13 @@ async def test_a_member_says_that_it_joins_no_other_cluster(options, member, cap
     member.node_token.write_text(str(JoinToken.new("0" * 64)))
     await _first_state(options, member)
     assert "--server is ignored" in caplog.text
+
+
+@pytest.mark.usefixtures("member")
+async def test_an_older_server_is_ready_and_a_silent_one_is_not(options):
+    assert not (await health_of(options, ADDRESS)).is_ready
+    async with running_peer(options, GENERATION):
+        assert (await health_of(options, ADDRESS)).is_ready
 
 
 def test_a_clock_is_named_when_it_is_far_off():

@@ -1,5 +1,6 @@
 """What servers tell each other of themselves for `edgekube etcd member-list`."""
 
+import time
 from datetime import timedelta
 
 import msgspec
@@ -25,8 +26,10 @@ class ServerHealth(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
         return f"its clock is {timedelta(seconds=abs(skew))} {'ahead of' if skew > 0 else 'behind'} {name}'s"
 
 
-async def health_of(options: ServerOptions, address: str) -> ServerHealth | None:
-    """Ask the server at an address; None if it does not answer, or is too old for the question."""
-    return await ask_directly(
-        ServerPaths(options.data_dir), (address, options.peer_port), method="health", returns=ServerHealth
-    )
+async def health_of(options: ServerOptions, address: str) -> ServerHealth:
+    """Ask the server at an address; one that is too old for the question is ready if it answers another."""
+    paths, endpoint = ServerPaths(options.data_dir), (address, options.peer_port)
+    if health := await ask_directly(paths, endpoint, method="health", returns=ServerHealth):
+        return health
+    generation = await ask_directly(paths, endpoint, method="generation", returns=int)
+    return ServerHealth(is_ready=generation is not None, time=time.time())

@@ -96,12 +96,10 @@ class Roster:
         problem, clock = status.error if status else "its etcd does not answer", ""
         if not problem and not self._options.store:
             health = await health_of(self._options, member.address)
-            if member.address not in {each.address for each in election.alive} or (
-                health and not health.is_ready
-            ):
+            if member.address not in {each.address for each in election.alive} or not health.is_ready:
                 problem = "its API server is not ready"
             # It leaves the member healthy: nobody knows which of the two clocks is wrong.
-            clock = health.clock_problem(time.time(), election.identity.name) if health else ""
+            clock = health.clock_problem(time.time(), election.identity.name)
         return {
             "name": member.name, "address": member.address, "id": f"{member.id:x}", "voter": not member.is_learner,
             "healthy": not problem, "problem": "; ".join(filter(None, (problem, clock))),
