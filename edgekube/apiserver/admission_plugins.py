@@ -8,7 +8,7 @@ from edgekube.api.schema import Normalised
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.address_announcer import ServiceAddressAnnouncer
 from edgekube.apiserver.admission.base import AdmissionChain
-from edgekube.apiserver.admission.certificates import CertificateRequests
+from edgekube.apiserver.admission.certificates import CertificateRequests, SignerStatements
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
 from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, ProtectedNames
 from edgekube.apiserver.admission.limit_ranger import LimitRanger
@@ -61,6 +61,7 @@ def admission_chain(  # noqa: PLR0913 - what thirty plug-ins need
         SizeLimits(),
         EscalationCheck(rbac, authorization),
         CertificateRequests(authorization),
+        SignerStatements(authorization),
         ServiceAccount(storage),
         DefaultTolerationSeconds(),
         TaintNodesByCondition(),

@@ -39,6 +39,8 @@ FIELDS: Mapping[str, Paths] = {
     "jobs.batch": {"status.successful": ("status", "succeeded")},
     "resourceslices.resource.k8s.io": _paths("spec.nodeName", "spec.driver", "spec.pool.name"),
     "certificatesigningrequests.certificates.k8s.io": _paths("spec.signerName"),
+    "clustertrustbundles.certificates.k8s.io": _paths("spec.signerName"),
+    "podcertificaterequests.certificates.k8s.io": _paths("spec.signerName", "spec.podName", "spec.nodeName"),
 }  # fmt: skip
 FALLBACK_FIELDS: Mapping[tuple[str, str], str] = {("events", "source"): "reportingComponent"}
 """The field that a label selects by where its own is not there (pkg/registry/core/event)."""

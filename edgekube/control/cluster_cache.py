@@ -12,6 +12,7 @@ from edgekube.control.network_policy import PeerSlice
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.on_demand import EndpointSample, EndpointSubscription
 from edgekube.control.resource_claims import ClaimedDevices
+from edgekube.control.trust_bundles import TrustBundle
 
 
 @dataclass(slots=True)
@@ -24,6 +25,7 @@ class ClusterCache:
     """Those of CronJobs that are pinned to it (`control.cron_pods`)."""
     config_maps: ObjectCache[core_v1.ConfigMap] = field(default_factory=ObjectCache)
     secrets: ObjectCache[core_v1.Secret] = field(default_factory=ObjectCache)
+    trust_bundles: ObjectCache[TrustBundle] = field(default_factory=ObjectCache)
     claims: ObjectCache[core_v1.PersistentVolumeClaim] = field(default_factory=ObjectCache)
     volumes: ObjectCache[core_v1.PersistentVolume] = field(default_factory=ObjectCache)
     """Those of this node's pods, and those whose data this node has to remove."""

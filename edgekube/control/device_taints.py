@@ -35,7 +35,7 @@ def device_taints(
     device: DeviceID, own: Iterable[resource_v1.DeviceTaint], *, rules: Iterable[resource_v1.DeviceTaintRule]
 ) -> tuple[core_v1.Taint, ...]:
     """Return the taints that its driver and DeviceTaintRules give a device."""
-    added = (rule.spec.taint for rule in rules if _selects(rule.spec.device_selector, device))
+    added = (rule.spec.taint for rule in rules if selects(rule.spec.device_selector, device))
     return tuple(core_v1.Taint(key=each.key, value=each.value, effect=each.effect) for each in (*own, *added))
 
 
@@ -44,7 +44,8 @@ def device_tolerations(tolerations: Iterable[resource_v1.DeviceToleration]) -> t
     return tuple(msgspec.convert(each, core_v1.Toleration, from_attributes=True) for each in tolerations)
 
 
-def _selects(selector: resource_v1.DeviceTaintSelector | None, device: DeviceID) -> bool:
+def selects(selector: resource_v1.DeviceTaintSelector | None, device: DeviceID) -> bool:
+    """Tell whether a rule's selector means a device; without one it means none."""
     return selector is not None and all(
         getattr(selector, part) in {"", getattr(device, part)} for part in device._fields
     )

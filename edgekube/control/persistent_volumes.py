@@ -143,10 +143,12 @@ def _offers(volume: Volume, claim: Claim) -> bool:
 
 
 def _open(volume: Volume, claim: Claim) -> bool:
-    """Tell whether an unbound volume may serve the claim: phase, class and selector."""
+    """Tell whether an unbound volume may serve the claim: phase, classes and selector."""
     if volume.status is not None and volume.status.phase not in {"", "Available", "Pending"}:
         return False
     if storage_class_name(volume) != storage_class_name(claim):
+        return False
+    if (volume.spec.volume_attributes_class_name or "") != (claim.spec.volume_attributes_class_name or ""):
         return False
     return claim.spec.selector is None or matches(claim.spec.selector, volume.metadata.labels)
 

@@ -10,6 +10,7 @@ from typing import Protocol
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
 MAX_MESSAGE = 2048
 """Characters of a message in a pod's status or event: it may quote an image, a registry or a probe's answer."""
@@ -63,4 +64,8 @@ class Reporter(Protocol):
         self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
     ) -> tuple[str, str]:
         """Return a token for ServiceAccount `key` bound to `pod`, and its expiry (RFC 3339); raises Disconnected."""
+        ...
+
+    async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
+        """Return the certificate for a pod's key; raises Disconnected, also while it is not issued."""
         ...

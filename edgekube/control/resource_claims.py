@@ -26,6 +26,10 @@ class ClaimedDevices(msgspec.Struct, frozen=True, kw_only=True):
     reserved_for: tuple[str, ...] = ()
     """UIDs of pods."""
 
+    def of_request(self, wanted: str) -> list[str]:
+        """Return the devices of a request, whichever of its alternatives was taken; all without a name."""
+        return [name for request, name in self.devices if wanted in {"", request.partition("/")[0]}]
+
 
 def pod_resource_claims(pod: core_v1.Pod) -> dict[str, Key]:
     """Return a pod's claims by its own names for them; the names of generated ones follow from the pod's."""

@@ -17,7 +17,7 @@ from edgekube.controllers import (
     service_account_tokens,
     ttl_after_finished,
 )
-from edgekube.controllers.certificates import boards
+from edgekube.controllers.certificates import boards, pod_requests
 from edgekube.controllers.certificates import controller as certificates
 from edgekube.controllers.cloud import attacher, cloud_nodes, load_balancers, provisioner
 from edgekube.controllers.context import ControllerContext, ControllerOptions, Runnable
@@ -38,6 +38,7 @@ from edgekube.controllers.resource_quota import controller as quota
 from edgekube.controllers.statefulset import controller as statefulset
 from edgekube.controllers.volumes import (
     attach_detach,
+    attributes_classes,
     binder,
     csi_nodes,
     expander,
@@ -79,12 +80,14 @@ CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     attach_detach.build,
     csi_nodes.build,
     protection.build,
+    attributes_classes.build,
     bootstrap_token_cleaner.build,
     cluster_role_aggregation.build,
     admission_policy_status.build,
     flow_schema_status.build,
     service_account_tokens.build,
     certificates.build,
+    pod_requests.build,
     boards.build,
     slices.build,
     gone_drivers.build,

@@ -32,6 +32,7 @@ from edgekube.hub.mark_written import PendingLimit
 from edgekube.hub.mirror_pods import MirrorPodWriter
 from edgekube.hub.node_clients import NodeClients
 from edgekube.hub.node_reports import RECONNECT_GRACE_SECONDS, NodeReportWriter
+from edgekube.hub.pod_certificates import PodCertificateHandler
 from edgekube.hub.pod_leases import PodLeases
 from edgekube.hub.pod_reports import PodReportWriter
 from edgekube.hub.requests import NodeRequestRouter, RequestHandler
@@ -48,6 +49,7 @@ from edgekube.transport.topics import Topics, node_of
 from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelChanged
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
+    POD_CERTIFICATE_REQUEST,
     POD_LEASE_REQUEST,
     TIME_REQUEST,
     TOKEN_REQUEST,
@@ -120,6 +122,7 @@ class Hub:
         self.requests = NodeRequestRouter(
             {
                 TOKEN_REQUEST: TokenHandler(clients).handle,
+                POD_CERTIFICATE_REQUEST: PodCertificateHandler(client, informers, clock=clock).handle,
                 POD_LEASE_REQUEST: self.pod_leases.handle,
                 CERTIFICATE_REQUEST: CertificateHandler(sign_certificate, informers).handle,
                 **({TIME_REQUEST: TimeHandler(system_clock).handle} if system_clock else {}),

@@ -9,6 +9,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.kinds.certificates_v1 import CLUSTER_TRUST_BUNDLES
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
 from edgekube.api.resource import AnyResource, Key, Object, key_of
 from edgekube.api.types import core_v1
@@ -21,6 +22,8 @@ from edgekube.control.network_policy import PEER_SLICES_PATH
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.on_demand import SUBSCRIPTIONS_PATH
 from edgekube.control.persistent_volumes import is_being_reclaimed, is_bound_to_claim, is_usable_on_node
+from edgekube.control.selectors import matches
+from edgekube.control.trust_bundles import TRUST_BUNDLES_PATH, bundle_projections
 from edgekube.hub.diff import ObjectDiff
 from edgekube.hub.endpoint_distribution import EndpointDistribution
 from edgekube.hub.node_view import ViewVersions, is_same_to_node, object_delta
@@ -31,6 +34,7 @@ from edgekube.hub.object_refs import (
     NAMESPACES,
     PODS,
     POLICIES,
+    SELECTED_BUNDLES,
     SLICES,
     VOLUMES,
     ObjectRef,
@@ -45,7 +49,7 @@ DNS_CONFIG_MAP = ObjectRef(CONFIG_MAPS, *DNS_CONFIG)
 """What every node gets though no pod may name it."""
 PER_NODE_RESOURCES: tuple[AnyResource, ...] = (
     core.PODS, core.CONFIG_MAPS, core.SECRETS, core.PERSISTENT_VOLUME_CLAIMS, core.PERSISTENT_VOLUMES,
-    networking.NETWORK_POLICIES, core.NAMESPACES, RESOURCE_CLAIMS, storage.VOLUME_ATTACHMENTS,
+    networking.NETWORK_POLICIES, core.NAMESPACES, RESOURCE_CLAIMS, storage.VOLUME_ATTACHMENTS, CLUSTER_TRUST_BUNDLES,
 )  # fmt: skip
 
 
@@ -78,6 +82,9 @@ class NodeObjects:
             Index(cron_pods, pod_references),
         )
         self._volumes_by_secret = Index(informers.of(core.PERSISTENT_VOLUMES), volume_secrets)
+        self._bundles_by_signer = Index(
+            informers.of(CLUSTER_TRUST_BUNDLES), lambda bundle: filter(None, [bundle.spec.signer_name])
+        )
         self._released_volumes = Index(
             informers.of(core.PERSISTENT_VOLUMES),
             lambda volume: ["going"] if is_being_reclaimed(volume) else [],
@@ -111,6 +118,8 @@ class NodeObjects:
             ref = ObjectRef(path, pod.metadata.namespace, pod.metadata.name)
             desired[ref] = self._versions.version(ref, pod)
             referred |= self._references_of(pod)
+        if SELECTED_BUNDLES in referred:
+            referred.update(*map(self._selected_bundles, held + ahead))
         for ref in referred:
             obj = self._caches[ref.path].get(Key(ref.namespace, ref.name))
             if obj is None:
@@ -131,6 +140,12 @@ class NodeObjects:
                 found = self._shared(pod_references(pod))
             self._references[pod.metadata.uid] = (pod, found)
         return found
+
+    def _selected_bundles(self, pod: core_v1.Pod) -> Iterable[ObjectRef]:
+        for source in bundle_projections(pod):
+            for bundle in self._bundles_by_signer.of(source.signer_name):
+                if matches(source.label_selector, bundle.metadata.labels):
+                    yield ObjectRef(TRUST_BUNDLES_PATH, *key_of(bundle))
 
     def _behind_claim(self, node: str, claim: core_v1.PersistentVolumeClaim) -> Iterable[ObjectRef]:
         """Yield a claim's volume and what it is mounted with; anybody may name another's volume in a claim."""
@@ -162,6 +177,10 @@ class NodeObjects:
             return self._nodes_of_volume
         if path == PEER_SLICES_PATH:
             return self._policies.nodes_using
+        if path == TRUST_BUNDLES_PATH:
+            return lambda obj: (
+                self._nodes_using(ObjectRef(path, *key_of(obj))) | self._nodes_using(SELECTED_BUNDLES)
+            )
         if path in {POLICIES, NAMESPACES}:
             return lambda _obj: ()  # Who has to look at them, the policies' facts say.
         return lambda obj: self._nodes_using(ObjectRef(path, *key_of(obj)))

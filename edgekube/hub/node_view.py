@@ -7,6 +7,7 @@ not change the version: a pod's status as the node itself reported it, a node's 
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any
 
@@ -15,11 +16,13 @@ import msgspec
 from edgekube.api.cut_off import CUT_OFF
 from edgekube.api.devices import DRIVER, INVENTORY_ANNOTATION
 from edgekube.api.resource import Object
-from edgekube.api.types import core_v1, meta_v1, networking_v1, resource_v1
+from edgekube.api.types import certificates_v1, core_v1, meta_v1, networking_v1, resource_v1
 from edgekube.control.device_taints import device_id, results_of
 from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
 from edgekube.control.taints import TO_BE_DELETED
+from edgekube.control.trust_bundles import TRUST_BUNDLES_PATH, TrustBundle
 from edgekube.hub.object_refs import CLAIMS, NAMESPACES, PODS, POLICIES, SLICES, VOLUMES, ObjectRef
+from edgekube.lib.pod_pki import read_certificates
 from edgekube.transport.wire import ObjectDelta
 
 replace = msgspec.structs.replace
@@ -108,13 +111,30 @@ def _policy(policy: networking_v1.NetworkPolicy) -> networking_v1.NetworkPolicy:
     return networking_v1.NetworkPolicy(metadata=kept, spec=policy.spec)
 
 
-def _namespace(space: core_v1.Namespace) -> core_v1.Namespace:
-    """Return what policies ask of a namespace: its labels."""
-    meta = space.metadata
-    kept = meta_v1.ObjectMeta(
+def _name_and_labels(meta: meta_v1.ObjectMeta) -> meta_v1.ObjectMeta:
+    return meta_v1.ObjectMeta(
         name=meta.name, uid=meta.uid, labels=meta.labels, resource_version=meta.resource_version
     )
-    return core_v1.Namespace(metadata=kept)
+
+
+def _namespace(space: core_v1.Namespace) -> core_v1.Namespace:
+    """Return what policies ask of a namespace: its labels."""
+    return core_v1.Namespace(metadata=_name_and_labels(space.metadata))
+
+
+def _trust_bundle(bundle: certificates_v1.ClusterTrustBundle) -> TrustBundle:
+    """Return what volumes choose a bundle by, and its certificates without what is between them."""
+    return TrustBundle(
+        metadata=_name_and_labels(bundle.metadata),
+        signer_name=bundle.spec.signer_name,
+        anchors=_anchors(bundle.spec.trust_bundle),
+    )
+
+
+@lru_cache(2)
+def _anchors(pem: str) -> tuple[str, ...]:
+    """A bundle that has changed goes to many nodes."""
+    return tuple(each.pem for each in read_certificates(pem))
 
 
 def _resource_claim(claim: resource_v1.ResourceClaim) -> ClaimedDevices:
@@ -141,6 +161,7 @@ SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
     POLICIES: _policy,
     NAMESPACES: _namespace,
     RESOURCE_CLAIMS_PATH: _resource_claim,
+    TRUST_BUNDLES_PATH: _trust_bundle,
 }
 """Path → what is sent instead of the object."""
 VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {

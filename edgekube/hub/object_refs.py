@@ -7,6 +7,7 @@ from edgekube.api.resource import AnyResource
 from edgekube.api.types import core_v1
 from edgekube.control.persistent_volumes import pod_claims
 from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, pod_resource_claims
+from edgekube.control.trust_bundles import TRUST_BUNDLES_PATH, bundle_projections
 
 CONFIG_MAPS, SECRETS, PODS = "v1/configmaps", "v1/secrets", "v1/pods"
 CLAIMS, VOLUMES = "v1/persistentvolumeclaims", "v1/persistentvolumes"
@@ -26,13 +27,17 @@ class ObjectRef(NamedTuple):
         return f"{self.path}/{self.namespace}/{self.name}"
 
 
+SELECTED_BUNDLES = ObjectRef(TRUST_BUNDLES_PATH, "", "")
+"""Stands for the trust bundles that a pod chooses by signer and labels, not by name."""
+
+
 def resource_path(resource: AnyResource) -> str:
     """Return `v1/pods`, `discovery.k8s.io/v1/endpointslices`."""
     return f"{resource.api_version}/{resource.plural}"
 
 
 def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
-    """Return the ConfigMaps and Secrets a pod names anywhere, and its claims."""
+    """Return the ConfigMaps and Secrets a pod names anywhere, its claims and its trust bundles."""
     namespace = pod.metadata.namespace
     claims = (ObjectRef(CLAIMS, *key) for key, _ in pod_claims(pod))
     devices = (ObjectRef(RESOURCE_CLAIMS_PATH, *key) for key in pod_resource_claims(pod).values())
@@ -41,6 +46,7 @@ def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
             *(ObjectRef(path, namespace, name) for path, name in _spec_references(pod.spec) if name),
             *claims,
             *devices,
+            *(ObjectRef(TRUST_BUNDLES_PATH, "", source.name) for source in bundle_projections(pod)),
         )
     )
 

@@ -63,8 +63,9 @@ def container_claims(
         if each.container_name == container.name
     ]
     for entry, wanted in used:
-        named = (name for request, name in ours[entry].devices if wanted in {"", request.partition("/")[0]})
-        claimed.setdefault(entry, []).extend(name for name in named if "/" not in name)
+        claimed.setdefault(entry, []).extend(
+            name for name in ours[entry].of_request(wanted) if "/" not in name
+        )
     own = keys.get(EXTENDED)
     return ContainerClaims(
         {

@@ -7,7 +7,7 @@ What a pod was given is in a file among its volumes: it outlives the agent and a
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -104,6 +104,26 @@ class DeviceManager:
     def allocatable(self) -> dict[str, str]:
         """Return how many of them are healthy."""
         return self._count(lambda offer: len(offer.healthy))
+
+    def health_of(self, ids: set[str], resources: Iterable[str]) -> str:
+        """Return Healthy if these resources offer a device by one of its ids, Unknown if none is offered yet, else Unhealthy."""
+        offers = [self._offers[name] for name in resources if name in self._offers]
+        if not offers:
+            return "Unknown"
+        return "Unhealthy" if all(ids.isdisjoint(offer.healthy) for offer in offers) else "Healthy"
+
+    def statuses(self, pod: core_v1.Pod, container: core_v1.Container) -> Iterator[core_v1.ResourceStatus]:
+        """Yield the health of the devices that a container got for its limits."""
+        for resource in sorted(
+            self._resources.intersection(container.resources.limits if container.resources else ())
+        ):
+            assigned = _read(PodFolder.of(self._pods, pod).volume(ASSIGNED))
+            if ids := assigned.get(resource, {}).get(container.name):
+                health = (
+                    core_v1.ResourceHealth(resource_id=each, health=self.health_of({each}, [resource]))
+                    for each in ids
+                )
+                yield core_v1.ResourceStatus(name=resource, resources=tuple(health))
 
     def _count(self, count: Callable[[DeviceOffer], int]) -> dict[str, str]:
         offered = {name: quantity.canonical(str(count(offer))) for name, offer in self._offers.items()}

@@ -19,6 +19,7 @@ from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.cut_off import stops_when_cut_off
 from edgekube.control.recorded_times import RecordedTimes
 from edgekube.control.reporter import Reporter
+from edgekube.control.trust_bundles import bundle_projections
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.network.base import NetworkError, PodNetwork
 from edgekube.node import shutdown
@@ -55,6 +56,7 @@ from edgekube.node.status import NodeStatusLoop
 from edgekube.node.streams import StreamServer
 from edgekube.node.system_pods import METRICS, SystemPods
 from edgekube.node.volumes.manager import VolumeManager
+from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.reclaim import VolumeReclaimer
 from edgekube.runtime.base import ContainerRuntime
 from edgekube.transport.base import StreamHandler
@@ -93,6 +95,7 @@ class Kubelet:
             volumes=VolumeManager(
                 config, cache, clock=clock, tmpfs=os.geteuid() == 0 if tmpfs is None else tmpfs, drivers=plugins.drivers,
                 boot_id=facts.boot_id, changed=lambda: self._node_status.look(),  # noqa: PLW0108 - made below
+                certificates=PodCertificates(self._reporter.pod_certificate),
             ),
             prober=Prober(checker, clock=clock), status_checkpoint=StatusCheckpoint(config.status_dir),
             allocations=Allocations(config.pods_dir), cgroups=PodCgroups(config), devices=self.devices,
@@ -185,6 +188,7 @@ class Kubelet:
             self._cache.config_maps.subscribe(self._config_map_changed)
             self._cache.resource_claims.subscribe(lambda _old, _new: self._plugins_changed())
             self._cache.secrets.subscribe(self._secret_changed)
+            self._cache.trust_bundles.subscribe(self._trust_bundle_changed)
             for storage in (self._cache.csi_drivers, self._cache.attachments):
                 storage.subscribe(lambda _old, _new: self._plugins_changed())
             try:
@@ -327,6 +331,11 @@ class Kubelet:
     def _secret_changed(self, old: core_v1.Secret | None, new: core_v1.Secret | None) -> None:
         self._source_changed(new or old, secrets_of)
 
+    def _trust_bundle_changed(self, _old: Object | None, _new: Object | None) -> None:
+        for worker in self._workers.values():
+            if any(bundle_projections(worker.pod)):
+                worker.sources_changed()
+
     def _source_changed(self, source: Object | None, used: Callable[[core_v1.Pod], set[str]]) -> None:
         if source is None:
             return
@@ -336,11 +345,12 @@ class Kubelet:
                 worker.sources_changed()
 
     def _plugins_changed(self) -> None:
-        """Report other devices or drivers; pods that waited for them need not wait for their back-off."""
+        """Report other devices, health or drivers; pods that waited for them need not wait for their back-off."""
         self._node_status.look()
         for worker in self._workers.values():
             if worker.memory.sandbox or worker.memory.failures:
                 worker.sources_changed()
+            worker.wake()
 
     def _images_loaded(self) -> None:
         for worker in self._workers.values():

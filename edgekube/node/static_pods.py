@@ -17,6 +17,7 @@ from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.reporter import NodeEvent, Reporter
 from edgekube.node.clock import Clock
 from edgekube.node.static_pod_manifest import HASH, LIMIT, MIRROR, InvalidManifest, is_mirror, read_manifest
+from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
 log = logging.getLogger(__name__)
 
@@ -246,6 +247,10 @@ class MirrorReporter:
     ) -> tuple[str, str]:
         """Return a token."""
         return await self._reporter.service_account_token(key, audience, seconds, pod)
+
+    async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
+        """Return the certificate for a pod's key; raises Disconnected, also while it is not issued."""
+        return await self._reporter.pod_certificate(order)
 
     def forget(self, uid: str) -> None:
         """Drop a static pod that has ended."""

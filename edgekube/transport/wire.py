@@ -256,6 +256,28 @@ class Token(msgspec.Struct, array_like=True, frozen=True):
     expiration_timestamp: str
 
 
+POD_CERTIFICATE_REQUEST = "pod-certificate"
+"""Subject of a REQUEST with a PodCertificateOrder, repeated until it is answered with a PodCertificate."""
+
+
+class PodCertificateOrder(msgspec.Struct, array_like=True, frozen=True):
+    """Ask for the certificate of source number `source` of a pod's volume; `stub` is PKCS#10, DER in base64."""
+
+    namespace: str
+    pod: str
+    uid: str
+    volume: str
+    source: int
+    stub: str
+
+
+class PodCertificate(msgspec.Struct, array_like=True, frozen=True):
+    """A PEM chain, and the seconds after which to ask for the next."""
+
+    chain: str
+    refresh_seconds: float
+
+
 CERTIFICATE_REQUEST = "certificate"
 """Subject of a REQUEST with a PEM certificate request (PKCS#10) of the node's key; answered with the PEM certificate."""
 

@@ -127,12 +127,13 @@ async def test_account_tokens(signing_key, later, uid, audiences, known, step):
 def test_impersonation_is_for_masters():
     headers = {"impersonate-user": "joe", "impersonate-group": "a\nb", "impersonate-extra-x": "y"}
     rights = AuthorizerChain([BuiltInAuthorizer()])
-    user = impersonated_user(ROOT, headers, rights)
+    action = AccessRequest(verb="get", path="/version")
+    user = impersonated_user(ROOT, headers, rights, action=action)
     assert (user.name, user.groups) == ("joe", ("a", "b", "system:authenticated"))
     assert user.extra == {"x": ("y",)}
     with pytest.raises(Forbidden):
-        impersonated_user(JOE, headers, rights)
-    assert impersonated_user(JOE, {}, rights) is JOE
+        impersonated_user(JOE, headers, rights, action=action)
+    assert impersonated_user(JOE, {}, rights, action=action) is JOE
 
 
 PODS = AccessRequest(verb="list", plural="pods", namespace="default")

@@ -106,3 +106,32 @@ async def test_a_token_that_merely_expires_ends_nothing(api, session, as_pod, mo
             f"{CORE}/limitranges", {"metadata": {"name": "l"}, "spec": {"limits": [{"type": "Pod"}]}}
         )
         assert b"ADDED" in await kept.content.readline()
+
+
+async def test_constrained_impersonation_goes_by_what_the_whole_request_does(api, session):
+    root = "/apis/rbac.authorization.k8s.io/v1"
+    rules = [
+        {"apiGroups": ["authentication.k8s.io"], "resources": ["users"], "verbs": ["impersonate:user-info"]},
+        {
+            "apiGroups": [""],
+            "resources": ["pods", "pods/exec"],
+            "verbs": [f"impersonate-on:user-info:{verb}" for verb in ("get", "list")],
+        },
+    ]
+    await api.post(f"{root}/clusterroles", {"metadata": {"name": "deputy"}, "rules": rules})
+    for name, role in (("joe", "deputy"), ("eve", "cluster-admin")):
+        binding = {
+            "roleRef": {"kind": "ClusterRole", "name": role},
+            "subjects": [{"kind": "User", "name": name}],
+        }
+        await api.post(f"{root}/clusterrolebindings", {"metadata": {"name": name}, **binding})
+    await api.get(f"{root}/clusterrolebindings")
+    headers = {"Authorization": "Bearer joe-token", "Impersonate-User": "eve"}
+    for path, code in (
+        ("pods", 200),
+        ("secrets", 403),
+        ("pods/p/exec", 403),
+        (f"pods?a={'a' * 9000}&watch=true", 403),
+    ):
+        async with session.get(f"/api/v1/namespaces/default/{path}", headers=headers) as answer:
+            assert answer.status == code, path[:20]

@@ -145,7 +145,18 @@ async def test_what_was_stored_before_a_rule_can_still_be_changed(api, account, 
 
 FROM_FILE = [{"name": "A", "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": "a", "key": "A"}}}]
 CPU = {"cpu": "1"}
+CERTIFICATE = {"signerName": "a.io/b", "keyType": "ED25519", "keyPath": "key"}
+
+
+def projected(**source):
+    return {"volumes": [{"name": "v", "projected": {"sources": [source]}}]}
+
+
 REFUSED_PODS = (
+    (projected(podCertificate={**CERTIFICATE, "maxExpirationSeconds": 3599}), "if provided, maxExpirationSeconds must be >= 3600"),
+    (projected(podCertificate={**CERTIFICATE, "maxExpirationSeconds": 7862401}), "must be <= 7862400"),
+    (projected(podCertificate={**CERTIFICATE, "keyPath": "../key"}), "keyPath: Invalid"),
+    (projected(clusterTrustBundle={"path": "ca"}), "one of name and signerName"),
     ({"hostnameOverride": "a", "hostNetwork": True}, "hostnameOverride: Forbidden"),
     ({"hostnameOverride": "a", "setHostnameAsFQDN": True}, "hostnameOverride: Forbidden"),
     ({"hostnameOverride": "Not-RFC1123"}, "hostnameOverride: Invalid"),
@@ -238,3 +249,43 @@ async def test_resource_metrics_are_read_only(api):
     for path in ("nodes", "namespaces/default/pods"):
         for method, name in (("POST", ""), ("DELETE", ""), ("PUT", "/a"), ("PATCH", "/a"), ("DELETE", "/a")):
             assert (await api.send(method, f"/apis/metrics.k8s.io/v1beta1/{path}{name}")).code == 405
+
+
+async def test_qos_class_and_pod_level_defaults_follow_from_what_admission_adds(api, account, pod):
+    amounts = {"cpu": "1", "memory": "1Gi"}
+    ranges = {"spec": {"limits": [{"type": "Container", "default": amounts}]}}
+    some = [container("a", resources={"limits": amounts}), container("b")]
+    spec = {"resources": {"requests": {"cpu": "3"}}, "containers": some}
+    unlimited = await api.post(PODS, pod("before", **spec))
+    assert unlimited["spec"]["resources"] == {"requests": {"cpu": "3", "memory": "1Gi"}}
+    await api.put("/api/v1/namespaces/default/limitranges/l", ranges, 201)
+    assert (await api.post(PODS, pod("plain")))["status"]["qosClass"] == "Guaranteed"
+    whole = {side: {"cpu": "3", "memory": "2Gi"} for side in ("requests", "limits")}
+    assert (await api.post(PODS, pod("p", **spec)))["spec"]["resources"] == whole
+    assert (await api.patch(f"{PODS}/p", {"spec": {"resources": None}}))["spec"]["resources"] == whole
+
+
+async def test_external_ips_are_refused_in_the_words_that_clients_know(api):
+    service = {"metadata": {"name": "s"}, "spec": {"ports": [{"port": 1}], "externalIPs": ["203.0.113.250"]}}
+    refused = await api.post("/api/v1/namespaces/default/services", service, 403)
+    assert "Use of external IPs is denied by admission control" in refused["message"]
+
+
+async def test_admission_refuses_a_create_before_its_resource_version_does(api, pod):
+    body = pod("p", serviceAccountName="none")
+    body["metadata"]["resourceVersion"] = "7"
+    await api.post(PODS, body, 403)
+
+
+async def test_managed_fields_in_protobuf_are_the_bytes_that_go_makes_of_the_json(api, account, pod):
+    await api.post(PODS, pod("p", containers=[container(name, resources={"requests": CPU}) for name in "ba"]))
+    for status in (
+        {"podIP": "10.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]},
+        {"hostIP": "10.0.0.2", "phase": "Running", "conditions": [{"type": "A", "status": "True"}]},
+    ):
+        await api.patch(f"{PODS}/p/status", {"status": status}, kind=STRATEGIC)
+    larger = container("b", resources={"requests": {"memory": "1Gi", "cpu": "2"}})
+    found = await api.patch(f"{PODS}/p/resize", {"spec": {"containers": [larger]}}, kind=STRATEGIC)
+    body = (await api.send("GET", f"{PODS}/p", accept="application/vnd.kubernetes.protobuf")).body
+    for entry in found["metadata"]["managedFields"]:
+        assert msgspec.json.encode(entry["fieldsV1"], order="sorted") in body

@@ -307,3 +307,64 @@ async def test_a_dependency_circle_blocks_nothing(api):
     await api.delete(f"{maps}/c0", {"propagationPolicy": "Foreground"})
     for number in range(3):
         await api.gone(f"{maps}/c{number}")
+
+
+async def scoped_quota(api, name, hard, **scope):
+    """Make a quota of one object; return a function that waits until so many are used."""
+    spec = {"hard": {hard: "1"}, "scopeSelector": {"matchExpressions": [scope]}}
+    await api.post(f"{api.base}/resourcequotas", {"metadata": {"name": name}, "spec": spec})
+
+    async def uses(count):
+        await api.comes(
+            f"{api.base}/resourcequotas/{name}", lambda tree: tree["status"].get("used") == {hard: str(count)}
+        )
+
+    await uses(0)
+    return uses
+
+
+async def test_a_pod_that_gets_a_deadline_moves_to_the_other_quota(api, pod):
+    lasting, ending = [
+        await scoped_quota(api, name.lower(), "pods", scopeName=name, operator="Exists")
+        for name in ("NotTerminating", "Terminating")
+    ]
+    for name, code in (("a", 200), ("b", 403)):
+        await lasting(0)
+        await api.post(f"{api.base}/pods", pod(name))
+        await api.patch(f"{api.base}/pods/{name}", {"spec": {"activeDeadlineSeconds": 3600}}, code)
+        await ending(1)
+
+
+async def test_a_claim_counts_for_its_attributes_classes_and_keeps_them(api, unique):
+    gold, silver = f"{unique}-gold", f"{unique}-silver"
+    uses = {
+        name: await scoped_quota(
+            api,
+            name,
+            "persistentvolumeclaims",
+            scopeName="VolumeAttributesClass",
+            operator="In",
+            values=[name],
+        )
+        for name in (gold, silver)
+    }
+    classes, claims = "/apis/storage.k8s.io/v1/volumeattributesclasses", f"{api.base}/persistentvolumeclaims"
+    await api.post(classes, {"metadata": {"name": gold}, "driverName": "a.io", "parameters": {"a": "b"}})
+    both = {"accessModes": ["ReadWriteOnce"], "storageClassName": unique, "volumeAttributesClassName": gold}
+    volume = {**both, "capacity": {"storage": "1Gi"}, "csi": {"driver": "a.io", "volumeHandle": "h"}}
+    await api.post("/api/v1/persistentvolumes", {"metadata": {"name": unique}, "spec": volume})
+    spec = {**both, "resources": {"requests": {"storage": "1Gi"}}}
+    await api.post(claims, {"metadata": {"name": "a"}, "spec": spec})
+    await api.comes(
+        f"{claims}/a", lambda tree: tree["status"].get("currentVolumeAttributesClassName") == gold
+    )
+    await api.delete(f"{classes}/{gold}")
+    for path in (f"/api/v1/persistentvolumes/{unique}", f"{claims}/a"):
+        await api.patch(path, {"spec": {"volumeAttributesClassName": silver}})
+    await uses[silver](1)
+    await uses[gold](1)
+    await api.post(claims, {"metadata": {"name": "b"}, "spec": spec}, 403)
+    await api.get(f"{classes}/{gold}")
+    await api.patch(f"{claims}/a/status", {"status": {"currentVolumeAttributesClassName": silver}})
+    await uses[gold](0)
+    await api.gone(f"{classes}/{gold}")

@@ -132,3 +132,46 @@ async def test_a_pod_is_bound_when_its_network_device_is_attached(world):
     await report("Attached")
     assert await node_of(world, "waits") == "a"
     assert get(world, resource.RESOURCE_CLAIMS, "c").status.allocation.node_selector is None
+
+
+async def test_a_taint_rule_tells_whom_it_would_evict_will_and_did(world):
+    await world.node("a")
+    await publish(world, "a", {}, nodeName="a")
+    await put(world, resource.DEVICE_CLASSES, "npu")
+    patient = [{"key": "warm", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 3600}]
+    request = {"name": "r", "exactly": {"deviceClassName": "npu", "tolerations": patient}}
+    await create(world.client, resource.RESOURCE_CLAIMS, "c", {"devices": {"requests": [request]}})
+    await pod(world.client, "p", claim={"resourceClaimName": "c"})
+    await node_of(world, "p")
+    await until(lambda: get(world, resource.RESOURCE_CLAIMS, "c").status.reserved_for)
+    rules = world.informers.of(resource.DEVICE_TAINT_RULES)
+
+    async def says(name, text):
+        await until(
+            lambda: (
+                (rule := rules.get(Key("", name)))
+                and any(
+                    f"{each.status} {each.reason} {each.message}".startswith(text)
+                    for each in rule.status.conditions
+                )
+            )
+        )
+
+    for key, effect, text in (
+        (
+            "trial",
+            "None",
+            "False NoEffect 1 published device selected. 1 allocated device selected. 1 pod would",
+        ),
+        ("warm", "NoExecute", "True PodsPendingEviction 1 pod"),
+        ("hot", "NoExecute", "False Completed 1 pod evicted"),
+    ):
+        await put(
+            world,
+            resource.DEVICE_TAINT_RULES,
+            key,
+            deviceSelector={"pool": "a"},
+            taint={"key": key, "effect": effect},
+        )
+        await says(key, text)
+    await says("warm", "False")

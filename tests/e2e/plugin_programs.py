@@ -32,7 +32,7 @@ def serve(socket, service, methods):
             print(name, request, flush=True)
             return answer(request) or Message()
 
-        streams = name == "ListAndWatch"
+        streams = "Watch" in name
         make = grpc.unary_stream_rpc_method_handler if streams else grpc.unary_unary_rpc_method_handler
         return make(
             call, response_serializer=lambda reply: reply if isinstance(reply, bytes) else encode(reply)

@@ -14,6 +14,7 @@ from edgekube.node.config import KubeletConfig
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.volumes.base import VolumeError
 from edgekube.node.volumes.manager import VolumeManager
+from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.reclaim import VolumeReclaimer, directory_of
 
 CLAIMED = {"name": "data", "persistentVolumeClaim": {"claimName": "web"}}
@@ -48,6 +49,7 @@ async def made(tmp_path, pod_of, claims=(), volumes=(), source=CLAIMED):
         ClusterCache(claims=ObjectCache(claims), volumes=ObjectCache(volumes)),
         clock=lambda: 0.0,
         tmpfs=False,
+        certificates=PodCertificates(None),
     )
     await manager.make(pod_of({"volumes": [source]}), PodPlacement("10.244.0.5", "10.0.0.1"), token)
 

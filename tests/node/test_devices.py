@@ -2,6 +2,8 @@
 
 import pytest
 
+from edgekube.api.types import meta_v1
+from edgekube.control.resource_claims import ClaimedDevices
 from edgekube.node.config import KubeletConfig
 from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
 
@@ -35,3 +37,29 @@ async def test_a_device_stays_with_its_pod_and_none_starts_without(tmp_path, pod
     with pytest.raises(DeviceError):
         await given("three")
     assert await given("two") == {"b"}
+
+
+async def test_a_status_follows_the_health_of_devices(rig, pod_of):
+    rig.start()
+    devices = rig.kubelet.devices
+    devices.prepare_claimed = lambda _names: DeviceAllocation()
+    devices.offer(STICK, DeviceOffer(healthy=("a",), allocate=allocate))
+    devices.offer("edgekube.io/camera", DeviceOffer(healthy=("eye",), allocate=allocate))
+    meta = meta_v1.ObjectMeta(name="c", namespace="default")
+    rig.cache.resource_claims.set(
+        ClaimedDevices(metadata=meta, devices=(("r", "eye"),), reserved_for=("uid-web",))
+    )
+    main = {"name": "main", "resources": {"limits": {STICK: "1"}, "claims": [{"name": "c"}]}}
+    rig.put(pod_of({"containers": [main], "resourceClaims": [{"name": "c", "resourceClaimName": "c"}]}))
+
+    def health():
+        return {
+            each.name: each.resources[0].health
+            for each in rig.notes.last().container_statuses[0].allocated_resources_status
+        }
+
+    await rig.until(lambda: rig.notes.statuses and rig.notes.last().phase == "Running")
+    assert health() == {STICK: "Healthy", "claim:c": "Healthy"}
+    devices.offer(STICK, DeviceOffer(healthy=(), unhealthy=("a",), allocate=allocate))
+    devices.offer("edgekube.io/camera", DeviceOffer(healthy=(), allocate=allocate))
+    await rig.until(lambda: health() == {STICK: "Unhealthy", "claim:c": "Unhealthy"})

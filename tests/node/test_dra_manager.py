@@ -6,12 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from e2e.plugin_programs import serve_dra
+from e2e.plugin_programs import field, serve, serve_dra
 from edgekube.api.devices import GONE_DRIVERS_ANNOTATION
+from edgekube.api.protobuf.wire import write_number
 from edgekube.api.types import meta_v1
 from edgekube.control.resource_claims import ClaimedDevices
 from edgekube.node.devices import DeviceError
 from edgekube.node.plugins.dra_manager import DraManager
+from edgekube.node.plugins.protobuf import Message
 from edgekube.node.plugins.registration import register
 
 
@@ -75,3 +77,31 @@ async def test_a_driver_that_stays_away_is_reported(tmp_path):
         dra.keep_only(())
         assert dra.annotations() == {GONE_DRIVERS_ANNOTATION: gone}
         await asyncio.sleep(20)
+
+
+async def test_a_driver_reports_health_until_it_falls_silent():
+    device = field(1, field(1, "pool") + field(2, "npu")) + write_number(2, 2) + field(5, "hot")
+    with tempfile.TemporaryDirectory() as folder:
+        root, service, seen = Path(folder), "v1alpha1.DRAResourceHealth", asyncio.Queue()
+        info = b"".join(
+            map(field, (1, 2, 3, 4, 4), ("DRAPlugin", "a.io", f"{root}/d", "v1.DRAPlugin", service))
+        )
+        calls = {"GetInfo": (Message, lambda _: info), "NotifyRegistrationStatus": (Message, lambda _: None)}
+        servers = (
+            serve(root / "r", "pluginregistration.Registration", calls),
+            serve(root / "d", service, {"NodeWatchResources": (Message, lambda _: iter([field(1, device)]))}),
+        )
+        dra = DraManager(root / "state", lambda: seen.put_nowait(dra.health_of("a.io/pool/npu")))
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(register(root / "r", add_driver=None, add_devices=None, dra=dra))
+            told = [await seen.get() for _ in range(3)]
+            task.cancel()
+        for server in servers:
+            server.stop(0).wait()
+    assert [(each.health, each.message) for each in told] == [
+        ("Unknown", ""),
+        ("Unhealthy", "hot"),
+        ("Unknown", ""),
+    ]
+    dra.report_health(root / "r", {"a.io/pool/npu": (told[1], asyncio.get_running_loop().time() - 1)})
+    assert dra.health_of("a.io/pool/npu").health == "Unknown"

@@ -6,11 +6,13 @@ from dataclasses import replace
 import msgspec
 import pytest
 
-from edgekube.api.types import node_v1
+from edgekube.api.types import meta_v1, node_v1
+from edgekube.control.trust_bundles import TrustBundle
 from edgekube.node.env.env_file import InvalidEnvFile, parse
 from edgekube.node.image_reference import invalid_reference_reason
 from edgekube.node.pod.limits import limits_of
 from edgekube.node.pod.sysctls import forbidden
+from edgekube.node.pod_folder import PodFolder
 
 pytestmark = pytest.mark.looptime
 
@@ -465,3 +467,38 @@ async def test_a_runtime_class_that_the_node_does_not_have(rig, pod_of):
     why = 'failed to get sandbox runtime: no runtime for "nosuch" is configured'
     assert (state.reason, state.message) == ("ContainerCreating", f"Failed to create pod sandbox: {why}")
     assert len(rig.notes.reasons("v1/pods")) < 6
+
+
+async def test_a_quick_change_of_image_is_one_report_of_a_ready_pod(rig, pod_of):
+    await running(rig, pod_of())
+    reports = rig.notes.statuses["uid-web"]
+    reports.clear()
+    rig.put(pod_of({"containers": [{"name": "main", "image": "fake/slow"}]}, generation=2))
+    await rig.until(lambda: reports)
+    assert [(each.ready, each.restart_count) for one in reports for each in one.container_statuses] == [
+        (True, 1)
+    ]
+
+
+async def test_a_trust_bundle_is_waited_for_and_followed(rig, pod_of):
+    chosen = {"signerName": "a.io/b", "labelSelector": {"matchLabels": {"live": "yes"}}, "path": "ca"}
+    sources = [
+        {"clusterTrustBundle": each} for each in (chosen, {"name": "x", "optional": True, "path": "none"})
+    ]
+    pod = pod_of({"volumes": [{"name": "v", "projected": {"sources": sources}}]})
+    folder = PodFolder.of(rig.config().pods_dir, pod).volume("v")
+
+    def publish(anchors, signer="a.io/b", live="yes"):
+        meta = meta_v1.ObjectMeta(name=anchors, labels={"live": live})
+        rig.cache.trust_bundles.set(TrustBundle(metadata=meta, signer_name=signer, anchors=tuple(anchors)))
+
+    publish("8", signer="a.io/c")
+    publish("9", live="no")
+    rig.start()
+    rig.put(pod)
+    await rig.until(lambda: "FailedMount" in rig.notes.reasons())
+    publish("12")
+    await rig.until(lambda: rig.notes.last().phase == "Running")
+    publish("23")
+    await rig.until(lambda: (folder / "ca").read_text() == "123")
+    assert not (folder / "none").read_text()

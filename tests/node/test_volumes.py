@@ -23,6 +23,7 @@ from edgekube.node.volumes import etc
 from edgekube.node.volumes.atomic import write_files
 from edgekube.node.volumes.base import VolumeError, VolumeFile, on_disk
 from edgekube.node.volumes.manager import VolumeManager
+from edgekube.node.volumes.pod_certificates import PodCertificates
 
 NOW = 1_700_000_000.0
 CONFIG = {
@@ -50,7 +51,7 @@ def manager(config):
     cache = ClusterCache(
         config_maps=ObjectCache([msgspec.convert(CONFIG, core_v1.ConfigMap)]), secrets=ObjectCache([msgspec.convert(SECRET, core_v1.Secret)])
     )  # fmt: skip
-    return VolumeManager(config, cache, clock=lambda: NOW, tmpfs=False)
+    return VolumeManager(config, cache, clock=lambda: NOW, tmpfs=False, certificates=PodCertificates(None))
 
 
 async def make(manager, pod):
@@ -277,7 +278,9 @@ async def test_sub_paths_stay_in_their_volume(manager, config, pod_of, tmp_path,
 @pytest.fixture
 def mounting(config):
     """The volumes of a node that may mount."""
-    return VolumeManager(config, ClusterCache(), clock=lambda: NOW, tmpfs=True)
+    return VolumeManager(
+        config, ClusterCache(), clock=lambda: NOW, tmpfs=True, certificates=PodCertificates(None)
+    )
 
 
 PARTS = {

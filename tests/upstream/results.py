@@ -4,11 +4,25 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import NamedTuple
 from xml.etree import ElementTree as ET
 
 
-def merge(files: Iterable[Path], target: Path) -> dict[str, bool]:
-    """Write one JUnit file of all processes and runs; return whether each test that ran passed."""
+class Skew(NamedTuple):
+    """An outdated expectation: words of a test's name, a pattern of its failure, and the reason."""
+
+    name: str
+    failure: str
+    why: str
+
+
+def excuse(name: str, failure: str, *, skew: Iterable[Skew]) -> str:
+    """Return why a test is known to fail in this way; "" if it is not."""
+    return next((one.why for one in skew if one.name in name and re.search(one.failure, failure)), "")
+
+
+def merge(files: Iterable[Path], target: Path) -> dict[str, str]:
+    """Write one JUnit file of all processes and runs; return how each test that ran failed, "" if it passed."""
     cases: dict[str, ET.Element] = {}
     for file in files:
         for case in ET.parse(file).iter("testcase"):
@@ -16,9 +30,7 @@ def merge(files: Iterable[Path], target: Path) -> dict[str, bool]:
             cases[name] = max(cases.get(name, case), case, key=lambda one: (_failed(one), _ran(one)))
     # Set-up and reporting count only when they fail.
     found = {
-        name: not _failed(case)
-        for name, case in cases.items()
-        if _failed(case) or (_ran(case) and _sig(name))
+        name: _failure(case) for name, case in cases.items() if _failed(case) or (_ran(case) and _sig(name))
     }
     counts = {"tests": str(len(cases)), "failures": str(sum(map(_failed, cases.values())))}
     root = ET.Element("testsuites", counts)
@@ -27,11 +39,11 @@ def merge(files: Iterable[Path], target: Path) -> dict[str, bool]:
     return found
 
 
-def table(found: Mapping[str, bool]) -> Iterator[str]:
+def table(found: Mapping[str, str]) -> Iterator[str]:
     """Yield lines with the passed and failed tests of each SIG, of Conformance and of the others."""
     counts = Counter(
-        (row, "[Conformance]" in name, passed)
-        for name, passed in found.items()
+        (row, "[Conformance]" in name, not failure)
+        for name, failure in found.items()
         for row in (_sig(name) or "suite", "total")
     )
     line = "{:<22}{:>20}{:>8}{:>16}{:>8}"
@@ -47,8 +59,13 @@ def _sig(name: str) -> str:
     return found[1] if found else ""
 
 
+def _failure(case: ET.Element) -> str:
+    texts = (f"{part.tag}: {part.text or ''}" for part in case if part.tag in {"failure", "error"})
+    return " ".join(" ".join(texts).split())
+
+
 def _failed(case: ET.Element) -> bool:
-    return case.find("failure") is not None or case.find("error") is not None
+    return bool(_failure(case))
 
 
 def _ran(case: ET.Element) -> bool:

@@ -9,7 +9,7 @@ Run Kubernetes' own end-to-end tests against a lab of two nodes, as any certifie
 Nothing is pulled: the tests' images are stand-ins, whose programs the first run builds from Debian 12's sources in
 --directory (10 minutes, 4 GB). Programs in DIR (agnhost, sample-apiserver, kubectl) and archives in DIR/images
 (`podman save`) are taken instead. It prints the results of each SIG, leaves e2e.log and junit_01.xml in --results,
-and fails when a test fails that is not in SKEW: what v1.20 expects and later versions do otherwise.
+and fails when a test fails in a way that is not in SKEW: what v1.20 expects and later versions do otherwise.
 """
 
 import argparse
@@ -35,16 +35,14 @@ PACKAGES = (
 NAME = "upstream"
 CONFORMANCE = r"\[Conformance\]"
 ALONE = r"\[Serial\]|\[Disruptive\]"
-SKEW = {
-    "Kubectl describe should check if kubectl describe prints relevant information for rc and pods": "nodes have no kube-proxy version since v1.33",
-    "Kubectl version should check is all data is printed": "kubectl prints versions in short since v1.28",
-    "works for CRD with validation schema": "the server checks fields since v1.25, and names them whole",
-    "ServiceAccounts should allow opting out of API token automount": "no token Secrets by themselves since v1.24",
-    "ServiceAccounts should mount an API token into pods": "no token Secrets by themselves since v1.24",
-    "update strategy is RollingUpdate": "no empty creationTimestamp in revisions since v1.34",
-    "lifecycle of Pods and PodStatus": "its update races with the node's observedGeneration; later suites retry",
-}
-"""Words of a test's name, and why its expectation is outdated."""
+SKEW = (
+    results.Skew("relevant information for rc and pods", "failed to find Kube-Proxy Version:", "nodes have no kube-proxy version since v1.33"),
+    results.Skew("should check is all data is printed", "Item Client Version: value is not valid", "kubectl prints versions in short since v1.28"),
+    results.Skew("works for CRD with validation schema", 'CR with unknown field: .* unknown field "spec.foo"', "the server checks fields since v1.25, and names them whole"),
+    results.Skew("opting out of API token automount", "timed out .*/service_accounts.go:295$", "no token Secrets by themselves since v1.24"),
+    results.Skew("should mount an API token into pods", "timed out .*/service_accounts.go:183$", "no token Secrets by themselves since v1.24"),
+    results.Skew("update strategy is RollingUpdate", "<int>: 0 to equal <int>: 1 .*/daemon_set.go:800$", "no empty creationTimestamp in revisions since v1.34"),
+)  # fmt: skip
 BEYOND_A_LAB = (
     r"\[(Flaky|Alpha|sig-windows|sig-cloud-provider.*|sig-cluster-lifecycle|sig-autoscaling)\]|CSI [Mm]ock"
     r"|\[Driver: (csi|pd|gce|aws|azure|cinder|vsphere|windows|ceph|rbd|gluster|nfs|iscsi)"
@@ -127,7 +125,7 @@ def main() -> int:
     finally:
         lab.down(keep=False)
     found = results.merge(sorted(reports.glob("*/junit*.xml")), options.results / "junit_01.xml")
-    return _tell(found, SKEW if suite.has_ginkgo_1() else {}, seconds=time.monotonic() - began) or int(
+    return _tell(found, SKEW if suite.has_ginkgo_1() else (), seconds=time.monotonic() - began) or int(
         not complete
     )
 
@@ -184,12 +182,11 @@ def _command(suite: Suite, run: Run, reports: Path) -> list[str]:
     ]  # fmt: skip
 
 
-def _tell(found: dict[str, bool], skew: dict[str, str], *, seconds: float) -> int:
-    failed = sorted(name for name, passed in found.items() if not passed)
-    unexpected = [name for name in failed if not any(words in name for words in skew)]
-    for name in failed:
-        reason = next((why for words, why in skew.items() if words in name), "FAILED")
-        print(f"{reason}: {name}")
+def _tell(found: dict[str, str], skew: Sequence[results.Skew], *, seconds: float) -> int:
+    failed = {name: results.excuse(name, failure, skew=skew) for name, failure in found.items() if failure}
+    unexpected = [name for name, why in failed.items() if not why]
+    for name, why in sorted(failed.items()):
+        print(f"{why or 'FAILED'}: {name}")
     print(*results.table(found), sep="\n")
     print(
         f"{len(found) - len(failed)} passed, {len(unexpected)} failed, {len(failed) - len(unexpected)} outdated; {seconds:.0f} s"

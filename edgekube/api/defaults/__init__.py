@@ -60,6 +60,7 @@ _BY_KIND: dict[tuple[str, str], Callable[[dict[str, Any]], None]] = {
     ("", "Endpoints"): endpoints.endpoints,
     ("", "PersistentVolume"): volumes.persistent_volume,
     ("", "PersistentVolumeClaim"): volumes.persistent_volume_claim,
+    ("certificates.k8s.io", "PodCertificateRequest"): volumes.pod_certificate_request,
     ("apps", "Deployment"): deployment.deployment,
     ("apps", "ReplicaSet"): replicaset.replica_set,
     ("apps", "StatefulSet"): workloads.stateful_set,

@@ -1,5 +1,6 @@
 """Defaults of Pods and pod templates."""
 
+from edgekube.api import quantity
 from edgekube.api.defaults import container, volumes
 from edgekube.api.defaults.fill import Tree, fill, fill_empty, items
 from edgekube.api.pod_resources import texts_of_pod
@@ -21,12 +22,23 @@ def pod(tree: Tree) -> None:
             container.host_ports(one)
 
 
-def pod_level_requests(spec: Tree) -> None:
-    """Give a pod with limits of its own requests: those of its containers together, else the limits (KEP-2837)."""
-    if limits := spec.get("resources", {}).get("limits"):
-        summed = texts_of_pod({name: spec.get(name) for name in CONTAINERS}, "requests")
-        summed = {name: summed[name] for name in ("cpu", "memory") if name in summed}
-        spec["resources"]["requests"] = {**limits, **summed, **spec["resources"].get("requests", {})}
+def pod_level_resources(spec: Tree) -> None:
+    """
+    Complete the resources of a pod that has some of its own (KEP-2837).
+
+    Requests are those of its containers together, else its limits. It gets a limit where each container has one.
+    """
+    own = spec.get("resources", {})
+    if not (own.get("requests") or own.get("limits")):
+        return
+    containers = {name: spec.get(name) for name in CONTAINERS}
+    summed = texts_of_pod(containers, "requests")
+    summed = {name: summed[name] for name in ("cpu", "memory") if name in summed}
+    requests = own["requests"] = {**own.get("limits", {}), **summed, **own.get("requests", {})}
+    limited = [one.get("resources", {}).get("limits", {}) for one in items(spec, *CONTAINERS)]
+    for name, amount in texts_of_pod(containers, "limits").items():
+        if name in requests and all(name in limits for limits in limited):
+            own.setdefault("limits", {}).setdefault(name, max(amount, requests[name], key=quantity.parse))
 
 
 def template(tree: Tree) -> None:

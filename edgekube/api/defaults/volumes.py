@@ -50,6 +50,11 @@ def persistent_volume_claim(tree: Tree) -> None:
     fill_empty(tree.setdefault("status", {}), {"phase": "Pending"})
 
 
+def pod_certificate_request(tree: Tree) -> None:
+    """Set the defaults of the request that is made for a podCertificate volume."""
+    fill(tree.setdefault("spec", {}), {"maxExpirationSeconds": 86400})
+
+
 def _sources(tree: Tree) -> None:
     for name, values in _BY_SOURCE.items():
         if name in tree:

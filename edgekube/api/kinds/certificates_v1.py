@@ -7,5 +7,12 @@ CERTIFICATE_SIGNING_REQUESTS = Resource(
     "certificates.k8s.io", "v1", "CertificateSigningRequest", "certificatesigningrequests",
     t.CertificateSigningRequest, scope=Scope.CLUSTER, short_names=("csr",), subresources=("status", "approval"),
 )  # fmt: skip
+CLUSTER_TRUST_BUNDLES = Resource(
+    "certificates.k8s.io", "v1", "ClusterTrustBundle", "clustertrustbundles", t.ClusterTrustBundle, scope=Scope.CLUSTER
+)  # fmt: skip
+POD_CERTIFICATE_REQUESTS = Resource(
+    "certificates.k8s.io", "v1", "PodCertificateRequest", "podcertificaterequests", t.PodCertificateRequest,
+    subresources=("status",),
+)  # fmt: skip
 
-RESOURCES = (CERTIFICATE_SIGNING_REQUESTS,)
+RESOURCES = (CERTIFICATE_SIGNING_REQUESTS, CLUSTER_TRUST_BUNDLES, POD_CERTIFICATE_REQUESTS)

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from edgekube.api import quantity
+from edgekube.api.quota.pods import selects_class
 
 CLASS_SUFFIX = ".storageclass.storage.k8s.io/"
 CLASS_ANNOTATION = "volume.beta.kubernetes.io/storage-class"
@@ -34,3 +35,16 @@ def claim_usage(claim: Mapping[str, Any], _now: float) -> dict[str, str]:
         if storage_class:
             usage[f"{storage_class}{CLASS_SUFFIX}requests.storage"] = size
     return usage
+
+
+def claim_in_scope(scope: Mapping[str, Any], claim: Mapping[str, Any]) -> bool:
+    """Whether a claim is within a scope: while it changes its VolumeAttributesClass it counts for each."""
+    status = claim.get("status") or {}
+    names = (
+        (claim.get("spec") or {}).get("volumeAttributesClassName"),
+        status.get("currentVolumeAttributesClassName"),
+        (status.get("modifyVolumeStatus") or {}).get("targetVolumeAttributesClassName"),
+    )
+    return scope.get("scopeName") == "VolumeAttributesClass" and any(
+        selects_class(scope, name) for name in [*filter(None, names)] or [""]
+    )

@@ -12,7 +12,7 @@ from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.pod_resources import text
-from edgekube.api.quota.claims import claim_names, claim_usage
+from edgekube.api.quota.claims import claim_in_scope, claim_names, claim_usage
 from edgekube.api.quota.devices import device_names, device_usage
 from edgekube.api.quota.pods import missing_in_pod, pod_in_scope, pod_names, pod_usage
 
@@ -69,7 +69,7 @@ _SERVICE_NAMES = frozenset({"services", "count/services", "services.nodeports", 
 EVALUATORS: Mapping[str, Evaluator] = {
     "pods": Evaluator(usage=pod_usage, names=pod_names, in_scope=pod_in_scope, missing=missing_in_pod),
     "services": Evaluator(usage=_service_usage, names=_SERVICE_NAMES.__contains__),
-    "persistentvolumeclaims": Evaluator(usage=claim_usage, names=claim_names),
+    "persistentvolumeclaims": Evaluator(usage=claim_usage, names=claim_names, in_scope=claim_in_scope),
     "resourceclaims.resource.k8s.io": Evaluator(usage=device_usage, names=device_names),
 }
 
@@ -168,11 +168,15 @@ def decide(quotas: Sequence[Tree], evaluator: Evaluator, obj: Tree, old: Tree | 
             return QuotaDecision(f"failed quota: {name}: must specify {missing}")
         if unknown := [n for n in limited if n not in used]:
             return QuotaDecision(f"status unknown for quota: {name}, resources: {','.join(unknown)}")
-        interesting.append((name, hard, used))
-    costs = delta(evaluator, obj, old) if interesting else {}
+        # An object that enters a scope is new to that quota.
+        is_counted = old is not None and matches_quota(quota, evaluator, old, hard)
+        interesting.append((name, hard, used, is_counted))
+    costs = {
+        known: delta(evaluator, obj, old if known else None) for known in {row[-1] for row in interesting}
+    }
     charges = []
-    for name, hard, used in interesting:
-        asked = {n: amount for n, amount in costs.items() if n in hard}
+    for name, hard, used, is_counted in interesting:
+        asked = {n: amount for n, amount in costs[is_counted].items() if n in hard}
         exceeded = [n for n in asked if quantity.parse(plus(used[n], asked[n])) > quantity.parse(hard[n])]
         if exceeded:
             return QuotaDecision(

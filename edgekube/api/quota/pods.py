@@ -127,11 +127,15 @@ _OPERATORS: Mapping[str, Callable[[str, Iterable[str]], bool]] = {
 }
 
 
+def selects_class(scope: Tree, name: str) -> bool:
+    """Whether a scope's expression holds for the name of a class; "" is none."""
+    return _OPERATORS[scope.get("operator", "Exists")](name, scope.get("values") or ())
+
+
 def pod_in_scope(scope: Tree, pod: Tree) -> bool:
     """Whether a pod is within a scope."""
     name = scope.get("scopeName", "")
     if name == "PriorityClass":
-        test = _OPERATORS[scope.get("operator", "Exists")]
-        return test(pod["spec"].get("priorityClassName", ""), scope.get("values") or ())
+        return selects_class(scope, pod["spec"].get("priorityClassName", ""))
     check = _SCOPES.get(name)
     return check is not None and check(pod)

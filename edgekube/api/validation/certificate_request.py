@@ -38,7 +38,7 @@ def certificate_request(tree: Tree, errors: FieldErrors) -> None:
     if spec.get("signerName") == LEGACY:
         errors.invalid("spec.signerName", LEGACY, "the legacy signerName is not allowed via this API version")
     else:
-        _signer_name(spec.get("signerName", ""), "spec.signerName", errors)
+        signer_name(spec.get("signerName", ""), "spec.signerName", errors)
     seconds = spec.get("expirationSeconds")
     if seconds is not None and seconds < SHORTEST:
         errors.invalid(
@@ -142,8 +142,8 @@ def _usages(given: list[str], errors: FieldErrors) -> None:
             errors.duplicate(f"spec.usages[{index}]", usage)
 
 
-def _signer_name(name: str, path: str, errors: FieldErrors) -> None:
-    """A domain with at least two parts, then a path of at least one."""
+def signer_name(name: str, path: str, errors: FieldErrors) -> None:
+    """Check a signer's name: a domain with at least two parts, then a path of at least one."""
     if not name:
         errors.required(path)
         return

@@ -13,6 +13,7 @@ _NAMES: dict[tuple[str, str], names.Rule] = {
     ("", "Namespace"): names.label,
     ("", "Service"): names.label,
     ("certificates.k8s.io", "CertificateSigningRequest"): names.path_segment,
+    ("certificates.k8s.io", "ClusterTrustBundle"): names.path_segment,
     ("apiregistration.k8s.io", "APIService"): names.path_segment,
     ("networking.k8s.io", "IPAddress"): names.path_segment,
     ("rbac.authorization.k8s.io", "Role"): names.path_segment,

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from edgekube.api import quantity
-from edgekube.api.validation import names
+from edgekube.api.validation import names, pod_certificate, trust_bundle
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.references import field_reference, resource_reference
 
@@ -30,6 +30,11 @@ _PROJECTIONS = (
     "secret",
     "serviceAccountToken",
 )
+_CERTIFICATES = (
+    ("clusterTrustBundle", trust_bundle.projection, ("path",)),
+    ("podCertificate", pod_certificate.projection, pod_certificate.PATHS),
+)
+"""Sources of projected volumes, with their checks and the fields that name files."""
 
 
 def volumes(spec: Tree, path: str, errors: FieldErrors) -> frozenset[str]:
@@ -136,6 +141,11 @@ def _projected(tree: Tree, path: str, errors: FieldErrors) -> None:
             _downward(one["downwardAPI"], f"{here}.downwardAPI", errors)
         if "serviceAccountToken" in one:
             _token(one["serviceAccountToken"], f"{here}.serviceAccountToken", errors)
+        for name, check, paths in _CERTIFICATES:
+            if name in one:
+                check(one[name], f"{here}.{name}", errors)
+                for field in filter(one[name].get, paths):
+                    relative_path(one[name][field], f"{here}.{name}.{field}", errors)
 
 
 def _token(tree: Tree, path: str, errors: FieldErrors) -> None:

@@ -1,4 +1,6 @@
-"""Admission of CertificateSigningRequests: who may approve and who may sign (Kubernetes docs, "Certificates and CSRs")."""
+"""Admission of certificates: who may approve, sign and attest (Kubernetes docs, "Certificates and CSRs")."""
+
+from collections.abc import Callable, Mapping
 
 from edgekube.api.errors import Forbidden
 from edgekube.apiserver.admission.base import Attributes
@@ -11,6 +13,15 @@ REQUESTS = frozenset({f"certificatesigningrequests.{GROUP}"})
 CLIENT_SIGNER = "kubernetes.io/kube-apiserver-client"
 IDENTITY = {"username": "username", "uid": "uid", "groups": "groups", "extra": "extra"}
 """Fields of spec by the fields of UserInfo that the server itself writes into them."""
+STATEMENTS: Mapping[str, tuple[str, Callable[[Tree], object]]] = {
+    # Labels decide which pods trust a bundle.
+    f"clustertrustbundles.{GROUP}": (
+        "attest",
+        lambda tree: (tree.get("spec"), tree.get("metadata", {}).get("labels")),
+    ),
+    f"podcertificaterequests.{GROUP}": ("sign", lambda tree: tree.get("status", {})),
+}
+"""By resource: the verb on the signer, and what of an object is the signer's word."""
 
 
 class CertificateRequests:
@@ -34,24 +45,44 @@ class CertificateRequests:
             return
         old, signer = attributes.old or {}, attributes.obj["spec"].get("signerName", "")
         part = attributes.target.subresource
-        if part == "approval" and not self._may(attributes.user, "approve", signer):
+        if part == "approval" and not _may(self._authorization, attributes, verb="approve"):
             raise attributes.forbid(f'user not permitted to approve requests with signerName "{signer}"')
         if (
             part == "status"
             and _signs(attributes.obj, old)
-            and not self._may(attributes.user, "sign", signer)
+            and not _may(self._authorization, attributes, verb="sign")
         ):
             raise attributes.forbid(f'user not permitted to sign requests with signerName "{signer}"')
 
-    def _may(self, user: User, verb: str, signer: str) -> bool:
-        """Whether `user` has the right on the signer, or on all of its domain."""
-        names = (signer, f"{signer.partition('/')[0]}/*")
-        return any(
-            self._authorization.allows(
-                user, AccessRequest(verb=verb, group=GROUP, plural="signers", name=name)
-            )
-            for name in names
+
+class SignerStatements:
+    """Only who has the right on a signer writes its ClusterTrustBundles, or answers PodCertificateRequests to it."""
+
+    verbs, resources = frozenset({"create", "update"}), frozenset(STATEMENTS)
+    everywhere = True
+
+    def __init__(self, authorization: AuthorizerChain) -> None:
+        self._authorization = authorization
+
+    async def validate(self, attributes: Attributes) -> None:
+        """Raise Forbidden."""
+        verb, said = STATEMENTS[attributes.target.row.group_resource]
+        signer = attributes.obj["spec"].get("signerName")
+        if attributes.deleted or not signer or said(attributes.obj) == said(attributes.old or {}):
+            return
+        if not _may(self._authorization, attributes, verb=verb):
+            raise attributes.forbid(f'user not permitted to {verb} for signerName "{signer}"')
+
+
+def _may(authorization: AuthorizerChain, attributes: Attributes, *, verb: str) -> bool:
+    """Whether the writer has a right on the object's signer, or on all of its domain."""
+    signer = attributes.obj["spec"].get("signerName", "")
+    return any(
+        authorization.allows(
+            attributes.user, AccessRequest(verb=verb, group=GROUP, plural="signers", name=name)
         )
+        for name in (signer, f"{signer.partition('/')[0]}/*")
+    )
 
 
 def _identify(spec: Tree, user: User) -> None:

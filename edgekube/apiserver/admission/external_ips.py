@@ -26,6 +26,7 @@ class ServiceExternalIps:
             if text not in before and not self._allows(text):
                 ranges = ", ".join(map(str, self._allowed)) or "none"
                 raise attributes.forbid(
+                    "Use of external IPs is denied by admission control: "
                     f"spec.externalIPs[{index}]: {text} is in no range that the administrator allows ({ranges}); use a"
                     " Service of type LoadBalancer, or ask for the range: edgekube server --external-ip-cidr"
                 )

@@ -6,12 +6,12 @@ from edgekube.api.errors import Cause
 from edgekube.api.kinds.core_v1 import NAMESPACES
 from edgekube.api.resource import Key
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.apiserver.authn.user import NODE_NAME_EXTRA
 from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.request import Tree
 
 ADMIN_LABEL = "resource.kubernetes.io/admin-access"
-NODE_NAME_EXTRA = "authentication.kubernetes.io/node-name"
 
 
 class ResourceClaimAccess:

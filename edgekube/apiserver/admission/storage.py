@@ -14,6 +14,7 @@ CREATE = frozenset({"create"})
 CLAIMS = frozenset({"persistentvolumeclaims"})
 FINALIZERS = {
     "persistentvolumeclaims": "kubernetes.io/pvc-protection", "persistentvolumes": "kubernetes.io/pv-protection",
+    "volumeattributesclasses.storage.k8s.io": "kubernetes.io/vac-protection",
 }  # fmt: skip
 DEFAULT_CLASS_ANNOTATIONS = (
     "storageclass.kubernetes.io/is-default-class",
@@ -25,13 +26,13 @@ INGRESS_CLASS_ANNOTATION = "kubernetes.io/ingress.class"
 
 
 class StorageProtection:
-    """Adds the finalizer that protects claims and volumes in use (StorageObjectInUseProtection)."""
+    """Adds the finalizer that protects claims, volumes and their attribute classes in use (StorageObjectInUseProtection)."""
 
     verbs, resources = CREATE, frozenset(FINALIZERS)
 
     async def admit(self, attributes: Attributes) -> None:
         """Add the finalizer."""
-        name = FINALIZERS[attributes.target.row.plural]
+        name = FINALIZERS[attributes.target.row.group_resource]
         finalizers = attributes.obj["metadata"].setdefault("finalizers", [])
         if name not in finalizers:
             finalizers.append(name)

@@ -1,18 +1,23 @@
 """User impersonation: the Impersonate-* headers and the permissions they need (Kubernetes docs, "User impersonation")."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from urllib.parse import unquote
+
+from msgspec.structs import replace
 
 from edgekube.api.errors import InternalError
 from edgekube.apiserver.authn.user import (
     ANONYMOUS,
     AUTHENTICATED,
+    MASTERS,
+    NODE_NAME_EXTRA,
     SERVICE_ACCOUNT_PREFIX,
     SERVICE_ACCOUNTS,
     UNAUTHENTICATED,
     User,
 )
 from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
+from edgekube.apiserver.node.identity import PREFIX, node_user
 
 USER, GROUP, UID, EXTRA = "impersonate-user", "impersonate-group", "impersonate-uid", "impersonate-extra-"
 AUTHENTICATION_GROUP = "authentication.k8s.io"
@@ -24,9 +29,11 @@ def is_impersonating(headers: Mapping[str, str]) -> bool:
     return "\nimpersonate-" in "\n" + "\n".join(headers)
 
 
-def impersonated_user(user: User, headers: Mapping[str, str], authorization: AuthorizerChain) -> User:
+def impersonated_user(
+    user: User, headers: Mapping[str, str], authorization: AuthorizerChain, *, action: AccessRequest
+) -> User:
     """
-    Return the impersonated user; raises Forbidden. Repeated headers have their values as lines.
+    Return the user who is impersonated for `action`. Repeated headers have their values as lines.
 
     Raises Forbidden for what `user` may not be, and InternalError, as Kubernetes does, when
     groups, a uid or extras come without a user.
@@ -43,9 +50,32 @@ def impersonated_user(user: User, headers: Mapping[str, str], authorization: Aut
             raise InternalError("requested impersonation without impersonating a user")
         return user
     requested = User(name, groups, uid, extra)
+    acting = User(name, _groups(requested), uid, extra)
+    for mode, identity in _constrained_modes(user, requested):
+        if authorization.allows(user, replace(action, verb=f"{VERB}-on:{mode}:{action.verb}")) and all(
+            authorization.allows(user, replace(access, verb=f"{VERB}:{mode}", group=AUTHENTICATION_GROUP))
+            for access in identity
+        ):
+            return node_user(name.removeprefix(PREFIX)) if name.startswith(PREFIX) else acting
     for access in _needed(requested):
         authorization.require(user, access)
-    return User(name, _groups(requested), uid, extra)
+    return acting
+
+
+def _constrained_modes(user: User, requested: User) -> Iterator[tuple[str, Iterable[AccessRequest]]]:
+    """Yield the modes that can allow an identity for certain actions only, with the rights to it (KEP-5284)."""
+    name = requested.name
+    if not name.startswith((PREFIX, SERVICE_ACCOUNT_PREFIX)):
+        if MASTERS not in requested.groups:
+            yield "user-info", _needed(requested)
+    elif requested != User(name):
+        return  # Groups, uid and extras of nodes and ServiceAccounts are the server's to say.
+    elif all(_account(name)):
+        yield "serviceaccount", _needed(requested)
+    elif name.startswith(PREFIX) and (node := name.removeprefix(PREFIX)):
+        if all(_account(user.name)) and tuple(user.extra.get(NODE_NAME_EXTRA, ())) == (node,):
+            yield "associated-node", [AccessRequest(verb=VERB, plural="nodes", name="*")]
+        yield "arbitrary-node", [AccessRequest(verb=VERB, plural="nodes", name=node)]
 
 
 def _account(name: str) -> tuple[str, str]:

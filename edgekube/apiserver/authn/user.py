@@ -9,6 +9,7 @@ AUTHENTICATED = "system:authenticated"
 UNAUTHENTICATED = "system:unauthenticated"
 SERVICE_ACCOUNTS = "system:serviceaccounts"
 SERVICE_ACCOUNT_PREFIX = "system:serviceaccount:"
+NODE_NAME_EXTRA = "authentication.kubernetes.io/node-name"
 
 
 @dataclass(frozen=True, slots=True)

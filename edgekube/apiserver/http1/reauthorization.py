@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from edgekube.api.errors import Forbidden, Unauthorized
 from edgekube.apiserver.authn.authenticator import AuthenticatorChain, Credentials, credentials_of
 from edgekube.apiserver.authn.impersonation import impersonated_user
-from edgekube.apiserver.authz import AuthorizerChain
+from edgekube.apiserver.authn.user import ANONYMOUS
+from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
 from edgekube.apiserver.handler import access_of
 from edgekube.apiserver.http1.connection import RawRequest
 from edgekube.apiserver.request import Request, Response
@@ -81,13 +82,19 @@ class Reauthorizer:
             await close(events)
 
     async def _is_allowed(self, sent: RawRequest, credentials: Credentials) -> bool:
+        action = action_of(sent)
         try:
             user = await self._authentication.user_of(credentials)
-            user = impersonated_user(user, sent.headers, self._authorization)
+            user = impersonated_user(user, sent.headers, self._authorization, action=action)
         except (Unauthorized, Forbidden):
             return False
-        request = Request(method=sent.method, path=sent.path, query=sent.query, user=user)
-        access = access_of(request, parse_path(sent.path))
-        if (access.group, access.plural) == ("", "pods") and access.subresource in _SHELLS:
-            access = replace(access, verb="create")
-        return self._authorization.allows(user, access)
+        return self._authorization.allows(user, action)
+
+
+def action_of(sent: RawRequest) -> AccessRequest:
+    """Return what a request does, whoever sends it: a shell is created, also by GET. Raises MethodNotAllowed."""
+    request = Request(method=sent.method, path=sent.path, query=sent.query, user=ANONYMOUS)
+    access = access_of(request, parse_path(sent.path))
+    if (access.group, access.plural) == ("", "pods") and access.subresource in _SHELLS:
+        return replace(access, verb="create")
+    return access

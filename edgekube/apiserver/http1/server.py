@@ -37,7 +37,7 @@ from edgekube.apiserver.http1.connection import (
 )
 from edgekube.apiserver.http1.headers import CACHE_CONTROL, join_headers, parse_target
 from edgekube.apiserver.http1.large_bodies import WRITE_BYTES, compressed_headers, drain, pieces_of
-from edgekube.apiserver.http1.reauthorization import Reauthorizer
+from edgekube.apiserver.http1.reauthorization import Reauthorizer, action_of
 from edgekube.apiserver.http1.upgrade import requested_protocol
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.request import Request, Response
@@ -138,6 +138,9 @@ class HttpServer:
             user = ANONYMOUS if public else await self._user(sent)
             self.protocols.limits.authenticated(raw.transport, user)
             sent = _with_whole_target(sent, raw.raw_path, user=user)
+            if len(raw.raw_path) > UNIDENTIFIED_TARGET_LIMIT and is_impersonating(headers):
+                # The rest of the target may make it another action than the one that was allowed.
+                user = await self._user(sent)
             if extra is not None:
                 return await self._call(extra, raw, headers, user)
             request = _known(replace(sent, body=await _body(raw, user)), user)
@@ -177,7 +180,9 @@ class HttpServer:
             )
         if not is_impersonating(sent.headers):
             return user
-        return impersonated_user(user, sent.headers, self._handler.services.authorization)
+        return impersonated_user(
+            user, sent.headers, self._handler.services.authorization, action=action_of(sent)
+        )
 
     async def _call(
         self, extra: ExtraRoute, raw: web.BaseRequest, headers: Mapping[str, str], user: User

@@ -31,7 +31,6 @@ ANY_NODE: Mapping[Resource, frozenset[str]] = {
     ("", "events", ""): frozenset({"create"}),
     ("", "pods", ""): frozenset({"create"}),
     ("certificates.k8s.io", "certificatesigningrequests", ""): frozenset({"create"}),
-    ("certificates.k8s.io", "clustertrustbundles", ""): READ,
     ("storage.k8s.io", "csidrivers", ""): READ,
     ("node.k8s.io", "runtimeclasses", ""): READ,
 }

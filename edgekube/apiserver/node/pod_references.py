@@ -61,6 +61,9 @@ def _volume(volume: Tree, pod: str) -> Iterator[tuple[str, str]]:
     for source in (volume.get("projected") or {}).get("sources") or ():
         yield "secrets", (source.get("secret") or {}).get("name", "")
         yield "configmaps", (source.get("configMap") or {}).get("name", "")
+        for field in ("clusterTrustBundle", "podCertificate"):
+            yield "signers", (source.get(field) or {}).get("signerName", "")
+        yield "clustertrustbundles", (source.get("clusterTrustBundle") or {}).get("name", "")
     for ref in _secret_refs(volume):
         yield "secrets", ref.get("name", "")
 

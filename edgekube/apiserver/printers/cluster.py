@@ -52,6 +52,18 @@ def request_cells(request: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
+def trust_bundle_cells(bundle: Tree, _now: datetime) -> list[Any]:
+    """Return a ClusterTrustBundle's cells."""
+    return [name(bundle), spec(bundle).get("signerName") or NONE]
+
+
+def pod_request_cells(request: Tree, _now: datetime) -> list[Any]:
+    """Return a PodCertificateRequest's cells."""
+    names = (spec(request).get(f"{whose}Name", "") for whose in ("pod", "serviceAccount", "node", "signer"))
+    state = next((each["type"] for each in status(request).get("conditions") or ()), "Pending")
+    return [name(request), *names, state]
+
+
 def webhooks_cells(configuration: Tree, now: datetime) -> list[Any]:
     """Return a webhook configuration's cells."""
     return [name(configuration), len(configuration.get("webhooks") or ()), age(configuration, now)]
@@ -139,6 +151,10 @@ PRINTERS = {
     "runtimeclasses.node.k8s.io": Printer(columns("Handler", AGE), runtime_cells),
     "certificatesigningrequests.certificates.k8s.io": Printer(
         columns(AGE, "SignerName", "Requestor", "RequestedDuration", "Condition"), request_cells
+    ),
+    "clustertrustbundles.certificates.k8s.io": Printer(columns("SignerName"), trust_bundle_cells),
+    "podcertificaterequests.certificates.k8s.io": Printer(
+        columns("PodName", "ServiceAccountName", "NodeName", "SignerName", "State"), pod_request_cells
     ),
     f"validatingwebhookconfigurations.{_ADMISSION}": _WEBHOOKS,
     f"mutatingwebhookconfigurations.{_ADMISSION}": _WEBHOOKS,

@@ -10,6 +10,7 @@ create authorization.k8s.io selfsubjectaccessreviews,selfsubjectrulesreviews
 create authentication.k8s.io selfsubjectreviews
 """,
     "system:service-account-issuer-discovery": "get /.well-known/openid-configuration,/.well-known/openid-configuration/,/openid/v1/jwks,/openid/v1/jwks/",
+    "system:cluster-trust-bundle-discovery": "READ certificates.k8s.io clustertrustbundles",
     "system:heapster": """
 READ core events,namespaces,nodes,pods
 get core nodes/stats
@@ -157,6 +158,7 @@ CLUSTER_ROLE_SUBJECTS: dict[str, tuple[tuple[str, str], ...]] = {
     "system:kube-scheduler": ((USER, "system:kube-scheduler"),),
     "system:volume-scheduler": ((USER, "system:kube-scheduler"),),
     "system:service-account-issuer-discovery": ((GROUP, "system:serviceaccounts"),),
+    "system:cluster-trust-bundle-discovery": ((GROUP, "system:serviceaccounts"),),
     # Nodes have their rights from the Node authorizer, so nobody is bound to theirs.
     "system:node": (),
 }

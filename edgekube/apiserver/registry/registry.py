@@ -36,7 +36,7 @@ from edgekube.apiserver.registry.preconditions import (
     metadata_of,
 )
 from edgekube.apiserver.registry.storage import ObjectStorage, StoredObject
-from edgekube.apiserver.registry.strategy import durability_of, prepare_create, strategy_of
+from edgekube.apiserver.registry.strategy import durability_of, finish_create, prepare_create, strategy_of
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
 from edgekube.apiserver.registry.uids import UidGenerator
 from edgekube.apiserver.request import Tree
@@ -125,8 +125,6 @@ class Registry:
         check_namespace(obj, action.target)
         generated = not obj["metadata"].get("name")
         version = obj["metadata"].pop("resourceVersion", "")
-        if version.isdecimal() and version.strip("0"):
-            raise BadRequest("resourceVersion should not be set on objects to be created")
         metadata.fill_new_metadata(
             obj, action.target.namespace, uid=self._uids.draw(), now=timestamp(self.now())
         )
@@ -136,6 +134,7 @@ class Registry:
         attributes = self._attributes("create", action, obj)
         try:
             await self.admission.admit(attributes)
+            finish_create(row, obj)
             await action.next_stage()
             view = action.view
             causes = await view.validate(validation.create, obj) if view else validation.create(row, obj)
@@ -144,6 +143,8 @@ class Registry:
                 action.warnings += warnings.created(row, obj)
             await action.next_stage()
             await self.admission.validate(attributes)
+            if version.isdecimal() and version.strip("0"):
+                raise BadRequest("resourceVersion should not be set on objects to be created")
             if (owning := self._own(action, obj, None)) is not None:
                 await owning
             stored = await self._insert(action, obj, tries=NAME_TRIES if generated else 1)

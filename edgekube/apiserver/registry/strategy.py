@@ -8,7 +8,7 @@ resource never touch status, writes to `status` never touch anything but status 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from edgekube.api.defaults.pod import pod_level_requests
+from edgekube.api.defaults.pod import pod_level_resources
 from edgekube.api.qos import qos_class
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.apiserver.registry import leases, services, workloads
@@ -24,6 +24,8 @@ class Strategy:
     """One kind's create and update strategy: what is set, kept and dropped."""
 
     on_create: tuple[OnCreate, ...] = ()
+    on_admitted: tuple[OnCreate, ...] = ()
+    """Called with a new object after mutating admission, for what follows from fields that this may set."""
     on_update: tuple[OnUpdate, ...] = ()
     """Called with the new and the old form."""
     generation_of: tuple[str, ...] = ("spec",)
@@ -57,11 +59,11 @@ SCHEDULING_GATED = {
 
 def set_pod_pending(pod: Tree) -> None:
     """Give a new Pod its first status."""
-    pod_level_requests(pod["spec"])
+    pod_level_resources(pod["spec"])
     pod["status"] = {"phase": "Pending", "qosClass": qos_class(pod["spec"])}
     if pod["spec"].get("schedulingGates"):
         pod["status"]["conditions"] = [
-            {**SCHEDULING_GATED, "lastTransitionTime": pod["metadata"]["creationTimestamp"]}
+            {**SCHEDULING_GATED, "lastTransitionTime": pod["metadata"].get("creationTimestamp")}
         ]
 
 
@@ -70,6 +72,12 @@ def keep_qos(new: Tree, old: Tree) -> None:
     before = (old.get("status") or {}).get("qosClass")
     if before:
         new.setdefault("status", {}).setdefault("qosClass", before)
+
+
+def keep_pod_resources(new: Tree, old: Tree) -> None:
+    """Clients from before pod-level resources drop the field."""
+    if "resources" in old["spec"]:
+        new["spec"].setdefault("resources", old["spec"]["resources"])
 
 
 def set_namespace_active(namespace: Tree) -> None:
@@ -182,6 +190,8 @@ NETWORKING: Mapping[str, Strategy] = {
     "certificatesigningrequests.certificates.k8s.io": Strategy(
         on_create=(set_empty_status,), on_update=(keep_spec,), generation_of=()
     ),
+    "clustertrustbundles.certificates.k8s.io": PLAIN,
+    "podcertificaterequests.certificates.k8s.io": Strategy(on_create=(set_empty_status,), generation_of=()),
 }
 STORAGE: Mapping[str, Strategy] = {
     "storageclasses.storage.k8s.io": Strategy(generation_of=(), returns_deleted=True),
@@ -252,7 +262,7 @@ WORKLOADS: Mapping[str, Strategy] = {
 RBAC = ("roles", "rolebindings", "clusterroles", "clusterrolebindings")
 
 STRATEGIES: Mapping[str, Strategy] = {
-    "pods": Strategy(on_create=(set_pod_pending,), on_update=(keep_qos,), returns_deleted=True),
+    "pods": Strategy(on_create=(set_empty_status,), on_admitted=(set_pod_pending,), on_update=(keep_qos, keep_pod_resources), returns_deleted=True),
     "nodes": Strategy(generation_of=(), keeps_status=True),
     "namespaces": Strategy(
         on_create=(set_namespace_active,), on_update=(keep_finalizers,), generation_of=(),
@@ -305,6 +315,12 @@ def prepare_create(row: AnyResource, obj: Tree) -> None:
     if strategy.generation_of:
         obj["metadata"]["generation"] = 1
     for hook in strategy.on_create:
+        hook(obj)
+
+
+def finish_create(row: AnyResource, obj: Tree) -> None:
+    """Make a new object that admission may have changed ready for validation."""
+    for hook in strategy_of(row).on_admitted:
         hook(obj)
 
 

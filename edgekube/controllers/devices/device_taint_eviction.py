@@ -1,16 +1,28 @@
 """Device taint eviction controller: deletes pods whose claims do not tolerate a device's NoExecute taint (KEP-5055)."""
 
+from collections import Counter
+from collections.abc import Iterator
+
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.kinds.resource_v1 import DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, resource_v1
-from edgekube.control.device_taints import DeviceID, device_id, device_taints, device_tolerations, results_of
+from edgekube.control.clock import format_time
+from edgekube.control.device_taints import (
+    DeviceID,
+    device_id,
+    device_taints,
+    device_tolerations,
+    results_of,
+    selects,
+)
 from edgekube.control.disruption_target import disruption_status
 from edgekube.control.index import Index
 from edgekube.control.reconcile import Controller
 from edgekube.control.taints import NO_EXECUTE
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
+from edgekube.controllers.devices.taint_rule_status import RuleEffect, is_settled, plan, would_evict
 from edgekube.controllers.nodes.taint_eviction import evict, evict_at
 from edgekube.controllers.pods import is_active
 
@@ -20,7 +32,7 @@ def _pool_of(found: resource_v1.ResourceSlice) -> tuple[str, str]:
 
 
 class DeviceTaintReconciler:
-    """Keys are claims. tolerationSeconds count from when this server first saw a taint on the claim's device."""
+    """Keys are claims and rules. tolerationSeconds count from when this server first saw a taint on the claim's device."""
 
     def __init__(self, context: ControllerContext) -> None:
         self.pods = context.informers.of(PODS)
@@ -32,8 +44,34 @@ class DeviceTaintReconciler:
         self._events = context.events.recorder("device-taint-eviction-controller")
         self._clock, self._tick = context.clock, context.tick
         self._first_seen: dict[Key, dict[core_v1.Taint, float]] = {}
+        self._rule_writer = ObjectWriter(context.client, self.rules)
+        self._evicted: Counter[Key] = Counter()
+        self.controller: Controller[Key] = Controller("device-taint-eviction", self)
 
     async def reconcile(self, key: Key) -> float | None:
+        """Look at a claim (key with namespace) or a rule (without)."""
+        if key.namespace:
+            return await self._evict(key)
+        if (rule := self.rules.get(key)) is None:
+            del self._evicted[key]
+        elif not is_settled(rule):
+            conditions = plan(rule, self._effect(rule), now=format_time(self._clock()))
+            if conditions != rule.status.conditions:
+                meta = {"resourceVersion": rule.metadata.resource_version}
+                await self._rule_writer.patch(
+                    key, {"metadata": meta, "status": {"conditions": conditions}}, subresource="status"
+                )
+        return None
+
+    def rules_against(self, claim: resource_v1.ResourceClaim) -> list[Key]:
+        """Return the rules that evict a claim's pods."""
+        return [
+            key_of(rule)
+            for rule in self.rules
+            if rule.spec.taint.effect == NO_EXECUTE and would_evict(rule, claim)
+        ]
+
+    async def _evict(self, key: Key) -> float | None:
         """Delete the claim's pods when its tolerations have expired."""
         claim, now, before = self.claims.get(key), self._tick(), self._first_seen.pop(key, {})
         deadlines = []
@@ -46,16 +84,38 @@ class DeviceTaintReconciler:
             return None
         if deadline > now:
             return deadline - now
-        for user in claim.status.reserved_for:
-            pod = self.pods.get(Key(key.namespace, user.name))
-            if pod is not None and pod.metadata.uid == user.uid and is_active(pod):
-                self._events.normal(pod, "DeviceTaintManagerEviction", "Marking for deletion")
-                message = "Device Taint manager: deleting due to NoExecute taint"
-                status = disruption_status(
-                    pod, "DeletionByDeviceTaintManager", message=message, now=self._clock()
-                )
-                await evict(self._writer, pod, status=status)
+        for pod in self._pods_of(claim):
+            self._events.normal(pod, "DeviceTaintManagerEviction", "Marking for deletion")
+            message = "Device Taint manager: deleting due to NoExecute taint"
+            status = disruption_status(
+                pod, "DeletionByDeviceTaintManager", message=message, now=self._clock()
+            )
+            await evict(self._writer, pod, status=status)
+            for rule in self.rules_against(claim):
+                self._evicted[rule] += 1
+                self.controller.queue.add(rule)
         return None
+
+    def _pods_of(self, claim: resource_v1.ResourceClaim) -> Iterator[core_v1.Pod]:
+        for user in claim.status.reserved_for:
+            pod = self.pods.get(Key(claim.metadata.namespace, user.name))
+            if pod is not None and pod.metadata.uid == user.uid and is_active(pod):
+                yield pod
+
+    def _effect(self, rule: resource_v1.DeviceTaintRule) -> RuleEffect:
+        published = {DeviceID(*_pool_of(each), one.name) for each in self.slices for one in each.spec.devices}
+        allocated = {device_id(result) for claim in self.claims for result in results_of(claim)}
+        return RuleEffect(
+            sum(selects(rule.spec.device_selector, device) for device in published),
+            sum(selects(rule.spec.device_selector, device) for device in allocated),
+            {
+                key_of(pod)
+                for claim in self.claims
+                if would_evict(rule, claim)
+                for pod in self._pods_of(claim)
+            },
+            self._evicted[key_of(rule)],
+        )
 
     def _taints(self, name: DeviceID) -> list[core_v1.Taint]:
         slices = sorted(self._by_pool.of(name[:2]), key=lambda each: -each.spec.pool.generation)
@@ -69,9 +129,9 @@ def build(context: ControllerContext) -> Controller[Key]:
     """Return the controller."""
     logic = DeviceTaintReconciler(context)
     by_pool = Index(logic.claims, lambda claim: {(each.driver, each.pool) for each in results_of(claim)})
-    controller = Controller("device-taint-eviction", logic)
-    controller.watch(logic.claims, lambda claim: [key_of(claim)])
+    controller = logic.controller
+    controller.watch(logic.claims, lambda claim: [key_of(claim), *logic.rules_against(claim)])
     controller.watch(logic.slices, lambda each: [key_of(claim) for claim in by_pool.of(_pool_of(each))])
-    controller.watch(logic.rules, lambda _rule: [key_of(claim) for claim in logic.claims])
+    controller.watch(logic.rules, lambda rule: [key_of(rule), *map(key_of, logic.claims)])
     controller.wait_for(logic.pods)
     return controller

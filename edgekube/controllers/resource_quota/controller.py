@@ -154,10 +154,14 @@ def _may_free_quota(old: Object | None, new: Object | None) -> bool:
         return new is None
     if isinstance(old, core_v1.Pod) and isinstance(new, core_v1.Pod):
         ended = new.status.phase in ENDED and old.status.phase not in ENDED
-        return ended or old.spec.containers != new.spec.containers
+        return ended or _charged_by(old.spec) != _charged_by(new.spec)
     if isinstance(new, PartialObject):
         return False
     return bool(old.metadata.resource_version != new.metadata.resource_version)
+
+
+def _charged_by(spec: core_v1.PodSpec) -> object:
+    return spec.containers, spec.init_containers, spec.resources, spec.active_deadline_seconds is None
 
 
 def _same(new: core_v1.ResourceQuotaStatus, old: core_v1.ResourceQuotaStatus) -> bool:

@@ -125,6 +125,11 @@ def with_volume(claim: Claim, volume: Volume) -> Claim:
 def bound_claim_status(claim: Claim, volume: Volume) -> core_v1.PersistentVolumeClaimStatus:
     """Return the status of a bound claim."""
     old = claim.status or core_v1.PersistentVolumeClaimStatus()
+    if old.phase != "Bound":
+        # From then on it is the driver's resizer that says so.
+        old = msgspec.structs.replace(
+            old, current_volume_attributes_class_name=volume.spec.volume_attributes_class_name or ""
+        )
     return msgspec.structs.replace(
         old,
         phase="Bound",

@@ -13,6 +13,7 @@ from edgekube.control.network_policy import PEER_SLICES_PATH, PeerSlice
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.on_demand import SAMPLES_PATH, SUBSCRIPTIONS_PATH, EndpointSample, EndpointSubscription
 from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
+from edgekube.control.trust_bundles import TRUST_BUNDLES_PATH, TrustBundle
 from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.transport.digest import bucket_of
 from edgekube.transport.wire import ObjectDelta
@@ -22,6 +23,7 @@ log = logging.getLogger(__name__)
 KINDS: dict[str, tuple[str, type[Any]]] = {
     "v1/configmaps": ("config_maps", core_v1.ConfigMap),
     "v1/secrets": ("secrets", core_v1.Secret),
+    TRUST_BUNDLES_PATH: ("trust_bundles", TrustBundle),
     "v1/persistentvolumeclaims": ("claims", core_v1.PersistentVolumeClaim),
     "v1/persistentvolumes": ("volumes", core_v1.PersistentVolume),
     "storage.k8s.io/v1/csidrivers": ("csi_drivers", storage_v1.CSIDriver),

@@ -44,6 +44,8 @@ from edgekube.transport.wire import (
     MessageKind,
     MirrorPod,
     NodeStatusReport,
+    PodCertificate,
+    PodCertificateOrder,
     PodStatusReport,
     PodTerminated,
     Reply,
@@ -226,6 +228,10 @@ class NodeLink:
     ) -> tuple[str, str]:
         """Return a token for ServiceAccount `key` bound to `pod`, and its expiry; raises Disconnected."""
         return await self._tokens.get(key, audience, seconds, pod)
+
+    async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
+        """Return the certificate for a pod's key; raises Disconnected, also while it is not issued."""
+        return await self.requests.pod_certificate(order)
 
     async def renew_pod_leases(self) -> Collection[str]:
         """Return the uids of the pods with `when-cut-off: stop` that may run on; raises Disconnected."""

@@ -2,14 +2,25 @@
 
 import asyncio
 from collections.abc import Callable
+from typing import TypeVar
 
 import msgspec
 
 from edgekube.lib.decoding import MalformedData, decode_msgpack
 from edgekube.transport.base import Disconnected
 from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelGrant, TunnelRequest
-from edgekube.transport.wire import CERTIFICATE_REQUEST, TIME_REQUEST, Reply, Request, ServerTime
+from edgekube.transport.wire import (
+    CERTIFICATE_REQUEST,
+    POD_CERTIFICATE_REQUEST,
+    TIME_REQUEST,
+    PodCertificate,
+    PodCertificateOrder,
+    Reply,
+    Request,
+    ServerTime,
+)
 
+T = TypeVar("T")
 TIMEOUT = 10.0
 """Seconds to wait for the hub's answer."""
 
@@ -72,9 +83,14 @@ class Requests:
 
     async def tunnel(self, request: TunnelRequest) -> TunnelGrant:
         """Return the hub's answer about the tunnel between sites; raises Disconnected."""
+        return await self._ask(TUNNEL_REQUEST, request, shape=TunnelGrant)
+
+    async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
+        """Return the certificate for a pod's key; raises Disconnected, also while it is not issued."""
+        return await self._ask(POD_CERTIFICATE_REQUEST, order, shape=PodCertificate)
+
+    async def _ask(self, subject: str, question: object, *, shape: type[T]) -> T:
         try:
-            return decode_msgpack(
-                await self.request(TUNNEL_REQUEST, msgspec.msgpack.encode(request)), TunnelGrant
-            )
+            return decode_msgpack(await self.request(subject, msgspec.msgpack.encode(question)), shape)
         except MalformedData as error:
             raise Disconnected(f"the server's answer is malformed: {error}") from error

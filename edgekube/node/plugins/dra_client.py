@@ -66,6 +66,7 @@ class DraClient(NamedTuple):
     driver: str
     endpoint: Path
     service: str
+    health_service: str = ""
 
     async def prepare(self, claim: meta_v1.ObjectMeta) -> tuple[Device, ...]:
         """Make a claim's devices ready for containers."""

@@ -7,14 +7,14 @@ A claim is written down before its driver is asked, so that no crash leaves a de
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from edgekube.api.devices import GONE_DRIVERS_ANNOTATION
-from edgekube.api.types import meta_v1
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.resource_claims import ClaimedDevices
 from edgekube.lib.files import write_changed
 from edgekube.node.devices import DeviceError, cdi_device
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 WIPING_SECONDS = 30.0
 """How long a driver may be away, as for an update, before its devices are offered no more."""
 MAX_DRIVERS = 32
+HealthReport = Mapping[str, tuple[core_v1.ResourceHealth, float]]
+"""By `driver/pool/device`: its health, and until when that holds (the loop's clock)."""
 
 
 class PreparedClaim(msgspec.Struct, kw_only=True):
@@ -44,7 +46,7 @@ class PreparedClaim(msgspec.Struct, kw_only=True):
 
 
 class DraManager:
-    """The DRA drivers of this node; `changed()` is called when one comes or is gone."""
+    """The DRA drivers of this node; `changed()` is called when one comes or is gone, or a device's health changes."""
 
     def __init__(self, file: Path, changed: Callable[[], None]) -> None:
         self._file, self._changed = file, changed
@@ -56,6 +58,8 @@ class DraManager:
         """By registration socket: during its update a driver has two."""
         self._last_seen: dict[str, float] = {}
         self._gone = ""
+        self._reports: dict[Path, HealthReport] = {}
+        self._health: dict[str, core_v1.ResourceHealth] = {}
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._saving = asyncio.Lock()
 
@@ -82,6 +86,29 @@ class DraManager:
         gone = ",".join(sorted(name for name, seen in self._last_seen.items() if now - seen > WIPING_SECONDS))
         if gone != self._gone:
             self._gone = gone
+            self._changed()
+        self._update_health()
+
+    def report_health(self, socket: Path, report: HealthReport) -> None:
+        """Replace what an instance of a driver says of its devices."""
+        self._reports[socket] = report
+        self._update_health()
+
+    def health_of(self, device: str) -> core_v1.ResourceHealth:
+        """Return the health of `driver/pool/device`."""
+        return self._health.get(device) or core_v1.ResourceHealth(resource_id=device, health="Unknown")
+
+    def _update_health(self) -> None:
+        now = asyncio.get_running_loop().time()
+        self._reports = {socket: self._reports.get(socket, {}) for socket in self._clients}
+        health = {
+            name: said
+            for report in self._reports.values()
+            for name, (said, until) in report.items()
+            if until > now
+        }
+        if health != self._health:
+            self._health = health
             self._changed()
 
     def annotations(self) -> dict[str, str]:

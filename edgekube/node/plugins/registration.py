@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +12,7 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.node.plugins import csi_messages, grpc
 from edgekube.node.plugins.device_plugin import check_registration
 from edgekube.node.plugins.dra_client import SERVICES, DraClient
+from edgekube.node.plugins.dra_health import HEALTH_SERVICES, follow_health
 from edgekube.node.plugins.dra_manager import DraManager
 from edgekube.node.plugins.protobuf import Message
 
@@ -45,15 +47,16 @@ async def register(
     add_devices: Callable[[str, str], None],
     dra: DraManager,
 ) -> None:
-    """Ask who is there, take it up and tell it so; raises EdgekubeError."""
+    """Ask who is there, take it up and tell it so; then follow its health, if it is a DRA driver that reports it. Raises EdgekubeError."""
     info = await grpc.call(socket, f"{SERVICE}GetInfo", Message(), reply=PluginInfo)
     endpoint, refusal = info.endpoint.removeprefix("unix://") or str(socket), ""
+    client = None
     try:
         if info.type == "DevicePlugin":
             check_registration(info.name, info.supported_versions)
             add_devices(info.name, endpoint)
         elif info.type == "DRAPlugin":
-            await dra.register(socket, _dra_client(info, endpoint))
+            await dra.register(socket, client := _dra_client(info, endpoint))
         else:
             add_driver(info.name, await _driver(info, socket, endpoint=endpoint))
     except EdgekubeError as error:
@@ -63,14 +66,17 @@ async def register(
     )
     if refusal:
         raise PluginRefused(refusal)
+    if client is not None:
+        await follow_health(client, partial(dra.report_health, socket))
 
 
 def _dra_client(info: PluginInfo, endpoint: str) -> DraClient:
     if not re.fullmatch(DRIVER_NAME, info.name):
         raise PluginRefused(f"{info.name!r} is no name of a DRA driver")
+    health = next((each for each in HEALTH_SERVICES if each in info.supported_versions), "")
     for service in SERVICES:
         if service in info.supported_versions:
-            return DraClient(info.name, Path(endpoint), service)
+            return DraClient(info.name, Path(endpoint), service, health)
     raise PluginRefused(f"driver {info.name} serves none of {', '.join(SERVICES)}")
 
 

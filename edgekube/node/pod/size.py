@@ -18,6 +18,7 @@ def excess(pod: core_v1.Pod) -> str:
         "containers": (len(containers), 128),
         "volumes and projected sources": (len(volumes) + len(sources), 512),
         "ServiceAccount tokens": (sum(source.service_account_token is not None for source in sources), 32),
+        "certificates": (sum(source.pod_certificate is not None for source in sources), 8),
         "volume mounts": (sum(len(each.volume_mounts) for each in containers), 2048),
         "files of variables": (len({(key.volume_name, key.path) for key in keys if key}), 32),
         "image pull secrets": (len(pod.spec.image_pull_secrets), 64),

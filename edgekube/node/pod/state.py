@@ -58,6 +58,8 @@ class ObservedPod:
     """When the pod began (status.startTime), as the clock is set now; None: it has not."""
     room: FreeResources | None = None
     """What the node has, when a resize is desired."""
+    device_health: dict[str, tuple[core_v1.ResourceStatus, ...]] = field(default_factory=dict)
+    """By container name."""
 
 
 @dataclass(slots=True)

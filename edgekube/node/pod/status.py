@@ -231,6 +231,7 @@ def _container(seen: PodSnapshot, row: ContainerView, *, ended: bool) -> core_v1
         last_state=core_v1.ContainerState(terminated=_terminated(seen, row, last)) if last else None,
         stop_signal=row.container.lifecycle.stop_signal if row.container.lifecycle else "",
         allocated_resources=seen.memory.granted.get(row.name, NOTHING).requests,
+        allocated_resources_status=seen.observed.device_health.get(row.name, ()),
         resources=_resources(seen, row),
         user=_user(shown),
     )

@@ -8,7 +8,6 @@ import asyncio
 import logging
 from dataclasses import replace
 
-from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.control.recorded_times import STEP_SECONDS, RecordedTimes
 from edgekube.lib.aio import unless
@@ -19,6 +18,7 @@ from edgekube.node.container_labels import CONTAINER_NAME
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.pod.allocation import FreeResources, requested_resources
 from edgekube.node.pod.container_view import ContainerView, container_views
+from edgekube.node.pod.device_health import device_health
 from edgekube.node.pod.executor import PodExecutor
 from edgekube.node.pod.plan import TERMINAL_PHASES, plan
 from edgekube.node.pod.resize import IN_PROGRESS, resize_message
@@ -36,6 +36,7 @@ from edgekube.node.pod.state import (
     TerminationReason,
     WorkerState,
 )
+from edgekube.node.pod.status_reports import StatusReports
 from edgekube.node.pod.termination_message import termination_message
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.probes.check import ProbeResult, ProbeTarget
@@ -66,7 +67,7 @@ class PodWorker:
         self._ending = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._backoff = Backoff[str](first=0.5, limit=60.0)
-        self._reported: core_v1.PodStatus | None = None
+        self._reports = StatusReports(context, pod)
         self._told: set[tuple[str, str]] = set()
         self._clock_offset = context.times.offset()
         self._recall()
@@ -104,6 +105,7 @@ class PodWorker:
         if before.spec != pod.spec:
             self.memory.failures.clear()
             self.memory.resize = None
+            self._reports.pod_changed(before, pod)
         if (before.metadata.labels, before.metadata.annotations) != (
             pod.metadata.labels,
             pod.metadata.annotations,
@@ -287,6 +289,7 @@ class PodWorker:
             network_ready=host.network is not None,
             begun_at=host.times.place(parse_time(known)) if known else None,
             room=self._room(),
+            device_health=device_health(host, self.pod),
         )
 
     def _room(self) -> FreeResources | None:
@@ -303,7 +306,10 @@ class PodWorker:
             )
         self.memory.status = todo.status
         self.memory.final = self.memory.final or todo.final
-        self._report(todo.status)
+        if todo.status is not self.pod.status and not self.memory.removed:
+            self._reports.report(todo.status)
+        if self._ending.is_set():
+            self._reports.flush()
         for notice in todo.notices:
             if (notice.reason, notice.once) not in self._told:
                 self._told.add((notice.reason, notice.once))
@@ -311,15 +317,6 @@ class PodWorker:
                 self._context.event(
                     self.pod, notice.reason, notice.message, warning=warning, container=notice.container
                 )
-
-    def _report(self, status: core_v1.PodStatus) -> None:
-        """Report what is news; after a restart of the agent once, since a report may have been lost with it."""
-        if status == self._reported or status is self.pod.status or self.memory.removed:
-            return
-        self._reported = status
-        uid = self.pod.metadata.uid
-        self._context.status_checkpoint.keep(uid, status)
-        self._context.reporter.pod_status(key_of(self.pod), uid, status)
 
     # --- probes ---
 

@@ -12,6 +12,7 @@ from edgekube.control.cluster_cache import ClusterCache
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.env.downward import PodPlacement
+from edgekube.node.volumes.pod_certificates import PodCertificates
 
 T = TypeVar("T")
 DEFAULT_MODE = 0o644
@@ -81,6 +82,7 @@ class VolumeContext:
     secret: Callable[[Key], core_v1.Secret | None]
     place: PodPlacement
     token: TokenSource
+    certificates: PodCertificates
     now: float
     resumed: bool = False
     """The pod has run here before, so that it may go on without what only the master can give."""

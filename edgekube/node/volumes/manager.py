@@ -27,6 +27,7 @@ from edgekube.node.pod.spec import shares_memory
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes import claim, etc
 from edgekube.node.volumes.base import TokenSource, VolumeContext, VolumeError, on_disk
+from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.sub_path import SubPath, SubPathMounts
 from edgekube.node.volumes.table import KINDS, READ_ONLY, kind_of
 from edgekube.runtime.spec import Device, Mount
@@ -56,6 +57,7 @@ class VolumeManager:
         *,
         clock: Clock,
         tmpfs: bool,
+        certificates: PodCertificates,
         drivers: Mapping[str, RegisteredDriver] | None = None,
         boot_id: str = "unknown",
         changed: Callable[[], None] = lambda: None,
@@ -65,7 +67,7 @@ class VolumeManager:
             _network_mounts, config, {} if drivers is None else drivers, boot_id=boot_id, changed=changed
         )
         self._network = self._load_network() if any(config.mount_records_dir.glob("*.json")) else None
-        self._config, self._cache = config, cache
+        self._config, self._cache, self._certificates = config, cache, certificates
         self._clock, self._tmpfs = clock, tmpfs
         self._removals = asyncio.Semaphore(REMOVALS)
         self._disks = DaemonThreads(limit=HANGING)
@@ -79,7 +81,7 @@ class VolumeManager:
         context = VolumeContext(
             pod=pod, folder=folder.root, cache=self._cache, config_map=self._cache.config_maps.get, secret=self._cache.secrets.get,
             place=place, token=token, now=self._clock(), resumed=resumed, tmpfs=self._tmpfs,
-            disks=self._disks,
+            disks=self._disks, certificates=self._certificates,
         )  # fmt: skip
         refresh_at = math.inf
         for volume in pod.spec.volumes:
@@ -257,6 +259,7 @@ class VolumeManager:
     async def remove(self, folder: PodFolder, *, everything: bool) -> None:
         """Unmount and delete the volumes; with `everything` the whole folder, logs too. Raises VolumeError."""
         target = folder.root if everything else folder.volumes
+        self._certificates.forget(folder.uid)
         try:
             if self._network is not None:
                 await on_disk(self._disks, folder.root, partial(self._sub_paths.remove, folder.uid))

@@ -5,7 +5,7 @@ from edgekube.api.quota.evaluation import EVALUATORS, evaluator_of
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.admission.quota.ledger import QuotaLedger, QuotaRequest, QuotaStorage
 
-RESIZE = "resize"
+RESIZE, DEADLINE = "resize", "activeDeadlineSeconds"
 
 
 class ResourceQuota:
@@ -30,8 +30,7 @@ class ResourceQuota:
         # What only counts by number costs nothing more when it changes.
         if attributes.verb == "update" and target.row.group_resource not in EVALUATORS:
             return
-        # A pod's cost changes only by resizing it.
-        if target.row.plural == "pods" and attributes.verb == "update" and target.subresource != RESIZE:
+        if target.row.plural == "pods" and _is_free_update(attributes):
             return
         if not await self._storage.list_stored(RESOURCE_QUOTAS, target.namespace):
             return
@@ -42,3 +41,10 @@ class ResourceQuota:
         if refusal := await self._ledger.charge(target.namespace, request):
             raise attributes.forbid(refusal)
         attributes.on_failure.append(lambda: self._ledger.refund(target.namespace, request))
+
+
+def _is_free_update(attributes: Attributes) -> bool:
+    """A pod's cost changes only by resizing it, and its scope only by a first deadline."""
+    if attributes.old is None or attributes.subresource == RESIZE:
+        return False
+    return DEADLINE in attributes.old["spec"] or DEADLINE not in attributes.obj["spec"]

@@ -1,0 +1,93 @@
+"""
+Keys and certificates of pods, whose signers and algorithms are not ours (KEP-3257, KEP-4317).
+
+An agent runs this module as a program, with a key type as its argument, and so does not keep `cryptography` (19 MB).
+"""
+
+import base64
+import json
+import sys
+from contextlib import suppress
+from datetime import datetime
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+RSA_BITS = {"RSA3072": 3072, "RSA4096": 4096}
+CURVES = {"ECDSAP256": ec.SECP256R1(), "ECDSAP384": ec.SECP384R1(), "ECDSAP521": ec.SECP521R1()}
+_UNREADABLE = (
+    ValueError,
+    TypeError,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
+
+
+class Certificate(NamedTuple):
+    """What is checked of a certificate; `pem` is in the canonical form, and keys can be compared."""
+
+    pem: str
+    key: object
+    is_authority: bool
+    not_before: datetime
+    not_after: datetime
+
+
+def read_certificates(pem: str) -> list[Certificate]:
+    """Return the certificates in a text; none if any of its PEM blocks is something else."""
+    try:
+        found = [
+            Certificate(
+                each.public_bytes(Encoding.PEM).decode(),
+                each.public_key(),
+                any(isinstance(one.value, x509.BasicConstraints) and one.value.ca for one in each.extensions),
+                each.not_valid_before_utc,
+                each.not_valid_after_utc,
+            )
+            for each in x509.load_pem_x509_certificates(pem.encode())
+        ]
+    except _UNREADABLE:
+        return []
+    return found if len(found) == pem.count("-----BEGIN ") else []
+
+
+def requested_key(stub: str) -> object | None:
+    """Return the key of a PKCS#10 request (DER in base64); None unless it is of a supported type and has signed it."""
+    with suppress(*_UNREADABLE):
+        request = x509.load_der_x509_csr(base64.b64decode(stub))
+        key = request.public_key()
+        is_supported = (
+            isinstance(key, ed25519.Ed25519PublicKey)
+            or (isinstance(key, rsa.RSAPublicKey) and key.key_size in RSA_BITS.values())
+            or (
+                isinstance(key, ec.EllipticCurvePublicKey)
+                and key.curve.name in {each.name for each in CURVES.values()}
+            )
+        )
+        if is_supported and request.is_signature_valid:
+            return key
+    return None
+
+
+def new_request(key_type: str) -> tuple[str, str]:
+    """Return a new private key (PEM, PKCS#8), and an empty request that it has signed (DER in base64)."""
+    key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey
+    if key_type == "ED25519":
+        key, digest = ed25519.Ed25519PrivateKey.generate(), None
+    elif key_type in CURVES:
+        key, digest = ec.generate_private_key(CURVES[key_type]), hashes.SHA256()
+    else:
+        key, digest = rsa.generate_private_key(65537, RSA_BITS[key_type]), hashes.SHA256()
+    request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, digest)
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    return private.decode(), base64.b64encode(request.public_bytes(Encoding.DER)).decode()
+
+
+if __name__ == "__main__":
+    json.dump(new_request(sys.argv[1]), sys.stdout)

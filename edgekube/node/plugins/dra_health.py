@@ -1,0 +1,63 @@
+"""Follows what a DRA driver says of its devices' health (k8s.io/kubelet, dra-health/v1; v1alpha1 is the same)."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Annotated
+
+from edgekube.api.types import core_v1
+from edgekube.node.plugins import grpc
+from edgekube.node.plugins.dra_client import DraClient
+from edgekube.node.plugins.dra_manager import HealthReport
+from edgekube.node.plugins.protobuf import Message
+
+log = logging.getLogger(__name__)
+
+HEALTH_SERVICES = ("v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth")
+STATES = {1: "Healthy", 2: "Unhealthy"}
+VALID_SECONDS, RETRY_SECONDS = 30, 5.0
+MESSAGE_CHARACTERS = 1024
+
+
+class _DeviceIdentifier(Message, frozen=True):
+    pool: Annotated[str, 1] = ""
+    name: Annotated[str, 2] = ""
+
+
+class _DeviceHealth(Message, frozen=True):
+    device: Annotated[_DeviceIdentifier, 1] = _DeviceIdentifier()
+    health: Annotated[int, 2] = 0
+    timeout_seconds: Annotated[int, 4] = 0
+    message: Annotated[str, 5] = ""
+
+
+class _WatchResponse(Message, frozen=True):
+    devices: Annotated[tuple[_DeviceHealth, ...], 1] = ()
+
+
+async def follow_health(client: DraClient, report: Callable[[HealthReport], None]) -> None:
+    """Pass on a driver's reports until cancelled, and an empty one when it falls silent; returns if it makes none."""
+    method = f"/{client.health_service}/NodeWatchResources"
+    while client.health_service:
+        try:
+            async for reply in grpc.stream(client.endpoint, method, Message(), reply=_WatchResponse):
+                report(_report(client.driver, reply))
+        except grpc.RpcError as error:
+            log.debug("health of DRA driver %s: %s", client.driver, error)
+            if error.code == grpc.UNIMPLEMENTED:
+                return
+        report({})
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+def _report(driver: str, reply: _WatchResponse) -> HealthReport:
+    now, found = asyncio.get_running_loop().time(), {}
+    for each in reply.devices:
+        name = f"{driver}/{each.device.pool}/{each.device.name}"
+        said = core_v1.ResourceHealth(
+            resource_id=name,
+            health=STATES.get(each.health, "Unknown"),
+            message=each.message[:MESSAGE_CHARACTERS],
+        )
+        found[name] = (said, now + (max(each.timeout_seconds, 0) or VALID_SECONDS))
+    return found

@@ -1,0 +1,42 @@
+"""Reports of one pod's status."""
+
+import asyncio
+
+from edgekube.api.resource import key_of
+from edgekube.api.types import core_v1
+from edgekube.node.kubelet_context import KubeletContext
+
+REPLACEMENT_SECONDS = 1.0
+"""The kubelet's period of looking at containers: it shows nothing of a replacement that takes less."""
+
+
+class StatusReports:
+    """Reports what is news; after a restart of the agent once, since a report may have been lost with it."""
+
+    def __init__(self, context: KubeletContext, pod: core_v1.Pod) -> None:
+        self._context, self._key, self._uid = context, key_of(pod), pod.metadata.uid
+        self._newest: core_v1.PodStatus | None = None
+        self._unsent: core_v1.PodStatus | None = None
+        self._pause: asyncio.TimerHandle | None = None
+
+    def report(self, status: core_v1.PodStatus) -> None:
+        """Keep a status, and send it unless there is a pause."""
+        if status != self._newest:
+            self._newest = self._unsent = status
+            self._context.status_checkpoint.keep(self._uid, status)
+            if self._pause is None:
+                self.flush()
+
+    def pod_changed(self, old: core_v1.Pod, new: core_v1.Pod) -> None:
+        """Pause when an image changes: whoever changed it expects to find the pod ready, and to write without a conflict."""
+        before, after = ([each.image for each in pod.spec.containers] for pod in (old, new))
+        if before != after and self._pause is None:
+            self._pause = asyncio.get_running_loop().call_later(REPLACEMENT_SECONDS, self.flush)
+
+    def flush(self) -> None:
+        """End a pause, and send what waits."""
+        if self._pause is not None:
+            self._pause.cancel()
+        if self._unsent is not None:
+            self._context.reporter.pod_status(self._key, self._uid, self._unsent)
+        self._pause = self._unsent = None
