@@ -20,6 +20,7 @@ from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client
 from edgekube.network import netns
 from edgekube.store.memory import MemoryStore
+from steady_loop import SteadyLoop
 
 # A run of the suite is the same on every machine; `make search` looks for new examples.
 settings.register_profile("repeatable", derandomize=True, deadline=None)
@@ -36,6 +37,16 @@ WRITES = frozenset({"create", "update", "patch", "delete", "deletecollection"})
 def pytest_sessionstart() -> None:
     """Let the garbage collector rest while modules and tests are made, which stay."""
     gc.disable()
+
+
+def pytest_asyncio_loop_factories() -> dict[str, type[SteadyLoop]]:
+    return {"steady": SteadyLoop}
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Let virtual time leap at once: looptime's 42 idle turns before each leap took half of these tests' time."""
+    if item.get_closest_marker("looptime"):
+        item.add_marker(pytest.mark.looptime(noop_cycles=0))
 
 
 def pytest_collection_finish() -> None:

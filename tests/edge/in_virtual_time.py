@@ -16,7 +16,7 @@ from edgekube.transport.memory import MemoryBroker
 from edgekube.transport.sequence import decode
 from edgekube.transport.wire import MessageKind, Objects
 
-pytestmark = [pytest.mark.looptime(noop_cycles=2, idle_step=0.0005), pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.looptime, pytest.mark.timeout(3600)]
 MOUNT = [{"name": "settings", "configMap": {"name": "settings"}}]
 SETTINGS = Key("default", "settings")
 

@@ -108,6 +108,7 @@ async def test_a_pod_lives_and_leaves_nothing(node, pod_of):
     await node.stop()
     node.notes.statuses.clear()
     node.start()
+    await node.until(lambda: node.notes.statuses)
     await asyncio.sleep(2)
     assert node.notes.statuses == {"uid-web": [status]}, "the next agent takes up what runs"
 

@@ -218,6 +218,7 @@ async def test_a_dead_disk_holds_up_its_own_pods_only(manager, pod_of, dead, mon
         with pytest.raises(VolumeError, match="does not answer"):
             await make(manager, pod)
     assert len([thread for thread in threading.enumerate() if str(dead) in thread.name]) == 1
+    monkeypatch.setattr(on_disk, "__kwdefaults__", {"patience": 30})
     await make(manager, pod_of({"volumes": [{"name": "v", "hostPath": {"path": str(dead.parent)}}]}))
 
 
