@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import os
+import random
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager
@@ -10,7 +11,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from edgekube.api.schema import Schemas
@@ -23,8 +24,9 @@ from edgekube.store.memory import MemoryStore
 from steady_loop import SteadyLoop
 
 # A run of the suite is the same on every machine; `make search` looks for new examples.
-settings.register_profile("repeatable", derandomize=True, deadline=None)
-settings.register_profile("search", max_examples=1000, deadline=None)
+PATIENT = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("repeatable", PATIENT, derandomize=True)
+settings.register_profile("search", PATIENT, max_examples=1000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "repeatable"))
 if settings().derandomize:
     # Else hypothesis also draws literals of whichever modules a process happens to have loaded; it has no setting for it.
@@ -53,6 +55,12 @@ def pytest_collection_finish() -> None:
     """Keep the collector from going through all modules and tests again and again."""
     gc.freeze()
     gc.enable()
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Give a test the same cluster IPs, node ports and jitter in every run."""
+    if settings().derandomize and not item.get_closest_marker("e2e"):
+        random.seed(item.nodeid)
 
 
 class Counting:

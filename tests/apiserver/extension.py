@@ -157,9 +157,9 @@ async def wardle(tmp_path, lan_address):
 
 
 @pytest.fixture
-async def extended(make_server, start, wardle, lan_address):
+async def extended(make_server, start, store, wardle, lan_address):
     """A server that knows the extension server's Service, and a session over HTTP as joe and as an admin."""
-    async with start(make_server(front_proxy=wardle.proxy)) as api:
+    async with start(make_server(store, front_proxy=wardle.proxy)) as api:
         config = BootstrapConfig(
             address="192.0.2.1", service_cidr="10.43.0.0/24", client_authority="CLIENTS",
             front_proxy_authority=wardle.authority,

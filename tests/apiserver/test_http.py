@@ -21,7 +21,6 @@ from edgekube.api.protobuf.wire import records
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.http1.server import listen_context
 from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig, render
@@ -86,7 +85,7 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(make_server, start, tmp_path):
+async def cluster(make_server, start, store, tmp_path):
     ca = pki.new_authority("ca", datetime.now(UTC))
     pair = pki.issue(ca, pki.Subject(name="kube-apiserver", hosts=("127.0.0.1",)), datetime.now(UTC))
     ca.save(tmp_path / "ca.crt", tmp_path / "ca.key")
@@ -96,12 +95,9 @@ async def cluster(make_server, start, tmp_path):
     )
     sock = socket.create_server(("127.0.0.1", 0))
     port = sock.getsockname()[1]
-    server = make_server(extra_routes={"POST /edgekube/v1/echo": echo})
+    server = make_server(store, extra_routes={"POST /edgekube/v1/echo": echo})
     async with start(server):
         serving = asyncio.create_task(server.serve([sock], context))
-        await bootstrap(
-            Client(server.local(ADMIN)), BootstrapConfig(address="127.0.0.1", service_cidr="10.43.0.0/24")
-        )
         found = Cluster(f"https://127.0.0.1:{port}", ca, tmp_path)
         found.server = server
         (tmp_path / "config").write_text(render(found.access(token="admin-token"), name="test"))

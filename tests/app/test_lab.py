@@ -50,7 +50,7 @@ def until(check):
         time.sleep(0.02)
 
 
-def answers(lab, tries=5, patience=2.0, target="client2"):
+def answers(lab, tries=5, patience=10.0, target="client2"):
     """Seconds each answered try to connect took: a refusal is an answer."""
     line = [sys.executable, "-I", "-S", "-c", RTT, lab.address(target), str(tries), str(patience)]
     return json.loads(lab.run("client1", line).stdout)

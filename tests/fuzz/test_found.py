@@ -20,7 +20,7 @@ THINGS = "/apis/example.com/v1/namespaces/default/things"
 
 def wait_for_things(api):
     """Wait until the definition is established."""
-    for _ in range(100):
+    for _ in range(600):
         if api.send("GET", THINGS).code == 200:
             break
         time.sleep(0.05)

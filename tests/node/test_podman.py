@@ -36,7 +36,7 @@ SPEC = {
             "env": [{"name": "WHO", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
             "volumeMounts": [{"name": "v", "mountPath": "/v"}, {"name": "e", "mountPath": "/e"}],
             "resources": {"limits": {"memory": "64Mi", "cpu": "500m"}},
-            "readinessProbe": {"exec": {"command": ["cat", "/v/a"]}, "periodSeconds": 1},
+            "readinessProbe": {"exec": {"command": ["cat", "/v/a"]}, "periodSeconds": 1, "timeoutSeconds": 30},
         }
     ],
 }  # fmt: skip

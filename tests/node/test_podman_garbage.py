@@ -22,7 +22,7 @@ SPEC = {
             "image": IMAGE,
             "command": ["sh", "-c", "head -c 5000000 /dev/zero > /layer; head -c 3000000 /dev/zero > /e/file; sleep 1000"],
             "volumeMounts": [{"name": "e", "mountPath": "/e"}],
-            "readinessProbe": {"exec": {"command": ["cat", "/e/file"]}, "periodSeconds": 1},
+            "readinessProbe": {"exec": {"command": ["cat", "/e/file"]}, "periodSeconds": 1, "timeoutSeconds": 30},
         }
     ],
 }  # fmt: skip

@@ -23,7 +23,8 @@ class Service:
 
     def __init__(self, path: Path, pieces: tuple[bytes, ...], *, hang: bool) -> None:
         self.path, self.pieces, self.hang = path, pieces, hang
-        self.timeout = 0.2 if hang else 10.0
+        # Short only where no answer is to come.
+        self.timeout = 0.2 if hang and not pieces else 10.0
         self.requests: list[bytes] = []
         self.released = asyncio.Event()
         self.connections: set[asyncio.Task[None]] = set()
@@ -150,7 +151,7 @@ async def test_lines_come_whole_and_as_they_come(tmp_path):
     chunks = [b"4\r\none\n\r\n", b"2\r\ntw\r\n", b"6\r\no\n\nend\r\n", b"0\r\n\r\n"]
     async with answering(tmp_path, CHUNKED, *chunks) as service, pool(service) as podman:
         assert [line async for line in podman.lines(ApiRequest("GET", "/x"))] == [b"one", b"two", b"end"]
-    async with answering(tmp_path, CHUNKED, b"2\r\na\n\r\n", hang=True) as service, pool(service) as podman:
+    async with answering(tmp_path, CHUNKED + b"2\r\na\n\r\n", hang=True) as service, pool(service) as podman:
         lines = podman.lines(ApiRequest("GET", "/x"), stall=0.05)
         assert await anext(lines) == b"a"
         with pytest.raises(RuntimeUnavailable, match="does not answer"):

@@ -6,7 +6,7 @@ import socket
 import struct
 from contextlib import asynccontextmanager
 from pathlib import Path
-from random import randint
+from random import SystemRandom
 
 import dnslib
 import pytest
@@ -21,6 +21,7 @@ PORT = 5301
 
 def loopback() -> str:
     """Return an address of this machine that nobody else uses."""
+    randint = SystemRandom().randint
     return f"127.{randint(1, 254)}.{randint(0, 254)}.{randint(1, 254)}"
 
 

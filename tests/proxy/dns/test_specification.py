@@ -8,7 +8,7 @@ addresses are the specification's own where it has any.
 import asyncio
 import ipaddress
 import socket
-from random import randint
+from random import SystemRandom
 
 import dnslib
 import pytest
@@ -120,6 +120,7 @@ async def asked():
     cache = ClusterCache()
     cache.services.replace(SERVICES)
     cache.endpoint_slices.replace(SLICES)
+    randint = SystemRandom().randint
     address = f"127.{randint(1, 254)}.{randint(0, 254)}.{randint(1, 254)}"
     serving = asyncio.create_task(DnsServer(cache, addresses=[address], port=PORT).run())
     loop = asyncio.get_running_loop()
