@@ -56,7 +56,8 @@ def test_nobody_gets_more_than_there_is(rows, grace, critical):
 @pytest.mark.parametrize(
     ("says", "stops"), [("stopping", True), ("running", False), ("degraded", False), ("", False)]
 )
-async def test_systemd_knows_whether_the_machine_stops(tmp_path, says, stops):
+async def test_systemd_knows_whether_the_machine_stops(tmp_path, monkeypatch, says, stops):
+    monkeypatch.setattr("edgekube.node.shutdown.ASK", 60)
     command = (sys.executable, "-S", "-c", f"print({says!r})")
     assert await is_machine_shutting_down(tmp_path, command=command) is stops
 
