@@ -245,7 +245,7 @@ class UpOptions:
     ingress: bool = True
     """Whether an ingress controller runs, too."""
     demo: bool = False
-    patience: float = 60.0
+    patience: float = 120.0
     """Seconds the cluster may take to become ready."""
 
     @property

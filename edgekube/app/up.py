@@ -177,7 +177,7 @@ def wait_ready(options: UpOptions, say: Say, *, supervised: bool = True) -> None
     raise UpError(f"not ready after {options.patience:.0f} s\n{logs}")
 
 
-def wait_for(condition: Callable[[], bool], what: str, *, patience: float = 60.0) -> None:
+def wait_for(condition: Callable[[], bool], what: str, *, patience: float = 120.0) -> None:
     """Look again and again until `condition` holds; raises UpError naming `what` was waited for."""
     deadline = time.monotonic() + patience
     while not condition():

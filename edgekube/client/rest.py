@@ -102,6 +102,8 @@ class RestClient:
                 return plain
             if self._context is None:
                 self._context = self.config.ssl_context()
+            # The machine is there; a board's local API is only started by this connection.
+            plain.settimeout(self._seconds)
             name = self.config.server_name or self._host
             return self._context.wrap_socket(plain, server_hostname=_host(name))
         except OSError as error:

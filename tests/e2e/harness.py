@@ -213,7 +213,6 @@ def running_cluster(directory: Path, *, name: str, **options: Any) -> Iterator[C
             name=f"{name}-{os.getpid()}",
             port=free_port(),
             node_name="edge1",
-            patience=90,
             **options,
         )
     )

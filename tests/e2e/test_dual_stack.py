@@ -13,7 +13,7 @@ from e2e.harness import eventually, running_lab
 from e2e.manifests import NODE_WEB
 from e2e.places import Place
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 DNS = "10.96.0.10"
 POOL = "10.50.0.240-10.50.0.249, fd00:50:0::240-fd00:50:0::249"

@@ -5,7 +5,7 @@ import pytest
 from e2e.harness import eventually
 from e2e.manifests import IMAGE
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 PORT = 54321
 

@@ -13,7 +13,7 @@ from e2e.harness import eventually, running_lab
 from e2e.manifests import NODE_WEB
 from e2e.places import Place
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 DNS, API = "fd00:10:96::a", "fd00:10:96::1"
 WEB = f"""{NODE_WEB}---

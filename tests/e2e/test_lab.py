@@ -82,11 +82,8 @@ def test_root_on_a_board_looks_at_its_pods_and_restarts_one(lab):
 
     name = pods_of(lab)["node1"]["metadata"]["name"]
     restarts = pods_of(lab)["node1"]["status"]["containerStatuses"][0]["restartCount"]
-    assert on_board("get", "pods", program=("edgekube",)).splitlines()[1].split()[:3] == [
-        name,
-        "1/1",
-        "Running",
-    ]
+    shown = on_board("get", "pods", program=("edgekube",))
+    assert [row.split()[:3] for row in shown.splitlines()[1:]] == [[name, "1/1", "Running"]], shown
     assert on_board("exec", name, "--", "sh", "-c", "echo moo | tee /proc/1/fd/1") == "moo\n"
     eventually(lambda: "moo" in on_board("logs", name), "the log has it")
     assert "Forbidden" in on_board("label", "pod", name, "a=b")

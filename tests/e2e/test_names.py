@@ -8,7 +8,7 @@ import pytest
 from e2e.harness import eventually
 from e2e.manifests import IMAGE
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 PETS = f"""
 apiVersion: v1

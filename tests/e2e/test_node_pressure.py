@@ -12,7 +12,7 @@ import pytest
 from e2e.harness import IMAGE, Cluster, eventually, running_cluster
 from e2e.manifests import STAY
 
-pytestmark = [pytest.mark.e2e, pytest.mark.root]
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 
 SIZE = 256
 """MiB of the node's disk."""

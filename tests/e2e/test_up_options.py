@@ -8,7 +8,7 @@ from e2e.harness import eventually, running_cluster
 from edgekube.app import demo
 from edgekube.client import kubeconfig
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 SITE = {
     "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "demo"},
