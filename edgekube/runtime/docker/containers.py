@@ -35,7 +35,7 @@ from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
 from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
-ACTIONS = {"create": "created", "start": "started", "oom": "oom", "die": "died", "destroy": "removed"}
+ACTIONS = {"create": "created", "start": "started", "die": "died", "destroy": "removed"}
 KILL_SECONDS = 60.0
 
 
@@ -116,7 +116,10 @@ class DockerContainers:
                     actor, action = item["Actor"], ACTIONS[item["Action"]]
                     if action == "removed":
                         await self._logs.forget(actor["ID"])
-                    yield ContainerEvent(actor["ID"], action, callers_labels(actor["Attributes"]))
+                    labels = callers_labels(actor["Attributes"])
+                    if action == "died" and await self._was_oom_killed(actor["ID"]):
+                        yield ContainerEvent(actor["ID"], "oom", labels)
+                    yield ContainerEvent(actor["ID"], action, labels)
         finally:
             self._docker.forget_settings()
         raise RuntimeUnavailable("docker ended its event stream")
@@ -132,6 +135,13 @@ class DockerContainers:
 
     async def remove_unused_volumes(self) -> None:
         """Do nothing: a volume without a container may hold the data of somebody who uses Docker by hand."""
+
+    async def _was_oom_killed(self, container: str) -> bool:
+        """Docker's own "oom" passes on each of the kernel's notices, however many there are for one death."""
+        try:
+            return (await self.inspect(container)).oom_killed
+        except ContainerNotFound:
+            return False
 
     async def _listed(self, **params: int) -> Sequence[Tree]:
         filters = msgspec.json.encode({"label": [POD_UID_LABEL, f"{OWNER}={self._owner}"]}).decode()
