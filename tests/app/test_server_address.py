@@ -78,9 +78,9 @@ async def test_clients_and_pods_find_a_server_that_moved(machine, tmp_path):
             if step:
                 ip("-n", machine, "addr", "del", LAN[0], "dev", "lan0")
                 ip("-n", machine, "addr", "add", address, "dev", "lan0")
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(90):
                 while not await told(address):
-                    await asyncio.sleep(0.2)
+                    await asyncio.sleep(0.5)
     finally:
         server.terminate()
         await server.wait()

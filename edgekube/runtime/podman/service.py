@@ -130,16 +130,18 @@ class PodmanService:
             log.warning("podman's service exited with code %s; restarting it in %.1f s", code, delay)
             await asyncio.sleep(delay)
 
-    async def ready(self, *, patience: float = 20.0) -> None:
-        """Return when it answers; raises RuntimeUnavailable after `patience` seconds."""
+    async def ready(self, *, patience: float = WAKING * WATCH) -> None:
+        """Return when it answers; raises RuntimeUnavailable after `patience` seconds, by default all that a start is given."""
         deadline = asyncio.get_running_loop().time() + patience
+        pause = 0.02
         while True:
             try:
                 await self._socket.ping()
             except RuntimeUnavailable:
                 if asyncio.get_running_loop().time() > deadline:
                     raise
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(pause)
+                pause = min(pause * 1.1, 1.0)
             else:
                 return
 
