@@ -30,6 +30,11 @@ class RequestSeries:
     codes: Counter[int] = field(default_factory=Counter)
     durations: Histogram = field(default_factory=lambda: Histogram(BUCKETS))
 
+    def count(self, code: int, seconds: float) -> None:
+        """Count a finished request."""
+        self.codes[code] += 1
+        self.durations.observe(seconds)
+
 
 class RequestMetrics:
     """Counts requests and their durations; plain dictionaries, since every request passes here."""
@@ -53,13 +58,16 @@ class RequestMetrics:
 
     def count(self, access: AccessRequest | None, code: int, seconds: float) -> None:
         """Count a finished request."""
+        self.series_of(access, code).count(code, seconds)
+
+    def series_of(self, access: AccessRequest | None, code: int) -> RequestSeries:
+        """Return where such a request is counted."""
         labels = OTHER_REQUESTS if access is None else _labels(access)
         series = self._series.get(labels)
         if series is None:
             labels = self._new(labels, access, code)
             series = self._series.setdefault(labels, RequestSeries())
-        series.codes[code] += 1
-        series.durations.observe(seconds)
+        return series
 
     def _new(self, labels: Labels, access: AccessRequest | None, code: int) -> Labels:
         """Return the labels to count a new kind of request under: failed ones may name resources that do not exist."""

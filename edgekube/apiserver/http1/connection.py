@@ -10,14 +10,14 @@ import logging
 import socket
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
-import msgspec
 from aiohttp import web
 
 from edgekube.api.errors import RequestEntityTooLarge, Timeout
 from edgekube.apiserver.authn.user import ANONYMOUS, User
 from edgekube.apiserver.handler import failure
+from edgekube.apiserver.http1.base import RawRequest, RequestHandler
 from edgekube.apiserver.http1.connection_limits import ConnectionLimits
 from edgekube.apiserver.http1.headers import (
     REQUEST_LINE,
@@ -28,7 +28,9 @@ from edgekube.apiserver.http1.headers import (
     parse_target,
 )
 from edgekube.apiserver.http1.large_bodies import WRITE_BYTES, compressed_headers, pieces_of
+from edgekube.apiserver.http1.repetition import Repetition
 from edgekube.apiserver.http1.upload_slots import UploadSlots
+from edgekube.apiserver.repeated_get import REPEAT_SECONDS
 from edgekube.apiserver.request import Response
 from edgekube.apiserver.watch_stream import Events
 from edgekube.lib.aio import abort
@@ -58,43 +60,12 @@ UNIDENTIFIED_TARGET_LIMIT = 8 * 1024
 READ_METHODS = frozenset({"GET", "HEAD"})
 
 
-class RawRequest(msgspec.Struct, frozen=True, gc=False):
-    """A parsed request before authentication."""
-
-    method: str
-    path: str
-    query: Mapping[str, str]
-    headers: Mapping[str, str]
-    certificate: Mapping[str, Any] | None
-    body: bytes = b""
-
-
-class RequestHandler(Protocol):
-    """What answers the requests of a connection."""
-
-    def plain(self, method: str, path: str) -> bool:
-        """Whether a request's response is neither a stream nor an upgrade."""
-        ...
-
-    async def authenticate(self, sent: RawRequest) -> User | Response:
-        """Return the user who sends these headers, or the response that refuses them."""
-        ...
-
-    async def respond(self, sent: RawRequest, user: User) -> Response:
-        """Return the response, also of an error."""
-        ...
-
-    async def write_events(self, transport: asyncio.Transport, events: Events, sent: RawRequest) -> None:
-        """Write the events of a watch, as chunks."""
-        ...
-
-
 class Connection(asyncio.Protocol):
     """One HTTP/1.1 connection; requests are answered one after the other."""
 
     __slots__ = (
-        "_block", "_buffer", "_certificate", "_headers", "_needed", "_owner", "_room", "_since", "_task",
-        "_uploader", "_user", "_writing", "transport",
+        "_block", "_buffer", "_certificate", "_headers", "_needed", "_owner", "_repetition", "_room", "_since",
+        "_task", "_uploader", "_user", "_writing", "transport",
     )  # fmt: skip
 
     def __init__(self, owner: "ConnectionManager") -> None:
@@ -113,6 +84,7 @@ class Connection(asyncio.Protocol):
         """Who sends the large body that is being received; "" without one."""
         self._user = ""
         """Who sent the last request."""
+        self._repetition: Repetition | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keep the transport and the client's certificate."""
@@ -136,7 +108,8 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Buffer bytes; handle the request when it is complete."""
         if self._task is None and not self._buffer:
-            self._begin(data)
+            if not self._repeat(data):
+                self._begin(data)
             return
         self._buffer += data
         if self._task is not None:
@@ -146,6 +119,15 @@ class Connection(asyncio.Protocol):
         self._since = self._owner.loop.time()
         if len(self._buffer) >= self._needed:
             self._again()
+
+    def _repeat(self, data: bytes) -> bool:
+        """Answer at once if the request repeats the last one."""
+        if self._repetition is None or self._room is not None:
+            return False
+        answer = self._repetition.answer(data, self._owner.loop.time())
+        if answer is not None:
+            self.transport.write(answer)
+        return answer is not None
 
     def _again(self) -> None:
         data = bytes(self._buffer)
@@ -188,9 +170,15 @@ class Connection(asyncio.Protocol):
             body = body[:length]
             if len(self._buffer) > PIPELINE_LIMIT:
                 self.transport.pause_reading()
-        self._since, self._writing = self._owner.loop.time(), method not in READ_METHODS
-        sent = RawRequest(method, path, query, headers, self._certificate, body)
-        self._task = self._owner.newest = self._owner.loop.create_task(self._serve(sent))
+        self._start(RawRequest(method, path, query, headers, self._certificate, body), head)
+
+    def _start(self, sent: RawRequest, head: bytes) -> None:
+        now = self._owner.loop.time()
+        # Preparing for repetitions pays only with a client that asks in quick succession.
+        may_repeat = now - self._since < REPEAT_SECONDS and len(head) <= CACHED_HEADER_BYTES and not sent.body
+        self._since, self._writing, self._repetition = now, sent.method not in READ_METHODS, None
+        serving = self._serve(sent, head if may_repeat else b"")
+        self._task = self._owner.newest = self._owner.loop.create_task(serving)
 
     def _refuse_head(self) -> None:
         self.transport.write(self._owner.heads.of(431, [("Connection", "close")], 0))
@@ -237,9 +225,9 @@ class Connection(asyncio.Protocol):
         other.connection_made(self.transport)
         other.data_received(data)
 
-    async def _serve(self, sent: RawRequest) -> None:
+    async def _serve(self, sent: RawRequest, head: bytes) -> None:
         try:
-            response = await self._respond(sent)
+            response = await self._respond(sent, head)
             if response.events is None:
                 await self._send(response, sent.headers)
             else:
@@ -260,14 +248,25 @@ class Connection(asyncio.Protocol):
                 self.transport.resume_reading()
             self._again()
 
-    async def _respond(self, sent: RawRequest) -> Response:
-        user = await self._owner.desk.authenticate(sent)
+    async def _respond(self, sent: RawRequest, head: bytes) -> Response:
+        """Return the response; with the `head` of the request, prepare for its repetitions."""
+        desk = self._owner.desk
+        writes = desk.writes
+        user = await desk.authenticate(sent)
         if isinstance(user, Response):
             return user
         if user.name != self._user:
             self._user = user.name
             self._owner.limits.authenticated(self.transport, user)
-        return await self._owner.desk.respond(sent, user)
+        response = await desk.respond(sent, user)
+        if head and response.code == 200 and desk.writes == writes and (get := desk.repeated(sent, user)):
+            self._repetition = Repetition.of(
+                head + b"\r\n\r\n",
+                get,
+                head=self._owner.heads.up_to_length(response),
+                until=self._since + REPEAT_SECONDS,
+            )
+        return response
 
     async def _send(self, response: Response, asked: Mapping[str, str]) -> None:
         if not self._writing and self._owner.newest is not self._task:

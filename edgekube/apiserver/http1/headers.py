@@ -98,12 +98,16 @@ class ResponseHeaders:
         """Return head and body of a response."""
         if response.code == NOT_MODIFIED:
             return self.of(response.code, entity_headers(response), 0)
+        body = response.body
+        return b"%b%d\r\n\r\n%b" % (self.up_to_length(response), len(body), body)
+
+    def up_to_length(self, response: Response) -> bytes:
+        """Return a response's head without the value of its last header, Content-Length."""
         made_of = (int(time.time()), response.code, response.content_type, *response.headers)
         if made_of != self._last[0]:
             head = self.of(response.code, entity_headers(response), 0)
             self._last = (made_of, head.removesuffix(b"0\r\n\r\n"))
-        body = response.body
-        return b"%b%d\r\n\r\n%b" % (self._last[1], len(body), body)
+        return self._last[1]
 
     def of(self, code: int, headers: Sequence[tuple[str, str]], length: int) -> bytes:
         """Return status line and headers; `length` -1: chunked transfer encoding."""

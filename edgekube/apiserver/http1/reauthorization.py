@@ -16,7 +16,7 @@ from edgekube.apiserver.authn.impersonation import impersonated_user
 from edgekube.apiserver.authn.user import ANONYMOUS
 from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
 from edgekube.apiserver.handler import access_of
-from edgekube.apiserver.http1.connection import RawRequest
+from edgekube.apiserver.http1.base import RawRequest
 from edgekube.apiserver.request import Request, Response
 from edgekube.apiserver.request_info import parse_path
 from edgekube.apiserver.watch_stream import Events, close

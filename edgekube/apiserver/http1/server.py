@@ -23,6 +23,7 @@ from edgekube.apiserver.authn.authenticator import AuthenticatorChain, credentia
 from edgekube.apiserver.authn.impersonation import impersonated_user, is_impersonating
 from edgekube.apiserver.authn.user import ANONYMOUS, User
 from edgekube.apiserver.handler import ApiHandler, failure
+from edgekube.apiserver.http1.base import RawRequest
 from edgekube.apiserver.http1.connection import (
     BODY_LIMIT,
     HEAD_LIMIT,
@@ -33,13 +34,13 @@ from edgekube.apiserver.http1.connection import (
     UNIDENTIFIED_BODY_LIMIT,
     UNIDENTIFIED_TARGET_LIMIT,
     ConnectionManager,
-    RawRequest,
 )
 from edgekube.apiserver.http1.headers import CACHE_CONTROL, join_headers, parse_target
 from edgekube.apiserver.http1.large_bodies import WRITE_BYTES, compressed_headers, drain, pieces_of
 from edgekube.apiserver.http1.reauthorization import Reauthorizer, action_of
 from edgekube.apiserver.http1.upgrade import requested_protocol
 from edgekube.apiserver.metrics import RequestMetrics
+from edgekube.apiserver.repeated_get import RepeatedGet
 from edgekube.apiserver.request import Request, Response
 from edgekube.apiserver.watch_stream import Events, WatchStream, close
 from edgekube.lib.aio import abort
@@ -125,6 +126,15 @@ class HttpServer:
     async def respond(self, sent: RawRequest, user: User) -> Response:
         """Answer a simple request."""
         return self.reauthorizer.guard(sent, await self._handler.answer(_known(sent, user)))
+
+    @property
+    def writes(self) -> int:
+        """How many objects have been written so far."""
+        return self._handler.services.registry.storage.caches.writes
+
+    def repeated(self, sent: RawRequest, user: User) -> RepeatedGet | None:
+        """Return the short way for requests like this one; the right to impersonate may depend on the name."""
+        return None if is_impersonating(sent.headers) else RepeatedGet.of(self._handler, _known(sent, user))
 
     async def _serve(self, raw: web.BaseRequest) -> web.StreamResponse:
         headers, user = join_headers(raw.raw_headers), ANONYMOUS

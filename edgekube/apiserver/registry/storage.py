@@ -44,7 +44,7 @@ class ObjectStorage:
     """Reads and writes objects by resource and key."""
 
     def __init__(self, caches: WatchCaches) -> None:
-        self._caches = caches
+        self.caches = caches
         self._store = caches.store
         self._shared: dict[tuple[str, Key], tuple[int, ReadOnlyTree]] = {}
         """What `look` decoded, with its revision."""
@@ -52,7 +52,7 @@ class ObjectStorage:
 
     async def read(self, row: AnyResource, key: Key) -> StoredObject | None:
         """Return the current object as JSON."""
-        cache = await self._caches.fresh(row)
+        cache = await self.caches.fresh(row)
         entry = cache.get(key.namespace, key.name)
         return None if entry is None else StoredObject(entry.raw, entry.revision)
 
@@ -63,11 +63,11 @@ class ObjectStorage:
 
     def is_empty(self, row: AnyResource) -> bool:
         """Whether the resource has no objects, as far as is known without waiting."""
-        return self._caches.is_empty(row)
+        return self.caches.is_empty(row)
 
     async def revision(self, row: AnyResource) -> int:
         """Return the revision of the newest change of a resource's objects."""
-        return (await self._caches.fresh(row)).revision
+        return (await self.caches.fresh(row)).revision
 
     async def find_as(self, row: AnyResource, key: Key, *, shape: type[T]) -> T | None:
         """Return those parts of an object that a Struct names."""
@@ -76,12 +76,12 @@ class ObjectStorage:
 
     async def find_shared(self, row: AnyResource, key: Key) -> ReadOnlyTree | None:
         """Return a read-only decoded object, shared between callers; cheaper than `find`."""
-        entry = (await self._caches.fresh(row)).get(key.namespace, key.name)
+        entry = (await self.caches.fresh(row)).get(key.namespace, key.name)
         return None if entry is None else self._decoded(row, key, entry)
 
     async def list_shared(self, row: AnyResource, namespace: str) -> Sequence[ReadOnlyTree]:
         """Return a namespace's objects, decoded and read-only."""
-        cache = await self._caches.fresh(row)
+        cache = await self.caches.fresh(row)
         if not len(cache):
             return ()
         entries = cache.page(namespace).entries
@@ -104,7 +104,7 @@ class ObjectStorage:
 
     async def list_in_turns(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[Tree]:
         """Yield what `list` returns, at most `limit` (0: all), a few in each turn of the event loop."""
-        cache = await self._caches.fresh(row)
+        cache = await self.caches.fresh(row)
         for number, entry in enumerate(cache.page(namespace, limit=limit).entries, 1):
             yield StoredObject(entry.raw, entry.revision).tree()
             if number % OBJECTS_PER_TURN == 0:
@@ -112,7 +112,7 @@ class ObjectStorage:
 
     async def list_stored(self, row: AnyResource, namespace: str) -> Sequence[StoredObject]:
         """Return a namespace's objects as JSON."""
-        cache = await self._caches.fresh(row)
+        cache = await self.caches.fresh(row)
         if not len(cache):
             return ()
         return [StoredObject(entry.raw, entry.revision) for entry in cache.page(namespace).entries]
@@ -126,7 +126,7 @@ class ObjectStorage:
         except (KeyExists, RevisionMismatch) as error:
             self._lost(row, error.current)
             raise
-        self._caches.record_write(row, record.revision)
+        self.caches.record_write(row, record.revision)
         if row is EVENTS:
             await self._retain_event(key, record.revision, size=len(value))
         return StoredObject(with_revision(value, record.revision), record.revision)
@@ -139,16 +139,14 @@ class ObjectStorage:
         except RevisionMismatch as error:
             self._lost(row, error.current)
             raise
-        self._caches.record_write(row, record.revision)
+        self.caches.record_write(row, record.revision)
         if row is EVENTS:
             self._events.discard(key)
         return record.revision
 
     async def adopt_events(self) -> None:
         """Let the Events that other servers wrote expire here, too: those may be gone."""
-        for entry in sorted(
-            (await self._caches.fresh(EVENTS)).page().entries, key=lambda each: each.revision
-        ):
+        for entry in sorted((await self.caches.fresh(EVENTS)).page().entries, key=lambda each: each.revision):
             if entry.key not in self._events:
                 await self._retain_event(entry.key, entry.revision, size=len(entry.raw))
 
@@ -160,9 +158,9 @@ class ObjectStorage:
     def _lost(self, row: AnyResource, current: Record | None) -> None:
         """After a conflict, make the next read wait for the revision that won."""
         if current is not None:
-            self._caches.record_write(row, current.revision)
+            self.caches.record_write(row, current.revision)
 
     async def all(self, row: AnyResource) -> Iterable[Tree]:
         """Return every object of a resource."""
-        cache = await self._caches.fresh(row)
+        cache = await self.caches.fresh(row)
         return [StoredObject(entry.raw, entry.revision).tree() for entry in cache.page().entries]
