@@ -22,7 +22,7 @@ from edgekube.apiserver.request_filters import RequestFilters
 from edgekube.apiserver.request_info import parse_path
 from edgekube.apiserver.watch_caches import WatchCaches
 
-REPEAT_SECONDS = 0.1
+REPEAT_SECONDS = 0.5
 """So late a token's expiry may be noticed; kube-apiserver caches tokens for 10 s."""
 MAX_OBJECT_BYTES = 64 * 1024
 """Larger answers may have to be compressed, or sent in pieces."""

@@ -120,7 +120,7 @@ async def test_what_is_more_than_a_cached_object_goes_the_long_way(ask, path, mo
 
 
 async def test_a_repetition_needs_a_seat(api):
-    dispatcher = FlowDispatcher(api.server.caches, seats=13)  # One seat for the level of everybody.
+    dispatcher = FlowDispatcher(api.server.caches, seats=13)
     seat = dispatcher.classify(JOE, AccessRequest(verb="get", plural="configmaps", name="a"))
-    assert [dispatcher.try_for_one_turn(seat) for _ in range(2)] == [True, False]
+    assert sum(dispatcher.try_for_one_turn(seat) for _ in range(50)) == seat.level.queuing.seats
     await dispatcher.acquire(seat)

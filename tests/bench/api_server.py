@@ -20,23 +20,29 @@ import time
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
+import msgspec
 import uvloop
 
 from edgekube.app import server as program
 from edgekube.app.options import ServerOptions
 from edgekube.app.server_config import tls_context
+from edgekube.store.sqlite.store import SqliteStore
 
 PODS = "/api/v1/namespaces/default/pods"
 MAPS = "/api/v1/namespaces/default/configmaps"
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"
 PROTOBUF = "application/vnd.kubernetes.protobuf"
+GZIP = "application/json\r\nAccept-Encoding: gzip"
 FIXED = b"HTTP/1.1 200 OK\r\nContent-Length: 1700\r\n\r\n" + bytes(1700)
 PIECE = bytes(120 * 1024)
 TURNS = 5
 
 
 class Floor(asyncio.Protocol):
-    """Answers with fixed bytes: as many as a pod has, or for `GET /NUMBER` that many pieces of a list."""
+    """Answers with fixed bytes: as many as a pod has, or for `GET /NUMBER` that many pieces of a list; a POST once they are stored."""
+
+    def __init__(self, store, tasks):
+        self.store, self.tasks = store, tasks
 
     def connection_made(self, transport):
         self.transport, self.left, self.paused = transport, 0, False
@@ -45,9 +51,16 @@ class Floor(asyncio.Protocol):
         if data.startswith(b"GET /api"):
             self.transport.write(FIXED)
             return
+        if data.startswith(b"POST"):
+            self.tasks.create_task(self.create(data.partition(b"\r\n\r\n")[2]))
+            return
         self.left = int(data.split()[1][1:])
         self.transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % (self.left * len(PIECE)))
         self.resume_writing()
+
+    async def create(self, body):
+        await self.store.put(f"/pods/{msgspec.json.decode(body)['metadata']['name']}", FIXED, expected=0)
+        self.transport.write(FIXED)
 
     def pause_writing(self):
         self.paused = True
@@ -100,7 +113,11 @@ def serve(folder, port):
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGUSR1, Stopwatch().toggle)
         loop.add_signal_handler(signal.SIGUSR2, collect)
-        async with await loop.create_server(Floor, "127.0.0.1", port + 3, ssl=tls_context(paths)):
+        store, tasks = SqliteStore(folder / "floor.db"), asyncio.TaskGroup()
+        floor = await loop.create_server(
+            lambda: Floor(store, tasks), "127.0.0.1", port + 3, ssl=tls_context(paths)
+        )
+        async with tasks, floor:
             await compose(options, paths, *more)
 
     program._compose = measured
@@ -167,9 +184,11 @@ class Server:
         await asyncio.gather(*map(work, clients))
         return (self.cpu() - begun) / len(requests)
 
-    async def create(self):
+    async def create(self, clients=None):
         self.made += 1000
-        return await self.cost([("POST", PODS, pod(self.made - 1 - n)) for n in range(1000)], self.clients)
+        return await self.cost(
+            [("POST", PODS, pod(self.made - 1 - n)) for n in range(1000)], clients or self.clients
+        )
 
     async def get(self, clients):
         return await self.cost([("GET", f"{PODS}/p{n}") for n in range(1000)], clients)
@@ -268,10 +287,12 @@ async def running(python, port):
 
 FIGURES = {
     "create a pod, 16 at once": Server.create,
+    "only storing its bytes, 16 at once": lambda server: server.create(server.floor),
     "GET a pod, 16 at once": lambda server: server.get(server.clients),
     "a fixed answer, 16 at once": lambda server: server.get(server.floor),
     "list": lambda server: server.list("", 3),
     "a fixed answer of its size": Server.fixed_list,
+    "list with gzip": lambda server: server.cost([("GET", PODS, b"", GZIP)] * 3, server.clients[:1]),
     "list by a label that none has": lambda server: server.list("?labelSelector=app%3Dnone", 10),
     "list by a node that none has": lambda server: server.list("?fieldSelector=spec.nodeName%3Dnone", 10),
     "longest turn: list": lambda server: server.held(PODS),

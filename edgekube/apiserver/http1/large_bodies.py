@@ -3,6 +3,7 @@
 import asyncio
 import zlib
 from collections.abc import AsyncIterator, Mapping
+from typing import Any
 
 from edgekube.apiserver.http1.headers import entity_headers
 from edgekube.apiserver.request import Response
@@ -41,9 +42,19 @@ async def compressed_headers(
 
 
 def _gzip(response: Response, length: int) -> bytes:
-    compressor = zlib.compressobj(1, wbits=GZIP_WBITS)
+    compressor = _compressor()
     pieces = response.slices(length // (WRITE_BYTES * WRITES_PER_TURN) or 1)
     return b"".join([*map(compressor.compress, pieces), compressor.flush()])
+
+
+def _compressor() -> Any:
+    """Go's and Python's clients all accept gzip, which is most of what their lists cost; zlib-ng halves that cost."""
+    try:
+        from zlib_ng import zlib_ng  # noqa: PLC0415 - small clusters have no large answers
+    except ImportError:  # It has no wheel for 32-bit ARM.
+        return zlib.compressobj(1, wbits=GZIP_WBITS)
+    # Its level 2 makes about as few bytes as zlib's 1.
+    return zlib_ng.compressobj(2, wbits=GZIP_WBITS)
 
 
 async def drain(transport: asyncio.Transport) -> bool:
