@@ -181,7 +181,10 @@ async def test_malformed_requests_are_not_logged(cluster, session, caplog):
     assert not caplog.records
 
 
-async def test_large_answers_come_whole_and_squeezed_if_asked(session):
+@pytest.mark.parametrize("bits", [64, 32])
+async def test_large_answers_come_whole_and_squeezed_if_asked(session, monkeypatch, bits):
+    if bits == 32:
+        monkeypatch.setitem(sys.modules, "zlib_ng", None)
     for number in range(4):
         body = {"metadata": {"name": f"m{number}"}, "data": {"x": "y" * 200_000}}
         async with session.post(MAPS, data=msgspec.json.encode(body)) as answer:

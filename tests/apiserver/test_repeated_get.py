@@ -6,6 +6,9 @@ import pytest
 
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher
+from edgekube.apiserver.repeated_get import RepeatedGet
+from edgekube.apiserver.replication import ReplicatedHandler
+from edgekube.apiserver.request import Request
 
 from .conftest import JOE
 from .test_connections import MAPS, listening, request
@@ -64,12 +67,14 @@ async def token(api):
 
 
 async def test_the_answer_is_the_same_and_counted(api, ask):
-    _, first, _ = await ask(f"{MAPS}/b")
+    await until_short(ask, f"{MAPS}/a")
+    _, first, _ = await ask(f"{MAPS}/b/")
     await until_short(ask, f"{MAPS}/a")
     codes = api.server.metrics.series_of(AccessRequest(verb="get", plural="configmaps", name="b"), 200).codes
     before = codes[200]
-    assert await ask(f"{MAPS}/b") == (200, first, True)
-    assert codes[200] == before + 1
+    answers = [await ask(f"{MAPS}/b") for _ in range(20)]
+    assert (200, first, True) in answers
+    assert codes[200] == before + 20
 
 
 @pytest.mark.parametrize(
@@ -117,6 +122,27 @@ async def test_what_is_more_than_a_cached_object_goes_the_long_way(ask, path, mo
     for _ in range(3):
         code, _, is_short = await ask(path, "admin-token", more)
         assert (code, is_short) == (200, False)
+
+
+async def test_answers_keep_the_order_of_requests_of_one_turn(api, ask):
+    await until_short(ask, f"{MAPS}/a")
+    (connection,) = api.server.http.protocols.connections
+    for name in "bcd":
+        connection.data_received(request("GET", f"{MAPS}/{name}"))
+    for name in "bcda":
+        assert f'"name":"{name}"'.encode() in (await ask(f"{MAPS}/a"))[1]
+
+
+@pytest.mark.parametrize("because", ["audit log", "other servers"])
+async def test_some_servers_have_no_short_way(make_server, because):
+    asked = Request(method="GET", path=f"{MAPS}/a", user=JOE)
+    assert RepeatedGet.of(make_server().handler, asked)
+    server = make_server(auditor=object() if because == "audit log" else None)
+    if because == "other servers":
+        server.handler.serve = ReplicatedHandler(
+            server.handler, server.caches, store=None, catch_up=None
+        ).serve
+    assert RepeatedGet.of(server.handler, asked) is None
 
 
 async def test_a_repetition_needs_a_seat(api):

@@ -65,7 +65,7 @@ class Connection(asyncio.Protocol):
 
     __slots__ = (
         "_block", "_buffer", "_certificate", "_headers", "_needed", "_owner", "_repetition", "_room", "_since",
-        "_task", "_uploader", "_user", "_writing", "transport",
+        "_task", "_unsent", "_uploader", "_user", "_writing", "transport",
     )  # fmt: skip
 
     def __init__(self, owner: "ConnectionManager") -> None:
@@ -85,6 +85,8 @@ class Connection(asyncio.Protocol):
         self._user = ""
         """Who sent the last request."""
         self._repetition: Repetition | None = None
+        self._unsent: bytes | None = None
+        """The answer to a repetition, until the end of the event loop's turn."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keep the transport and the client's certificate."""
@@ -107,6 +109,8 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Buffer bytes; handle the request when it is complete."""
+        if self._unsent:
+            self._flush()
         if self._task is None and not self._buffer:
             if not self._repeat(data):
                 self._begin(data)
@@ -124,10 +128,15 @@ class Connection(asyncio.Protocol):
         """Answer at once if the request repeats the last one."""
         if self._repetition is None or self._room is not None:
             return False
-        answer = self._repetition.answer(data, self._owner.loop.time())
-        if answer is not None:
+        self._unsent = self._repetition.answer(data, self._owner.loop.time())
+        if self._unsent:
+            self._owner.loop.call_soon(self._flush)  # With the others, as in `_send`.
+        return bool(self._unsent)
+
+    def _flush(self) -> None:
+        answer, self._unsent = self._unsent, None
+        if answer and not self.transport.is_closing():
             self.transport.write(answer)
-        return answer is not None
 
     def _again(self) -> None:
         data = bytes(self._buffer)
