@@ -13,7 +13,7 @@ from edgekube.api import structural
 from edgekube.api.errors import Cause
 from edgekube.api.structural.pruning import PruneMetadata
 from edgekube.api.structural.ratcheting import NEW
-from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.api.validation.field_errors import RATCHETED, FieldErrors
 
 Tree = dict[str, Any]
 Rules = Callable[[Tree, Tree | None, FieldErrors], None]
@@ -62,6 +62,7 @@ class CustomKind:
     """Selectable fields: their label, and where they are."""
     scale: ScalePaths | None = None
     rules: Rules | None = None
+    list_kind: str = ""
     deprecation: str = ""
     """The warning that all requests for this version get."""
     revision: str = ""
@@ -75,13 +76,14 @@ class CustomKind:
         """Fill in defaults."""
         structural.fill(tree, self.schema)
 
-    def check(self, tree: Tree, old: Tree | None = None) -> list[Cause]:
-        """Return what is wrong with an object."""
-        errors = FieldErrors()
+    def check(self, tree: Tree, old: Tree | None = None, *, subresource: str = "") -> list[Cause]:
+        """Return what is wrong with an object; a status is written too often to run rules for warnings only."""
+        errors, spared = FieldErrors(), FieldErrors()
+        errors.spared = None if subresource else spared
         structural.validate(tree, self.schema, "", errors, old=NEW if old is None else old)
         if self.rules is not None:
             if any(cause.reason in BLOCKING_REASONS for cause in errors.causes):
                 errors.invalid("<nil>", None, UNCHECKED)
             else:
                 self.rules(tree, old, errors)
-        return errors.causes
+        return errors.causes + [cause._replace(reason=RATCHETED) for cause in spared.causes]

@@ -98,6 +98,11 @@ class Resource(Generic[T]):
         object.__setattr__(self, "group_resource", f"{self.plural}.{group}" if group else self.plural)
         object.__setattr__(self, "namespaced", self.scope is Scope.NAMESPACED)
 
+    @property
+    def list_kind(self) -> str:
+        """The kind of its lists, which a CustomResourceDefinition may name."""
+        return (self.custom and self.custom.list_kind) or f"{self.kind}List"
+
     def path(self, namespace: str = "", name: str = "", subresource: str = "") -> str:
         """Return the URL path of the collection, or of one object, or of its subresource."""
         parts = ["/api" if not self.group else f"/apis/{self.group}", self.version]

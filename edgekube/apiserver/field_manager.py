@@ -2,6 +2,8 @@
 
 from collections.abc import Container, Sequence
 
+import msgspec
+
 from edgekube.api import managed_fields
 from edgekube.api.managed_fields import BuiltInSchemas, FieldSchema, Manager, Managers, versioned_entries
 from edgekube.api.resource import AnyResource, Durability
@@ -39,9 +41,14 @@ class FieldManager:
         return managed_fields.DEDUCED if name is None else self._built_in.of(name)
 
     def record_update(
-        self, row: AnyResource, new: Tree, old: Tree | None, *, manager: str, subresource: str, now: str
-    ) -> None:
-        """Set the managed fields of `new`, which an update by `manager` made of `old` (None: it was created)."""
+        self, row: AnyResource, new: Tree, old: Tree | None, *, manager: str, subresource: str, now: str,
+        sent: bytes | None = None,
+    ) -> None:  # fmt: skip
+        """
+        Set the managed fields of `new`, which an update by `manager` made of `old` (None: it was created).
+
+        `sent` is `new` before admission, as JSON: what that adds belongs to nobody.
+        """
         meta = new["metadata"]
         if row.durability is Durability.VOLATILE:
             # Events and the like live for minutes and in memory: nobody applies them.
@@ -50,7 +57,7 @@ class FieldManager:
         who = Manager(managed_fields.UPDATE, manager, row.api_version, subresource)
         owners = self._owners(new, old or {})
         found = managed_fields.updated(
-            owners, _bare(old or {}), _bare(new), field_schema=self.field_schema_of(row), who=who, now=now,
+            owners, _bare(old or {}), _bare(msgspec.json.decode(sent) if sent else new), field_schema=self.field_schema_of(row), who=who, now=now,
             ignored=reset_fields(row, subresource),
         )  # fmt: skip
         set_managed_fields(new, found)
@@ -78,14 +85,14 @@ class FieldManager:
 
     async def update_across_versions(
         self, row: AnyResource, new: Tree, old: Tree | None, *, manager: str, version: str, subresource: str,
-        now: str,
+        now: str, sent: bytes | None = None,
     ) -> None:  # fmt: skip
         """Set the managed fields of `new`, stored as `row`, after an update through `version`; see `record_update`."""
         if row.durability is Durability.VOLATILE:
             new["metadata"].pop("managedFields", None)
             return
         found = await versioned_entries.updated(
-            self._owners(new, old or {}), _bare(old or {}), _bare(new), forms=self.forms(row),
+            self._owners(new, old or {}), _bare(old or {}), _bare(msgspec.json.decode(sent) if sent else new), forms=self.forms(row),
             who=Manager(managed_fields.UPDATE, manager, version, subresource), now=now,
             ignored=reset_fields(row, subresource),
         )  # fmt: skip

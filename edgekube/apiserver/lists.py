@@ -33,7 +33,7 @@ def list_of_entries(row: AnyResource, entries: Sequence[CacheEntry], *, metadata
 
 
 def _list(row: AnyResource, parts: list[bytes], *, metadata: Tree, type_meta: bytes = b"") -> Response:
-    empty = {"kind": f"{row.kind}List", "apiVersion": row.api_version, "metadata": metadata, "items": ()}
+    empty = {"kind": row.list_kind, "apiVersion": row.api_version, "metadata": metadata, "items": ()}
     parts[:1] = [b"".join((msgspec.json.encode(empty).removesuffix(END), type_meta, *parts[:1]))]
     parts[-1] += END
     return Response(body=parts, separator=b"," + type_meta)

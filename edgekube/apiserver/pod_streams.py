@@ -54,6 +54,8 @@ class PodStreamHandler:
             self._handler.filters.authorization.require(request.user, access)
         pod = await self._pod(context, address)
         await connect(context, raw.query_string)
+        if not pod.spec.node_name:
+            return web.Response(status=204)
         if self._gateway is None:
             raise ServiceUnavailable("this server has no way to nodes")
         return await serve_stream(raw, kind=address.subresource, pod=pod, gateway=self._gateway)
@@ -67,7 +69,7 @@ class PodStreamHandler:
     async def _pod(self, context: RequestContext, address: RequestInfo) -> core_v1.Pod:
         stored = await context.services.registry.stored(context.target)
         pod = msgspec.json.decode(stored.body, type=core_v1.Pod)
-        if not pod.spec or not pod.spec.node_name:
+        if address.subresource != "log" and not pod.spec.node_name:
             raise BadRequest(f"pod {address.name} does not have a host assigned")
         if address.subresource in {"exec", "attach"} and pod.status and pod.status.phase in ENDED:
             raise BadRequest(

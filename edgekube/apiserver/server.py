@@ -258,7 +258,8 @@ class ApiServer:
         return ""
 
     def _pages(self) -> NonResourcePaths:
-        alive = {"ping": lambda: True}
+        # Monitors ask for `etcd` by name. The embedded store lives as long as we do; one of three servers knows more.
+        alive = {"ping": lambda: True, "etcd": lambda: True}
         ready = self.readiness = {**alive, "caches": self.ready.is_set}
         discovery = non_resource_paths.discovery_page(self._discover)
         documents = OpenApiHandler(

@@ -58,6 +58,13 @@ class Api:
     async def put(self, path: str, body: Any, code: int = 200, **more: Any) -> Any:
         return await self.call("PUT", path, body, code=code, **more)
 
+    async def replace(self, path: str, body: Any, code: int = 200) -> Any:
+        """PUT over whatever is there, as `kubectl replace` does."""
+        version = (await self.get(path))["metadata"]["resourceVersion"]
+        return await self.put(
+            path, {**body, "metadata": {**body["metadata"], "resourceVersion": version}}, code
+        )
+
     async def patch(
         self, path: str, body: Any, code: int = 200, kind: str = "merge-patch+json", **more: Any
     ) -> Any:

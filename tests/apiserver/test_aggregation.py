@@ -253,7 +253,9 @@ async def test_a_certificate_must_be_the_service_s_unless_nobody_cares(extended,
     await extended.post(API_SERVICES, api_service())
     found = await state(extended, ("False", "FailedDiscoveryCheck"))
     assert "certificate verify failed" in json.dumps(found["status"])
-    await extended.put(f"{API_SERVICES}/v1alpha1.wardle.example.com", api_service(insecureSkipTLSVerify=True))
+    await extended.replace(
+        f"{API_SERVICES}/v1alpha1.wardle.example.com", api_service(insecureSkipTLSVerify=True)
+    )
     await state(extended, ("True", "Passed"))
     assert (await ask(extended, f"{GROUP}/flunders"))[0] == 200
 

@@ -412,7 +412,7 @@ async def test_the_metadata_of_embedded_objects_has_known_fields_only(api):
 async def test_a_replaced_definition_still_takes_its_objects_along(api):
     await define(api, definition())
     path = f"{DEFINITIONS}/widgets.example.com"
-    await api.put(path, definition())
+    await api.replace(path, definition())
     assert (await api.delete(path))["metadata"]["finalizers"] == [
         "customresourcecleanup.apiextensions.k8s.io"
     ]
@@ -434,3 +434,28 @@ async def test_a_deprecated_version_warns(api):
     told = '299 - "example.com/v1 Widget is deprecated; use example.com/v2 Widget"'
     assert ("Warning", told) in (await api.send("GET", WIDGETS)).headers
     assert "Warning" not in dict((await api.send("GET", WIDGETS.replace("v1", "v2"))).headers)
+
+
+async def test_lists_have_the_kind_that_the_definition_names(api):
+    tree = definition()
+    tree["spec"]["names"]["listKind"] = "Widgets"
+    await define(api, tree)
+    assert (await api.get(WIDGETS))["kind"] == "Widgets"
+
+
+async def test_a_rule_that_ratcheting_spares_is_a_warning(api):
+    await define(api, definition())
+    await api.post(WIDGETS, widget())
+    spec = {
+        **SCHEMA["properties"]["spec"],
+        "x-kubernetes-validations": [{"rule": "self.size > 1", "message": "small"}],
+    }
+    stricter = definition(schema={"openAPIV3Schema": {**SCHEMA, "properties": {"spec": spec}}})
+    await api.patch(f"{DEFINITIONS}/widgets.example.com", stricter)
+
+    async def warns():
+        answer = await api.send("PUT", f"{WIDGETS}/w", await api.get(f"{WIDGETS}/w"))
+        assert answer.code == 200
+        return "small" in dict(answer.headers).get("Warning", "")
+
+    await until(warns)

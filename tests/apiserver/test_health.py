@@ -53,7 +53,7 @@ async def test_an_unknown_check_is_not_found():
 
 
 @pytest.mark.parametrize(
-    "path", ["/healthz", "/livez", "/readyz", "/readyz/", "/readyz/caches", "/livez/ping"]
+    "path", ["/healthz", "/livez", "/readyz", "/readyz/", "/readyz/caches", "/readyz/etcd", "/livez/ping"]
 )
 async def test_anybody_may_ask_the_server(api, path):
     response = await api.send("GET", path, user=ANONYMOUS)

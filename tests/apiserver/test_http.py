@@ -294,6 +294,8 @@ async def test_pods_streams_are_checked_first(cluster, session):
     async with session.post(pods, json=body) as answer:
         assert answer.status == 201
     async with session.get(f"{pods}/p/log") as answer:
+        assert (answer.status, await answer.read()) == (204, b"")
+    async with session.get(f"{pods}/p/exec") as answer:
         assert (answer.status, (await answer.json())["message"]) == (
             400,
             "pod p does not have a host assigned",

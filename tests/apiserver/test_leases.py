@@ -67,7 +67,7 @@ async def test_renewals_and_heartbeats_are_not_written(crash, tmp_path):
         made = await api.post(ELECTION, lease("a"))
         await api.post(HEARTBEATS, lease("node"))
         await api.patch(f"{ELECTION}/operator", {"spec": {"renewTime": RENEWED.format(9)}})
-        await api.put(f"{HEARTBEATS}/operator", lease("node", second=9))
+        await api.replace(f"{HEARTBEATS}/operator", lease("node", second=9))
         shutil.copytree(tmp_path / "0", tmp_path / "copy")
     written = open_store(f"sqlite:///{tmp_path}/copy/db")
     stored = await written.get(path_of(LEASE, Key("default", "operator")))

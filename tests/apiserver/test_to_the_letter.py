@@ -289,3 +289,34 @@ async def test_managed_fields_in_protobuf_are_the_bytes_that_go_makes_of_the_jso
     body = (await api.send("GET", f"{PODS}/p", accept="application/vnd.kubernetes.protobuf")).body
     for entry in found["metadata"]["managedFields"]:
         assert msgspec.json.encode(entry["fieldsV1"], order="sorted") in body
+
+
+async def test_what_admission_adds_belongs_to_nobody(api, account, pod):
+    made = await api.post(PODS, pod("p"))
+    (entry,) = made["metadata"]["managedFields"]
+    for name in ("tolerations", "volumes", "serviceAccountName"):
+        assert name in made["spec"]
+        assert f"f:{name}" not in entry["fieldsV1"]["f:spec"]
+
+
+async def test_what_a_write_to_status_changes(api, account, pod, deployment):
+    owners = [{"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "u"}]
+    meta = {"finalizers": ["a.io/b"], "ownerReferences": owners}
+    await api.post(f"{APPS}/deployments", deployment("d"))
+    found = await api.patch(f"{APPS}/deployments/d/status", {"metadata": meta})
+    assert meta.items() <= found["metadata"].items()
+    await api.post(PODS, pod("p"))
+    await api.patch(f"{PODS}/p/status", {"metadata": {"finalizers": ["a b"]}}, 422)
+    found = await api.patch(
+        f"{PODS}/p/status", {"metadata": meta, "status": {"podIPs": [{"ip": "10.0.0.1"}]}}
+    )
+    assert (meta.keys() & found["metadata"].keys(), found["status"]["podIP"]) == ({"finalizers"}, "10.0.0.1")
+    found = await api.patch(f"{PODS}/p/status", {"status": {"podIP": "10.0.0.2"}})
+    assert found["status"]["podIPs"] == [{"ip": "10.0.0.2"}]
+
+
+async def test_a_lease_is_not_replaced_unseen(api):
+    path, lease = "/apis/coordination.k8s.io/v1/namespaces/default/leases/l", {"metadata": {"name": "l"}}
+    made = await api.put(path, lease, 201)
+    assert "must be specified for an update" in (await api.put(path, lease, 422))["message"]
+    await api.put(path, made)

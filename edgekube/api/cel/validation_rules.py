@@ -3,6 +3,7 @@
 import re
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import date, timedelta
 from typing import Any
@@ -58,7 +59,8 @@ def compiled_rules(schema: Tree) -> Callable[[Tree, Tree | None, FieldErrors], N
 
     def check(tree: Tree, old: Tree | None, errors: FieldErrors) -> None:
         try:
-            _Run(errors, Budget()).node(node, tree, NEW if old is None else old, "")
+            spared = _Run(errors.spared, Budget()) if errors.spared else None
+            _Run(errors, Budget(), spared).node(node, tree, NEW if old is None else old, "")
         except CostExceeded as error:
             errors.invalid("", "", str(error))
 
@@ -148,6 +150,8 @@ class _Run:
 
     errors: FieldErrors
     budget: Budget
+    spared: "_Run | None" = None
+    """Runs the rules of unchanged values, at a cost that refuses nothing."""
 
     def node(self, node: _Node, value: Any, old: Any, path: str, *, unchanged: bool = False) -> None:
         """Run a node's rules and those below it, of an `unchanged` value only transition rules; raises CostExceeded."""
@@ -158,6 +162,8 @@ class _Run:
         for rule in node.rules:
             if (had or rule.optional_old) if rule.transition else not unchanged:
                 self._judge(node, rule, value, old if had else None, path)
+            elif not rule.transition and self.spared is not None:
+                self.spared.warn(node, rule, value, path)
         if isinstance(value, dict):
             for name, item in value.items():
                 inner = node.fields.get(name) or node.more
@@ -167,6 +173,12 @@ class _Run:
         elif isinstance(value, list) and node.items is not None:
             for number, (item, before) in enumerate(with_old_items(value, old, schema=node.schema)):
                 self.node(node.items, item, before, f"{path}[{number}]", unchanged=unchanged)
+
+    def warn(self, node: _Node, rule: Rule, value: Any, path: str) -> None:
+        """Run a rule while the budget lasts."""
+        if self.budget.turns > 0:
+            with suppress(CostExceeded):
+                self._judge(node, rule, value, None, path)
 
     def _judge(self, node: _Node, rule: Rule, value: Any, old: Any, path: str) -> None:
         variables = {"self": _cel(value, node.schema) if node.convert else value}

@@ -33,9 +33,9 @@ def schemas(row: AnyResource, schema: Tree) -> Tree:
             {
                 "type": "object",
                 "required": ["items"],
-                "description": f"{row.kind}List is a list of {row.kind}",
+                "description": f"{row.list_kind} is a list of {row.kind}",
             },
-            f"{row.kind}List",
+            row.list_kind,
             {"metadata": _metadata("ListMeta"), "items": {"type": "array", "items": reference(name)}},
         ),
     }

@@ -142,8 +142,8 @@ def _kinds(schemas: Schemas, row: AnyResource) -> tuple[_Kind | None, _Kind | No
     if row.custom is not None:
         name = custom.name_of(row)
         own = _Kind(row.group, row.version, row.kind, name, _CUSTOM_PATCHES)
-        return own, own._replace(kind=f"{row.kind}List", definition=f"{name}List")
-    kinds = (row.kind, f"{row.kind}List")
+        return own, own._replace(kind=row.list_kind, definition=f"{name}List")
+    kinds = (row.kind, row.list_kind)
     one, many = (_kind(schemas, row.group, row.version, kind=kind) for kind in kinds)
     return one, many
 

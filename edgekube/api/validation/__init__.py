@@ -179,6 +179,7 @@ _UPDATE_OF_SUBRESOURCE: dict[tuple[str, str, str], _Update] = {
 }
 
 
+_WRITABLE_METADATA = ("namespace", "labels", "annotations", "finalizers", "ownerReferences")
 _CREATE_IN_VERSION: dict[tuple[str, str], _Create] = {("events.k8s.io/v1", "Event"): events.new_event}
 """Rules of one version, for what comes in its words."""
 
@@ -210,13 +211,14 @@ def part(resource: AnyResource, tree: Tree, old: Tree, subresource: str) -> Sequ
     """Return what is wrong with a write to a subresource; most have no rules and cost nothing."""
     meta, before = tree.get("metadata", {}), old.get("metadata", {})
     # Invalid metadata would fail all later updates; another namespace would be another key in every cache.
-    if any(meta.get(field) != before.get(field) for field in ("namespace", "labels", "annotations")):
+    if any(meta.get(field) != before.get(field) for field in _WRITABLE_METADATA):
         return update(resource, tree, old, subresource=subresource)
     if resource.custom is not None:
-        return resource.custom.check(tree, old)
-    if (resource.group, resource.kind, subresource) not in _UPDATE_OF_SUBRESOURCE:
-        return ()
-    return update(resource, tree, old, subresource=subresource)
+        return resource.custom.check(tree, old, subresource=subresource)
+    errors = FieldErrors()
+    if rules := _UPDATE_OF_SUBRESOURCE.get((resource.group, resource.kind, subresource)):
+        rules(tree, old, errors)
+    return errors.causes
 
 
 def update(resource: AnyResource, tree: Tree, old: Tree, *, subresource: str = "") -> list[Cause]:
@@ -228,7 +230,7 @@ def update(resource: AnyResource, tree: Tree, old: Tree, *, subresource: str = "
     errors = FieldErrors()
     metadata.update(resource, tree.get("metadata", {}), old.get("metadata", {}), errors=errors)
     if resource.custom is not None:
-        return [*errors.causes, *resource.custom.check(tree, old)]
+        return [*errors.causes, *resource.custom.check(tree, old, subresource=subresource)]
     if resource.kind == "Pod":
         pod.mirror_unchanged(tree, old, errors)
     if subresource:

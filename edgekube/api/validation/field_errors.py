@@ -10,6 +10,8 @@ from edgekube.api.errors import Cause
 IMMUTABLE = "field is immutable"
 NOT_NEGATIVE = "must be greater than or equal to 0"
 POSITIVE = "must be greater than 0"
+RATCHETED = "Ratcheted"
+"""Reason of a cause that is only a warning, since the update leaves the value as it was."""
 SHOWN_CHARACTERS = 512 * 1024
 """Characters of values in all messages together; a long list may be wrong at each of its items, and named each time."""
 
@@ -19,6 +21,8 @@ class FieldErrors:
 
     def __init__(self) -> None:
         self.causes: list[Cause] = []
+        self.spared: FieldErrors | None = None
+        """Takes the errors of unchanged values, if anybody wants them."""
         self._left = SHOWN_CHARACTERS
 
     def required(self, field: str, detail: str = "") -> None:

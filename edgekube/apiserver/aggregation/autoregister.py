@@ -10,6 +10,7 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from edgekube.api.errors import AlreadyExists, Conflict, NotFound, StatusError
 from edgekube.api.kinds.apiregistration_v1 import API_SERVICES
@@ -135,7 +136,9 @@ class AutoRegistrationController:
                 await self._registry.create(_action(tree["metadata"]["name"]), tree)
         for tree in found.replace:
             with suppress(Conflict, NotFound):
-                await self._registry.update(_action(tree["metadata"]["name"]), tree)
+                await self._registry.guaranteed_update(
+                    _action(tree["metadata"]["name"]), partial(_with_spec, tree["spec"])
+                )
         for name in found.delete:
             with suppress(NotFound):
                 await self._registry.delete(_action(name), DeleteOptions())
@@ -143,3 +146,7 @@ class AutoRegistrationController:
 
 def _action(name: str) -> WriteRequest:
     return WriteRequest(target=RequestTarget(API_SERVICES, "", name), user=SERVER_USER)
+
+
+def _with_spec(spec: Tree, stored: Tree) -> Tree:
+    return {**stored, "spec": spec}

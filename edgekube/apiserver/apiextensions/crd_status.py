@@ -63,7 +63,7 @@ def _taken(desired: Tree, rows: Iterable[AnyResource]) -> tuple[str, str] | None
     plurals = {
         name for row in rows for name in (row.plural, row.singular or row.kind.lower(), *row.short_names)
     }
-    kinds = {name for row in rows for name in (row.kind, f"{row.kind}List")}
+    kinds = {name for row in rows for name in (row.kind, row.list_kind)}
     for field, reason in (("plural", "PluralConflict"), ("singular", "SingularConflict")):
         if desired.get(field) in plurals:
             return reason, f'"{desired[field]}"'

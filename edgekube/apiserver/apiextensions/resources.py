@@ -53,6 +53,7 @@ def _kind(definition: Tree, version: Tree, rules: Rules | None) -> CustomKind:
         fields={path.removeprefix("."): jsonpath.fields(path) or () for path in chosen},
         scale=_scale(scale) if scale else None,
         rules=rules,
+        list_kind=accepted_names(definition).get("listKind", ""),
         deprecation=_deprecation(definition["spec"], version) if version.get("deprecated") else "",
         revision=f"{definition['metadata']['uid']}.{definition['metadata'].get('generation', 1)}",
     )

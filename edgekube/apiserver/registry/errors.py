@@ -4,10 +4,11 @@ from collections.abc import Sequence
 
 from edgekube.api.errors import AlreadyExists, BadRequest, Cause, Conflict, Invalid, NotFound
 from edgekube.api.resource import AnyResource
+from edgekube.api.validation.field_errors import RATCHETED
 
 MODIFIED = "the object has been modified; please apply your changes to the latest version and try again"
 
-MAX_CAUSES = 1000
+MAX_CAUSES, MAX_WARNINGS = 1000, 16
 
 
 def not_found(row: AnyResource, name: str) -> NotFound:
@@ -45,6 +46,14 @@ def invalid(kind: str, group: str, name: str, causes: Sequence[Cause]) -> Invali
     return Invalid(
         f'{subject} "{name}" is invalid: {listed}', group=group, kind=kind, name=name, causes=unique
     )
+
+
+def refusals(lacking: Sequence[Cause], causes: Sequence[Cause], *, warnings: list[str]) -> list[Cause]:
+    """Return the causes that refuse a write; those that ratcheting spares are added to `warnings`."""
+    spared = [f"{cause.field}: {cause.message}" for cause in causes if cause.reason == RATCHETED]
+    warnings += spared[:MAX_WARNINGS]
+    # A rule of the kind says more than its schema, so what only that misses waits for its turn.
+    return [cause for cause in causes if cause.reason != RATCHETED] or list(lacking)
 
 
 def wrong_namespace() -> BadRequest:

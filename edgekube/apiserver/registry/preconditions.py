@@ -1,12 +1,24 @@
 """Checks that a write means the stored object: name, namespace, UID and resourceVersion."""
 
 from edgekube.api.errors import BadRequest, Cause
+from edgekube.api.resource import AnyResource
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.storage import StoredObject
-from edgekube.apiserver.registry.strategy import strategy_of
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
+
+NEED_RESOURCE_VERSION = frozenset({
+    "APIService", "CSIDriver", "CSINode", "CSIStorageCapacity", "ClusterTrustBundle", "CustomResourceDefinition", "Lease",
+    "MutatingAdmissionPolicy", "MutatingAdmissionPolicyBinding", "MutatingWebhookConfiguration", "PodCertificateRequest",
+    "PodDisruptionBudget", "RuntimeClass", "ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding",
+    "ValidatingWebhookConfiguration", "VolumeAttachment",
+})  # fmt: skip
+"""Built-in kinds without unconditional updates (AllowUnconditionalUpdate)."""
+
+
+def _needs_version(row: AnyResource) -> bool:
+    return row.custom is not None or row.kind in NEED_RESOURCE_VERSION
 
 
 def check_identity(target: RequestTarget, desired: Tree, old: Tree, stored: StoredObject) -> None:
@@ -20,10 +32,10 @@ def check_identity(target: RequestTarget, desired: Tree, old: Tree, stored: Stor
     version = fields.get("resourceVersion") or ""
     if version not in {"", "0", str(stored.revision)}:
         raise errors.conflict(target.row, target.name)
-    if not version and not strategy_of(target.row).allow_unconditional_update:
-        message = "Invalid value: 0x0: must be specified for an update"
+    if version in {"", "0"} and _needs_version(target.row):
+        message = "Invalid value: 0: must be specified for an update"
         cause = Cause("FieldValueInvalid", message, "metadata.resourceVersion")
-        raise errors.invalid(target.row.kind, target.row.group, target.name, [cause])
+        raise errors.invalid(target.row.plural, target.row.group, target.name, [cause])
     uid = fields.get("uid")
     if uid and uid != old["metadata"]["uid"]:
         raise errors.precondition(target.row, target.name, uid, old["metadata"]["uid"])

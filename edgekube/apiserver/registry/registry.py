@@ -129,6 +129,7 @@ class Registry:
             obj, action.target.namespace, uid=self._uids.draw(), now=timestamp(self.now())
         )
         defaults.apply(row, obj)
+        sent = encode(obj)
         prepare_create(row, obj)
         await action.next_stage()
         attributes = self._attributes("create", action, obj)
@@ -145,7 +146,7 @@ class Registry:
             await self.admission.validate(attributes)
             if version.isdecimal() and version.strip("0"):
                 raise BadRequest("resourceVersion should not be set on objects to be created")
-            if (owning := self._own(action, obj, None)) is not None:
+            if (owning := self._own(action, obj, None, sent=sent)) is not None:
                 await owning
             stored = await self._insert(action, obj, tries=NAME_TRIES if generated else 1)
         except NOTHING_WRITTEN:
@@ -254,6 +255,7 @@ class Registry:
         if found.missing:
             # What the write may not touch is the stored object's again, and lacks nothing.
             found = self.codec.normalise(new, row, "Ignore", [])
+        sent = encode(new) if part.admitted else None
         attributes = self._attributes("update", action, new, old)
         try:
             await self.admission.admit(attributes, whole=part.admitted)
@@ -266,7 +268,7 @@ class Registry:
             if action.warns and part is WHOLE_OBJECT:
                 action.warnings += warnings.updated(row, new, old)
             await self.admission.validate(attributes, whole=part.admitted)
-            outcome = await self._save(action, new, old, stored, part=part)
+            outcome = await self._save(action, new, old, stored, part=part, sent=sent)
         except NOTHING_WRITTEN:
             await attributes.settle(written=False)
             raise
@@ -276,13 +278,14 @@ class Registry:
         return outcome
 
     async def _save(
-        self, action: WriteRequest, new: Tree, old: Tree, stored: StoredObject, *, part: SubresourceStrategy
-    ) -> WriteResult:
+        self, action: WriteRequest, new: Tree, old: Tree, stored: StoredObject, *, part: SubresourceStrategy,
+        sent: bytes | None,
+    ) -> WriteResult:  # fmt: skip
         row, key = action.target.row, action.target.key
         gone = deletion.finished(row, new)
         if new == old and not gone:
             return WriteResult(stored.body)
-        if (owning := self._own(action, new, old)) is not None:
+        if (owning := self._own(action, new, old, sent=sent)) is not None:
             await owning
         value = encode(new)
         check_object(value, stored_bytes=len(stored.body))
@@ -297,7 +300,9 @@ class Registry:
         written = await self.storage.write(row, key, value, expected=stored.revision, durability=durability)
         return WriteResult(written.body)
 
-    def _own(self, action: WriteRequest, new: Tree, old: Tree | None) -> Awaitable[None] | None:
+    def _own(
+        self, action: WriteRequest, new: Tree, old: Tree | None, *, sent: bytes | None
+    ) -> Awaitable[None] | None:
         """Update the managed fields; asynchronous when they have to be converted between versions."""
         if action.applied:
             return None
@@ -306,10 +311,19 @@ class Registry:
         now = made or timestamp(self.now())
         version = action.version or row.api_version
         if not self.fields.owned_in_other_version(row, old, version):
-            self.fields.record_update(row, new, old, manager=action.manager, subresource=subresource, now=now)
+            self.fields.record_update(
+                row, new, old, manager=action.manager, subresource=subresource, now=now, sent=sent
+            )
             return None
         return self.fields.update_across_versions(
-            row, new, old, manager=action.manager, version=version, subresource=subresource, now=now
+            row,
+            new,
+            old,
+            manager=action.manager,
+            version=version,
+            subresource=subresource,
+            now=now,
+            sent=sent,
         )
 
     async def delete(self, action: WriteRequest, options: DeleteOptions) -> WriteResult:
@@ -382,9 +396,6 @@ class Registry:
         missing: Sequence[Cause] | None,
     ) -> None:
         lacking = found.missing if missing is None else missing
-        if lacking or causes:
+        if (lacking or causes) and (wrong := errors.refusals(lacking, causes, warnings=action.warnings)):
             row, name = action.target.row, found.tree["metadata"].get("name", "")
-            # A rule of the kind says more than its schema: once is enough.
-            said = {cause.field for cause in causes}
-            lacking = [cause for cause in lacking if cause.field not in said]
-            raise errors.invalid(row.kind, row.group, name, (*lacking, *causes))
+            raise errors.invalid(row.kind, row.group, name, wrong)

@@ -36,10 +36,8 @@ class Strategy:
     """Whether status may be sent with a create."""
     allow_create_on_update: bool = False
     """Whether PUT of a missing object creates it."""
-    allow_unconditional_update: bool = True
-    """Whether an update may leave out resourceVersion."""
     status_keeps: tuple[str, ...] = ()
-    """Metadata that a write to status does not change, besides owners and finalizers."""
+    """Metadata that a write to status does not change."""
     status_durability: Durability = Durability.SOFT
     durable_change: Callable[[Tree, Tree | None], bool] | None = None
     """Which writes (new and old form) of a volatile kind are durable all the same."""
@@ -72,6 +70,16 @@ def keep_qos(new: Tree, old: Tree) -> None:
     before = (old.get("status") or {}).get("qosClass")
     if before:
         new.setdefault("status", {}).setdefault("qosClass", before)
+
+
+def match_pod_ips(new: Tree, _old: Tree) -> None:
+    """Make podIP the first of podIPs; where they differ podIP counts, since old clients know no other."""
+    status = new.get("status", {})
+    first = status["podIPs"][0].get("ip") if status.get("podIPs") else None
+    if status.get("podIP", first) != first:
+        status["podIPs"] = [{"ip": status["podIP"]}]
+    elif first:
+        status["podIP"] = first
 
 
 def keep_pod_resources(new: Tree, old: Tree) -> None:
@@ -167,11 +175,10 @@ def set_definition_defaults(definition: Tree) -> None:
     }
 
 
+ALL_METADATA = ("labels", "annotations", "finalizers", "ownerReferences")
 DEFAULT = Strategy()
 PLAIN = Strategy(generation_of=())
-CUSTOM = Strategy(
-    generation_of_rest=True, allow_unconditional_update=False, status_keeps=("labels", "annotations")
-)
+CUSTOM = Strategy(generation_of_rest=True, status_keeps=ALL_METADATA)
 CUSTOM_WITHOUT_STATUS = replace(CUSTOM, keeps_status=True)
 CREATED_BY_UPDATE = Strategy(generation_of=(), allow_create_on_update=True)
 DEPLOYMENT = Strategy(
@@ -179,25 +186,32 @@ DEPLOYMENT = Strategy(
 )
 
 EMPTY_STATUS = Strategy(on_create=(set_empty_status,))
+STATUS_ALONE = replace(EMPTY_STATUS, status_keeps=ALL_METADATA)
 NETWORKING: Mapping[str, Strategy] = {
     "ingresses.networking.k8s.io": Strategy(
         on_create=(set_empty_load_balancer,), status_durability=Durability.DURABLE
     ),
     "servicecidrs.networking.k8s.io": Strategy(
-        on_create=(set_empty_status,), generation_of=(), status_durability=Durability.DURABLE
+        status_keeps=ALL_METADATA,
+        on_create=(set_empty_status,),
+        generation_of=(),
+        status_durability=Durability.DURABLE,
     ),
     "ipaddresses.networking.k8s.io": PLAIN,
     "certificatesigningrequests.certificates.k8s.io": Strategy(
         on_create=(set_empty_status,), on_update=(keep_spec,), generation_of=()
     ),
     "clustertrustbundles.certificates.k8s.io": PLAIN,
-    "podcertificaterequests.certificates.k8s.io": Strategy(on_create=(set_empty_status,), generation_of=()),
+    "podcertificaterequests.certificates.k8s.io": Strategy(
+        status_keeps=ALL_METADATA, on_create=(set_empty_status,), generation_of=()
+    ),
 }
 STORAGE: Mapping[str, Strategy] = {
     "storageclasses.storage.k8s.io": Strategy(generation_of=(), returns_deleted=True),
     "volumeattributesclasses.storage.k8s.io": Strategy(generation_of=(), returns_deleted=True),
     "volumeattachments.storage.k8s.io": Strategy(
         on_create=(set_unattached,),
+        status_keeps=ALL_METADATA,
         generation_of=(),
         returns_deleted=True,
         status_durability=Durability.DURABLE,
@@ -217,7 +231,7 @@ CONFIGURATION: Mapping[str, Strategy] = {
     "deviceclasses.resource.k8s.io": Strategy(returns_deleted=True),
     # Durable: after a power cut a device must not be given out a second time.
     "resourceclaims.resource.k8s.io": Strategy(
-        status_keeps=("labels", "annotations"),
+        status_keeps=ALL_METADATA,
         on_create=(set_empty_status,),
         generation_of=(),
         returns_deleted=True,
@@ -228,15 +242,20 @@ CONFIGURATION: Mapping[str, Strategy] = {
         on_create=(stamp_taints,), on_update=(stamp_taints,), returns_deleted=True
     ),
     "devicetaintrules.resource.k8s.io": Strategy(
-        on_create=(set_empty_status, stamp_taints), on_update=(stamp_taints,), returns_deleted=True
+        on_create=(set_empty_status, stamp_taints),
+        status_keeps=ALL_METADATA,
+        on_update=(stamp_taints,),
+        returns_deleted=True,
     ),
     "runtimeclasses.node.k8s.io": CREATED_BY_UPDATE,
     "validatingwebhookconfigurations.admissionregistration.k8s.io": Strategy(generation_of=("webhooks",)),
     "mutatingwebhookconfigurations.admissionregistration.k8s.io": Strategy(generation_of=("webhooks",)),
-    "validatingadmissionpolicies.admissionregistration.k8s.io": EMPTY_STATUS,
-    "apiservices.apiregistration.k8s.io": Strategy(on_create=(set_local_available,), generation_of=()),
-    "flowschemas.flowcontrol.apiserver.k8s.io": EMPTY_STATUS,
-    "prioritylevelconfigurations.flowcontrol.apiserver.k8s.io": EMPTY_STATUS,
+    "validatingadmissionpolicies.admissionregistration.k8s.io": STATUS_ALONE,
+    "apiservices.apiregistration.k8s.io": Strategy(
+        on_create=(set_local_available,), status_keeps=ALL_METADATA, generation_of=()
+    ),
+    "flowschemas.flowcontrol.apiserver.k8s.io": STATUS_ALONE,
+    "prioritylevelconfigurations.flowcontrol.apiserver.k8s.io": STATUS_ALONE,
 }
 WORKLOADS: Mapping[str, Strategy] = {
     "deployments.apps": DEPLOYMENT,
@@ -262,7 +281,8 @@ WORKLOADS: Mapping[str, Strategy] = {
 RBAC = ("roles", "rolebindings", "clusterroles", "clusterrolebindings")
 
 STRATEGIES: Mapping[str, Strategy] = {
-    "pods": Strategy(on_create=(set_empty_status,), on_admitted=(set_pod_pending,), on_update=(keep_qos, keep_pod_resources), returns_deleted=True),
+    "pods": Strategy(on_create=(set_empty_status,), on_admitted=(set_pod_pending,), on_update=(keep_qos, keep_pod_resources, match_pod_ips),
+                     status_keeps=("ownerReferences",), returns_deleted=True),
     "nodes": Strategy(generation_of=(), keeps_status=True),
     "namespaces": Strategy(
         on_create=(set_namespace_active,), on_update=(keep_finalizers,), generation_of=(),
@@ -344,7 +364,7 @@ def prepare_status(row: AnyResource, new: Tree, old: Tree) -> None:
         if field not in {"status", "metadata", "kind", "apiVersion"}:
             _carry(new, old, field)
     strategy = strategy_of(row)
-    for field in ("ownerReferences", "finalizers", *strategy.status_keeps):
+    for field in strategy.status_keeps:
         _carry(new["metadata"], old["metadata"], field)
     for hook in strategy.on_update:
         hook(new, old)

@@ -15,8 +15,12 @@ Prepare = Callable[[AnyResource, Tree, Tree], None]
 Validate = Callable[[AnyResource, Tree, Tree], Sequence[Cause]]
 
 
-def _status_durability(row: AnyResource, _new: Tree, _old: Tree) -> Durability:
+def _status_durability(row: AnyResource, new: Tree, old: Tree) -> Durability:
     """Never more durable than the resource itself."""
+    if any(
+        new["metadata"].get(name) != old["metadata"].get(name) for name in ("finalizers", "ownerReferences")
+    ):
+        return row.durability
     return row.durability if row.durability is Durability.VOLATILE else strategy_of(row).status_durability
 
 
