@@ -95,7 +95,8 @@ class ListWatch:
     async def list(self, target: RequestTarget, query: Mapping[str, str]) -> Response:
         """Return the `…List`."""
         options = _list_options(target, query)
-        page, token = await self._page(options), options.token
+        cache = await self._fresh(target.row, options.version or 0)
+        page, token = await self._page(cache, options), options.token
         if token is None or token.rv == INCONSISTENT:
             shown = 0 if token is None else await self._caches.store.revision()
             token = ContinueToken(page.revision, "", self._issuer, _now(), shown)
@@ -104,22 +105,23 @@ class ListWatch:
             metadata["continue"] = msgspec.structs.replace(token, after=page.next).text()
             if page.remaining is not None:
                 metadata["remainingItemCount"] = page.remaining
-        return list_of_entries(target.row, page.entries, metadata=metadata)
+        return list_of_entries(target.row, page.entries, cache=cache, metadata=metadata)
 
     async def keys(self, target: RequestTarget, query: Mapping[str, str]) -> Sequence[Key]:
         """Return the keys of the selected objects."""
-        return [entry.key for entry in (await self._page(_list_options(target, query))).entries]
+        options = _list_options(target, query)
+        cache = await self._fresh(target.row, options.version or 0)
+        return [entry.key for entry in (await self._page(cache, options)).entries]
 
     async def entries(self, choice: ObjectSelection) -> Sequence[CacheEntry]:
         """Return all selected objects as they are cached."""
         cache = await self._caches.fresh(choice.target.row)
         return cache.page(choice.target.namespace, labels=choice.labels, fields=choice.fields).entries
 
-    async def _page(self, options: _ListOptions) -> ListPage:
+    async def _page(self, cache: WatchCache, options: _ListOptions) -> ListPage:
         target, token = options.choice.target, options.token
         if token and token.issuer == self._issuer and _now() - token.since > CONTINUE_SECONDS:
             raise _expired(token)
-        cache = await self._fresh(target.row, options.version or 0)
         at = max(options.token.rv, 0) if options.token else (options.version or 0) if options.exact else 0
         chosen = WatchFilter(target.namespace, "", options.choice.labels, options.choice.fields)
         try:

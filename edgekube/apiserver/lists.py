@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 import msgspec
 
 from edgekube.api.resource import AnyResource
-from edgekube.apiserver.cache import CacheEntry
+from edgekube.apiserver.cache import CacheEntry, WatchCache
 from edgekube.apiserver.request import Response, Tree
 
 ITEMS, END = b'"items":[', b"]}"
@@ -23,11 +23,13 @@ def list_of(row: AnyResource, items: Iterable[bytes], *, metadata: Tree | None =
     return _list(row, list(items), metadata=metadata or {})
 
 
-def list_of_entries(row: AnyResource, entries: Sequence[CacheEntry], *, metadata: Tree) -> Response:
-    """Return a `…List` of cached objects; those of a custom resource may be stored in several versions."""
-    type_meta = entries[0].type_meta if entries else b""
-    parts = [entry.members for entry in entries if entry.type_meta == type_meta]
-    if len(parts) < len(entries) or type_meta != _type_meta(row):
+def list_of_entries(
+    row: AnyResource, entries: Sequence[CacheEntry], *, cache: WatchCache, metadata: Tree
+) -> Response:
+    """Return a `…List` of objects from `cache`; those of a custom resource may be stored in several versions."""
+    type_meta = _type_meta(row)
+    parts = cache.members_of(entries) if entries and entries[0].type_meta == type_meta else None
+    if parts is None:
         return list_of(row, [entry.raw for entry in entries], metadata=metadata)
     return _list(row, parts, metadata=metadata, type_meta=type_meta)
 

@@ -67,6 +67,10 @@ class WatchCache:
         self._paths: list[str] = []
         self._listed: list[CacheEntry] = []
         """The entries in the order of their paths: a long list need not look each one up."""
+        self._members: list[bytes] = []
+        """Their `members`: reading each from its entry is a miss in the processor's cache, a fifth of a list's time."""
+        self._type_metas: set[bytes] = set()
+        """All that entries have had since the store was listed."""
         self._index = SelectorIndex(self._listed)
         self._history: deque[CacheEvent] = deque()
         self._weight = 0
@@ -117,6 +121,14 @@ class WatchCache:
             return ListPage(former, at)
         entries = self._index.candidates(chosen, slice(start, end))
         return ListPage(entries, at or newest)
+
+    def members_of(self, entries: Sequence[CacheEntry]) -> list[bytes] | None:
+        """Return the `members` of entries, as a new list; None unless they have one `type_meta`."""
+        if len(self._type_metas) > 1 and len({entry.type_meta for entry in entries}) > 1:
+            return None
+        start = bisect_left(self._paths, entries[0].path) if entries else 0
+        run = slice(start, start + len(entries))
+        return self._members[run] if self._listed[run] == entries else [entry.members for entry in entries]
 
     def _range(self, chosen: WatchFilter) -> tuple[int, int]:
         """Return the part of the paths that a filter can match."""
@@ -276,6 +288,8 @@ class WatchCache:
         self._entries = {entry.path: entry for entry in entries}
         self._paths = sorted(self._entries)
         self._listed = [self._entries[path] for path in self._paths]
+        self._members = [entry.members for entry in self._listed]
+        self._type_metas = {entry.type_meta for entry in self._listed}
         self._index = SelectorIndex(self._listed)
         self._history.clear()
         self._weight = 0
@@ -310,18 +324,15 @@ class WatchCache:
     def _store_entry(self, cache_event: CacheEvent) -> None:
         entry, path = cache_event.entry, cache_event.entry.path
         place = bisect_left(self._paths, path)
-        self._index.splice(
-            slice(place, place + (path in self._entries)), () if cache_event.deleted else (entry,)
-        )
+        replaced = slice(place, place + (path in self._entries))
         if cache_event.deleted:
-            del self._entries[path], self._paths[place], self._listed[place]
+            self._index.splice(replaced, ())
+            del self._entries[path], self._paths[place], self._listed[place], self._members[place]
             return
-        if path in self._entries:
-            self._listed[place] = entry
-        else:
-            self._paths.insert(place, path)
-            self._listed.insert(place, entry)
-        self._entries[path] = entry
+        self._index.splice(replaced, (entry,))
+        self._paths[replaced], self._listed[replaced] = (path,), (entry,)
+        self._members[replaced], self._entries[path] = (entry.members,), entry
+        self._type_metas.add(entry.type_meta)
 
     def _trim(self) -> None:
         while len(self._history) > self._window or (
