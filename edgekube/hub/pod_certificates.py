@@ -23,7 +23,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.hub.node_view import FINAL_PHASES
 from edgekube.lib.decoding import decode_msgpack
 from edgekube.lib.pod_pki import read_certificates
-from edgekube.lib.rate_limit import TokenBucket
+from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
 from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
 REQUESTS_PER_SECOND, REQUEST_BURST = 0.2, 256
@@ -39,7 +39,7 @@ class PodCertificateHandler:
         self._client, self._clock = client, clock
         self._pods = informers.of(PODS)
         self._writer = ObjectWriter(client, informers.of(POD_CERTIFICATE_REQUESTS))
-        self._budgets: dict[str, TokenBucket] = {}
+        self._budgets = SourceBuckets(TokenBucket(REQUESTS_PER_SECOND, REQUEST_BURST))
 
     async def handle(self, node: str, body: bytes) -> bytes:
         """Return the PodCertificate for a PodCertificateOrder; raises StatusError, also while its signer has not answered."""
@@ -49,8 +49,7 @@ class PodCertificateHandler:
             raise Forbidden(f'node "{node}" can only request the certificates that its pods mount')
         request = await self._writer.get_live(Key(order.namespace, _name(order)))
         if request is None or request.spec.stub_pkcs10_request != order.stub:
-            budget = self._budgets.setdefault(node, TokenBucket(REQUESTS_PER_SECOND, REQUEST_BURST))
-            if not budget.take(asyncio.get_running_loop().time()):
+            if not self._budgets.take(node, asyncio.get_running_loop().time()):
                 raise Forbidden(f'node "{node}" requests certificates too often')
             if request is not None:
                 await self._writer.delete(request)
