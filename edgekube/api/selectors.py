@@ -300,7 +300,7 @@ class _Parser:
             raise BadRequest(f"found '{token}' expected: '('")
         if self._peek() == ")":
             self._take()
-            return ()
+            return ("",)
         values: list[str] = []
         while True:
             values.append("" if self._peek() in {",", ")"} else self._identifier())

@@ -30,8 +30,8 @@ MAX_YAML_VALUES = 20_000
 """Of an answer in block style, which costs a hundred times as much as JSON."""
 
 
-class StrictDecodingError(BadRequest):
-    """Unknown or duplicate fields with fieldValidation=Strict; `why` names them."""
+class DecodingError(BadRequest):
+    """Values of the wrong type, or unknown or duplicate fields with fieldValidation=Strict; `why` names them."""
 
     def __init__(self, message: str, why: str) -> None:
         super().__init__(message)
@@ -236,7 +236,7 @@ class Codec:
         twice = tree if isinstance(tree, DuplicateFieldBody) else NO_DUPLICATES
         if validation == "Strict" and (wrong := [*twice.strictly(), *unknown]):
             why = f"strict decoding error: {', '.join(wrong)}"
-            raise StrictDecodingError(_cannot(tree.get("apiVersion", ""), tree.get("kind", ""), why), why)
+            raise DecodingError(_cannot(tree.get("apiVersion", ""), tree.get("kind", ""), why), why)
         if validation != "Ignore":
             warnings.extend((*twice.duplicates, *unknown))
 
@@ -249,7 +249,8 @@ class Codec:
             return Normalised(tree)
         found = self.schemas.normalise(name, dict(tree) if isinstance(tree, DuplicateFieldBody) else tree)
         if found.malformed:
-            raise BadRequest(_cannot(api_version, kind, found.malformed[0].message))
+            why = found.malformed[0].message
+            raise DecodingError(_cannot(api_version, kind, why), why)
         if isinstance(tree, DuplicateFieldBody) and tree.members is not None:
             self._report(_sent(tree, tree.with_unknown(found.unknown)), (), validation, warnings)
         elif found.unknown or isinstance(tree, DuplicateFieldBody):

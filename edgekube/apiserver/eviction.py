@@ -43,7 +43,10 @@ DISRUPTION_TARGET = {
 async def evict(context: RequestContext) -> Response:
     """Delete a pod on behalf of a drain; raises TooManyRequests when its budget does not allow it now."""
     target, action = context.target, context.action()
-    eviction = check_body(context, context.tree(), POLICY, "Eviction")
+    sent = context.tree()
+    if sent.get("apiVersion") == "policy/v1beta1":  # Gone as a version, but still taken here.
+        sent["apiVersion"] = POLICY
+    eviction = check_body(context, sent, POLICY, "Eviction")
     if (eviction.get("metadata") or {}).get("name", target.name) != target.name:
         raise BadRequest("name in URL does not match name in Eviction object")
     eviction = await context.review(eviction, (POLICY, "Eviction"))

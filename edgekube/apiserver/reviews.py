@@ -101,18 +101,18 @@ def _access(tree: Tree) -> AccessRequest:
     """Return the authorization attributes of an access review; raises Invalid."""
     spec, found = tree.get("spec") or {}, FieldErrors()
     one, other = spec.get("resourceAttributes"), spec.get("nonResourceAttributes")
-    if one and other:
+    if one is not None and other is not None:
         found.invalid(
             "spec.nonResourceAttributes", other, "cannot be specified in combination with resourceAttributes"
         )
-    elif not one and not other:
+    elif one is None and other is None:
         why = "exactly one of nonResourceAttributes or resourceAttributes must be specified"
         found.invalid("spec.resourceAttributes", None, why)
     if not tree["kind"].startswith("Self") and not spec.get("user") and not spec.get("groups"):
         found.invalid("spec.user", spec.get("user", ""), "at least one of user or group must be specified")
     if found.causes:
         raise errors.invalid(tree["kind"], "authorization.k8s.io", "", found.causes)
-    if resource := one:
+    if (resource := one) is not None:
         return AccessRequest(
             verb=resource.get("verb", ""),
             group=resource.get("group", ""),

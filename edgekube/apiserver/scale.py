@@ -68,6 +68,7 @@ async def _set(context: RequestContext, update: Callable[[Tree], Tree]) -> Respo
             raise wrong_name(name, context.target.name)
         scale = await context.review(scale, SCALE_KIND, verb="update", old=scale_of(row, tree, version))
         tree["metadata"]["resourceVersion"] = (scale.get("metadata") or {}).get("resourceVersion", version)
+        tree["metadata"]["uid"] = (scale.get("metadata") or {}).get("uid", tree["metadata"]["uid"])
         _put(tree, scale_paths_of(row).spec, (scale.get("spec") or {}).get("replicas", 0))
         return tree
 

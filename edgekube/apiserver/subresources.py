@@ -33,6 +33,8 @@ MIN_TOKEN_SECONDS, MAX_TOKEN_SECONDS = 600, 1 << 32
 async def bind(context: RequestContext) -> Response:
     """Assign a pod to a node (`pods/<name>/binding`, and `bindings` with the pod's name inside)."""
     binding = check_body(context, context.tree(), "v1", "Binding")
+    if binding.get("metadata", {}).get("name", context.target.name) != context.target.name:
+        raise BadRequest("name in URL does not match name in Binding object")
     return await bind_pod(context, context.target, binding)
 
 
@@ -41,9 +43,7 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Tree
     binding = await context.review(
         binding, ("v1", "Binding"), target=msgspec.structs.replace(target, subresource="binding")
     )
-    node = (binding.get("target") or {}).get("name", "")
-    if not node:
-        raise BadRequest("binding: target.name is required")
+    node = _node_of(binding)
     meta = binding.get("metadata") or {}
     topology = await topology_labels(context.services.registry.storage, node)
     meta = {**meta, "labels": {**meta.get("labels", {}), **topology}}
@@ -77,6 +77,15 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Tree
     action.target = target
     await context.services.registry.update_internally(action, bound)
     return success(context, code=201)
+
+
+def _node_of(binding: Tree) -> str:
+    node = binding.get("target") or {}
+    if not node.get("name"):
+        raise BadRequest("binding: target.name is required")
+    if node.get("kind", "Node") != "Node":
+        raise BadRequest("binding: target.kind must be Node")
+    return str(node["name"])
 
 
 def _unbindable(target: RequestTarget, why: str) -> Conflict:

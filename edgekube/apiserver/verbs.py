@@ -13,7 +13,7 @@ from edgekube.api.resource import Key
 from edgekube.api.validation.field_errors import shown
 from edgekube.apiserver import apply
 from edgekube.apiserver.body_limits import check_tree
-from edgekube.apiserver.codec import StrictDecodingError, from_json
+from edgekube.apiserver.codec import DecodingError, from_json
 from edgekube.apiserver.lists import list_of
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
@@ -92,7 +92,7 @@ async def patch_(context: RequestContext, *, part: SubresourceStrategy = WHOLE_O
     update = plain if context.view is None else viewed
     try:
         return answer(await context.services.registry.guaranteed_update(context.action(), update, part=part))
-    except StrictDecodingError as error:
+    except DecodingError as error:
         sent = context.request.body.decode(errors="replace")
         cause = Cause("FieldValueInvalid", f"Invalid value: {shown(sent)}: {error.why}", "patch")
         raise errors.invalid("", "", "", [cause]) from error

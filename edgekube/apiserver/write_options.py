@@ -14,7 +14,7 @@ FIELD_VALIDATIONS = ("", "Ignore", "Strict", "Warn")
 def check(verb: str, query: Mapping[str, str]) -> None:
     """Raise Invalid for values that do not exist."""
     found = FieldErrors()
-    if (dry_run := query.get("dryRun", "")) not in {"", DRY_RUN}:
+    if (dry_run := query.get("dryRun", DRY_RUN)) != DRY_RUN:
         found.unsupported("dryRun", [dry_run], (DRY_RUN,))
     if (validation := query.get("fieldValidation", "")) not in FIELD_VALIDATIONS:
         found.unsupported("fieldValidation", validation, FIELD_VALIDATIONS)

@@ -78,10 +78,12 @@ def _selector(term: Term, mine: PodInfo) -> meta_v1.LabelSelector | None:
     keys = [(key, "In") for key in term.match_label_keys] + [
         (key, "NotIn") for key in term.mismatch_label_keys
     ]
+    # The API server has put in the values that the pod was created with; older pods lack them.
+    merged = {(each.key, each.operator) for each in term.label_selector.match_expressions}
     extra = tuple(
         meta_v1.LabelSelectorRequirement(key=key, operator=operator, values=(mine.labels[key],))
         for key, operator in keys
-        if key in mine.labels
+        if key in mine.labels and (key, operator) not in merged
     )
     return meta_v1.LabelSelector(
         match_labels=term.label_selector.match_labels,

@@ -84,7 +84,9 @@ def _selector(constraint: Constraint, pod: PodInfo) -> meta_v1.LabelSelector | N
     selector = constraint.label_selector
     if selector is None or not constraint.match_label_keys:
         return selector
-    extra = {key: pod.labels[key] for key in constraint.match_label_keys if key in pod.labels}
+    # The API server has put in the values that the pod was created with; older pods lack them.
+    keys = set(constraint.match_label_keys) - {each.key for each in selector.match_expressions}
+    extra = {key: pod.labels[key] for key in keys if key in pod.labels}
     return meta_v1.LabelSelector(
         match_labels={**selector.match_labels, **extra}, match_expressions=selector.match_expressions
     )

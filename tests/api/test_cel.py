@@ -16,6 +16,10 @@ from edgekube.api.validation.field_errors import FieldErrors
 
 
 @pytest.mark.parametrize("text", [
+    "[0, ?self.?b, ?optional.of(1), ] == [0, 1]", "1 in [?optional.of(1)]", "[?[?optional.of(1)][?0]] == [1]",
+    "{?'b': self.?b, 'c': true ? 1 : 2, ?'d': optional.of([2])} == {'c': 1, 'd': [2]}",
+    "Object{?b: self.?b, ?c: optional.of(1)} == {'c': 1}", "[1, 2].all(x, [?optional.of(x)][0] == x)",
+    "timestamp('2020-01-01T03:00:00+02:00').getHours() == 1", "duration('2h').getHours() == 2",
     "'TacoCat'.lowerAscii() == 'tacocat'", "'a,b,c'.split(',') == ['a', 'b', 'c']", "['a', 'b'].join('-') == 'a-b'",
     "'a,b,c'.split(',', 2) == ['a', 'b,c']", "'hello'.substring(1, 3) == 'el'", "'hello'.charAt(4) == 'o'",
     "'hello mellow'.indexOf('ello', 2) == 7", "'hello mellow'.lastIndexOf('l') == 9", "' x '.trim() == 'x'",
@@ -87,7 +91,17 @@ def rule(text, **more):
     return [{"rule": text, **more}]
 
 
+UNORDERED = schema(properties={
+    "set": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "integer"}},
+    "map": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["n"], "items": {"type": "object"}},
+    "list": {"type": "array", "items": {"type": "integer"}},
+}, **{"x-kubernetes-validations": rule("self == oldSelf", message="fixed")})  # fmt: skip
+CHANGED = [("spec", 'Invalid value: "object": fixed')]
 RULES = [
+    (UNORDERED, {"spec": {"set": [1, 2], "map": [{"n": 1}, {"n": 2}]}}, {"spec": {"set": [2, 1], "map": [{"n": 2}, {"n": 1}]}}, []),
+    (UNORDERED, {"spec": {"set": [1, 2]}}, {"spec": {"set": [2, 3]}}, CHANGED),
+    (UNORDERED, {"spec": {"map": [{"n": 1, "v": 1}]}}, {"spec": {"map": [{"n": 1, "v": 2}]}}, CHANGED),
+    (UNORDERED, {"spec": {"list": [1, 2]}}, {"spec": {"list": [2, 1]}}, CHANGED),
     (schema(properties={"namespace": {"type": "string"}}, **{"x-kubernetes-validations": rule("self.namespace == self.__namespace__")}),
      {"spec": {"namespace": "a"}}, None, []),
     (schema(properties={"a": {"type": "string", "nullable": True}}, **{"x-kubernetes-validations": rule("!has(self.a)")}),

@@ -52,12 +52,11 @@ DOES_NOT_APPLY = [
     ({"a": 1}, {"op": "test", "path": "/a", "value": True}, "test failed"),
     ({"a": 1}, {"op": "test", "path": "/a", "value": "1"}, "test failed"),
     ({"a": 1}, {"op": "remove", "path": "/b"}, "missing path: /b"),
-    ({"a": 1}, {"op": "replace", "path": "/b", "value": 1}, "missing path: /b"),
+    ({"a": 1}, {"op": "replace", "path": "/b/c", "value": 1}, "missing path: /b/c"),
     ({"a": [1]}, {"op": "add", "path": "/a/2", "value": 1}, "invalid index"),
     ({"a": [1]}, {"op": "replace", "path": "/a/1", "value": 1}, "invalid index"),
     ({"a": [1]}, {"op": "remove", "path": "/a/-"}, "invalid index"),
-    ({"a": [1]}, {"op": "remove", "path": "/a/-1"}, "invalid index"),
-    ({"a": [1, 2]}, {"op": "remove", "path": "/a/01"}, "invalid index"),
+    ({"a": [1]}, {"op": "remove", "path": "/a/-2"}, "invalid index"),
     ({"a": [1, 2]}, {"op": "remove", "path": "/a/²"}, "invalid index"),
     ({"a": 1}, {"op": "add", "path": "/a/b", "value": 1}, "missing path"),
     ({"a": 1}, {"op": "add", "path": "a", "value": 1}, "not a JSON pointer"),
@@ -220,3 +219,13 @@ def test_copies_double_a_document_only_so_often():
 def test_an_index_of_thousands_of_digits_is_invalid():
     with pytest.raises(Invalid):
         json_patch({"a": [1]}, [{"op": "remove", "path": "/a/" + "1" * 5000}])
+
+
+def test_what_kubernetes_takes_beyond_the_rfc():
+    operations = [
+        {"op": "replace", "path": "/b", "value": 1},
+        {"op": "add", "path": "/a/-1", "value": 4},
+        {"op": "remove", "path": "/a/-2"},
+        {"op": "remove", "path": "/a/01"},
+    ]
+    assert json_patch({"a": [1, 2, 3]}, operations) == {"a": [1, 4], "b": 1}

@@ -47,7 +47,7 @@ def exists(key):
     ({"topologySpreadConstraints": [{**SPREAD, "nodeTaintsPolicy": "Maybe"}]},
      "spec.topologySpreadConstraints[0].nodeTaintsPolicy"),
     ({"topologySpreadConstraints": [{**SPREAD, "matchLabelKeys": ["a"]}]},
-     "spec.topologySpreadConstraints[0].matchLabelKeys[0]"),
+     "spec.topologySpreadConstraints[0].matchLabelKeys"),
     ({"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [
         {"matchFields": [{"key": "spec.x", "operator": "In", "values": ["a"]}]}]}}}},
      f"spec.affinity.nodeAffinity.{REQUIRED}.nodeSelectorTerms[0].matchFields[0].key"),
@@ -64,7 +64,7 @@ def test_a_pod_is_refused(spec, field):
     ({"resources": {"limits": {"hugepages-2Mi": "2Mi"}}}, f"{C}.resources"),
     ({"envFrom": [{"prefix": "=", "configMapRef": {"name": "a"}}]}, f"{C}.envFrom[0].prefix"),
     ({"securityContext": {"procMount": "All"}}, f"{C}.securityContext.procMount"),
-    ({"securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"add": ["SYS_ADMIN"]}}}, f"{C}.securityContext"),
+    ({"securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"add": ["CAP_SYS_ADMIN"]}}}, f"{C}.securityContext"),
     ({"volumeMounts": [{"name": "v", "mountPath": "/v", "recursiveReadOnly": "Enabled"}]},
      f"{C}.volumeMounts[0].recursiveReadOnly"),
 ])  # fmt: skip

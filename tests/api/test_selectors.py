@@ -81,7 +81,6 @@ REFUSED = [
     ("app in web", "unable to parse requirement: found 'web' expected: '('"),
     ("app in (web", "unable to parse requirement: found '', expected: ',' or ')'"),
     ("app in (web db)", "unable to parse requirement: found 'db', expected: ',' or ')'"),
-    ("app in ()", "for 'in', 'notin' operators, values set can't be empty"),
     ("app>-1", "a valid label must be"),
     ("app>x", "for 'Gt', 'Lt' operators, the value must be an integer"),
     ("app=a/b", "a valid label must be an empty string or consist of alphanumeric characters"),
@@ -238,3 +237,7 @@ def test_canonical_field_text_means_the_same(terms):
     parsed = parse_fields(",".join(map(str, terms)))
     assert set(parsed.terms) == set(terms)
     assert parse_fields(str(parsed)) == parsed
+
+
+def test_an_empty_set_holds_the_empty_value():
+    assert parse_labels("app in ()") == parse_labels("app in (,)")

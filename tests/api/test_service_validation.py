@@ -53,7 +53,7 @@ def test_what_a_service_may_say(spec):
     ("spec", "field", "message"),
     [
         ({"trafficDistribution": "Near"}, "spec.trafficDistribution",
-         'Unsupported value: "Near": supported values: "PreferClose", "PreferSameNode", "PreferSameZone"'),
+         'Unsupported value: "Near": supported values: "PreferClose", "PreferSameZone", "PreferSameNode"'),
         ({"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 0}}},
          "spec.sessionAffinityConfig.clientIP.timeoutSeconds",
          "Invalid value: 0: must be greater than 0 and less than 86400"),
@@ -163,9 +163,9 @@ def test_what_of_a_service_may_change(old, new, expected):
 def test_the_addresses_of_a_load_balancer(entry, expected):
     tree = filled(BALANCER) | {"status": {"loadBalancer": {"ingress": [entry]}}}
     defaults.apply(SERVICES, tree)
-    found = validation.part(SERVICES, tree, tree, "status")
+    found = validation.part(SERVICES, tree, tree | {"status": {}}, "status")
     assert [cause.field for cause in found] == expected
     plain = tree | {"spec": tree["spec"] | {"type": "ClusterIP"}}
     errors = validation.part(SERVICES, plain, plain | {"status": {}}, "status")
     assert [cause.field for cause in errors][:1] == ["status.loadBalancer.ingress"]
-    assert [cause.field for cause in validation.part(SERVICES, plain, tree, "status")] == expected
+    assert not validation.part(SERVICES, plain, tree, "status")

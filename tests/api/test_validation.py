@@ -314,7 +314,6 @@ def test_what_may_not_change(which, path, value, reason, field, message):
         (POD, "metadata labels", {"a": "b"}),
         (WEB, "spec replicas", 5),
         (WEB, "spec template spec containers 0 image", "localhost/b:2"),
-        (("PersistentVolumeClaim", "pvc"), "spec resources requests storage", "2Gi"),
         (("PersistentVolumeClaim", "pvc"), "spec volumeName", "pv"),
     ],
 )
@@ -443,3 +442,11 @@ def test_damaged_objects_are_judged(tree, data):
     for cause in validation.create(row, result.tree):
         assert cause.reason.startswith("FieldValue")
         assert cause.message
+
+
+def test_only_a_bound_claim_may_grow():
+    old = ready("PersistentVolumeClaim", "pvc")
+    tree = copy.deepcopy(old)
+    put(tree, "spec resources requests storage", "2Gi")
+    assert [cause.field for cause in validation.update(row_of(tree), tree, old)] == ["spec"]
+    assert validation.update(row_of(tree), tree, old | {"status": {"phase": "Bound"}}) == []

@@ -119,7 +119,7 @@ async def test_a_pod_has_no_address_that_is_none(api, pod, account):
     """A stolen board reports it, and every node that enforces a NetworkPolicy would have to read it."""
     await api.post(f"{NS}/pods", pod("p", nodeName="n"))
     for status, field in (
-        ({"podIP": "x", "podIPs": [{"ip": "x"}]}, "status.podIPs[0].ip"), ({"hostIP": "10.0.0.1/8"}, "status.hostIP"),
+        ({"podIP": "x", "podIPs": [{"ip": "x"}]}, "status.podIPs[0]"), ({"hostIP": "10.0.0.1/8"}, "status.hostIP"),
         ({"podIPs": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}]}, "status.podIPs"),
     ):  # fmt: skip
         refused = await api.patch(f"{NS}/pods/p/status", {"status": status}, code=422)

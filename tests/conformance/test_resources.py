@@ -218,6 +218,12 @@ async def released(api, path):
     await api.until(check)
 
 
+STATUS_ALONE = (
+    "devicetaintrules", "volumeattachments", "validatingadmissionpolicies", "flowschemas", "prioritylevelconfigurations",
+)  # fmt: skip
+"""Resources whose metadata no write to the status changes."""
+
+
 async def status_of(api, path, name, content, status):
     """Patch, read and replace the status; nothing else changes."""
     await api.post(path, {"metadata": {"name": name}, **content})
@@ -226,13 +232,15 @@ async def status_of(api, path, name, content, status):
         f"{path}/{name}/status", {"metadata": {"annotations": {"p": "1"}}, "status": status}
     )
     assert covers(patched["status"][key], status[key])
-    assert patched["metadata"]["annotations"]["p"] == "1"
+    assert patched["metadata"].get("annotations", {}).get("p") == (
+        None if path.endswith(STATUS_ALONE) else "1"
+    )
     shown = await api.get(f"{path}/{name}/status")
     assert shown["metadata"]["uid"] == patched["metadata"]["uid"]
 
     def update(tree):
         tree.setdefault("status", {}).update(status)
-        tree["metadata"]["annotations"]["u"] = "1"
+        tree["metadata"].setdefault("annotations", {})["u"] = "1"
 
     updated = await api.update(f"{path}/{name}/status", update)
     assert covers(updated["status"][key], status[key])

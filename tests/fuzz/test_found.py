@@ -105,7 +105,7 @@ def test_a_patch_of_another_version_keeps_the_kind(api, change):
     (seed,) = (seed for seed in SEEDS if seed["apiVersion"] == "autoscaling/v1")
     api.send("POST", place, seed)
     answer = api.send("PATCH", f"{place}/b", change, Content_Type=MERGE_PATCH)
-    assert answer.code == 400, answer
+    assert answer.code == (422 if "metadata" in change else 400), answer
     assert api.send("PATCH", f"{place}/b", {"spec": {"maxReplicas": 9}}, Content_Type=MERGE_PATCH).code == 200
 
 

@@ -165,22 +165,25 @@ class _Reader:
     def _list(self, end: str) -> tuple[Node, ...]:
         found: list[Node] = []
         while self.word != end:
-            if self.word == "?":
-                self.take()
-            found.append(self.expression())
+            is_optional = self.word == "?" and bool(self.take())
+            found.append(self._item(is_optional=is_optional))
             if self.word != end:
                 self.take(",")
         self.take(end)
         return tuple(found)
 
+    def _item(self, *, is_optional: bool) -> Node:
+        """Read a value of a literal; an optional one has the type of what is in it."""
+        found = self.expression()
+        return Node("method", found.at, "value", (found,)) if is_optional else found
+
     def _entries(self) -> tuple[Node, ...]:
         found: list[Node] = []
         while self.word != "}":
-            if self.word == "?":
-                self.take()
+            is_optional = self.word == "?" and bool(self.take())
             found.append(self.expression())
             self.take(":")
-            found.append(self.expression())
+            found.append(self._item(is_optional=is_optional))
             if self.word != "}":
                 self.take(",")
         self.take("}")

@@ -15,7 +15,7 @@ from edgekube.api.cel.lexer import CLOSE, OPEN, Token, end_of, text_of, tokens_o
 from edgekube.api.cel.lists import SORT_PAIRS
 from edgekube.api.cel.namespaced_functions import NAMESPACES, qualified_name
 from edgekube.api.cel.quantifiers import UNDECIDED, lenient_loop
-from edgekube.api.cel.standard import PRINTABLE, SIZE
+from edgekube.api.cel.standard import IN_UTC, PRINTABLE, SIZE, TIME_PARTS
 
 TURN, MATCHES = "__turn__", "__matches__"
 MAX_BINDS = 32
@@ -30,6 +30,8 @@ def rewrite(text: str, *, lenient: bool = False) -> str:
     _sizes(tokens)
     _binds(tokens)
     _literals(tokens)
+    if optionals.uses_optionals(text):
+        optionals.rewrite_optional_items(tokens)
     _spaces(tokens)
     rewrite_comprehensions(tokens)
     _sorts(tokens)
@@ -103,7 +105,7 @@ def _untyped(tokens: list[Token], index: int) -> bool:
 
 def _is_field(tokens: Sequence[Token], index: int) -> bool:
     follows = index + 1 < len(tokens) and tokens[index + 1].text == ":"
-    return follows and tokens[index - 1].text in {"{", ","}
+    return follows and tokens[index - 1 - (tokens[index - 1].mark == "?")].text in {"{", ","}
 
 
 _ESCAPES = {"__dot__": ".", "__dash__": "-", "__slash__": "/", "__underscores__": "__"}
@@ -131,6 +133,8 @@ def _calls(tokens: list[Token]) -> None:
             continue
         if name.text == "matches":
             name.text = MATCHES
+        elif name.text in TIME_PARTS and end_of(tokens, index + 2, ")") == index + 2:
+            name.text = f"{IN_UTC}().{name.text}"
         elif name.text == "string" and (end := end_of(tokens, index + 2, ")")) < len(tokens):
             tokens[index + 1].text += f"{PRINTABLE}("
             tokens[end].text = ")" + tokens[end].text

@@ -10,12 +10,12 @@ from functools import partial
 from typing import Any
 from zoneinfo import ZoneInfo
 
-SIZE, PRINTABLE = "__size__", "__printable__"
+SIZE, PRINTABLE, IN_UTC = "__size__", "__printable__", "__utc__"
 _BOOLS = {
     **dict.fromkeys((True, "1", "t", "T", "true", "True", "TRUE"), True),
     **dict.fromkeys((False, "0", "f", "F", "false", "False", "FALSE"), False),
 }
-_TIME_PARTS: Mapping[str, Callable[[datetime], int]] = {
+TIME_PARTS: Mapping[str, Callable[[datetime], int]] = {
     "getFullYear": lambda time: time.year,
     "getMonth": lambda time: time.month - 1,
     "getDate": lambda time: time.day,
@@ -51,8 +51,10 @@ def _printable(value: Any) -> Any:
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     SIZE: len,  # The library counts a string's bytes.
     PRINTABLE: _printable,
+    # The library reads a time in the offset that it was written with.
+    IN_UTC: lambda value: value.astimezone(UTC) if isinstance(value, datetime) else value,
     "bool": _BOOLS.__getitem__,
     "int": lambda time: int(time.timestamp()),
     "timestamp": lambda seconds: datetime.fromtimestamp(seconds, UTC),
-    **{name: partial(_in_zone, part) for name, part in _TIME_PARTS.items()},
+    **{name: partial(_in_zone, part) for name, part in TIME_PARTS.items()},
 }

@@ -14,7 +14,7 @@ from edgekube.api.cel.functions import parse_timestamp
 from edgekube.api.cel.optionals import optional
 from edgekube.api.cel.program import Budget, CelError, CostExceeded, Program, compile_expression, compile_with
 from edgekube.api.cel.type_checker import type_error
-from edgekube.api.structural.ratcheting import NEW, is_unchanged, old_field, with_old_items
+from edgekube.api.structural.ratcheting import NEW, in_order_of, is_unchanged, old_field, with_old_items
 from edgekube.api.structural.schema import EMBEDDED, RULES, field_path, field_schema
 from edgekube.api.validation.field_errors import FieldErrors
 
@@ -183,6 +183,8 @@ class _Run:
     def _judge(self, node: _Node, rule: Rule, value: Any, old: Any, path: str) -> None:
         variables = {"self": _cel(value, node.schema) if node.convert else value}
         if rule.transition:
+            # The library's `==` minds the order of all lists, Kubernetes' not that of sets and maps.
+            old = in_order_of(value, old, node.schema)
             before = _cel(old, node.schema) if node.convert else old
             variables["oldSelf"] = optional(before) if rule.optional_old else before
         where = path + rule.path if rule.path else path

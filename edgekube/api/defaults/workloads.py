@@ -15,7 +15,7 @@ def stateful_set(tree: Tree) -> None:
     strategy = spec.setdefault("updateStrategy", {})
     fill_empty(strategy, {"type": "RollingUpdate"})
     if strategy["type"] == "RollingUpdate":
-        fill(strategy.setdefault("rollingUpdate", {}), {"partition": 0})
+        fill(strategy.setdefault("rollingUpdate", {}), {"partition": 0, "maxUnavailable": 1})
     fill_empty(spec.setdefault("persistentVolumeClaimRetentionPolicy", {}), _RETENTION)
     pod.template(spec.setdefault("template", {}))
     for claim in items(spec, "volumeClaimTemplates"):

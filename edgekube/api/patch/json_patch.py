@@ -2,9 +2,11 @@
 JSON patch (RFC 6902) over JSON trees.
 
 Errors follow kube-apiserver: what is not a patch at all is 400, a patch that does not apply 422; and a value
-that is left out is null, as Go's clients send it.
+that is left out is null, as Go's clients send it. As there (evanphx/json-patch v4), `replace` sets a member
+that is missing, and a negative index counts from the end.
 """
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -17,7 +19,7 @@ MAX_OPERATIONS = 10_000
 """As in kube-apiserver, so that one request cannot keep the server busy."""
 MAX_COPIED_BYTES = 3 * 1024 * 1024
 """Bytes that all copy operations of a patch may add (evanphx/json-patch: AccumulatedCopySizeLimit)."""
-INDEX_DIGITS = 9
+_INDEX = re.compile(r"[-+]?[0-9]{1,9}")
 COPIED = "copied"
 """The root's member that counts them."""
 
@@ -75,8 +77,6 @@ def _replace(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
     if isinstance(parent, list):
         parent[_index(parent, last, path, len(parent) - 1)] = value
     else:
-        if last not in parent:
-            raise _missing("replace", path)
         parent[last] = value
 
 
@@ -165,16 +165,10 @@ def _walk(root: dict[str, Any], tokens: tuple[str, ...], path: tuple[str, ...], 
 
 
 def _index(items: list[Any], token: str, path: tuple[str, ...], last: int) -> int:
-    """Return a list index from 0 to `last`; RFC 6901 forbids signs and leading zeros."""
-    if (
-        not token.isascii()
-        or not token.isdigit()
-        or (token[0] == "0" and len(token) > 1)
-        or len(token) > INDEX_DIGITS
-        or int(token) > last
-    ):
+    """Return a list index from 0 to `last`; -1 is `last`."""
+    if not _INDEX.fullmatch(token) or not -last - 1 <= int(token) <= last:
         raise _DoesNotApply(f"Unable to access invalid index: {token} at {_text(path)} of {len(items)} items")
-    return int(token)
+    return int(token) % (last + 1)
 
 
 def _insert(root: dict[str, Any], path: tuple[str, ...], value: Any, operation: str) -> None:

@@ -50,6 +50,7 @@ ZERO_WILL_DO = frozenset({
     ("CustomResourceDefinitionVersion", "storage"), ("HTTPHeader", "value"), ("ISCSIPersistentVolumeSource", "lun"),
     ("ISCSIVolumeSource", "lun"), ("SleepAction", "seconds"), ("Sysctl", "value"),
     ("TokenRequest", "audience"), ("LimitRange", "spec"), ("LimitRangeSpec", "limits"), ("ResourcePool", "generation"),
+    ("Event", "involvedObject"),
     ("CSIDriver", "spec"), ("CSINode", "spec"), ("PreferredSchedulingTerm", "preference"), ("PodFailurePolicy", "rules"),
 })  # fmt: skip
 """Required fields that may be left out all the same: nobody checks that they are more than their zero value."""

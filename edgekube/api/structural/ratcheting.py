@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.structural.schema import LIST_TYPE, MAP_KEYS, Schema
+from edgekube.api.structural.schema import LIST_TYPE, MAP_KEYS, Schema, field_schema
 
 NEW: Any = object()
 """The old form of a value that has none."""
@@ -37,3 +37,22 @@ def with_old_items(items: list[Any], old: Any, *, schema: Schema) -> Iterator[tu
 
 def _canonical(value: Any) -> bytes:
     return msgspec.json.encode(value, order="sorted")
+
+
+def in_order_of(new: Any, old: Any, schema: Schema | None) -> Any:
+    """Return `old` with its lists of type set and map in the order of `new`'s, where they have the same items or keys."""
+    if schema is None or new == old:
+        return old
+    if isinstance(new, dict) and isinstance(old, dict):
+        return {
+            name: in_order_of(new.get(name), item, field_schema(schema, name)) for name, item in old.items()
+        }
+    if not isinstance(new, list) or not isinstance(old, list) or len(new) != len(old):
+        return old
+    if schema.get(LIST_TYPE) == "set":
+        return new if sorted(map(_canonical, new)) == sorted(map(_canonical, old)) else old
+    is_map = schema.get(LIST_TYPE) == "map"
+    pairs = list(with_old_items(new, old, schema=schema) if is_map else zip(new, old, strict=True))
+    if any(before is NEW for _, before in pairs):
+        return old
+    return [in_order_of(item, before, schema.get("items")) for item, before in pairs]

@@ -77,8 +77,6 @@ def _type(schema: Schema, path: str, errors: FieldErrors, *, root: bool) -> None
         errors.unsupported(f"{path}.type", kind, TYPES)
     if not kind and not root and not (schema.get(INT_OR_STRING) or schema.get(PRESERVE)):
         errors.required(f"{path}.type", "must not be empty for specified object fields")
-    if schema.get(INT_OR_STRING) and kind:
-        errors.forbidden(f"{path}.type", f"must be empty if {INT_OR_STRING} is true")
     if schema.get(EMBEDDED) and kind != "object":
         errors.invalid(f"{path}.type", kind, f"must be object if {EMBEDDED} is true")
 

@@ -15,6 +15,8 @@ from edgekube.api.validation import (
     api_service,
     autoscaler,
     certificate_request,
+    claims,
+    conditions,
     config,
     controller_revision,
     csi,
@@ -28,6 +30,7 @@ from edgekube.api.validation import (
     flowcontrol,
     ingress,
     job,
+    job_status,
     lease,
     metadata,
     namespace,
@@ -48,6 +51,7 @@ from edgekube.api.validation import (
     runtime_class,
     service,
     service_ranges,
+    size_limits,
     stateful_set,
     storage,
     trust_bundle,
@@ -101,7 +105,7 @@ _CREATE: dict[tuple[str, str], _Create] = {
     ("", "Endpoints"): endpoints.endpoints,
     ("", "Event"): events.event,
     ("", "PersistentVolume"): persistent_volumes.volume,
-    ("", "PersistentVolumeClaim"): persistent_volumes.claim,
+    ("", "PersistentVolumeClaim"): claims.claim,
     ("apps", "Deployment"): deployment.deployment,
     ("apps", "ReplicaSet"): replicaset.replica_set,
     ("apps", "StatefulSet"): stateful_set.stateful_set,
@@ -147,7 +151,7 @@ _UPDATE: dict[tuple[str, str], _Update] = {
     ("", "Secret"): config.secret_update,
     ("", "Node"): node.update,
     ("", "PersistentVolume"): persistent_volumes.volume_update,
-    ("", "PersistentVolumeClaim"): persistent_volumes.claim_update,
+    ("", "PersistentVolumeClaim"): claims.update,
     ("apps", "Deployment"): deployment.update,
     ("apps", "ReplicaSet"): replicaset.update,
     ("apps", "StatefulSet"): stateful_set.update,
@@ -160,8 +164,8 @@ _UPDATE: dict[tuple[str, str], _Update] = {
     ("rbac.authorization.k8s.io", "ClusterRoleBinding"): rbac.binding_update,
 }
 _COUNTING = (
-    ("apps", "Deployment"), ("apps", "ReplicaSet"), ("apps", "StatefulSet"), ("apps", "DaemonSet"), ("batch", "Job"),
-    ("", "ReplicationController"), ("autoscaling", "HorizontalPodAutoscaler"), ("policy", "PodDisruptionBudget"),
+    ("apps", "Deployment"), ("apps", "ReplicaSet"), ("apps", "StatefulSet"), ("apps", "DaemonSet"),
+    ("", "ReplicationController"), ("autoscaling", "HorizontalPodAutoscaler"),
 )  # fmt: skip
 _UPDATE_OF_SUBRESOURCE: dict[tuple[str, str, str], _Update] = {
     ("networking.k8s.io", "Ingress", "status"): ingress.status,
@@ -170,6 +174,14 @@ _UPDATE_OF_SUBRESOURCE: dict[tuple[str, str, str], _Update] = {
     ("certificates.k8s.io", "PodCertificateRequest", "status"): pod_certificate.status,
     ("apiregistration.k8s.io", "APIService", "status"): api_service.status,
     ("resource.k8s.io", "ResourceClaim", "status"): devices.claim_status,
+    ("flowcontrol.apiserver.k8s.io", "FlowSchema", "status"): conditions.keyed,
+    ("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", "status"): conditions.keyed,
+    ("batch", "Job", "status"): job_status.status,
+    ("policy", "PodDisruptionBudget", "status"): disruption_budget.status,
+    ("", "Namespace", "finalize"): namespace.finalize,
+    ("", "Namespace", "status"): namespace.status,
+    ("", "PersistentVolumeClaim", "status"): claims.status,
+    ("", "ResourceQuota", "status"): quota.resource_quota_status,
     ("", "Node", "status"): node.status,
     ("", "Service", "status"): service.status,
     ("", "Pod", "ephemeralcontainers"): pod_update.ephemeral_containers,
@@ -193,6 +205,14 @@ def create_as(resource: AnyResource, tree: Tree) -> list[Cause]:
     return errors.causes
 
 
+def update_as(api_version: str, tree: Tree, old: Tree) -> list[Cause]:
+    """Return what an update through this version may not change; the trees are of the stored version."""
+    errors = FieldErrors()
+    if api_version == "events.k8s.io/v1":
+        events.update(tree, old, errors)
+    return errors.causes
+
+
 def create(resource: AnyResource, tree: Tree) -> list[Cause]:
     """Return what is wrong with a new object."""
     errors = FieldErrors()
@@ -212,12 +232,23 @@ def part(resource: AnyResource, tree: Tree, old: Tree, subresource: str) -> Sequ
     meta, before = tree.get("metadata", {}), old.get("metadata", {})
     # Invalid metadata would fail all later updates; another namespace would be another key in every cache.
     if any(meta.get(field) != before.get(field) for field in _WRITABLE_METADATA):
-        return update(resource, tree, old, subresource=subresource)
+        # Admission, which limits sizes, does not see a status.
+        large = resource.custom is None and size_limits.oversized(resource.kind, tree, old=old)
+        return [large] if large else update(resource, tree, old, subresource=subresource)
     if resource.custom is not None:
         return resource.custom.check(tree, old, subresource=subresource)
+    return _new_in_part(resource, tree, old, subresource)
+
+
+def _new_in_part(resource: AnyResource, tree: Tree, old: Tree, subresource: str) -> list[Cause]:
+    """Return what the rules of a subresource find, and did not in what was stored before they were there."""
     errors = FieldErrors()
     if rules := _UPDATE_OF_SUBRESOURCE.get((resource.group, resource.kind, subresource)):
         rules(tree, old, errors)
+        if errors.causes:
+            rules(old, old, before := FieldErrors())
+            known = set(before.causes)
+            return [cause for cause in errors.causes if cause not in known]
     return errors.causes
 
 
@@ -234,10 +265,7 @@ def update(resource: AnyResource, tree: Tree, old: Tree, *, subresource: str = "
     if resource.kind == "Pod":
         pod.mirror_unchanged(tree, old, errors)
     if subresource:
-        rules = _UPDATE_OF_SUBRESOURCE.get((resource.group, resource.kind, subresource))
-        if rules:
-            rules(tree, old, errors)
-        return errors.causes
+        return errors.causes + _new_in_part(resource, tree, old, subresource)
     key = (resource.group, resource.kind)
     if key in _UPDATE:
         _UPDATE[key](tree, old, errors)

@@ -6,6 +6,7 @@ from edgekube.api import quantity
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector
+from edgekube.api.validation.resources import container_resource
 
 Tree = dict[str, Any]
 LONGEST_PERIOD, LONGEST_WINDOW = 1800, 3600
@@ -29,7 +30,10 @@ def autoscaler(tree: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.maxReplicas", most, "must be greater than 0")
     if least is not None and most < least:
         errors.invalid("spec.maxReplicas", most, "must be greater than or equal to `minReplicas`")
-    _reference(spec.get("scaleTargetRef", {}), "spec.scaleTargetRef", errors)
+    target = spec.get("scaleTargetRef", {})
+    _reference(target, "spec.scaleTargetRef", errors)
+    if target.get("kind") != "ReplicationController" and "/" not in (version := target.get("apiVersion", "")):
+        errors.invalid("spec.scaleTargetRef.apiVersion", version, "apiVersion must specify API group")
     for number, metric in enumerate(spec.get("metrics", ())):
         _metric(metric, f"spec.metrics[{number}]", errors)
     for direction in ("scaleUp", "scaleDown"):
@@ -62,11 +66,25 @@ def _metric(metric: Tree, path: str, errors: FieldErrors) -> None:
             errors.required(f"{here}.name", "must specify a resource name")
         if kind == "ContainerResource":
             errors.given(source, "container", here)
+            errors.well_formed(source, here, container=names.label)
+            container_resource(source.get("name") or "cpu", f"{here}.name", errors)
     else:
         _identifier(source.get("metric", {}), f"{here}.metric", errors)
     if kind == "Object":
         _reference(source.get("describedObject", {}), f"{here}.describedObject", errors)
     _target(source.get("target", {}), f"{here}.target", errors)
+    _one_target(kind, source.get("target", {}), here, errors)
+
+
+def _one_target(kind: str, target: Tree, here: str, errors: FieldErrors) -> None:
+    if "averageValue" in target and kind == "External" and "value" in target:
+        errors.forbidden(
+            f"{here}.target.value", "may not set both a target value for metric and a per-pod target"
+        )
+    elif "averageValue" in target and kind.endswith("Resource") and "averageUtilization" in target:
+        errors.forbidden(
+            f"{here}.target.averageValue", "may not set both a target raw value and a target utilization"
+        )
 
 
 def _identifier(metric: Tree, path: str, errors: FieldErrors) -> None:
@@ -97,6 +115,8 @@ def _rules(rules: Tree, path: str, errors: FieldErrors) -> None:
             else f"must be less than or equal to {LONGEST_WINDOW}"
         )
         errors.invalid(f"{path}.stabilizationWindowSeconds", window, text)
+    if quantity.parse(rules.get("tolerance", "0")) < 0:
+        errors.invalid(f"{path}.tolerance", rules["tolerance"], "must be greater than or equal to 0")
     errors.one_of(rules, "selectPolicy", path, supported=("Disabled", "Max", "Min"))
     if not rules.get("policies"):
         errors.required(f"{path}.policies", "must specify at least one Policy")

@@ -60,7 +60,7 @@ def secret_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
 def _keys_of_type(tree: Tree, data: Tree, errors: FieldErrors) -> None:
     kind = tree.get("type", "")
     for key in _KEYS_OF_TYPE.get(kind, ()):
-        if key not in data:
+        if key not in data or (key == "ssh-privatekey" and not data[key]):
             errors.required(f"data[{key}]")
         elif key.startswith(".docker") and not _is_json(data[key]):
             errors.invalid(f"data[{key}]", "<secret contents redacted>", "invalid character in JSON")

@@ -97,7 +97,9 @@ def _environment(tree: Tree, path: str, errors: FieldErrors) -> None:
         elif len(found) > 1:
             errors.invalid(here, "", "may not have more than one field specified at a time")
         for name in found:
-            errors.given(source[name], "name", f"{here}.{name}")
+            if errors.given(source[name], "name", f"{here}.{name}"):
+                text = source[name]["name"]
+                errors.each(f"{here}.{name}.name", text, names.as_prefix(names.subdomain, text))
 
 
 def _value_from(variable: Tree, path: str, errors: FieldErrors) -> None:
@@ -115,6 +117,7 @@ def _value_from(variable: Tree, path: str, errors: FieldErrors) -> None:
 
 def _key_reference(tree: Tree, path: str, errors: FieldErrors) -> None:
     errors.given(tree, "name", path)
+    errors.well_formed(tree, path, name=names.subdomain)
     if errors.given(tree, "key", path):
         errors.each(f"{path}.key", tree["key"], names.config_key(tree["key"]))
 

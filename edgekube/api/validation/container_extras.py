@@ -11,6 +11,9 @@ MAX_RESTART_RULES, MAX_EXIT_CODES = 20, 255
 _HUGE = "hugepages-"
 
 
+_CLAIMED = frozenset({"persistentVolumeClaim", "ephemeral"})
+
+
 def extras(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     """Check the small things of a container; `volumes` are those of its pod."""
     _resize_policies(tree.get("resizePolicy", ()), f"{path}.resizePolicy", errors)
@@ -27,9 +30,7 @@ def extras(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str
     if context.get("procMount"):
         errors.one_of(context, "procMount", here, supported=("Default", "Unmasked"))
     added = (context.get("capabilities") or {}).get("add", ())
-    if context.get("allowPrivilegeEscalation") is False and any(
-        c in ("CAP_SYS_ADMIN", "SYS_ADMIN") for c in added
-    ):
+    if context.get("allowPrivilegeEscalation") is False and "CAP_SYS_ADMIN" in added:
         errors.invalid(
             here,
             context,
@@ -51,6 +52,34 @@ def targets(spec: Tree, path: str, errors: FieldErrors) -> None:
                     errors.forbidden(
                         f"{here}.volumeMounts[{number}].{field}", "cannot be set for an Ephemeral Container"
                     )
+
+
+def within_pod(spec: Tree, path: str, errors: FieldErrors) -> None:
+    """Check what containers may have only in some pods."""
+    grace = spec.get("terminationGracePeriodSeconds", 0)
+    for field in ("initContainers", "containers"):
+        for index, one in enumerate(spec.get(field, ())):
+            here = f"{path}.{field}[{index}]"
+            for hook in ("postStart", "preStop") if "lifecycle" in one else ():
+                if (seconds := one["lifecycle"].get(hook, {}).get("sleep", {}).get("seconds", 0)) > max(
+                    grace, 0
+                ):
+                    why = f"must be non-negative and less than terminationGracePeriodSeconds ({grace})"
+                    errors.invalid(f"{here}.lifecycle.{hook}.sleep", seconds, why)
+            for policy in one.get("resizePolicy", ()):
+                if spec.get("restartPolicy") == "Never" and policy["restartPolicy"] != "NotRequired":
+                    why = "must be 'NotRequired' when `restartPolicy` is 'Never'"
+                    errors.invalid(f"{here}.resizePolicy", policy["restartPolicy"], why)
+            if "volumeDevices" in one:
+                _block_volumes(one, spec, here, errors)
+
+
+def _block_volumes(container: Tree, spec: Tree, path: str, errors: FieldErrors) -> None:
+    others = {one["name"] for one in spec.get("volumes", ()) if not one.keys() & _CLAIMED}
+    for index, device in enumerate(container["volumeDevices"]):
+        if device["name"] in others:
+            why = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode"
+            errors.invalid(f"{path}.volumeDevices[{index}].name", device["name"], why)
 
 
 def env_files(spec: Tree, path: str, errors: FieldErrors) -> None:

@@ -130,6 +130,11 @@ def _column(column: Tree, path: str, errors: FieldErrors) -> None:
     if column.get("format"):
         errors.one_of(column, "format", path, supported=COLUMN_FORMATS)
     if errors.given(column, "jsonPath", path):
+        if not column["jsonPath"].startswith("."):
+            errors.invalid(
+                f"{path}.jsonPath", column["jsonPath"], "must be a simple json path starting with ."
+            )
+            return
         try:
             jsonpath.parse(column["jsonPath"])
         except jsonpath.JsonPathError as error:

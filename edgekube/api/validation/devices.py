@@ -9,7 +9,7 @@ from edgekube.api.cel import CelError, compile_with
 from edgekube.api.cel.cel_types import BOOL, DYN, STRING, UNKNOWN, map_of, record
 from edgekube.api.cel.type_checker import type_error
 from edgekube.api.devices import CLASS_SELECTORS
-from edgekube.api.validation import metadata, names
+from edgekube.api.validation import conditions, metadata, names
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors, repeated
 from edgekube.api.validation.placement import node_selector
 from edgekube.api.validation.resources import is_extended
@@ -93,6 +93,8 @@ def _allocation(tree: Tree, errors: FieldErrors) -> None:
         if _device_id(device) not in allocated:
             errors.invalid(where, _device_id(device), "must be an allocated device in the claim")
 
+        conditions.standard(device.get("conditions", ()), f"{where}.conditions", errors)
+
 
 def _device_id(tree: Tree) -> str:
     return "/".join(filter(None, map(tree.get, ("driver", "pool", "device", "shareID"))))
@@ -174,6 +176,8 @@ def _request(request: Tree, path: str, errors: FieldErrors) -> None:
         )
     for where, toleration in list_items(request, f"{path}.tolerations", errors, limit=MAX_TAINTS):
         errors.one_of(toleration, "operator", where, supported=("Equal", "Exists"))
+        if "effect" in toleration:
+            errors.one_of(toleration, "effect", where, supported=("NoExecute", "NoSchedule", "None"))
         errors.well_formed(toleration, where, key=names.qualified, value=names.label_value)
     amounts = request.get("capacity", {}).get("requests", {})
     if len(amounts) > MAX_ITEMS:

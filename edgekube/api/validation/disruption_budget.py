@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from edgekube.api.validation import names
+from edgekube.api.validation import conditions, names, workload
 from edgekube.api.validation.deployment import int_or_percent
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector
@@ -28,3 +28,9 @@ def disruption_budget(tree: Tree, errors: FieldErrors) -> None:
         errors.one_of(
             spec, "unhealthyPodEvictionPolicy", "spec", supported=("AlwaysAllow", "IfHealthyBudget")
         )
+
+
+def status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+    """Check a PodDisruptionBudget's status."""
+    workload.counts(tree, old, errors)
+    conditions.standard(tree.get("status", {}).get("conditions", ()), "status.conditions", errors)

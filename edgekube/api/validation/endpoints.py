@@ -25,6 +25,7 @@ def endpoints(tree: Tree, errors: FieldErrors) -> None:
             errors.required(path, "must specify `addresses` or `notReadyAddresses`")
         for part in ("addresses", "notReadyAddresses"):
             for number, address in enumerate(subset.get(part, ())):
+                _host(address, f"{path}.{part}[{number}]", errors)
                 text = address.get("ip", "")
                 if re.fullmatch(_POD_ADDRESS, text):
                     continue
@@ -69,9 +70,22 @@ def _special(address: str, tree: Tree) -> list[str]:
     return [] if own else special_address(address)
 
 
+def _host(endpoint: Tree, path: str, errors: FieldErrors) -> None:
+    """Check the names of an endpoint; DNS answers are made of its hostname."""
+    # Most nodes' names are labels, which are known by heart.
+    if "hostname" in endpoint or ("nodeName" in endpoint and names.label(endpoint["nodeName"])):
+        errors.well_formed(endpoint, path, hostname=names.label, nodeName=names.subdomain)
+
+
 def _endpoint(endpoint: Tree, path: str, piece: Tree, *, errors: FieldErrors) -> None:
     family = piece.get("addressType", "")
     addresses = endpoint.get("addresses", ())
+    _host(endpoint, path, errors)
+    for field, rule in (
+        (("forZones", names.label_value), ("forNodes", names.subdomain)) if "hints" in endpoint else ()
+    ):
+        for index, hint in enumerate(endpoint["hints"].get(field, ())):
+            errors.each(f"{path}.hints.{field}[{index}].name", hint["name"], rule(hint["name"]))
     if not addresses:
         errors.required(f"{path}.addresses", "must contain at least 1 address")
     if len(addresses) > MOST_ADDRESSES:

@@ -3,7 +3,7 @@
 from typing import Any
 
 from edgekube.api.validation import names
-from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.api.validation.field_errors import IMMUTABLE, FieldErrors
 
 LONGEST, LONGEST_NOTE = 128, 1024
 """Characters of short fields, and of the note."""
@@ -14,18 +14,47 @@ OLD = {
 """What events.k8s.io has only for those that came as core events."""
 
 
+_FOR_THE_CLUSTER = ("default", "kube-system")
+_FROZEN = (
+    "involvedObject", "reason", "message", "source", "firstTimestamp", "lastTimestamp", "count", "type", "eventTime",
+    "action", "related", "reportingComponent", "reportingInstance",
+)  # fmt: skip
+_CALLED = {"reportingComponent": "reportingController"}
+
+
 def event(tree: dict[str, Any], errors: FieldErrors) -> None:
-    """Check an Event: it lives where the object it is about lives, or in `default`."""
+    """Check an Event: it lives where its object lives, or in `default`; one with an eventTime may live elsewhere."""
     namespace = tree.get("metadata", {}).get("namespace", "")
     about = tree.get("involvedObject", {}).get("namespace", "")
-    if about != namespace and (about or namespace not in ("default", "kube-system")):
+    is_at_home = (about == namespace or tree.get("eventTime")) if about else namespace in _FOR_THE_CLUSTER
+    if not is_at_home:
         errors.invalid("involvedObject.namespace", about, "does not match event.namespace")
+    for field in (
+        ("reportingComponent", "reportingInstance", "action", "reason") if tree.get("eventTime") else ()
+    ):
+        errors.given(tree, field, "")
+
+
+def update(tree: dict[str, Any], old: dict[str, Any], errors: FieldErrors) -> None:
+    """Check an update through events.k8s.io/v1, of core Events: only the series goes on."""
+    for field in _FROZEN:
+        if (tree.get(field) or None) != (old.get(field) or None):
+            errors.invalid(_CALLED.get(field, field), tree.get(field, ""), IMMUTABLE)
+    if tree.get("series") != old.get("series"):
+        _series(tree, errors)
+
+
+def _series(tree: dict[str, Any], errors: FieldErrors) -> None:
+    if "series" in tree and tree["series"].get("count", 0) < 2:
+        errors.invalid("series.count", "", "should be at least 2")
 
 
 def new_event(tree: dict[str, Any], errors: FieldErrors) -> None:
     """Check an Event of events.k8s.io/v1, which has more required fields than a core one."""
     if not tree.get("eventTime"):
         errors.required("eventTime")
+    errors.well_formed(tree.get("metadata", {}), "metadata", name=names.subdomain)
+    _series(tree, errors)
     for field in ("reportingController", "reportingInstance", "action", "reason"):
         text = tree.get(field, "")
         if not text:

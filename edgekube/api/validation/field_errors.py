@@ -93,7 +93,7 @@ class FieldErrors:
         """Note a value that is missing or empty; return whether it is there."""
         if tree.get(name):
             return True
-        self.required(f"{path}.{name}")
+        self.required(join(path, name))
         return False
 
     def unchanged(self, tree: dict[str, Any], old: dict[str, Any], name: str, path: str) -> None:

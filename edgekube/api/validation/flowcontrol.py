@@ -53,16 +53,7 @@ def _rule(rule: Tree, path: str, errors: FieldErrors) -> None:
         _wildcard(one, "verbs", here, supported=VERBS, errors=errors)
         _wildcard(one, "apiGroups", here, errors=errors)
         _wildcard(one, "resources", here, errors=errors)
-        spaces = one.get("namespaces", ())
-        if not spaces and not one.get("clusterScope"):
-            errors.required(
-                f"{here}.namespaces",
-                "resource rules that are not cluster scoped must supply at least one namespace",
-            )
-        elif len(spaces) > 1 and "*" in spaces:
-            errors.invalid(
-                f"{here}.namespaces", spaces, "if '*' is present, must not specify other namespaces"
-            )
+        _namespaces(one, here, errors)
     for index, one in enumerate(rule.get("nonResourceRules", ())):
         here = f"{path}.nonResourceRules[{index}]"
         _wildcard(one, "verbs", here, supported=VERBS, errors=errors)
@@ -73,10 +64,23 @@ def _rule(rule: Tree, path: str, errors: FieldErrors) -> None:
             errors.each(f"{here}.nonResourceURLs[{number}]", url, _url(url))
 
 
+def _namespaces(one: Tree, here: str, errors: FieldErrors) -> None:
+    spaces = one.get("namespaces", ())
+    if not spaces and not one.get("clusterScope"):
+        errors.required(
+            f"{here}.namespaces",
+            "resource rules that are not cluster scoped must supply at least one namespace",
+        )
+    elif len(spaces) > 1 and "*" in spaces:
+        errors.invalid(f"{here}.namespaces", spaces, "if '*' is present, must not specify other namespaces")
+    for number, name in enumerate(spaces):
+        errors.each(f"{here}.namespaces[{number}]", name, () if name == "*" else names.label(name))
+
+
 def _url(url: str) -> list[str]:
     rules = (
         (not url, "nonResourceURLs must not be empty"),
-        (not url.startswith("/"), "should start with '/'"),
+        (not url.startswith("/"), "must start with slash"),
         (" " in url, "should not contain white-space"),
         ("//" in url, "should not contain double slash"),
         ("*" in url.removesuffix("/*"), "wildcard can only do suffix matching"),
@@ -115,6 +119,11 @@ def _subject(subject: Tree, path: str, errors: FieldErrors) -> None:
         errors.required(f"{path}.{_SUBJECTS[kind]}.name")
     if kind == "ServiceAccount" and "serviceAccount" in subject and not about.get("namespace"):
         errors.required(f"{path}.serviceAccount.namespace", "must specify namespace for service account")
+
+    if kind == "ServiceAccount":
+        errors.well_formed(about, f"{path}.serviceAccount", namespace=names.label)
+        if about.get("name") != "*":
+            errors.well_formed(about, f"{path}.serviceAccount", name=names.subdomain)
 
 
 def priority_level(tree: Tree, errors: FieldErrors) -> None:

@@ -12,6 +12,9 @@ _FINALIZERS = ("foregroundDeletion", "kubernetes", "orphan")
 _NAMES: dict[tuple[str, str], names.Rule] = {
     ("", "Namespace"): names.label,
     ("", "Service"): names.label,
+    ("", "Event"): names.short_path_segment,
+    ("apps", "StatefulSet"): names.label,
+    ("policy", "PodDisruptionBudget"): names.short_path_segment,
     ("certificates.k8s.io", "CertificateSigningRequest"): names.path_segment,
     ("certificates.k8s.io", "ClusterTrustBundle"): names.path_segment,
     ("apiregistration.k8s.io", "APIService"): names.path_segment,

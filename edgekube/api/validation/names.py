@@ -143,6 +143,12 @@ def path_segment(text: str) -> list[str]:
     return [f"may not contain '{bad}'" for bad in "/%" if bad in text]
 
 
+def short_path_segment(text: str) -> list[str]:
+    """Check the name of a kind that Kubernetes has no rule for: it has to fit into a URL, a key and a table."""
+    found = [_too_long(SUBDOMAIN_LENGTH)] if len(text.encode()) > SUBDOMAIN_LENGTH else []
+    return found + (path_segment(text) if text.isprintable() else ["must be printable"])
+
+
 def as_prefix(rule: Rule, text: str) -> list[str]:
     """Check a generateName: a trailing `-` will be followed by something."""
     return rule(f"{text[:-1]}a" if len(text) > 1 and text.endswith("-") else text)

@@ -17,6 +17,8 @@ def node(tree: Tree, errors: FieldErrors) -> None:
     _taints(spec.get("taints", ()), errors)
     for index, text in enumerate(spec.get("podCIDRs", ())):
         errors.each(f"spec.podCIDRs[{index}]", text, names.cidr(text))
+    if len(ranges := spec.get("podCIDRs", ())) > len({":" in text for text in ranges}):
+        errors.invalid("spec.podCIDRs", ranges, "may specify no more than one CIDR for each IP family")
     link(tree, errors)
     status(tree, {}, errors)
 

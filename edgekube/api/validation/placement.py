@@ -104,6 +104,9 @@ def _pod_term(term: Tree, path: str, errors: FieldErrors) -> None:
         errors.each(f"{path}.namespaces[{index}]", namespace, names.label(namespace))
     _topology_key(term, path, errors)
 
+    for field in ("matchLabelKeys", "mismatchLabelKeys"):
+        _label_keys(term, field, path, errors)
+
 
 def _topology_key(term: Tree, path: str, errors: FieldErrors) -> None:
     key = term.get("topologyKey", "")
@@ -125,7 +128,8 @@ def _spread(constraints: list[Tree], path: str, errors: FieldErrors) -> None:
         here = f"{path}[{index}]"
         if constraint.get("maxSkew", 0) <= 0:
             errors.invalid(f"{here}.maxSkew", constraint.get("maxSkew", 0), "must be greater than zero")
-        _topology_key(constraint, here, errors)
+        if not constraint.get("topologyKey"):
+            errors.required(f"{here}.topologyKey", "can not be empty")
         errors.one_of(constraint, "whenUnsatisfiable", here, supported=_UNSATISFIABLE)
         key = f"{{{constraint.get('topologyKey', '')}, {constraint.get('whenUnsatisfiable', '')}}}"
         if key in seen:
@@ -148,8 +152,11 @@ def _domains(constraint: Tree, path: str, errors: FieldErrors) -> None:
     for field in ("nodeAffinityPolicy", "nodeTaintsPolicy"):
         if field in constraint:
             errors.one_of(constraint, field, path, supported=("Honor", "Ignore"))
-    for index, key in enumerate(constraint.get("matchLabelKeys", ())):
-        here = f"{path}.matchLabelKeys[{index}]"
-        if "labelSelector" not in constraint:
-            errors.forbidden(here, "must not be specified when labelSelector is not set")
-        errors.each(here, key, names.qualified(key))
+    _label_keys(constraint, "matchLabelKeys", path, errors)
+
+
+def _label_keys(term: Tree, field: str, path: str, errors: FieldErrors) -> None:
+    if field in term and "labelSelector" not in term:
+        errors.forbidden(f"{path}.{field}", "must not be specified when labelSelector is not set")
+    for index, key in enumerate(term.get(field, ())):
+        errors.each(f"{path}.{field}[{index}]", key, names.qualified(key))

@@ -35,3 +35,6 @@ def new_pod(tree: dict[str, Any], errors: FieldErrors) -> None:
     """Check what only a new Pod may not have."""
     if tree.get("spec", {}).get("ephemeralContainers"):
         errors.forbidden("spec.ephemeralContainers", "cannot be set on create")
+    for index, volume in enumerate(tree.get("spec", {}).get("volumes", ())):
+        if "image" in volume:  # A template may leave it to a webhook.
+            errors.given(volume["image"], "reference", f"spec.volumes[{index}].image")

@@ -36,6 +36,8 @@ def extras(spec: Tree, path: str, errors: FieldErrors) -> None:
     context, here = spec.get("securityContext", {}), f"{path}.securityContext"
     _sysctls(context, here, errors)
     apparmor(context, here, errors)
+    if "seLinuxChangePolicy" in context:
+        errors.one_of(context, "seLinuxChangePolicy", here, supported=("MountOption", "Recursive"))
     if context.get("supplementalGroupsPolicy"):
         errors.one_of(context, "supplementalGroupsPolicy", here, supported=("Merge", "Strict"))
 

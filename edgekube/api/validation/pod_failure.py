@@ -12,7 +12,7 @@ MOST_CODES, MOST_PATTERNS = 255, 20
 INDEXES_LENGTH = 64 * 1024
 _ACTIONS = ("Count", "FailIndex", "FailJob", "Ignore")
 _STATES = ("False", "True", "Unknown")
-_INTERVAL = re.compile(r"([0-9]+)(?:-([0-9]+))?", re.ASCII)
+_INTERVAL = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?", re.ASCII)
 
 
 def failure_policy(spec: Tree, path: str, errors: FieldErrors) -> None:
@@ -102,7 +102,7 @@ def _success_rule(rule: Tree, completions: int, path: str, *, errors: FieldError
     if text is not None:
         if len(text) > INDEXES_LENGTH:
             errors.too_long(f"{path}.succeededIndexes", INDEXES_LENGTH)
-        found = _indexes(text, completions)
+        found = count_indexes(text, completions)
         if isinstance(found, str):
             errors.invalid(f"{path}.succeededIndexes", text, f"error parsing succeededIndexes: {found}")
             return
@@ -124,7 +124,7 @@ def _success_rule(rule: Tree, completions: int, path: str, *, errors: FieldError
         )  # fmt: skip
 
 
-def _indexes(text: str, completions: int) -> int | str:
+def count_indexes(text: str, completions: int) -> int | str:
     """Return how many indexes `0,2-4` names, or what is wrong with it."""
     total, last = 0, -1
     for part in text.split(",") if text else ():

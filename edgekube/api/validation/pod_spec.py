@@ -8,7 +8,7 @@ from edgekube.api.validation import container_extras, metadata, names, placement
 from edgekube.api.validation.container import container, ephemeral_container, init_container
 from edgekube.api.validation.devices import pod_claims
 from edgekube.api.validation.field_errors import FieldErrors
-from edgekube.api.validation.resources import pod_level
+from edgekube.api.validation.resources import pod_level, requirements
 from edgekube.api.validation.volumes import volumes
 from edgekube.lib.memo import remembered
 
@@ -50,17 +50,20 @@ def _check(spec: Tree, path: str, errors: FieldErrors) -> None:
         )
     _names(spec, path, errors)
     metadata.labels(spec.get("nodeSelector", {}), f"{path}.nodeSelector", errors)
-    _tolerations(spec.get("tolerations", ()), f"{path}.tolerations", errors)
+    tolerations(spec.get("tolerations", ()), f"{path}.tolerations", errors)
     placement.placement(spec, path, errors)
     security.pod(spec.get("securityContext", {}), f"{path}.securityContext", errors)
     _host(spec, path, errors)
     pod_extras.extras(spec, path, errors)
     container_extras.targets(spec, path, errors)
     container_extras.env_files(spec, path, errors)
+    container_extras.within_pod(spec, path, errors)
     for index, alias in enumerate(spec.get("hostAliases", ())):
         errors.each(
             f"{path}.hostAliases[{index}].ip", alias.get("ip", ""), names.ip_address(alias.get("ip", ""))
         )
+    if "overhead" in spec:
+        requirements({"limits": spec["overhead"]}, f"{path}.overhead", errors)
     if "resources" in spec:
         pod_level(spec, f"{path}.resources", errors)
 
@@ -107,8 +110,9 @@ def _names(spec: Tree, path: str, errors: FieldErrors) -> None:
             errors.each(f"{path}.{field}", spec[field], rule(spec[field]))
 
 
-def _tolerations(tolerations: list[Tree], path: str, errors: FieldErrors) -> None:
-    for index, toleration in enumerate(tolerations):
+def tolerations(given: list[Tree], path: str, errors: FieldErrors) -> None:
+    """Check a list of Tolerations."""
+    for index, toleration in enumerate(given):
         here = f"{path}[{index}]"
         key, operator = toleration.get("key", ""), toleration.get("operator", "")
         if key:
@@ -122,7 +126,7 @@ def _tolerations(tolerations: list[Tree], path: str, errors: FieldErrors) -> Non
         if operator not in ("", "Equal", "Exists"):
             errors.unsupported(f"{here}.operator", operator, ("Equal", "Exists"))
         if operator == "Exists" and toleration.get("value"):
-            errors.invalid(here, toleration, "value must be empty when `operator` is 'Exists'")
+            errors.invalid(f"{here}.operator", toleration, "value must be empty when `operator` is 'Exists'")
         elif value := toleration.get("value"):
             errors.each(f"{here}.operator", value, names.label_value(value))
         effect = toleration.get("effect", "")

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from edgekube.api import quantity
-from edgekube.api.validation import names
+from edgekube.api.validation import names, resources
 from edgekube.api.validation.field_errors import IMMUTABLE, NOT_NEGATIVE, FieldErrors
 
 Tree = dict[str, Any]
@@ -12,7 +12,10 @@ SCOPES = (
     "BestEffort", "CrossNamespacePodAffinity", "NotBestEffort", "NotTerminating", "PriorityClass", "Terminating",
     "VolumeAttributesClass",
 )  # fmt: skip
-_PODS_ONLY = frozenset({"pods"})
+_IN_SCOPE = {
+    "BestEffort": frozenset({"pods"}),
+    "VolumeAttributesClass": frozenset({"persistentvolumeclaims", "requests.storage"}),
+}
 _COMPUTE = frozenset({
     "pods", "cpu", "memory", "ephemeral-storage", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory",
     "requests.ephemeral-storage", "limits.ephemeral-storage",
@@ -33,7 +36,7 @@ WHOLE = STANDARD - {
 _STANDARD = "must be a standard resource for quota"
 _YES_OR_NO = frozenset(SCOPES) - {"PriorityClass", "VolumeAttributesClass"}
 _ONLY_EXISTS = (
-    "must be 'Exist' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, "
+    "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, "
     "ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity"
 )
 
@@ -41,17 +44,26 @@ _ONLY_EXISTS = (
 def resource_quota(tree: Tree, errors: FieldErrors) -> None:
     """Check a ResourceQuota."""
     spec = tree.get("spec", {})
-    for name, amount in spec.get("hard", {}).items():
-        path = f"spec.hard[{name}]"
-        quota_resource(name, path, errors)
-        _amount(name, amount, path, errors=errors)
+    _amounts(spec.get("hard", {}), "spec.hard", errors)
     _scopes(spec, errors)
+
+
+def resource_quota_status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+    """Check a ResourceQuota's status."""
+    for field in ("hard", "used"):
+        _amounts(tree.get("status", {}).get(field, {}), f"status.{field}", errors)
+
+
+def _amounts(amounts: Mapping[str, str], path: str, errors: FieldErrors) -> None:
+    for name, amount in amounts.items():
+        quota_resource(name, f"{path}[{name}]", errors)
+        _amount(name, amount, f"{path}[{name}]", errors=errors)
 
 
 def resource_quota_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     """Check what may not change."""
     new, before = tree.get("spec", {}).get("scopes", []), old.get("spec", {}).get("scopes", [])
-    if sorted(new) != sorted(before):
+    if set(new) != set(before):
         errors.invalid("spec.scopes", new, IMMUTABLE)
 
 
@@ -98,8 +110,8 @@ def _scopes(spec: Tree, errors: FieldErrors) -> None:
 
 
 def _applies(scope: str, hard: Mapping[str, str], path: str, errors: FieldErrors) -> None:
-    allowed = _PODS_ONLY if scope == "BestEffort" else _COMPUTE
-    if any(name not in allowed for name in hard) and scope != "VolumeAttributesClass":
+    """Of other resources than the standard ones (`count/…`, devices) nobody knows which scopes they have."""
+    if hard.keys() & STANDARD - _IN_SCOPE.get(scope, _COMPUTE):
         errors.invalid(path, scope, "unsupported scope applied to resource")
 
 
@@ -123,7 +135,25 @@ def limit_range(tree: Tree, errors: FieldErrors) -> None:
             errors.required(
                 path, "either minimum or maximum storage value is required, but neither was provided"
             )
+        errors.well_formed(item, path, type=names.qualified)
+        _limited(item, path, errors)
         _bounds(item, path, errors)
+
+
+def _limited(item: Tree, path: str, errors: FieldErrors) -> None:
+    """Check the names of what an item limits, and that it overcommits only what can be."""
+    for field in (*_CALLED, "maxLimitRequestRatio"):
+        for name in item.get(field, ()):
+            rule = (
+                resources.container_resource if item.get("type") in {"Container", "Pod"} else quota_resource
+            )
+            rule(name, f"{path}.{field}[{name}]", errors)
+    for name, request in item.get("defaultRequest", {}).items():
+        limit = item.get("default", {}).get(name, request)
+        is_fixed = resources.is_extended(name) or name.startswith("hugepages-")
+        if is_fixed and quantity.parse(limit) != quantity.parse(request):
+            why = f"default value {limit} must equal to defaultRequest value {request} in {name}"
+            errors.invalid(f"{path}.defaultRequest[{name}]", request, why)
 
 
 _PAIRS = (("min", "max"), ("min", "defaultRequest"), ("defaultRequest", "max"), ("min", "default"), ("default", "max"), ("defaultRequest", "default"))  # fmt: skip

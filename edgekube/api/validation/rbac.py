@@ -4,6 +4,7 @@ from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.api.validation.label_selector import label_selector
 
 Tree = dict[str, Any]
 _SUBJECTS = ("ServiceAccount", "User", "Group")
@@ -18,6 +19,16 @@ def role(tree: Tree, errors: FieldErrors) -> None:
 def cluster_role(tree: Tree, errors: FieldErrors) -> None:
     """Check a ClusterRole."""
     _rules(tree, errors, namespaced=False)
+
+    if "aggregationRule" in tree:
+        path, selectors = (
+            "aggregationRule.clusterRoleSelectors",
+            tree["aggregationRule"].get("clusterRoleSelectors", ()),
+        )
+        if not selectors:
+            errors.required(path, "at least one clusterRoleSelector required if aggregationRule is non-nil")
+        for index, selector in enumerate(selectors):
+            label_selector(selector, f"{path}[{index}]", errors)
 
 
 def role_binding(tree: Tree, errors: FieldErrors) -> None:

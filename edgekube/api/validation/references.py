@@ -33,6 +33,9 @@ def field_reference(tree: Tree, path: str, errors: FieldErrors, *, in_volume: bo
     if not errors.given(tree, "apiVersion", path) or not errors.given(tree, "fieldPath", path):
         return
     text = tree["fieldPath"]
+    if tree["apiVersion"] != "v1":
+        why = f"error converting fieldPath: unsupported pod version: {tree['apiVersion']}"
+        errors.invalid(f"{path}.fieldPath", text, why)
     whole, bracket, key = text.partition("['")
     if bracket and key.endswith("']") and whole in ("metadata.annotations", "metadata.labels"):
         errors.each(f"{path}.fieldPath", key[:-2], names.qualified(key[:-2].lower()))

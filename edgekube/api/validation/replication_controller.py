@@ -28,6 +28,10 @@ def replication_controller(tree: Tree, errors: FieldErrors) -> None:
     if policy != "Always":
         errors.unsupported("spec.template.spec.restartPolicy", policy, ("Always",))
 
+    if "activeDeadlineSeconds" in template.get("spec", {}):
+        why = "activeDeadlineSeconds in ReplicationController is not Supported"
+        errors.forbidden("spec.template.spec.activeDeadlineSeconds", why)
+
 
 def pod_template(tree: Tree, errors: FieldErrors) -> None:
     """Check a PodTemplate."""

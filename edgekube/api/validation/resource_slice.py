@@ -1,6 +1,7 @@
 """Validation of ResourceSlices and DeviceTaintRules (pkg/apis/resource/validation)."""
 
 import re
+from itertools import permutations
 from typing import Any
 
 from edgekube.api.cel.functions import FUNCTIONS
@@ -35,6 +36,7 @@ def resource_slice(tree: Tree, errors: FieldErrors) -> None:
     named_items(spec, "spec.sharedCounters", errors, limit=MAX_COUNTER_SETS)
     for where, device in named_items(spec, "spec.devices", errors, limit=MAX_DEVICES):
         _attributes(device, where, errors)
+        _binding_conditions(device, where, errors)
         for below, taint in list_items(device, f"{where}.taints", errors, limit=MAX_TAINTS):
             _taint(taint, below, errors)
         for below, use in list_items(device, f"{where}.consumesCounters", errors, limit=MAX_COUNTER_SETS):
@@ -61,10 +63,19 @@ def taint_rule(tree: Tree, errors: FieldErrors) -> None:
 
 def _place(tree: Tree, path: str, errors: FieldErrors, *, fields: tuple[str, ...]) -> None:
     exactly_one(tree, path, errors, fields=fields)
+    errors.well_formed(tree, path, nodeName=names.subdomain)
     if "nodeSelector" in tree and len(terms := tree["nodeSelector"].get("nodeSelectorTerms", [])) != 1:
         errors.invalid(
             f"{path}.nodeSelector.nodeSelectorTerms", terms, "must have exactly one node selector term"
         )
+
+
+def _binding_conditions(device: Tree, path: str, errors: FieldErrors) -> None:
+    for field, other in permutations(("bindingConditions", "bindingFailureConditions")):
+        if other in device and field not in device:
+            errors.invalid(f"{path}.{field}", None, f"{field} are required to use {other}")
+        for where, kind in list_items(device, f"{path}.{field}", errors):
+            errors.each(where, kind, names.qualified(kind))
 
 
 def _attributes(device: Tree, path: str, errors: FieldErrors) -> None:

@@ -9,7 +9,7 @@ from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors
 
 Tree = dict[str, Any]
 _STANDARD = ("cpu", "memory", "ephemeral-storage")
-_NATIVE = "kubernetes.io/"
+_NATIVE, _HUGE = "kubernetes.io/", "hugepages-"
 
 
 def requirements(tree: Tree, path: str, errors: FieldErrors) -> None:
@@ -18,11 +18,13 @@ def requirements(tree: Tree, path: str, errors: FieldErrors) -> None:
     for part, amounts in (("limits", limits), ("requests", requests)):
         for name, amount in amounts.items():
             here = f"{path}.{part}[{name}]"
-            _name(name, here, errors)
+            container_resource(name, here, errors)
             if quantity.parse(amount) < 0:
                 errors.invalid(here, amount, NOT_NEGATIVE)
             elif is_extended(name) and quantity.parse(amount) % 1:
                 errors.invalid(here, amount, "must be an integer")
+            elif name.startswith(_HUGE) and not _fills_pages(name, amount):
+                errors.invalid(here, amount, f"{amount} is not positive integer multiple of {name}")
     for name, amount in requests.items():
         _fits(name, amount, limits.get(name), path=f"{path}.requests", errors=errors)
 
@@ -55,11 +57,23 @@ def is_extended(name: str) -> bool:
     return "/" in name and _NATIVE not in name
 
 
-def _name(name: str, path: str, errors: FieldErrors) -> None:
+def _fills_pages(name: str, amount: str) -> bool:
+    try:
+        page = quantity.value(name.removeprefix(_HUGE))
+    except quantity.InvalidQuantity:
+        return False
+    return page > 0 and not quantity.value(amount) % page
+
+
+def container_resource(name: str, path: str, errors: FieldErrors) -> None:
+    """Check the name of something that a container asks for."""
     errors.each(path, name, names.qualified(name))
     if "/" not in name and name not in _STANDARD and not name.startswith("hugepages-"):
         errors.invalid(path, name, "must be a standard resource type or fully qualified")
         errors.invalid(path, name, "must be a standard resource for containers")
+
+    elif name.startswith("requests.") and is_extended(name):
+        errors.invalid(path, name, "doesn't follow extended resource name standard")
 
 
 def _fits(name: str, amount: str, limit: str | None, *, path: str, errors: FieldErrors) -> None:

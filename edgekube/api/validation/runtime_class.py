@@ -5,11 +5,10 @@ from typing import Any
 from edgekube.api.errors import Cause
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import FieldErrors, repeated
+from edgekube.api.validation.pod_spec import tolerations
 from edgekube.api.validation.resources import requirements
 
 Tree = dict[str, Any]
-_OPERATORS = ("Equal", "Exists")
-_EFFECTS = ("NoSchedule", "PreferNoSchedule", "NoExecute")
 
 
 def runtime_class(tree: Tree, errors: FieldErrors) -> None:
@@ -21,12 +20,9 @@ def runtime_class(tree: Tree, errors: FieldErrors) -> None:
     scheduling = tree.get("scheduling", {})
     metadata.labels(scheduling.get("nodeSelector", {}), "scheduling.nodeSelector", errors)
     given = scheduling.get("tolerations", ())
-    twice = repeated(given)
-    for index, one in enumerate(given):
-        path = f"scheduling.tolerations[{index}]"
-        _toleration(one, path, errors)
-        if index in twice:
-            errors.duplicate(path, one)
+    tolerations(given, "scheduling.tolerations", errors)
+    for index in sorted(repeated(given)):
+        errors.duplicate(f"scheduling.tolerations[{index}]", given[index])
 
 
 def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
@@ -41,27 +37,3 @@ def _overhead(overhead: Tree, errors: FieldErrors) -> None:
     for cause in found.causes:
         field = cause.field.replace("overhead.limits", "overhead.podFixed", 1)
         errors.causes.append(Cause(cause.reason, cause.message, field))
-
-
-def _toleration(one: Tree, path: str, errors: FieldErrors) -> None:
-    key, operator = one.get("key", ""), one.get("operator", "") or "Equal"
-    if key:
-        errors.each(f"{path}.key", key, names.qualified(key))
-    elif operator != "Exists":
-        errors.invalid(
-            f"{path}.operator",
-            operator,
-            'operator must be Exists when `key` is empty, which means "match all values and all keys"',
-        )
-    if operator not in _OPERATORS:
-        errors.unsupported(f"{path}.operator", operator, _OPERATORS)
-    if operator == "Exists" and one.get("value"):
-        errors.invalid(f"{path}.operator", one, "value must be empty when `operator` is 'Exists'")
-    if one.get("effect") and one["effect"] not in _EFFECTS:
-        errors.unsupported(f"{path}.effect", one["effect"], _EFFECTS)
-    if one.get("tolerationSeconds") is not None and one.get("effect") != "NoExecute":
-        errors.invalid(
-            f"{path}.effect",
-            one.get("effect", ""),
-            "effect must be 'NoExecute' when `tolerationSeconds` is set",
-        )

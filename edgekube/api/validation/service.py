@@ -84,6 +84,8 @@ def _external_name(spec: Tree, errors: FieldErrors) -> None:
         errors.each("spec.externalName", name, names.subdomain(name))
     else:
         errors.required("spec.externalName")
+    if spec.get("clusterIPs") and not spec.get("clusterIP"):
+        errors.forbidden("spec.clusterIPs", "may not be set for ExternalName services")
     for field, path in ALIAS_LACKS.items():
         if spec.get(field):
             errors.forbidden(path, "may not be set for ExternalName services")

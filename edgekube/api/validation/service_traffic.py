@@ -8,7 +8,7 @@ from edgekube.api.validation.field_errors import FieldErrors, shown
 
 Tree = dict[str, Any]
 POLICIES = ("Cluster", "Local")
-DISTRIBUTIONS = ("PreferClose", "PreferSameNode", "PreferSameZone")
+DISTRIBUTIONS = ("PreferClose", "PreferSameZone", "PreferSameNode")
 SOURCE_RANGES = "service.beta.kubernetes.io/load-balancer-source-ranges"
 KUBELET_PORT = 10250
 _ONLY_BALANCERS = "may only be used when `type` is 'LoadBalancer'"

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from edgekube.api.validation import metadata, names, persistent_volumes, workload
+from edgekube.api.validation import claims, metadata, names, workload
 from edgekube.api.validation.deployment import share_of_pods
 from edgekube.api.validation.field_errors import FieldErrors
 
@@ -39,9 +39,7 @@ def stateful_set(tree: Tree, errors: FieldErrors) -> None:
         metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)
         metadata.annotations(meta.get("annotations", {}), f"{path}.annotations", errors)
         errors.given(meta, "name", path)
-        persistent_volumes.claim_spec(
-            claim.get("spec", {}), f"spec.volumeClaimTemplates[{number}].spec", errors
-        )
+        claims.claim_spec(claim.get("spec", {}), f"spec.volumeClaimTemplates[{number}].spec", errors)
     workload.workload(_mountable(tree), "StatefulSet", errors)
 
 
@@ -50,9 +48,13 @@ def _mountable(tree: Tree) -> Tree:
     spec = tree.get("spec", {})
     template = spec.get("template", {})
     inner = template.get("spec", {})
-    claims = [claim.get("metadata", {}).get("name", "") for claim in spec.get("volumeClaimTemplates", ())]
+    claimed = [claim.get("metadata", {}).get("name", "") for claim in spec.get("volumeClaimTemplates", ())]
     known = {volume.get("name") for volume in inner.get("volumes", ())}
-    more = [{"name": name, "emptyDir": {}} for name in dict.fromkeys(claims) if name and name not in known]
+    more = [
+        {"name": name, "persistentVolumeClaim": {"claimName": name}}
+        for name in dict.fromkeys(claimed)
+        if name and name not in known
+    ]
     if not more:
         return tree
     inner = {**inner, "volumes": [*inner.get("volumes", ()), *more]}

@@ -18,6 +18,8 @@ def storage_class(tree: Tree, errors: FieldErrors) -> None:
     parameters(tree.get("parameters", {}), "parameters", errors)
     _choice(tree, "reclaimPolicy", ("Delete", "Retain"), errors=errors)
     _choice(tree, "volumeBindingMode", ("Immediate", "WaitForFirstConsumer"), errors=errors)
+    for index in sorted(repeated(tree.get("allowedTopologies", ()))):
+        errors.duplicate(f"allowedTopologies[{index}].matchLabelExpressions", "")
     for index, term in enumerate(tree.get("allowedTopologies", ())):
         seen: set[str] = set()
         for number, requirement in enumerate(term.get("matchLabelExpressions", ())):

@@ -4,8 +4,8 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from edgekube.api import quantity
-from edgekube.api.validation import names, pod_certificate, trust_bundle
-from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.api.validation import claims, names, network_volumes, pod_certificate, trust_bundle
+from edgekube.api.validation.field_errors import FieldErrors, repeated
 from edgekube.api.validation.references import field_reference, resource_reference
 
 Tree = dict[str, Any]
@@ -117,22 +117,41 @@ def _downward(tree: Tree, path: str, errors: FieldErrors) -> None:
         here = f"{path}.items[{index}]"
         if errors.given(file, "path", here):
             relative_path(file["path"], f"{here}.path", errors)
-        if "fieldRef" in file:
+        if "fieldRef" in file and "resourceFieldRef" in file:
+            errors.invalid(
+                path, "resource", "fieldRef and resourceFieldRef can not be specified simultaneously"
+            )
+        elif "fieldRef" in file:
             field_reference(file["fieldRef"], f"{here}.fieldRef", errors, in_volume=True)
         elif "resourceFieldRef" in file:
+            errors.given(file["resourceFieldRef"], "containerName", f"{here}.resourceFieldRef")
             resource_reference(file["resourceFieldRef"], f"{here}.resourceFieldRef", errors)
         else:
             errors.required(here, "one of fieldRef and resourceFieldRef is required")
         _mode(file, "mode", here, errors)
 
 
+def _files(projection: Tree) -> list[str]:
+    """Return the paths that a source of a projected volume names; a token's may be another's, as in Kubernetes."""
+    listed = (projection.get(name, {}).get("items", ()) for name in ("secret", "configMap", "downwardAPI"))
+    named = (projection.get(name, {}).get(field) for name, _, paths in _CERTIFICATES for field in paths)
+    return [text for text in (*(item["path"] for items in listed for item in items), *named) if text]
+
+
+def _distinct_files(tree: Tree, path: str, errors: FieldErrors) -> None:
+    files = [text for one in tree.get("sources", ()) for text in _files(one)]
+    for index in sorted(repeated(files)):
+        errors.invalid(path, files[index], "conflicting duplicate paths")
+
+
 def _projected(tree: Tree, path: str, errors: FieldErrors) -> None:
+    _distinct_files(tree, path, errors)
     _mode(tree, "defaultMode", path, errors)
     for index, one in enumerate(tree.get("sources", ())):
         here = f"{path}.sources[{index}]"
         found = [name for name in _PROJECTIONS if name in one]
-        for extra in found[1:]:
-            errors.forbidden(f"{here}.{extra}", "may not specify more than 1 volume type")
+        if len(found) > 1:
+            errors.forbidden(here, "may not specify more than 1 volume type per source")
         for name in ("secret", "configMap"):
             if name in one:
                 errors.given(one[name], "name", f"{here}.{name}")
@@ -159,18 +178,12 @@ def _token(tree: Tree, path: str, errors: FieldErrors) -> None:
         relative_path(tree["path"], f"{path}.path", errors)
 
 
-def _nfs(tree: Tree, path: str, errors: FieldErrors) -> None:
-    errors.given(tree, "server", path)
-    if errors.given(tree, "path", path) and not tree["path"].startswith("/"):
-        errors.invalid(f"{path}.path", tree["path"], "must be an absolute path")
+def _image(tree: Tree, path: str, errors: FieldErrors) -> None:
+    errors.one_of(tree, "pullPolicy", path, supported=("Always", "IfNotPresent", "Never"))
 
 
-def _given(*fields: str) -> Callable[[Tree, str, FieldErrors], None]:
-    def check(tree: Tree, path: str, errors: FieldErrors) -> None:
-        for field in fields:
-            errors.given(tree, field, path)
-
-    return check
+def _claim(tree: Tree, path: str, errors: FieldErrors) -> None:
+    errors.given(tree, "claimName", path)
 
 
 _CHECKS: dict[str, Callable[[Tree, str, FieldErrors], None]] = {
@@ -180,9 +193,11 @@ _CHECKS: dict[str, Callable[[Tree, str, FieldErrors], None]] = {
     "configMap": _keys_of("name"),
     "downwardAPI": _downward,
     "projected": _projected,
-    "nfs": _nfs,
-    "local": _given("path"),
-    "persistentVolumeClaim": _given("claimName"),
-    "csi": _given("driver"),
-    "iscsi": _given("targetPortal", "iqn"),
+    "image": _image,
+    "ephemeral": claims.ephemeral,
+    "nfs": network_volumes.nfs,
+    "local": _host_path,
+    "persistentVolumeClaim": _claim,
+    "csi": network_volumes.csi,
+    "iscsi": network_volumes.iscsi,
 }

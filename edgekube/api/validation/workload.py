@@ -11,6 +11,12 @@ from edgekube.api.validation.pod_extras import apparmor_annotations
 Tree = dict[str, Any]
 
 
+_AT_MOST = (
+    ("readyReplicas", "replicas"), ("updatedReplicas", "replicas"), ("fullyLabeledReplicas", "replicas"),
+    ("availableReplicas", "readyReplicas"),
+)  # fmt: skip
+
+
 def workload(tree: Tree, kind: str, errors: FieldErrors) -> None:
     """Check the selector and template of a Deployment or ReplicaSet."""
     spec = tree.get("spec", {})
@@ -34,23 +40,29 @@ def workload(tree: Tree, kind: str, errors: FieldErrors) -> None:
         errors.unsupported("spec.template.spec.restartPolicy", inner["restartPolicy"], ("Always",))
     if "activeDeadlineSeconds" in inner:
         errors.forbidden(
-            "spec.template.spec.activeDeadlineSeconds", "activeDeadlineSeconds in ReplicaSet is not Supported"
+            "spec.template.spec.activeDeadlineSeconds", f"activeDeadlineSeconds in {kind} is not Supported"
         )
 
 
-def counts(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+def counts(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     """Check a status whose numbers all count something."""
     status = tree.get("status", {})
     for name, value in status.items():
         if isinstance(value, int):
             errors.at_least(status, name, "status")
 
+    for name, limit in _AT_MOST:
+        if name in status and status[name] > status.get(limit, 0):
+            errors.invalid(f"status.{name}", status[name], f"cannot be greater than status.{limit}")
+    if (count := status.get("collisionCount", 0)) < old.get("status", {}).get("collisionCount", 0):
+        errors.invalid("status.collisionCount", count, "cannot be decremented")
+
 
 def pod_template(template: Tree, path: str, errors: FieldErrors) -> None:
     """Check a PodTemplateSpec."""
     meta = template.get("metadata", {})
-    metadata.labels(meta.get("labels", {}), f"{path}.metadata.labels", errors)
-    notes, where = meta.get("annotations", {}), f"{path}.metadata.annotations"
+    metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)
+    notes, where = meta.get("annotations", {}), f"{path}.annotations"
     metadata.annotations(notes, where, errors)
     when_cut_off(notes, where, errors)
     apparmor_annotations(notes, template.get("spec", {}), where, errors=errors)

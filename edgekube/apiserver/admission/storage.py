@@ -53,8 +53,6 @@ class ClaimResize:
         wanted, had = _asked(attributes.obj), _asked(attributes.old)
         if not wanted or not had or quantity.parse(wanted) <= quantity.parse(had):
             return
-        if (attributes.old.get("status") or {}).get("phase") != "Bound":
-            raise attributes.forbid("Only bound persistent volume claims can be expanded")
         name = attributes.obj["spec"].get("storageClassName") or (
             attributes.obj["metadata"].get("annotations") or {}
         ).get(CLASS_ANNOTATION)

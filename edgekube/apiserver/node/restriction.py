@@ -119,6 +119,8 @@ class NodeRestriction:
         """Events go to people of the namespace: a node may tell them of itself and of the pods it runs."""
         for event in filter(None, (attributes.obj, attributes.old)):
             about = event.get("involvedObject") or {}
+            if about.get("namespace") not in {None, attributes.target.namespace}:
+                raise attributes.forbid(f'node "{node}" can only write events in their object\'s namespace')
             if about.get("kind") == "Node" and about.get("name") == node:
                 continue
             key = Key(about.get("namespace", ""), about.get("name", ""))

@@ -63,7 +63,7 @@ def options_from(tree: Mapping[str, Any], query: Mapping[str, str]) -> DeleteOpt
         raise _invalid("FieldValueInvalid", both)
     if orphan is not None:
         propagation = "Orphan" if str(orphan).lower() == "true" else "Background"
-    preconditions = tree.get("preconditions") or {}
+    preconditions = tree.get("preconditions") or query
     return DeleteOptions(
         grace=seconds,
         propagation=propagation,

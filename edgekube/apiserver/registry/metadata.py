@@ -63,6 +63,7 @@ def fill_new_metadata(obj: Tree, namespace: str, *, uid: str, now: str) -> None:
         meta["namespace"] = namespace
     else:
         meta.pop("namespace", None)
+    _drop_repeated_owners(meta)
     meta["uid"] = uid
     meta["creationTimestamp"] = now
 
@@ -82,6 +83,7 @@ def keep_immutable_metadata(new: Tree, old: Tree) -> None:
     """Carry over what an update may not change."""
     meta, before = new["metadata"], old["metadata"]
     meta.pop("selfLink", None)
+    _drop_repeated_owners(meta)
     for field in IMMUTABLE_METADATA:
         if field in before:
             meta[field] = before[field]
@@ -89,3 +91,8 @@ def keep_immutable_metadata(new: Tree, old: Tree) -> None:
             meta.pop(field, None)
     if "managedFields" not in meta and "managedFields" in before:
         meta["managedFields"] = before["managedFields"]
+
+
+def _drop_repeated_owners(meta: Tree) -> None:
+    if len(owners := meta.get("ownerReferences", ())) > 1:
+        meta["ownerReferences"] = list({frozenset(owner.items()): owner for owner in owners}.values())

@@ -1,4 +1,6 @@
-"""Update strategies of pods' subresources `resize` and `ephemeralcontainers` (pkg/registry/core/pod)."""
+"""Strategies of pods: selectors of new ones, and the subresources `resize` and `ephemeralcontainers` (pkg/registry/core/pod)."""
+
+from collections.abc import Iterator
 
 from edgekube.api.defaults.pod import pod_level_resources
 from edgekube.api.resource import AnyResource
@@ -6,6 +8,32 @@ from edgekube.apiserver.request import Tree
 
 RESIZED = ("resources", "resizePolicy")
 LISTS = ("containers", "initContainers")
+
+
+def merge_label_keys(pod: Tree) -> None:
+    """Add a new pod's values of matchLabelKeys and mismatchLabelKeys to their selectors (KEP-3633, KEP-3243)."""
+    spec, labels = pod["spec"], pod["metadata"].get("labels", {})
+    if "affinity" not in spec and "topologySpreadConstraints" not in spec:
+        return
+    for term in _terms(spec):
+        more = [
+            {"key": key, "operator": operator, "values": [labels[key]]}
+            for field, operator in (("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn"))
+            for key in term.get(field, ())
+            if key in labels
+        ]
+        if more and (selector := term.get("labelSelector")) is not None:
+            had = selector.get("matchExpressions", [])
+            selector["matchExpressions"] = had + [each for each in more if each not in had]
+
+
+def _terms(spec: Tree) -> Iterator[Tree]:
+    yield from spec.get("topologySpreadConstraints", ())
+    for field in ("podAffinity", "podAntiAffinity"):
+        terms = spec.get("affinity", {}).get(field, {})
+        yield from terms.get("requiredDuringSchedulingIgnoredDuringExecution", ())
+        for weighted in terms.get("preferredDuringSchedulingIgnoredDuringExecution", ()):
+            yield weighted["podAffinityTerm"]
 
 
 def prepare_resize(_row: AnyResource, new: Tree, old: Tree) -> None:

@@ -264,6 +264,8 @@ class Registry:
                 part.prepare(row, new, old)
             view = action.view
             causes = await view.validate(part.validate, new, old) if view else part.validate(row, new, old)
+            if action.version:
+                causes = [*causes, *validation.update_as(action.version, new, old)]
             self._validate(action, found, causes, attributes.missing)
             if action.warns and part is WHOLE_OBJECT:
                 action.warnings += warnings.updated(row, new, old)
@@ -348,7 +350,8 @@ class Registry:
         await self.admission.validate(attributes)
         verdict = deletion.plan(row, old, options, self.now())
         if action.dry_run or options.dry_run:
-            return WriteResult(stored.body, gone=verdict.remove)
+            body = with_revision(encode(verdict.marked), stored.revision) if verdict.marked else stored.body
+            return WriteResult(body, gone=verdict.remove)
         if verdict.remove:
             removed = await self.storage.remove(row, key, expected=stored.revision)
             await attributes.settle(written=True)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from edgekube.api.defaults.pod import pod_level_resources
 from edgekube.api.qos import qos_class
 from edgekube.api.resource import AnyResource, Durability
-from edgekube.apiserver.registry import leases, services, workloads
+from edgekube.apiserver.registry import claims, leases, pods, services, workloads
 from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.request import Tree
 
@@ -66,10 +66,10 @@ def set_pod_pending(pod: Tree) -> None:
 
 
 def keep_qos(new: Tree, old: Tree) -> None:
-    """Pod status writers need not repeat the QoS class."""
+    """Keep the QoS class. Kubernetes refuses another; here that would lose the rest of a node's report."""
     before = (old.get("status") or {}).get("qosClass")
     if before:
-        new.setdefault("status", {}).setdefault("qosClass", before)
+        new.setdefault("status", {})["qosClass"] = before
 
 
 def match_pod_ips(new: Tree, _old: Tree) -> None:
@@ -91,7 +91,9 @@ def keep_pod_resources(new: Tree, old: Tree) -> None:
 def set_namespace_active(namespace: Tree) -> None:
     """Give a new Namespace its phase and the finalizer that the namespace controller takes away."""
     namespace["status"] = {"phase": "Active"}
-    namespace.setdefault("spec", {})["finalizers"] = ["kubernetes"]
+    finalizers = namespace.setdefault("spec", {}).setdefault("finalizers", [])
+    if "kubernetes" not in finalizers:
+        finalizers.append("kubernetes")
 
 
 def keep_finalizers(new: Tree, old: Tree) -> None:
@@ -110,6 +112,12 @@ def merge_string_data(secret: Tree, _old: Tree | None = None) -> None:
     if strings := secret.pop("stringData", None):
         data = secret.setdefault("data", {})
         data.update({name: base64.b64encode(text.encode()).decode() for name, text in strings.items()})
+
+
+def keep_secret_names(account: Tree, _old: Tree | None = None) -> None:
+    """Keep of a ServiceAccount's references to Secrets only the names."""
+    if "secrets" in account:
+        account["secrets"] = [{"name": each["name"]} if "name" in each else {} for each in account["secrets"]]
 
 
 def set_volume_pending(obj: Tree) -> None:
@@ -171,7 +179,7 @@ def set_definition_defaults(definition: Tree) -> None:
     definition["status"] = {
         "acceptedNames": {"kind": "", "plural": ""},
         "conditions": [],
-        "storedVersions": [],
+        "storedVersions": [each["name"] for each in definition["spec"]["versions"] if each["storage"]],
     }
 
 
@@ -281,7 +289,8 @@ WORKLOADS: Mapping[str, Strategy] = {
 RBAC = ("roles", "rolebindings", "clusterroles", "clusterrolebindings")
 
 STRATEGIES: Mapping[str, Strategy] = {
-    "pods": Strategy(on_create=(set_empty_status,), on_admitted=(set_pod_pending,), on_update=(keep_qos, keep_pod_resources, match_pod_ips),
+    "pods": Strategy(on_create=(set_empty_status,), on_admitted=(set_pod_pending, pods.merge_label_keys),
+                     on_update=(keep_qos, keep_pod_resources, match_pod_ips),
                      status_keeps=("ownerReferences",), returns_deleted=True),
     "nodes": Strategy(generation_of=(), keeps_status=True),
     "namespaces": Strategy(
@@ -290,7 +299,7 @@ STRATEGIES: Mapping[str, Strategy] = {
     ),
     "configmaps": PLAIN,
     "secrets": Strategy(on_create=(merge_string_data,), on_update=(merge_string_data,), generation_of=()),
-    "serviceaccounts": Strategy(generation_of=(), returns_deleted=True),
+    "serviceaccounts": Strategy(on_create=(keep_secret_names,), on_update=(keep_secret_names,), generation_of=(), returns_deleted=True),
     "services": Strategy(
         on_create=(set_empty_load_balancer,),
         on_update=(services.drop_type_dependent_fields, services.patch_allocated_values), generation_of=(), allow_create_on_update=True, returns_deleted=True,
@@ -304,7 +313,8 @@ STRATEGIES: Mapping[str, Strategy] = {
     ),
     "persistentvolumes": Strategy(on_create=(set_volume_pending, stamp_phase), on_update=(stamp_phase,), generation_of=(),
                                   returns_deleted=True, status_durability=Durability.DURABLE),
-    "persistentvolumeclaims": Strategy(on_create=(set_volume_pending,), generation_of=(), returns_deleted=True,
+    "persistentvolumeclaims": Strategy(on_create=(set_volume_pending,), on_admitted=(claims.match_data_sources,),
+                                       on_update=(claims.match_data_sources,), generation_of=(), returns_deleted=True,
                                        status_durability=Durability.DURABLE),
     **{f"{plural}.rbac.authorization.k8s.io": CREATED_BY_UPDATE for plural in RBAC},
     **WORKLOADS,

@@ -24,10 +24,6 @@ def _status_durability(row: AnyResource, new: Tree, old: Tree) -> Durability:
     return row.durability if row.durability is Durability.VOLATILE else strategy_of(row).status_durability
 
 
-def _no_causes(_row: AnyResource, _new: Tree, _old: Tree) -> Sequence[Cause]:
-    return ()
-
-
 def _rules_of(subresource: str) -> Validate:
     def validate(row: AnyResource, new: Tree, old: Tree) -> Sequence[Cause]:
         return validation.part(row, new, old, subresource)
@@ -74,7 +70,7 @@ STATUS = SubresourceStrategy(
 )
 CSR_STATUS = SubresourceStrategy(prepare=prepare_csr_status, validate=_rules_of("status"), admitted=True)
 APPROVAL = SubresourceStrategy(prepare=prepare_approval, validate=_rules_of("approval"), admitted=True)
-FINALIZE = SubresourceStrategy(prepare=keep_only("spec", "finalizers"), validate=_no_causes)
+FINALIZE = SubresourceStrategy(prepare=keep_only("spec", "finalizers"), validate=_rules_of("finalize"))
 EPHEMERAL_CONTAINERS = SubresourceStrategy(
     prepare=prepare_ephemeral, validate=_rules_of("ephemeralcontainers"), admitted=True
 )

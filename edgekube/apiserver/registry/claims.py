@@ -1,0 +1,20 @@
+"""Create and update strategies of PersistentVolumeClaims: `dataSource` and `dataSourceRef` say the same (KEP-1495)."""
+
+from edgekube.apiserver.request import Tree
+
+SOURCE, REFERENCE = "dataSource", "dataSourceRef"
+_OLD_KINDS = frozenset({("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")})
+
+
+def match_data_sources(new: Tree, old: Tree | None = None) -> None:
+    """Fill in each field from the other; a `dataSource` alone of another kind than it ever had is ignored."""
+    spec, before = new["spec"], (old or {}).get("spec", {})
+    if (SOURCE in before) != (REFERENCE in before):
+        return  # Stored with one of them, and a spec may not change.
+    if REFERENCE in spec:
+        if "namespace" not in spec[REFERENCE]:
+            spec.setdefault(SOURCE, dict(spec[REFERENCE]))
+    elif source := spec.pop(SOURCE, None):
+        is_known = (source.get("apiGroup", ""), source["kind"]) in _OLD_KINDS
+        if is_known or SOURCE in before:
+            spec.update({SOURCE: source, REFERENCE: dict(source)})

@@ -1,0 +1,214 @@
+"""What kube-apiserver takes, stores and refuses, as tables."""
+
+from edgekube.api import validation
+from edgekube.api.kinds.batch_v1 import JOBS
+from edgekube.api.kinds.core_v1 import PODS as POD_ROW
+from edgekube.api.scheme import Scheme
+from edgekube.apiserver.authn.user import User
+
+CORE, APPS = "/api/v1/namespaces/default", "/apis/apps/v1/namespaces/default"
+PODS, CLAIMS, MAPS, VOLUMES = (
+    f"{CORE}/pods",
+    f"{CORE}/persistentvolumeclaims",
+    f"{CORE}/configmaps",
+    "/api/v1/persistentvolumes",
+)
+EVENTS, NEW_EVENTS = f"{CORE}/events", "/apis/events.k8s.io/v1/namespaces/default/events"
+CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}}
+TEMPLATE = {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "x"}]}}
+WORKLOAD = {"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": TEMPLATE}}
+JOB = {"spec": {"template": {"spec": {**TEMPLATE["spec"], "restartPolicy": "Never"}}}}
+TOLD = {
+    "eventTime": "2026-01-01T00:00:00.000000Z",
+    "reportingInstance": "i",
+    "action": "A",
+    "reason": "R",
+    "type": "Normal",
+}
+ISCSI = {"targetPortal": "a", "iqn": "iqn.2001-04.com.example:s", "lun": 1}
+OWNER = {"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "u", "controller": True}
+ITEMS = {"name": "a", "items": [{"key": "k", "path": "p"}]}
+SPREAD = {"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {}}
+SOURCE = {"kind": "PersistentVolumeClaim", "name": "b"}
+
+
+def named(body):
+    return {"metadata": {"name": "a"}, **body}
+
+
+def pod(container=None, **spec):
+    return PODS, {"spec": {"containers": [{"name": "c", "image": "x", **(container or {})}], **spec}}
+
+
+def pod_volume(**source):
+    return pod(volumes=[{"name": "v", **source}])
+
+
+def volume(**spec):
+    return VOLUMES, {"spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, **spec}}
+
+
+def limits(**item):
+    return f"{CORE}/limitranges", {"spec": {"limits": [{"type": "Container", **item}]}}
+
+
+def fields(answer):
+    return [cause["field"] for cause in answer["details"]["causes"]]
+
+
+TAKEN = [
+    pod({"securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"add": ["SYS_ADMIN"]}}}),
+    pod(topologySpreadConstraints=[{**SPREAD, "topologyKey": "a/b/c"}]),
+    (f"{CORE}/resourcequotas", {"spec": {"hard": {"requests.example.com/gpu": 1}, "scopes": ["NotTerminating"]}}),
+    (EVENTS, {"metadata": {"name": "system:controller.17a"}}),
+    (NEW_EVENTS, {**TOLD, "reportingController": "c", "regarding": {"namespace": "other"}}),
+    (MAPS, {"metadata": {"name": "a", "ownerReferences": [OWNER, OWNER]}}),
+    ("/apis/policy/v1/namespaces/default/poddisruptionbudgets", {"metadata": {"name": "A:b"}}),
+    ("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", {"metadata": {}, "spec": {"resourceAttributes": {}}}),
+]  # fmt: skip
+REFUSED = [
+    (*pod({"lifecycle": {"preStop": {"sleep": {"seconds": 31}}}}), "lifecycle.preStop.sleep"),
+    (*pod({"resizePolicy": [{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]}, restartPolicy="Never"), "resizePolicy"),
+    (*pod({"volumeDevices": [{"name": "v", "devicePath": "/d"}]}, volumes=[{"name": "v"}]), "volumeDevices[0].name"),
+    (*pod({"envFrom": [{"secretRef": {"name": "../a"}}]}), "secretRef.name"),
+    (*pod({"env": [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "../a", "key": "k"}}}]}), "secretKeyRef.name"),
+    (*pod({"resources": {"limits": {"cpu": 1, "hugepages-2Mi": "3Mi"}}}), "[hugepages-2Mi]"),
+    (*pod(securityContext={"seLinuxChangePolicy": "x"}), "seLinuxChangePolicy"),
+    (*pod(affinity={"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "z", "matchLabelKeys": ["a"]}]}}), "matchLabelKeys"),
+    (*pod_volume(iscsi={**ISCSI, "iqn": "--op=delete"}), "iscsi.iqn"),
+    (*pod_volume(iscsi={**ISCSI, "chapAuthSession": True}), "iscsi.secretRef"),
+    (*pod_volume(csi={"driver": "../a"}), "csi.driver"),
+    (*pod_volume(image={}), "image.reference"),
+    (*pod_volume(ephemeral={}), "volumeClaimTemplate"),
+    (*pod_volume(ephemeral={"volumeClaimTemplate": {"metadata": {"name": "a"}, "spec": CLAIM}}), "metadata.name"),
+    (*pod_volume(projected={"sources": [{"secret": ITEMS}, {"configMap": ITEMS}]}), "projected"),
+    (*pod_volume(downwardAPI={"items": [{"path": "p", "resourceFieldRef": {"resource": "limits.cpu"}}]}), "containerName"),
+    (*volume(iscsi={**ISCSI, "lun": 256}), "iscsi.lun"),
+    (*volume(csi={"driver": "a", "volumeHandle": "h", "nodePublishSecretRef": {"name": "a"}}), "SecretRef.namespace"),
+    (*volume(local={"path": "/a"}), "spec.nodeAffinity"),
+    (CLAIMS, {"spec": {**CLAIM, "selector": {"matchLabels": {"a b": ""}}}}, "selector.matchLabels"),
+    (CLAIMS, {"spec": {**CLAIM, "dataSource": SOURCE, "dataSourceRef": {**SOURCE, "name": "c"}}}, "spec"),
+    (*limits(max={"cpus": 1}), "[cpus]"),
+    (*limits(default={"a.io/b": 2}, defaultRequest={"a.io/b": 1}), "defaultRequest[a.io/b]"),
+    (f"{CORE}/endpoints", {"subsets": [{"addresses": [{"ip": "10.0.0.1", "hostname": "a.b"}]}]}, "hostname"),
+    (f"{APPS}/statefulsets", {**WORKLOAD, "metadata": {"name": "a.b"}}, "metadata.name"),
+    (EVENTS, {"metadata": {"name": "a\nb"}}, "metadata.name"),
+    (EVENTS, TOLD, "reportingComponent"),
+    ("/apis/rbac.authorization.k8s.io/v1/clusterroles", {"aggregationRule": {}}, "clusterRoleSelectors"),
+    ("/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers",
+     {"spec": {"maxReplicas": 1, "scaleTargetRef": {"kind": "Deployment", "name": "a"}}}, "scaleTargetRef.apiVersion"),
+    ("/api/v1/nodes", {"spec": {"podCIDRs": ["10.0.0.0/24", "10.0.1.0/24"]}}, "spec.podCIDRs"),
+]  # fmt: skip
+STORED = [
+    (CLAIMS, {"spec": {**CLAIM, "dataSource": SOURCE}}, "spec dataSourceRef", SOURCE),
+    (CLAIMS, {"spec": {**CLAIM, "dataSourceRef": SOURCE}}, "spec dataSource", SOURCE),
+    ("/api/v1/namespaces", {"spec": {"finalizers": ["a.io/b"]}}, "spec finalizers", ["a.io/b", "kubernetes"]),
+    (f"{CORE}/serviceaccounts", {"secrets": [{"name": "s", "namespace": "other"}]}, "secrets", [{"name": "s"}]),
+    (f"{APPS}/statefulsets", WORKLOAD, "spec updateStrategy rollingUpdate maxUnavailable", 1),
+    (PODS, {**pod(topologySpreadConstraints=[{**SPREAD, "matchLabelKeys": ["k", "absent"]}])[1], "metadata": {"name": "a", "labels": {"k": "v"}}},
+     "spec topologySpreadConstraints 0 labelSelector matchExpressions", [{"key": "k", "operator": "In", "values": ["v"]}]),
+]  # fmt: skip
+STATUS_REFUSED = [
+    (*pod(), {}, {"conditions": [{"type": "a b", "status": "True"}]}, "conditions[0].Type"),
+    (*pod(), {}, {"nominatedNodeName": "A"}, "nominatedNodeName"),
+    (f"{APPS}/replicasets", WORKLOAD, {"replicas": 1}, {"readyReplicas": 2}, "readyReplicas"),
+    (f"{APPS}/deployments", WORKLOAD, {"collisionCount": 2}, {"collisionCount": 1}, "collisionCount"),
+    (f"{APPS}/deployments", WORKLOAD, {}, {"replicas": -1}, "replicas"),
+    (JOBS.path("default"), JOB, {"failed": 2}, {"failed": 1}, "failed"),
+    (JOBS.path("default"), JOB, {}, {"completedIndexes": "0"}, "completedIndexes"),
+    (JOBS.path("default"), JOB, {"conditions": [{"type": "FailureTarget", "status": "True"}]}, {"conditions": []}, "conditions"),
+    ("/api/v1/namespaces", {}, {}, {"phase": "Terminating"}, "Phase"),
+    (CLAIMS, {"spec": CLAIM}, {}, {"capacity": {"storage": "-1"}}, "capacity[storage]"),
+    (f"{CORE}/resourcequotas", {}, {}, {"used": {"pods": "-1"}}, "used[pods]"),
+    ("/apis/policy/v1/namespaces/default/poddisruptionbudgets", {}, {},
+     {"conditions": [{"type": "A", "status": "True", "reason": "a b", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}, "conditions[0].reason"),
+]  # fmt: skip
+
+
+async def test_what_is_taken(api, account):
+    for path, body in TAKEN:
+        await api.post(f"{path}?dryRun=All", named(body))
+
+
+async def test_what_is_refused(api, account):
+    for path, body, field in REFUSED:
+        assert fields(await api.post(path, named(body), 422))[0].endswith(field)
+
+
+async def test_what_is_stored(api, account):
+    for path, body, way, expected in STORED:
+        found = await api.post(f"{path}?dryRun=All", named(body))
+        for step in way.split():
+            found = found[int(step) if step.isdigit() else step]
+        assert found == expected
+
+
+async def test_what_is_refused_in_a_status(api, account):
+    for number, (path, body, before, status, field) in enumerate(STATUS_REFUSED):
+        await api.post(path, {**body, "metadata": {"name": f"a{number}"}})
+        await api.patch(f"{path}/a{number}/status", {"status": before})
+        assert fields(await api.patch(f"{path}/a{number}/status", {"status": status}, 422)) == [
+            f"status.{field}"
+        ]
+
+
+def test_what_is_older_than_a_rule_blocks_no_subresource():
+    old = {"metadata": {}, **JOB, "status": {"ready": 1}}
+    assert not validation.part(JOBS, {**old, "status": {"ready": 1, "failed": 1}}, old, "status")
+    assert validation.part(JOBS, {**old, "status": {"ready": 2}}, old, "status")
+    old = {"metadata": {}, **pod_volume(ephemeral={})[1]}
+    assert not validation.part(POD_ROW, old, old, "resize")
+
+
+async def test_a_status_changes_no_qos_class_and_passes_no_limit(api, account):
+    await api.post(PODS, named(pod()[1]))
+    found = await api.patch(f"{PODS}/a/status", {"status": {"qosClass": "Guaranteed"}})
+    assert found["status"]["qosClass"] == "BestEffort"
+    await api.patch(f"{PODS}/a/status", {"metadata": {"finalizers": [f"a.io/{n}" for n in range(257)]}}, 422)
+
+
+async def test_a_claim_gets_a_class_later_and_a_failed_expansion_is_taken_back(api):
+    await api.post(CLAIMS, named({"spec": CLAIM}))
+    old = await api.patch(
+        f"{CLAIMS}/a/status", {"status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}}
+    )
+    for size, code in (("1Gi", 422), ("1500Mi", 200)):
+        await api.patch(f"{CLAIMS}/a", {"spec": {"resources": {"requests": {"storage": size}}}}, code)
+    row = Scheme().by_kind("v1", "PersistentVolumeClaim")
+    old["spec"].pop("storageClassName", None)
+    new = {**old, "spec": {**old["spec"], "storageClassName": "late"}}
+    assert not validation.update(row, new, old)
+    assert validation.update(row, old, new)
+
+
+async def test_only_the_series_of_a_new_event_goes_on(api):
+    await api.post(NEW_EVENTS, named({**TOLD, "reportingController": "c"}))
+    assert fields(await api.patch(f"{NEW_EVENTS}/a", {"note": "x"}, 422)) == ["message"]
+    for count, code in ((1, 422), (2, 200)):
+        series = {"count": count, "lastObservedTime": TOLD["eventTime"]}
+        await api.patch(f"{NEW_EVENTS}/a", {"series": series}, code)
+    await api.patch(f"{EVENTS}/a", {"message": "x"})
+
+
+async def test_a_node_tells_no_other_namespace_of_its_pods(api, account):
+    await api.post("/api/v1/nodes", named({}))
+    await api.post(PODS, named(pod(nodeName="a")[1]))
+    about = {"kind": "Pod", "name": "a", "namespace": "default"}
+    event = named({**TOLD, "reportingComponent": "c", "involvedObject": about})
+    node = User("system:node:a", ("system:nodes", "system:authenticated"))
+    await api.post(EVENTS, event, user=node)
+    await api.post("/api/v1/namespaces/kube-system/events", event, 403, user=node)
+
+
+async def test_options_and_preconditions_are_not_ignored(api, account):
+    await api.post(f"{MAPS}?dryRun=", named({}), 422)
+    await api.post(MAPS, {"metadata": {"name": "a", "finalizers": ["a.io/b"]}})
+    await api.delete(f"{MAPS}/a?uid=other", code=409)
+    assert "deletionTimestamp" in (await api.delete(f"{MAPS}/a?dryRun=All"))["metadata"]
+    assert fields(await api.patch(f"{MAPS}/a", {"data": {"a": 1}}, 422)) == ["patch"]
+    await api.post(f"{APPS}/deployments", named(WORKLOAD))
+    await api.put(f"{APPS}/deployments/a/scale", {"metadata": {"name": "a", "uid": "other"}}, 409)
+    await api.post(PODS, named(pod()[1]))
+    await api.post(f"{PODS}/a/binding", {"metadata": {"name": "b"}, "target": {"name": "n"}}, 400)
+    await api.post(f"{PODS}/a/binding", named({"target": {"name": "n", "kind": "Pod"}}), 400)
+    await api.post(f"{PODS}/a/eviction", named({"apiVersion": "policy/v1beta1", "kind": "Eviction"}))
