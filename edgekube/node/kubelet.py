@@ -224,17 +224,19 @@ class Kubelet:
 
     async def shut_down(self, *, grace: float, critical: float) -> None:
         """End the pods, for the machine is being shut down; seconds as in `shutdown.end`."""
+        grace = await shutdown.wait_for_workers(self._static.loaded, grace=grace)
         self._gate.closed = shutdown.REFUSED
         self._node_status.trouble = shutdown.READY
         self._node_status.look()
         workers = tuple(self._workers.values())
-        await shutdown.shut_down_pods(workers, grace=grace, critical=critical)
+        await shutdown.shut_down_pods(workers, grace=grace, critical=min(critical, grace))
         for pod in self._static:
             # They come back with the machine.
             self._context.status_checkpoint.forget(pod.metadata.uid)
 
     async def suspend(self, *, grace: float) -> None:
         """Stop the containers within `grace` seconds, for the machine is being shut down; pods go on after its boot."""
+        grace = await shutdown.wait_for_workers(self._static.loaded, grace=grace)
         self._group = None  # Pods that arrive from now on get no worker.
         self._node_status.trouble = shutdown.READY
         self._node_status.look()

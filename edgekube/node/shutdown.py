@@ -13,6 +13,7 @@ server, so by default pods are suspended instead: their containers stop in the s
 """
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -60,6 +61,18 @@ def shutdown_groups(pods: Iterable[Pod], *, grace: float, critical: float) -> tu
         ShutdownGroup(tuple(pod for pod in active if is_critical(pod.pod)), critical),
     )
     return tuple(wave for wave in groups if wave.pods)
+
+
+async def wait_for_workers(made: asyncio.Event, *, grace: float) -> float:
+    """Wait until an agent that is still starting has found its pods, for half of `grace` at most; return the seconds left."""
+    if made.is_set():
+        return grace
+    now = asyncio.get_running_loop().time
+    deadline = now() + grace
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(grace / 2):
+            await made.wait()
+    return max(deadline - now(), 0.0)
 
 
 async def shut_down_pods(pods: Sequence[EvictablePod], *, grace: float, critical: float) -> None:

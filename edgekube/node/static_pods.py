@@ -56,7 +56,7 @@ class StaticPods:
         self._asked: dict[Key, float] = {}
         self._wake = asyncio.Event()
         self.loaded = asyncio.Event()
-        """Set when the folder has been looked at once."""
+        """Set when the folder has been looked at once; the kubelet has a worker for every pod then."""
 
     def __iter__(self) -> Iterator[core_v1.Pod]:
         return iter(tuple(self._running.values()))

@@ -10,7 +10,12 @@ from hypothesis import strategies as st
 
 from edgekube.node.eviction.rank import is_critical
 from edgekube.node.pod.spec import grace_of
-from edgekube.node.shutdown import is_machine_shutting_down, shutdown_groups, termination_reason
+from edgekube.node.shutdown import (
+    is_machine_shutting_down,
+    shutdown_groups,
+    termination_reason,
+    wait_for_workers,
+)
 from edgekube.runtime.base import ContainerPhase
 from node.conftest import make_pod
 from node.test_static_pods import runs, write
@@ -160,3 +165,22 @@ async def test_suspended_pods_stop_in_order_and_come_back_without_a_server(rig):
     rig.start()
     await rig.until(lambda: len(alive()) == 3)
     assert rig.notes.last("uid-job").phase == "Failed"
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize(("how", "more"), [("suspend", {}), ("shut_down", {"critical": 10})])
+async def test_an_agent_that_is_still_starting_ends_pods_in_order_too(rig, how, more):
+    rig.start()
+    await running(rig, make_pod({"containers": [{"name": "main", "image": "fake/stubborn"}]}))
+    await running(rig, make_pod(SYSTEM, name="system", uid="uid-system"))
+    await rig.stop()
+    rig.start()
+    await getattr(rig.kubelet, how)(grace=30, **more)
+    plain, system = rig.containers()
+    assert (plain.phase, system.phase) == (ContainerPhase.EXITED, ContainerPhase.EXITED)
+    assert plain.finished_at <= system.finished_at
+
+
+@pytest.mark.looptime
+async def test_a_shutdown_does_not_wait_for_ever_for_a_runtime():
+    assert await wait_for_workers(asyncio.Event(), grace=30) == pytest.approx(15)
