@@ -32,6 +32,7 @@ from edgekube.runtime.docker.translate import (
     resources,
 )
 from edgekube.runtime.engine.connection import EngineApiError
+from edgekube.runtime.podman.oom import SIGKILLED
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
 from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
@@ -117,7 +118,8 @@ class DockerContainers:
                     if action == "removed":
                         await self._logs.forget(actor["ID"])
                     labels = callers_labels(actor["Attributes"])
-                    if action == "died" and await self._was_oom_killed(actor["ID"]):
+                    was_killed = action == "died" and actor["Attributes"].get("exitCode") == str(SIGKILLED)
+                    if was_killed and await self._was_oom_killed(actor["ID"]):
                         yield ContainerEvent(actor["ID"], "oom", labels)
                     yield ContainerEvent(actor["ID"], action, labels)
         finally:
