@@ -3,12 +3,16 @@
 import asyncio
 import logging
 import socket
+import struct
 from collections.abc import Callable
 from typing import Any
 
 from pyroute2.iproute import AsyncIPRoute
+from pyroute2.netlink import rtnl
 from pyroute2.netlink.core import CoreDatagramProtocol
 from pyroute2.netlink.exceptions import NetlinkError as Refused
+
+from edgekube.network.socket_filter import Instruction, attach_filter
 
 log = logging.getLogger(__name__)
 
@@ -18,6 +22,8 @@ Message = Any
 _SOL_NETLINK, _EXT_ACK = 270, 11
 _LARGEST_READ = 1 << 16
 """Bytes; the kernel puts at most 32 KiB into one."""
+_LOAD_WORD, _LOAD_HALF, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x28, 0x15, 0x06
+_TYPE_OFFSET, _FIRST_ATTRIBUTE_OFFSET, _IFLA_IFNAME = 4, 32, 3
 
 
 def open_socket(groups: int = 0) -> socket.socket:
@@ -34,12 +40,33 @@ def open_socket(groups: int = 0) -> socket.socket:
     return made
 
 
+def _without_pod_links() -> list[Instruction]:
+    """Return a filter against notifications of links named as pods' are: to decode them would slow each pod's start."""
+
+    def loaded(layout: str, *values: int) -> int:
+        # BPF reads in network byte order what netlink writes in the machine's.
+        return int.from_bytes(struct.pack(layout, *values))
+
+    return [
+        (_LOAD_HALF, 0, 0, _TYPE_OFFSET),
+        (_JUMP_IF_EQUAL, 1, 0, loaded("=H", rtnl.RTM_NEWLINK)),
+        (_JUMP_IF_EQUAL, 0, 5, loaded("=H", rtnl.RTM_DELLINK)),
+        (_LOAD_WORD, 0, 0, _FIRST_ATTRIBUTE_OFFSET),
+        (_JUMP_IF_EQUAL, 0, 3, loaded("=HH", 4 + len(b"ek00000000\0"), _IFLA_IFNAME)),
+        (_LOAD_HALF, 0, 0, _FIRST_ATTRIBUTE_OFFSET + 4),
+        (_JUMP_IF_EQUAL, 0, 1, int.from_bytes(b"ek")),
+        (_RETURN, 0, 0, 0),
+        (_RETURN, 0, 0, _LARGEST_READ),
+    ]
+
+
 class RtnetlinkEvents:
-    """Calls `handle` with every notification of some multicast groups; with None when some were lost."""
+    """Calls `handle` with the notifications of some multicast groups, but for pods' links; with None when some were lost."""
 
     def __init__(self, groups: int, handle: Callable[[Message | None], None]) -> None:
         self._handle = handle
         self._socket = open_socket(groups)
+        attach_filter(self._socket, _without_pod_links())
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:

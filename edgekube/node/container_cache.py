@@ -7,7 +7,8 @@ An event wakes only its own pod; a periodic relist finds containers whose event 
 import asyncio
 import itertools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from edgekube.lib.backoff import Backoff
 from edgekube.node import container_labels
@@ -42,8 +43,12 @@ class ContainerCache:
         self._period = period
         self._infos: dict[str, ContainerInfo] = {}
         self._asked: dict[str, int] = {}
+        self._gone: set[str] = set()
+        """Containers found to be removed since the last list; podman's events come up to 250 ms late."""
         self._questions = itertools.count(1)
         self._relist = asyncio.Event()
+        self._deferred: dict[str, list[ContainerEvent]] = {}
+        """By uid of a pod whose worker is creating or starting a container: the events of that."""
         self.synced = asyncio.Event()
 
     def of_pod(self, uid: str) -> tuple[ContainerInfo, ...]:
@@ -56,6 +61,21 @@ class ContainerCache:
         """Return every pod's containers."""
         return tuple(self._infos.values())
 
+    @contextmanager
+    def changing(self, uid: str) -> Iterator[None]:
+        """
+        Let a pod's worker create or start a container, and tell the outcome by `made` or `refresh`, inside of this context.
+
+        The event comes before the runtime's answer, and to inspect the container then would hold up its start.
+        """
+        events = self._deferred[uid] = list[ContainerEvent]()
+        try:
+            yield
+        finally:
+            del self._deferred[uid]
+            if not all(map(self._knows, events)):
+                self._relist.set()
+
     def made(self, info: ContainerInfo) -> None:
         """Learn of a container from who made it; whatever the runtime says of it counts more."""
         self._answer(0, info.id, info)
@@ -66,6 +86,7 @@ class ContainerCache:
         try:
             info = await self._containers.inspect(container)
         except ContainerNotFound:
+            self._gone.add(container)
             self._answer(question, container, None)
         else:
             self._answer(question, container, info)
@@ -83,7 +104,10 @@ class ContainerCache:
             try:
                 async for event in self._containers.events():
                     backoff.forget("events")
-                    if not self._knows(event):
+                    deferred = self._deferred.get(event.labels.get(container_labels.POD_UID, ""))
+                    if deferred is not None and event.action in KNOWN_BY:
+                        deferred.append(event)
+                    elif not self._knows(event):
                         await self.refresh(event.id)
             except ContainerRuntimeError as error:
                 log.warning("cannot follow the runtime's events, retrying: %s", error)
@@ -118,12 +142,15 @@ class ContainerCache:
         # Of those long gone no earlier answer can be under way any more.
         for identity in [i for i, asked in self._asked.items() if i not in self._infos and asked < question]:
             del self._asked[identity]
+        self._gone.clear()
         self.synced.set()
 
     def _knows(self, event: ContainerEvent) -> bool:
         """Tell whether an event says what who made it happen has asked about already."""
         info = self._infos.get(event.id)
-        return info is not None and info.phase in KNOWN_BY.get(event.action, ())
+        if info is None:
+            return event.id in self._gone
+        return info.phase in KNOWN_BY.get(event.action, ())
 
     def _answer(self, question: int, identity: str, info: ContainerInfo | None) -> None:
         """Take an answer unless a later question about the same container was answered already."""

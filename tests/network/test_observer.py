@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pyroute2.netlink.rtnl import RTMGRP_LINK
 
 from edgekube.network import netns
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Peer, Transport
@@ -14,6 +15,7 @@ from edgekube.network.config import NodeNetworkConfig
 from edgekube.network.linux import LinuxPodNetwork
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
+from edgekube.network.rtnetlink_socket import RtnetlinkEvents
 
 pytestmark = pytest.mark.root
 
@@ -115,3 +117,22 @@ def test_service_rules_are_in_the_table(namespace, run):
     run(rules.clear())
     assert "edgekube" not in tables()
     rules.close()
+
+
+def test_notifications_of_pods_links_stay_in_the_kernel(run):
+    async def names_told() -> set[str]:
+        told, names = asyncio.Queue(), set()
+        events = RtnetlinkEvents(
+            RTMGRP_LINK, lambda message: told.put_nowait(message.get_attr("IFLA_IFNAME"))
+        )
+        events.start()
+        listed("ip link add ek0af40105 type veth peer name wl0af40105")
+        listed("ip link delete ek0af40105")
+        listed("ip link add eklast type bridge")
+        async with asyncio.timeout(30):
+            while "eklast" not in names:
+                names.add(await told.get())
+        events.close()
+        return names
+
+    assert run(names_told()) == {"wl0af40105", "eklast"}

@@ -2,11 +2,14 @@
 
 import asyncio
 
+import pytest
+
 from edgekube.lib.aio import race
 from edgekube.node.container_cache import ContainerCache
 from edgekube.node.container_labels import POD_UID
 from edgekube.runtime.base import ContainerInfo, ContainerPhase
 from edgekube.runtime.fake.runtime import FakeRuntime
+from edgekube.runtime.spec import ContainerSpec
 
 
 def test_a_container_that_is_gone_does_not_come_back_by_the_word_of_its_maker():
@@ -45,3 +48,23 @@ async def test_a_relist_that_is_asked_for_during_a_list_follows_it(monkeypatch):
 
     async with asyncio.timeout(10):
         await race(cache.run(), list_twice())
+
+
+@pytest.mark.looptime
+async def test_a_container_whose_maker_got_no_answer_is_found_at_once(tmp_path):
+    runtime = FakeRuntime()
+    await runtime.images.pull("fake/sleep")
+    containers = runtime.containers
+    cache = ContainerCache(containers, lambda _uid: None, period=3600.0)
+
+    async def create():
+        await asyncio.sleep(5)
+        with cache.changing("u"):
+            await containers.create(
+                ContainerSpec(name="a", image="fake/sleep", labels={POD_UID: "u"}, log_path=tmp_path / "log")
+            )
+            await asyncio.sleep(1)
+        await asyncio.sleep(1)
+
+    await race(cache.run(), create())
+    assert len(cache.of_pod("u")) == 1

@@ -18,6 +18,7 @@ from edgekube.runtime.base import (
     SECRETS_LABEL,
     ContainerInfo,
     ContainerPhase,
+    ImageNotFound,
     InvalidContainerSpec,
     RuntimeUnavailable,
 )
@@ -549,3 +550,17 @@ async def test_secrets_of_removed_containers_are_on_the_disk_no_more(node: Node)
     assert not left("taken-back")
     assert other in node.machine.podman("ps", "--no-trunc", "--quiet")
     await node.runtime.containers.remove(other)
+
+
+async def test_an_image_is_inspected_again_only_when_somebody_has_changed_images(node: Node) -> None:
+    images, name = node.runtime.images, "localhost/edgekube-test:other"
+    node.machine.podman("tag", IMAGE, name)
+    found = await images.inspect(name)
+    node.machine.suspend()
+    try:
+        assert await images.inspect(name) == found
+    finally:
+        node.machine.resume()
+    node.machine.podman("untag", IMAGE, name)
+    with pytest.raises(ImageNotFound):
+        await images.inspect(name)

@@ -15,6 +15,8 @@ from edgekube.transport.wire import MessageKind
 FIRST, LAST = 20.0, 300.0
 """Seconds until something unconfirmed is sent again, doubled up to LAST."""
 TELEMETRY = frozenset({MessageKind.EVENT, MessageKind.STATS})
+GATHER_SECONDS = 0.25
+"""How long an event waits for another report to travel with: each message wakes the broker and the hub, and is answered."""
 LIMIT = 4096
 """Slots; beyond them the oldest are forgotten."""
 
@@ -35,6 +37,11 @@ class Item:
     delay: float = FIRST
     done: bool = False
 
+    @property
+    def deadline(self) -> float:
+        """When it is sent even if nothing else is."""
+        return self.due + GATHER_SECONDS if self.due and self.kind is MessageKind.EVENT else self.due
+
 
 @dataclass(slots=True)
 class Outbox:
@@ -53,6 +60,9 @@ class Outbox:
         old = self._items.get(slot)
         if old is not None and old.body == body:
             return
+        if old is not None and not old.seq:
+            # Replacing what waits must not put it off for ever.
+            due = min(due, old.due)
         self._items[slot] = Item(kind, body, kept, confirmed, due=due)
         while len(self._items) > LIMIT:
             self._items.popitem(last=False)
@@ -64,12 +74,14 @@ class Outbox:
 
     def due(self, now: float) -> tuple[Hashable, ...]:
         """Return the slots to send now; telemetry comes last."""
+        if (deadline := self.next_due()) is None or deadline > now:
+            return ()
         slots = (slot for slot, item in self._items.items() if not item.done and item.due <= now)
         return tuple(sorted(slots, key=lambda slot: self._items[slot].kind in TELEMETRY))
 
     def next_due(self) -> float | None:
         """Return when the next slot is due."""
-        return min((item.due for item in self._items.values() if not item.done), default=None)
+        return min((item.deadline for item in self._items.values() if not item.done), default=None)
 
     def get(self, slot: Hashable) -> Item | None:
         """Return what `slot` holds."""

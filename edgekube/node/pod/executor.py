@@ -88,7 +88,10 @@ class PodExecutor:
 
     async def perform(self, pod: core_v1.Pod, step: Step) -> bool:
         """Do one step; False when what follows it makes no sense now."""
-        return await self._table[type(step)](pod, step)
+        if not isinstance(step, CreateContainer | RunContainer):
+            return await self._table[type(step)](pod, step)
+        with self._context.containers.changing(pod.metadata.uid):
+            return await self._table[type(step)](pod, step)
 
     async def _finish(self, pod: core_v1.Pod, _step: FinishWorker) -> bool:
         meta = pod.metadata
@@ -164,6 +167,7 @@ class PodExecutor:
             if step.pod_restarts:
                 spec = replace(spec, labels={**spec.labels, POD_RESTARTS: str(step.pod_restarts)})
             self._resizer.fit(pod)
+            self.sandbox.may_attach.set()
             identity = await host.runtime.containers.create(spec)
         except RuntimeUnavailable:
             raise

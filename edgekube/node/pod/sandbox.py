@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import math
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from edgekube.api.resource import Key
@@ -31,6 +32,9 @@ from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes.etc import pod_hostname
 from edgekube.node.volumes.projected import DEFAULT_EXPIRATION
 
+HEAD_START_SECONDS = 0.03
+"""How long attaching leaves the event loop to volumes and the container's specification, which the runtime waits for."""
+
 
 class PodSandbox:
     """The steps of one pod's plan that make and remove its sandbox; each says whether to go on."""
@@ -42,6 +46,8 @@ class PodSandbox:
         self._backoff = Backoff[str](first=1.0, limit=120.0)
         self._attaching: asyncio.Task[Attachment] | None = None
         self._has_tried = False
+        self.may_attach = asyncio.Event()
+        """Set it when the agent has nothing to do for the pod but to wait."""
 
     @property
     def is_attaching(self) -> bool:
@@ -77,12 +83,19 @@ class PodSandbox:
             return await attach()
         self._has_tried = True
         reserved = await network.reserve(uid)
-        self._attaching = asyncio.create_task(attach(), name="pod-attach")
+        self._attaching = asyncio.create_task(self._when_idle(attach), name="pod-attach")
         return reserved
+
+    async def _when_idle(self, attach: Callable[[], Awaitable[Attachment]]) -> Attachment:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HEAD_START_SECONDS):
+                await self.may_attach.wait()
+        return await attach()
 
     async def finish_attaching(self, pod: core_v1.Pod) -> None:
         """Wait for the pod's interface; if that fails, the pod has no network, and its plan says so."""
         assert self._attaching is not None
+        self.may_attach.set()
         task, self._attaching, self._memory.attachment = self._attaching, None, None
         try:
             self._memory.attachment = await task

@@ -8,6 +8,8 @@ from edgekube.node.kubelet_context import KubeletContext
 
 REPLACEMENT_SECONDS = 1.0
 """The kubelet's period of looking at containers: it shows nothing of a replacement that takes less."""
+PASSING_SECONDS = 0.25
+"""How long a status waits that is expected to be out of date at once."""
 
 
 class StatusReports:
@@ -18,9 +20,24 @@ class StatusReports:
         self._newest: core_v1.PodStatus | None = None
         self._unsent: core_v1.PodStatus | None = None
         self._pause: asyncio.TimerHandle | None = None
+        self._passing: asyncio.TimerHandle | None = None
+
+    def report_unless_replaced(self, status: core_v1.PodStatus) -> None:
+        """Report a status only if no other follows at once: each is a write here and on the server."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + PASSING_SECONDS if self._passing is None else self._passing.when()
+        self.drop_passing()
+        self._passing = loop.call_at(deadline, self.report, status)
+
+    def drop_passing(self) -> None:
+        """Forget a status that waits to be replaced."""
+        if self._passing is not None:
+            self._passing.cancel()
+            self._passing = None
 
     def report(self, status: core_v1.PodStatus) -> None:
         """Keep a status, and send it unless there is a pause."""
+        self.drop_passing()
         if status != self._newest:
             self._newest = self._unsent = status
             self._context.status_checkpoint.keep(self._uid, status)

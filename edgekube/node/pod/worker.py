@@ -24,6 +24,7 @@ from edgekube.node.pod.plan import TERMINAL_PHASES, plan
 from edgekube.node.pod.resize import IN_PROGRESS, resize_message
 from edgekube.node.pod.spec import DEFAULT_GRACE, container_named, full_name, grace_of
 from edgekube.node.pod.state import (
+    AttachNetwork,
     CreateContainer,
     EnsureImage,
     FinishWorker,
@@ -211,6 +212,7 @@ class PodWorker:
                 self._wake.clear()
                 self._sleep(await self._guarded())
         finally:
+            self._reports.drop_passing()
             await self._steps.sandbox.close()
         self._context.prober.set_probes(self.pod.metadata.uid, {}, self._verdict)
         self._context.status_checkpoint.forget(self.pod.metadata.uid)
@@ -306,7 +308,12 @@ class PodWorker:
             )
         self.memory.status = todo.status
         self.memory.final = self.memory.final or todo.final
-        if todo.status is not self.pod.status and not self.memory.removed:
+        if todo.status is self.pod.status or self.memory.removed:
+            self._reports.drop_passing()
+        elif todo.steps and isinstance(todo.steps[0], AttachNetwork | RunContainer):
+            # These are short, and change the status.
+            self._reports.report_unless_replaced(todo.status)
+        else:
             self._reports.report(todo.status)
         if self._ending.is_set():
             self._reports.flush()

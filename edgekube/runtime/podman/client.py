@@ -124,6 +124,8 @@ class PodmanClientPool:
                     timeout=self._timeout,
                     max_pool_size=THREADS,
                 )
+                # Or requests searches the environment for proxies, and the disk for a .netrc, at every call.
+                self._client.api.trust_env = False
             return self._client
 
     def _send(self, client: Any, request: ApiRequest, *, stream: bool = False) -> Any:

@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from edgekube.runtime.podman.pull import ImagePuller
 
 LOAD_TIMEOUT = 600.0
+IMAGE_INDEX = Path("overlay-images", "images.json")
+"""Below podman's storage: all images with their names. Whoever changes one replaces this file."""
+MAX_INSPECTED = 64
 
 
 class PodmanImages:
@@ -26,7 +29,7 @@ class PodmanImages:
     Pulls, lists and removes podman's images.
 
     `insecure` lists registries (host[:port]) without TLS verification; `downloads` is the folder of
-    partial blobs.
+    partial blobs; `storage` is podman's own, by which it is known that an image need not be inspected again.
     """
 
     def __init__(
@@ -37,7 +40,11 @@ class PodmanImages:
         insecure: Sequence[str] = (),
         downloads: Path | None = None,
         registries: Path | None = None,
+        storage: Path | None = None,
     ) -> None:
+        self._storage = storage
+        self._inspected: dict[str, tuple[tuple[int, ...], ImageInfo]] = {}
+        """By what was asked for: the index's version before the question, and the answer."""
         self._podman, self._mounts, self._registries = podman, mounts, registries
         self._insecure, self._downloads = insecure, downloads
         self.lan: Lan | None = None
@@ -45,6 +52,26 @@ class PodmanImages:
 
     async def inspect(self, image: str) -> ImageInfo:
         """Return one by name or id."""
+        version = self._index_version()
+        if version and (known := self._inspected.get(image)) and known[0] == version:
+            return known[1]
+        info = await self._inspect(image)
+        if len(self._inspected) >= MAX_INSPECTED:
+            self._inspected.clear()
+        self._inspected[image] = (version, info)
+        return info
+
+    def _index_version(self) -> tuple[int, ...]:
+        """Return what differs after each change of images; () if that cannot be known."""
+        if self._storage is None:
+            return ()
+        try:
+            about = (self._storage / IMAGE_INDEX).stat()
+        except OSError:
+            return ()
+        return about.st_ino, about.st_ctime_ns, about.st_size
+
+    async def _inspect(self, image: str) -> ImageInfo:
         try:
             return image_info(await self._podman.call(lambda client: client.images.get(image).attrs))
         except EngineApiError as error:

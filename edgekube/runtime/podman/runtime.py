@@ -48,7 +48,12 @@ class PodmanRuntime:
         executor = OciExecutor(oci_runtime, storage) if oci_runtime and storage else None
         self.sessions = PodmanSessions(PodmanSocket(socket, timeout=timeout), executor)
         self.images = PodmanImages(
-            self._podman, mounts, insecure=insecure, downloads=downloads, registries=registries
+            self._podman,
+            mounts,
+            insecure=insecure,
+            downloads=downloads,
+            registries=registries,
+            storage=storage,
         )
 
     async def info(self) -> RuntimeInfo:

@@ -3,7 +3,7 @@
 from edgekube.api.resource import Key
 from edgekube.control.reporter import NodeEvent
 from edgekube.node.link.event_rate_limit import BURST, REPEAT_SECONDS, WINDOW_SECONDS, EventRateLimit
-from edgekube.node.link.outbox import FIRST, Outbox
+from edgekube.node.link.outbox import FIRST, GATHER_SECONDS, Outbox
 from edgekube.transport.wire import MessageKind
 
 
@@ -90,3 +90,13 @@ def test_who_talks_too_much_is_cut_off_and_others_are_not():
     assert sum(h is not None for h in heard) == BURST
     assert talk.dropped == 100 - BURST
     assert talk.count_event(event(name="b")) is not None
+
+
+def test_events_travel_with_the_next_report_or_soon():
+    box = Outbox()
+    box.put("event", MessageKind.EVENT, 1, due=5.0)
+    box.put("event", MessageKind.EVENT, 2, due=5.1)
+    assert (box.due(5.1), box.next_due()) == ((), 5.0 + GATHER_SECONDS)
+    assert box.due(5.0 + GATHER_SECONDS) == ("event",)
+    box.put("pod", MessageKind.POD_STATUS, 1)
+    assert set(box.due(5.1)) == {"pod", "event"}
