@@ -15,6 +15,7 @@ from edgekube.control.clock import format_time
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
+from edgekube.controllers.job.pods import TRACKING_FINALIZER
 from edgekube.controllers.partial_object import PartialObject
 
 FINALIZER = "kubernetes"
@@ -30,8 +31,19 @@ class RemainingContent:
     objects: Counter[str] = field(default_factory=Counter)
     finalizers: Counter[str] = field(default_factory=Counter)
     errors: list[str] = field(default_factory=list)
-    running_pods: bool = False
-    """Whether a pod has not stopped yet; what has is kept by finalizers alone."""
+    pods_first: bool = False
+    """Whether a pod is left that must go before the other objects."""
+
+
+def goes_first(pod: PartialObject) -> bool:
+    """
+    Tell whether the rest of the namespace waits for this pod: it, or who holds its finalizer, may need other objects.
+
+    The exception is a stopped pod that only its Job holds: the Job may let go of it only when it is deleted itself.
+    """
+    meta = pod.metadata
+    has_stopped = bool(meta.deletion_timestamp) and not meta.deletion_grace_period_seconds
+    return not has_stopped or set(meta.finalizers) != {TRACKING_FINALIZER}
 
 
 def conditions(
@@ -113,9 +125,7 @@ class NamespaceReconciler:
                 continue
             except StatusError as error:
                 remaining.errors.append(f"{row.group_resource}: {error}")
-            if remaining.running_pods:
-                # They may need other objects to terminate gracefully. Those that have stopped may
-                # wait for the deletion of their owner, as a Job's do.
+            if remaining.pods_first:
                 break
         return remaining
 
@@ -137,12 +147,9 @@ class NamespaceReconciler:
         rest = (await self._client.list(partial, namespace=namespace, limit=PAGE_SIZE)).items
         if rest:
             remaining.objects[row.group_resource] += len(rest)
+        if row.group_resource == "pods":
+            remaining.pods_first = any(map(goes_first, rest))
         for item in rest:
-            meta = item.metadata
-            if row.group_resource == "pods":
-                remaining.running_pods |= not meta.deletion_timestamp or bool(
-                    meta.deletion_grace_period_seconds
-                )
             remaining.finalizers.update(item.metadata.finalizers)
 
 

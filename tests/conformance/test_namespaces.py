@@ -26,6 +26,19 @@ async def test_all_pods_and_services_go_with_their_namespace(api, unique, pod):
     await api.delete(path)
 
 
+async def test_a_pod_with_a_finalizer_goes_before_all_else_in_its_namespace(api, pod):
+    held = pod("p", terminationGracePeriodSeconds=0)
+    held["metadata"]["finalizers"] = ["x.io/hold"]
+    await api.post(f"{api.base}/pods", held)
+    await api.post(f"{api.base}/configmaps", {"metadata": {"name": "c"}})
+    await api.delete(api.base)
+    await api.comes(api.base, lambda tree: tree["status"].get("conditions"))
+    assert (await api.get(f"{api.base}/pods/p"))["metadata"]["deletionTimestamp"]
+    await api.get(f"{api.base}/configmaps/c")
+    await api.patch(f"{api.base}/pods/p", {"metadata": {"finalizers": None}})
+    await api.gone(api.base)
+
+
 async def test_a_namespace_that_goes_takes_nothing_more(api, unique):
     path = f"/api/v1/namespaces/{unique}"
     await api.post("/api/v1/namespaces", {"metadata": {"name": unique}})
