@@ -89,7 +89,7 @@ async def test_the_lifecycle_of_a_deployment(api, pod):
     tree["metadata"]["labels"] = {"test-deployment-static": "true"}
     await api.post(path, tree)
     ready = await api.comes(f"{path}/w", lambda tree: tree["status"].get("readyReplicas") == 1)
-    assert ready["status"]["observedGeneration"] == ready["metadata"]["generation"]
+    assert ready["status"]["observedGeneration"] == ready["metadata"]["generation"] == 1
     image = {"spec": {"template": {"spec": {"containers": [{"name": "c", "image": "localhost/pause:2"}]}}}}
     await api.patch(f"{path}/w", image, kind="strategic-merge-patch+json")
 

@@ -14,7 +14,7 @@ from edgekube.api.types import apps_v1, core_v1
 from edgekube.control.index import Index, namespace_of
 from edgekube.control.reconcile import Controller
 from edgekube.control.selectors import is_empty, matches
-from edgekube.control.writer import ObjectWriter, metadata_patch
+from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import claim_objects, get_controller_of, owner_or_namespace
 from edgekube.controllers.deployment.plan import plan
@@ -81,16 +81,21 @@ class DeploymentReconciler:
         for old, new in decided.updates:
             await self._set_writer.update(new)
             self._record_scaling(found, new, spec_replicas(old))
-        if decided.revision and found.metadata.annotations.get(REVISION) != decided.revision:
-            patch = metadata_patch(found.metadata.uid, annotations={REVISION: decided.revision})
-            found = await self._writer.patch(key, patch)
-        if decided.status != found.status:
-            await self._writer.update(
-                msgspec.structs.replace(found, status=decided.status), subresource="status"
-            )
+        await self._write_status(found, decided.status, revision=decided.revision)
         for rs in decided.delete:
             await self._set_writer.delete(rs, propagation="Background")
         return decided.requeue_after
+
+    async def _write_status(
+        self, found: apps_v1.Deployment, status: apps_v1.DeploymentStatus, *, revision: str
+    ) -> None:
+        """Write the status, and with it the revision: any other write of an annotation is a new generation."""
+        meta = found.metadata
+        if revision:
+            meta = msgspec.structs.replace(meta, annotations={**meta.annotations, REVISION: revision})
+        if status != found.status or meta.annotations != found.metadata.annotations:
+            desired = msgspec.structs.replace(found, metadata=meta, status=status)
+            await self._writer.update(desired, subresource="status")
 
     async def _create(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet) -> bool:
         """Create the new ReplicaSet; return False on a name collision, which the next reconcile resolves."""
