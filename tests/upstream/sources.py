@@ -42,6 +42,13 @@ EDITS = {
             "ClientID: audience, SupportedSigningAlgs: []string{oidc.RS256, oidc.ES256}}",
         ),
     ),
+    "vendor/k8s.io/sample-apiserver/pkg/cmd/server/start.go": (
+        # It would wait for flowcontrol v1beta1, and newer suites wait until it is ready.
+        (
+            "utilfeature.DefaultMutableFeatureGate.AddFlag(flags)",
+            '_ = utilfeature.DefaultMutableFeatureGate.Set("APIPriorityAndFairness=false")',
+        ),
+    ),
     "test/e2e/framework/util.go": (
         # Since v1.24 ServiceAccounts get no token Secrets.
         ("switch t := event.Object.(type)", "switch event.Object.(type)"),
