@@ -11,7 +11,9 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from edgekube.api.errors import AlreadyExists, Conflict, StatusError
+from edgekube.api.resource import Object, key_of
 from edgekube.api.types import core_v1
+from edgekube.control.object_cache import Lister
 from edgekube.controllers.pods import is_active
 
 T = TypeVar("T")
@@ -26,18 +28,30 @@ def creatable(missing: int, pods: Iterable[core_v1.Pod]) -> int:
     return max(0, min(missing, BURST - unscheduled))
 
 
-async def create_in_batches(items: Sequence[T], create: Callable[[T], Coroutine[Any, Any, None]]) -> None:
+async def create_in_batches(
+    items: Sequence[T],
+    create: Callable[[T], Coroutine[Any, Any, None]],
+    *,
+    owner: Object,
+    owners: Lister[Object],
+) -> None:
     """
     Create one, then two, four, eight … at a time (slowStartBatch): a template that the API refuses costs one request.
 
+    Ends early when `owners` no longer has the owner alive: nodes would start the rest only to stop it.
     Raises ExceptionGroup with what `create` raised.
     """
     start, size = 0, 1
-    while start < len(items):
+    while start < len(items) and _is_alive(owner, owners):
         async with asyncio.TaskGroup() as group:
             for item in items[start : start + size]:
                 group.create_task(create(item))
         start, size = start + size, size * 2
+
+
+def _is_alive(owner: Object, owners: Lister[Object]) -> bool:
+    now = owners.get(key_of(owner))
+    return now is not None and now.metadata.uid == owner.metadata.uid and not now.metadata.deletion_timestamp
 
 
 @asynccontextmanager

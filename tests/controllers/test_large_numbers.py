@@ -9,6 +9,7 @@ from controllers.test_statefulset import decide, stateful
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import key_of
 from edgekube.api.types import batch_v1
 from edgekube.apiserver.flowcontrol import flow_schemas
 from edgekube.controllers import pod_creation
@@ -99,16 +100,30 @@ def test_pods_that_wait_for_a_node_hold_back_more(make):
     assert creatable(-5, []) == 0
 
 
-async def test_what_the_api_refuses_is_tried_once():
-    tried = []
+async def test_what_the_api_refuses_is_tried_once(make):
+    tried, owner = [], job(make)
 
     async def create(item):
         tried.append(item)
         raise ValueError
 
     with pytest.raises(ExceptionGroup):
-        await create_in_batches(range(BURST), create)
+        await create_in_batches(range(BURST), create, owner=owner, owners={key_of(owner): owner})
     assert tried == [0]
+
+
+@pytest.mark.parametrize("change", [None, {"deletion_timestamp": "2026-01-01T00:00:00Z"}, {"uid": "another"}])
+async def test_a_burst_ends_with_its_owner(make, change):
+    made, owner = [], job(make)
+    owners = {key_of(owner): owner}
+
+    async def create(item):
+        made.append(item)
+        meta = msgspec.structs.replace(owner.metadata, **change or {})
+        owners[key_of(owner)] = change and msgspec.structs.replace(owner, metadata=meta)
+
+    await create_in_batches(range(BURST), create, owner=owner, owners=owners)
+    assert made == [0]
 
 
 def test_a_priority_level_has_a_usual_number_of_queues():

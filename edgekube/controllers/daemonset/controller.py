@@ -109,7 +109,12 @@ class DaemonSetReconciler:
             async with asyncio.TaskGroup() as group:
                 for pod in (*decided.delete, *failed)[:BURST]:
                     group.create_task(self._delete(owner, pod))
-            await create_in_batches(decided.create[:BURST], lambda node: self._create(owner, node, label))
+            await create_in_batches(
+                decided.create[:BURST],
+                lambda node: self._create(owner, node, label),
+                owner=owner,
+                owners=self.sets,
+            )
         except ExceptionGroup as group_error:
             error = group_error.exceptions[0]
             if isinstance(error, StatusError):

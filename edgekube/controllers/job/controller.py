@@ -99,7 +99,9 @@ class JobReconciler:
                     group.create_task(self._delete_uncounted(job, pod))
                 for pod in decided.delete_as_failed:
                     group.create_task(self._delete(job, pod))
-            await create_in_batches(decided.create, lambda wanted: self._create(job, wanted))
+            await create_in_batches(
+                decided.create, lambda wanted: self._create(job, wanted), owner=job, owners=self.jobs
+            )
         except ExceptionGroup as group_error:
             error = group_error.exceptions[0]
             if isinstance(error, StatusError):

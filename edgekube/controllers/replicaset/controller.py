@@ -110,7 +110,7 @@ class ReplicaSetReconciler(Generic[T]):
         return (pod for member in family for pod in self._by_owner.of(member.metadata.uid))
 
     async def _manage(self, owner: apps_v1.ReplicaSet, decided: Plan) -> None:
-        await create_in_batches([owner] * decided.create, self._create)
+        await create_in_batches([owner] * decided.create, self._create, owner=owner, owners=self.sets)
         async with asyncio.TaskGroup() as group:
             for pod in decided.delete:
                 group.create_task(self._delete(owner, pod))

@@ -129,7 +129,7 @@ class StatefulSetReconciler:
             return self._create_one(owner, ordinal, new_pod(owner, ordinal, revision, template))
 
         try:
-            await create_in_batches(decided.create, create)
+            await create_in_batches(decided.create, create, owner=owner, owners=self.sets)
         except ExceptionGroup as group:
             raise group.exceptions[0] from group
 
