@@ -13,7 +13,7 @@ from edgekube.apiserver.handler import PathHandler
 from edgekube.apiserver.http1.headers import REPEATABLE_PARAMETER
 from edgekube.apiserver.request import Request, Response
 from edgekube.lib.architecture import goarch
-from edgekube.lib.metrics import CONTENT_TYPE, Collector, MetricFamily, exposition
+from edgekube.lib.metrics import CONTENT_TYPE, Collector, MetricFamily, Sample, exposition
 
 TEXT = "text/plain; charset=utf-8"
 Checks = Mapping[str, Callable[[], bool]]
@@ -82,6 +82,23 @@ def _check_line(check: str, *, good: bool, left_out: bool) -> str:
     return f"[+]{check} ok" if good else f"[-]{check} failed: reason withheld"
 
 
+def slis_page(pages: Mapping[str, Checks]) -> PathHandler:
+    """Serve /metrics/slis: the checks of each health page as a gauge (KEP-3466)."""
+
+    async def page(_request: Request) -> Response:
+        samples = [
+            Sample((check, name), int(probe()))
+            for name, checks in pages.items()
+            for check, probe in checks.items()
+        ]
+        text = "Whether a health check passes."
+        return await metrics_response(
+            [MetricFamily("kubernetes_healthcheck", "gauge", text, ("name", "type"), samples)]
+        )
+
+    return page
+
+
 def discovery_page(discovery: Callable[[], Discovery]) -> PathHandler:
     """Serve /api and /apis."""
 
@@ -144,6 +161,7 @@ async def root_page(_request: Request) -> Response:
         "/healthz",
         "/livez",
         "/metrics",
+        "/metrics/slis",
         "/openapi/v3",
         "/openid/v1/jwks",
         "/readyz",

@@ -276,6 +276,7 @@ class ApiServer:
                 "/": non_resource_paths.root_page,
                 "/version": non_resource_paths.version_page(self.config.version),
                 "/metrics": non_resource_paths.metrics_page(self._collect_metrics),
+                "/metrics/slis": non_resource_paths.slis_page(checks),
                 **non_resource_paths.issuer_pages(self.services.tokens),
             },
             below={"api": discovery, "apis": discovery, "openapi": documents.page, **health},

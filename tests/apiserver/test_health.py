@@ -58,3 +58,9 @@ async def test_an_unknown_check_is_not_found():
 async def test_anybody_may_ask_the_server(api, path):
     response = await api.send("GET", path, user=ANONYMOUS)
     assert (response.code, response.body) == (200, b"ok")
+
+
+async def test_checks_are_metrics_too(api):
+    lines = (await api.send("GET", "/metrics/slis")).body.decode().splitlines()
+    assert 'kubernetes_healthcheck{name="caches",type="readyz"} 1.0' in lines
+    assert not [line for line in lines if 'name="caches",type="livez"' in line]
