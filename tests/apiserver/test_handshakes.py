@@ -1,0 +1,176 @@
+"""TLS handshakes take turns, in both event loops: nobody holds the others up by many at once, or by stalling."""
+
+import asyncio
+import contextlib
+import gc
+import socket
+import ssl
+from collections import Counter
+from datetime import UTC, datetime
+
+import pytest
+import uvloop
+
+from edgekube.apiserver.http1 import handshake
+from edgekube.apiserver.http1.connection_limits import ConnectionLimits
+from edgekube.apiserver.http1.listener import Listener
+from edgekube.lib import pki
+
+pytestmark = pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
+STRANGERS = 128
+
+
+class Echo(asyncio.Protocol):
+    def connection_made(self, transport):
+        self.transport = transport
+
+    def data_received(self, data):
+        self.transport.write(data)
+
+
+class Client:
+    """Sends each message when it is told to."""
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+
+    def __init__(self, sock):
+        self.sock, self.incoming, self.outgoing = sock, ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.tls = self.context.wrap_bio(self.incoming, self.outgoing)
+        with contextlib.suppress(ssl.SSLWantReadError):
+            self.tls.do_handshake()
+
+    def send(self, count=-1):
+        self.sock.sendall(self.outgoing.read(count))
+
+    async def until(self, call):
+        while True:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                return call()
+            data = await asyncio.get_running_loop().sock_recv(self.sock, 1 << 16)
+            assert data, "closed"
+            self.incoming.write(data)
+
+    async def echo(self, text=b"x"):
+        """Send `text` in one segment with the handshake's last message."""
+        await self.until(self.tls.do_handshake)
+        self.tls.write(text)
+        self.send()
+        found = b""
+        while len(found) < len(text):
+            found += await self.until(self.tls.read)
+        assert found == text
+
+
+class Server:
+    def __init__(self, pem):
+        self.limits, self.sockets = ConnectionLimits(STRANGERS), contextlib.ExitStack()
+        self.listening = socket.create_server(("127.0.0.1", 0), backlog=512)
+        self.turn, self.hellos = 0, []
+        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.context.load_cert_chain(pem)
+        self.context.sni_callback = lambda *_: self.hellos.append(self.turn)
+
+    def connect(self, address="127.0.0.1"):
+        sock = socket.create_connection(self.listening.getsockname(), source_address=(address, 0))
+        sock.settimeout(0)
+        return Client(self.sockets.enter_context(sock))
+
+    async def until(self, condition):
+        while not condition():
+            await asyncio.sleep(0)
+
+    async def run(self, scenario):
+        serving = asyncio.create_task(Listener(Echo, self.limits).run([self.listening], self.context))
+        async with asyncio.timeout(60):
+            with self.sockets:
+                task = asyncio.create_task(scenario(self))
+                while not task.done():
+                    self.turn += 1
+                    await asyncio.sleep(0)
+                await task
+            await self.until(lambda: not self.limits.strangers.sockets())
+        serving.cancel()
+        await asyncio.wait([serving])
+
+
+@pytest.fixture
+def run(new_loop, tmp_path, monkeypatch):
+    monkeypatch.setattr(handshake, "TURN_SECONDS", 0)
+    pair = pki.new_authority("server", datetime.now(UTC))
+    (pem := tmp_path / "server.pem").write_bytes(pair.certificate + pair.key)
+
+    def run(scenario):
+        with asyncio.Runner(loop_factory=new_loop) as runner:
+            runner.run(Server(pem).run(scenario))
+
+    return run
+
+
+@pytest.mark.parametrize("early_bytes", [0, 1, 100])
+def test_many_at_one_moment_take_turns_with_those_of_other_addresses(run, early_bytes):
+    async def scenario(server):
+        flood, other = [server.connect("127.0.0.2") for _ in range(50)], server.connect()
+        for client in flood:
+            client.send(early_bytes)
+        await server.until(lambda: len(server.limits.strangers) > len(flood))
+        first = server.connect("127.0.0.2")
+        first.send()
+        await first.echo()  # Those who stall hold no place.
+        for client in (*flood, other):
+            client.send()
+        await other.echo()
+        assert len(server.hellos) < len(flood) / 2
+        await asyncio.gather(*(client.echo() for client in flood))
+        assert max(Counter(server.hellos).values()) == 1
+
+    run(scenario)
+
+
+def test_a_burst_beyond_the_limit_of_strangers_is_served(run):
+    async def served(client):
+        client.send()
+        await client.echo()
+        client.sock.close()
+
+    run(lambda server: _all([served(server.connect()) for _ in range(3 * STRANGERS)]))
+
+
+async def _all(works):
+    await asyncio.gather(*works)
+
+
+def test_a_long_request_may_follow_at_once(run):
+    async def scenario(server):
+        client = server.connect()
+        client.send()
+        await client.echo(bytes(3 * handshake.STEP_BYTES))
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("sent", [b"", b"\x16\x03", b"GET / HTTP/1.1\r\n\r\n"])
+@pytest.mark.parametrize("hangs_up", [False, True])
+def test_nothing_stays_of_one_that_fails(run, monkeypatch, sent, hangs_up):
+    monkeypatch.setattr(handshake, "TLS_HANDSHAKE_SECONDS", 30 if hangs_up else 0.05)
+
+    def left():
+        return any(isinstance(each, handshake._Handshake) for each in gc.get_objects(0))
+
+    async def scenario(server):
+        sock = server.connect().sock
+        sock.sendall(sent)
+        if hangs_up:
+            sock.shutdown(socket.SHUT_WR)
+        with contextlib.suppress(ConnectionError):
+            while await asyncio.get_running_loop().sock_recv(sock, 1024):
+                pass
+        async with asyncio.timeout(5):
+            await server.until(lambda: not left())
+
+    gc.collect(0)
+    gc.disable()
+    try:
+        run(scenario)
+    finally:
+        gc.enable()
