@@ -18,6 +18,7 @@ from edgekube.lib.rate_limit import FloodGate
 from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.devices.allocator import AllocationError
 from edgekube.scheduler.devices.binder import ClaimBinder
+from edgekube.scheduler.devices.selectors import compile_in_turns
 from edgekube.scheduler.equivalence_cache import EquivalenceCache
 from edgekube.scheduler.event_handlers import EventHandlers
 from edgekube.scheduler.node_info import NodeInfo, PodInfo
@@ -93,6 +94,8 @@ class Scheduler:
 
     async def _schedule(self, pod: PodInfo, group: asyncio.TaskGroup) -> None:
         try:
+            if claims := pod_resource_claims(pod.pod):
+                await compile_in_turns(filter(None, map(self.cache.devices.claims.get, claims.values())))
             found = self._decide(pod)
             if isinstance(found, Unschedulable):
                 await self._handle_unschedulable(pod, found)
@@ -105,7 +108,6 @@ class Scheduler:
                 else VolumeBindings()
             )
             self.cache.assume(pod, found.node)
-            claims = pod_resource_claims(pod.pod)
             if claims and node and not await self._reserve_claims(pod, node):
                 return
             if wanted or (claims and self._claims.has_binding_conditions(pod)):

@@ -1,11 +1,18 @@
 """Which devices of a node a claim gets."""
 
+import asyncio
+import itertools
+import time
+
 import msgspec
 import pytest
 
+from edgekube.api import validation
 from edgekube.api.cel import compile_with
-from edgekube.api.cel.value_size import check_selector_size
+from edgekube.api.cel.value_size import MAX_TOKENS, check_selector_size
+from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
 from edgekube.api.types import resource_v1
+from edgekube.scheduler.devices import selectors
 from edgekube.scheduler.devices.allocator import AllocationError, Allocator
 from edgekube.scheduler.devices.capacity import DeviceShare
 from edgekube.scheduler.devices.pools import pool_devices
@@ -16,8 +23,8 @@ def device(name, bus="usb", **more):
 
 
 def wish(test="", **more):
-    selectors = [{"cel": {"expression": f'device.attributes["edgekube.io"].{test}'}}] if test else []
-    return {"deviceClassName": "any", "selectors": selectors, **more}
+    tests = [{"cel": {"expression": f'device.attributes["edgekube.io"].{test}'}}] if test else []
+    return {"deviceClassName": "any", "selectors": tests, **more}
 
 
 def allocate(wishes, constraints=(), *, devices, taken=(), **pool):
@@ -68,6 +75,32 @@ def test_a_claim_cannot_hold_the_scheduler_up():
     loops = f"{list(range(50))}.all(x, " * 6 + "true" + ")" * 6
     with pytest.raises(AllocationError, match="cost too much"):
         allocate([wish(f'bus != "" && {loops}')], devices=devices)
+
+
+def test_the_time_of_selectors_is_counted_for_all_devices_together(monkeypatch):
+    clock = itertools.count(step=selectors.CEL_SECONDS / 20)
+    monkeypatch.setattr(time, "thread_time", lambda: next(clock))
+    devices = [device(f"d{n}", f"b{n}") for n in range(64)]
+    many_calls = " || ".join(["'a'.matches('b')"] * 15)
+    for test, count in (('bus == "x"', 64), (f"bus == 'x' || {many_calls} || {many_calls}", 1)):
+        with pytest.raises(AllocationError, match="cost too much"):
+            allocate([wish(test)], devices=devices[:count])
+
+
+async def test_selectors_are_short_and_compiled_one_in_a_turn(monkeypatch):
+    wishes = [wish(f"number in {[number] * MAX_TOKENS}") for number in range(3)]
+    requests = [{"name": f"r{number}", "exactly": each} for number, each in enumerate(wishes)]
+    claim = {"metadata": {"name": "c", "namespace": "n"}, "spec": {"devices": {"requests": requests}}}
+    assert ["simplify" in each.message for each in validation.create(RESOURCE_CLAIMS, claim)].count(True) == 3
+    monkeypatch.setattr(selectors, "COMPILE_SECONDS", 0)
+    task = asyncio.create_task(
+        selectors.compile_in_turns([msgspec.convert(claim, resource_v1.ResourceClaim)])
+    )
+    turns = 0
+    while not task.done():
+        await asyncio.sleep(0)
+        turns += 1
+    assert turns > len(wishes)
 
 
 @pytest.mark.parametrize(

@@ -62,10 +62,12 @@ class Budget:
     counts as many turns as it may take long.
     """
 
-    __slots__ = ("_deadline", "_steps", "seconds", "spent", "turns")
+    __slots__ = ("_clock_steps", "_deadline", "_steps", "seconds", "spent", "turns")
 
-    def __init__(self, turns: int = LOOP_TURNS, *, seconds: float = CPU_SECONDS) -> None:
-        self.turns, self.seconds = turns, seconds
+    def __init__(
+        self, turns: int = LOOP_TURNS, *, seconds: float = CPU_SECONDS, clock_steps: int = CLOCK_STEPS
+    ) -> None:
+        self.turns, self.seconds, self._clock_steps = turns, seconds, clock_steps
         self.spent = False
         self._deadline, self._steps = 0.0, 0
 
@@ -80,7 +82,7 @@ class Budget:
         """Take turns; raises ValueError, which ends the expression."""
         self.turns -= turns
         self._steps += 1
-        if not self._steps % CLOCK_STEPS:
+        if not self._steps % self._clock_steps:
             now = time.thread_time()
             if not self._deadline:
                 self._deadline = now + self.seconds
@@ -196,7 +198,7 @@ def _compile(text: str) -> Program:
         raise CelError(f"expression is longer than {EXPRESSION_LIMIT} characters")
     try:
         changed = rewrite(text)
-        if not needs_rewrite(text):
+        if changed != text and not needs_rewrite(text):
             # Mistakes are told of what people wrote.
             engine().compile(text)
         compiled = engine().compile(changed)

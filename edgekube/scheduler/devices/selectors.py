@@ -1,20 +1,26 @@
 """Device selectors in CEL (k8s.io/dynamic-resource-allocation/cel)."""
 
+import asyncio
 import re
+import time
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from edgekube.api.cel import Budget, CelError, CostExceeded, compile_expression
+from edgekube.api.cel import Budget, CelError, CostExceeded, Program, compile_expression
 from edgekube.api.cel.functions import FUNCTIONS
 from edgekube.api.devices import CLASS_SELECTORS, DRIVER
 from edgekube.api.types import resource_v1
 from edgekube.scheduler.devices.pools import PoolDevice
 
-CEL_TURNS, CEL_SECONDS = 5_000, 0.05
+CEL_TURNS, CEL_SECONDS = 5_000, 0.1
 """What one pod's selectors may cost on all nodes together: the scheduler shares its thread with the API."""
 COMPILED_PER_TURN, EVALUATED_PER_TURN = 4, 256
 """Characters of an expression that count as a turn."""
+COMPILE_SECONDS = 0.002
+"""CPU time after which no further selector is compiled in the same turn of the event loop."""
 MAX_DOMAINS = 16
 _DOMAIN = re.compile(r"""(?:attributes|capacity)\s*\[\s*["']([-\w.]{1,63})["']""")
 
@@ -23,7 +29,7 @@ class DeviceSelectors:
     """Evaluates the selectors of one pod, once for all devices that look alike."""
 
     def __init__(self) -> None:
-        self._budget = Budget(CEL_TURNS, seconds=CEL_SECONDS)
+        self._budget = Budget(CEL_TURNS, seconds=CEL_SECONDS, clock_steps=1)
         self._verdicts: dict[tuple[str, bytes], bool] = {}
         self._compiled: set[str] = set()
         self.error = ""
@@ -41,18 +47,41 @@ class DeviceSelectors:
             self._budget.turns -= len(text) // (
                 EVALUATED_PER_TURN if text in self._compiled else COMPILED_PER_TURN
             )
-            if self._budget.turns <= 0:
+            if self._budget.turns <= 0 or self._budget.seconds <= 0:
                 raise CostExceeded("the selectors are too long")
             self._compiled.add(text)
             try:
-                variables = {"device": _variable(device, text)}
-                self._verdicts[key] = compile_expression(text).holds(variables, budget=self._budget)
+                self._verdicts[key] = self._holds(compile_expression(text), _variable(device, text))
             except CostExceeded:
                 raise
             except (CelError, ValueError) as error:
                 # Not the end of all, as in Kubernetes: one odd device would keep the pod off every board.
                 self._verdicts[key], self.error = False, str(error)[:200]
         return self._verdicts[key]
+
+    def _holds(self, program: Program, device: dict[str, Any]) -> bool:
+        began = time.thread_time()
+        try:
+            return program.holds({"device": device}, budget=self._budget)
+        finally:
+            self._budget.seconds -= time.thread_time() - began
+
+
+async def compile_in_turns(claims: Iterable[resource_v1.ResourceClaim]) -> None:
+    """Compile the claims' selectors before a decision, which is made in one turn of the event loop, needs them."""
+    requests = (each for claim in claims if claim.spec.devices for each in claim.spec.devices.requests)
+    wishes = (wish for each in requests for wish in (each.exactly, *each.first_available) if wish)
+    texts = dict.fromkeys(one.cel.expression for wish in wishes for one in wish.selectors if one.cel)
+    left, began = CEL_TURNS * COMPILED_PER_TURN, time.thread_time()
+    for text in texts:
+        if (left := left - len(text)) <= 0:
+            return
+        with suppress(CelError):
+            if text not in CLASS_SELECTORS:
+                compile_expression(text)
+        if time.thread_time() - began >= COMPILE_SECONDS:
+            await asyncio.sleep(0)
+            began = time.thread_time()
 
 
 def _variable(device: PoolDevice, expression: str) -> dict[str, Any]:
