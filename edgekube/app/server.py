@@ -29,18 +29,19 @@ from edgekube.transport.topics import Topics
 
 def run(options: ServerOptions) -> int:
     """Run until SIGTERM or SIGINT."""
-    cycle_collector.configure()
+    collections = cycle_collector.configure()
     single_heap.share_between_threads()
     open_files.raise_limit()
     os.umask(0o077)
     close_to_others(options.data_dir)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_until_signalled(options))
+        runner.run(_until_signalled(options, collections))
     return 0
 
 
-async def _until_signalled(options: ServerOptions) -> None:
+async def _until_signalled(options: ServerOptions, collections: cycle_collector.FullCollections) -> None:
     loop = asyncio.get_running_loop()
+    collections.collect_when_idle(loop)
     server = asyncio.create_task(serve(options))
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, server.cancel)
