@@ -69,13 +69,15 @@ class BoardAccess:
     async def reconcile(self, key: str) -> float | None:
         """Let the boards of today's Nodes in, and nobody else."""
         if key == TOKENS:
-            self._spent.update(self._tokens)
+            await asyncio.to_thread(self._spent.update, tuple(self._tokens))
             return None
-        boards = _boards(self._nodes)
+        boards = _boards(nodes := tuple(self._nodes))
         if boards == self._admitted:
             return None
-        self._deleted.update(self._nodes)
-        removed = self._broker.set_boards(boards, self._authority)
+        # Each file is synced, which takes an SD card long.
+        await asyncio.to_thread(self._deleted.update, nodes)
+        removed = await asyncio.to_thread(self._broker.write_boards, boards, self._authority)
+        self._broker.reload()
         for name in removed.values():
             self._end_connections(f"{USER_PREFIX}{name}")
         await asyncio.sleep(RELOAD_SECONDS)

@@ -12,6 +12,7 @@ import logging
 import math
 import os
 import signal
+import threading
 import time
 from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Mapping, Sequence
@@ -175,6 +176,7 @@ class Broker:
         """Boards that are let in and those that were, by the names in their certificates."""
         self._boards, self._removed = self._load()
         self._servers: Sequence[str] = ()
+        self._writing = threading.Lock()
         self._reloaded_at = -math.inf
         self._reload_in_doubt = asyncio.Event()
 
@@ -189,26 +191,36 @@ class Broker:
 
         `authority` is the CA of their certificates, whose serial numbers are the names (hex).
         """
-        removed = {identity: name for identity, name in self._boards.items() if identity not in boards}
-        if boards == self._boards and (self._options.directory / "revoked.crl").exists():
-            return removed
-        revoked, folder = sorted((self._removed | removed.keys()) - boards.keys()), self._options.directory
-        numbers = [int(identity, 16) for identity in revoked]
-        write_atomic(folder / "acl", access(self._options.cluster, boards, servers=self._servers).encode())
-        write_atomic(folder / "revoked.crl", pki.revocation_list(authority, numbers))
-        # Last, here as on the disk: who could not write all of it has to try again.
-        write_atomic(self._file, json.dumps([dict(boards), revoked]).encode())
-        self._boards, self._removed = dict(boards), set(revoked)
+        removed = self.write_boards(boards, authority)
         self.reload()
+        return removed
+
+    def write_boards(self, boards: Mapping[str, str], authority: pki.KeyPair) -> Mapping[str, str]:
+        """Do as `set_boards`, but for the `reload`; it waits for the disk, and may be called in a thread."""
+        with self._writing:
+            removed = {identity: name for identity, name in self._boards.items() if identity not in boards}
+            folder = self._options.directory
+            if boards == self._boards and (folder / "revoked.crl").exists():
+                return removed
+            revoked = sorted((self._removed | removed.keys()) - boards.keys())
+            numbers = [int(identity, 16) for identity in revoked]
+            write_atomic(
+                folder / "acl", access(self._options.cluster, boards, servers=self._servers).encode()
+            )
+            write_atomic(folder / "revoked.crl", pki.revocation_list(authority, numbers))
+            # Last, here as on the disk: who could not write all of it has to try again.
+            write_atomic(self._file, json.dumps([dict(boards), revoked]).encode())
+            self._boards, self._removed = dict(boards), set(revoked)
         return removed
 
     def set_servers(self, addresses: Sequence[str]) -> None:
         """Let in the stream gateways of these servers."""
-        self._servers = addresses
-        write_changed(
-            self._options.directory / "acl",
-            access(self._options.cluster, self._boards, servers=addresses).encode(),
-        )
+        with self._writing:
+            self._servers = addresses
+            write_changed(
+                self._options.directory / "acl",
+                access(self._options.cluster, self._boards, servers=addresses).encode(),
+            )
         self.reload()
 
     def _load(self) -> tuple[dict[str, str], set[str]]:

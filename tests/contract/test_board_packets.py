@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 import ssl
+import threading
 from dataclasses import replace
 
 import pytest
@@ -119,6 +120,19 @@ async def others_are_heard(lab):
     async with running(hub, other):
         await other.publish(Message("ek/c/n/n2/up", bytes(1 << 20)))
         await take(heard)
+
+
+async def test_the_event_loop_does_not_wait_for_the_disk_when_boards_change(lab, api_client, monkeypatch):
+    informers, threads = Informers(api_client), set()
+    access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)
+    monkeypatch.setattr(os, "fsync", lambda _descriptor: threads.add(threading.current_thread()))
+    for name, identity in (("n1", ONE), ("n2", TWO), ("n3", "c" * len(ONE))):
+        informers.of(NODES).set(
+            core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, annotations={KEY_ANNOTATION: identity}))
+        )
+    await access.reconcile("")
+    assert threads
+    assert threading.current_thread() not in threads
 
 
 async def test_removal_starts_a_broker_anew_that_a_board_has_brought_to_a_stand(lab, api_client, monkeypatch):
