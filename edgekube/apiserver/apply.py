@@ -20,7 +20,7 @@ KUBECTL, LAST_APPLIED = "kubectl", "kubectl.kubernetes.io/last-applied-configura
 async def apply(context: RequestContext, *, part: SubresourceStrategy = WHOLE_OBJECT) -> Response:
     """Merge a configuration into the object, or create it; raises Conflict without `force`."""
     row = context.view.row if context.view else context.target.row
-    update = apply_update(context, config := configuration(context, row.api_version, row.kind))
+    update = apply_update(context, config := await configuration(context, row.api_version, row.kind))
     action = context.action()
     action.applied = True
     try:
@@ -45,10 +45,10 @@ def apply_update(context: RequestContext, config: Tree) -> Callable[[Tree], Awai
     return _ApplyPatch(context, config, manager=manager, force=truthy(query.get("force"))).of
 
 
-def configuration(context: RequestContext, api_version: str, kind: str) -> Tree:
+async def configuration(context: RequestContext, api_version: str, kind: str) -> Tree:
     """Read the request's configuration, which must be of that kind; raises BadRequest."""
     target = context.target
-    config = from_yaml(context.request.body)
+    config = await context.offload.run(from_yaml, context.request.body)
     if not isinstance(config, dict):
         raise BadRequest("error decoding YAML: the body is not an object")
     if not config.get("apiVersion") or not config.get("kind"):
@@ -81,7 +81,8 @@ class _ApplyPatch:
     async def _applied(self, live: Tree) -> Tree:
         context = self._context
         row = context.view.row if context.view else context.target.row
-        before = decode_managers((live.get("metadata") or {}).get("managedFields") or [])
+        run = context.offload.run
+        before = await run(decode_managers, (live.get("metadata") or {}).get("managedFields") or [])
         bare = (
             {**live, "metadata": {k: v for k, v in live["metadata"].items() if k != "managedFields"}}
             if live
@@ -91,11 +92,11 @@ class _ApplyPatch:
         try:
             found = await self._merged(row, before, bare, force=self._force or untracked)
         except managed_fields.Conflicts as error:
-            if self._manager != KUBECTL or not self._wrote_before(row, bare, error):
-                raise _conflict(error) from error
+            if self._manager != KUBECTL or not await run(self._wrote_before, row, bare, error):
+                raise await run(_conflict, error) from error
             found = await self._merged(row, before, bare, force=True)
         tree = {**found.tree, "metadata": dict(found.tree["metadata"])}
-        set_managed_fields(tree, {} if untracked else found.managers)
+        await run(set_managed_fields, tree, {} if untracked else found.managers)
         return tree
 
     async def _merged(
@@ -112,8 +113,8 @@ class _ApplyPatch:
                     before, bare, self._config, forms=forms, who=who, version=row.api_version, now=now,
                     force=force, ignored=untouched,
                 )  # fmt: skip
-            return managed_fields.applied(
-                before, bare, self._config, field_schema=registry.fields.field_schema_of(row), who=who, version=row.api_version,
+            return await self._context.offload.run(
+                managed_fields.applied, before, bare, self._config, field_schema=registry.fields.field_schema_of(row), who=who, version=row.api_version,
                 now=now, force=force, ignored=untouched,
             )  # fmt: skip
         except managed_fields.SchemaMismatch as error:

@@ -128,8 +128,19 @@ def _faults(node: Any, path: str, unknown: frozenset[str]) -> Iterator[str]:
             yield from _faults(item, f"{path}[{number}]", unknown)
 
 
+def plain_json(body: bytes) -> Tree | None:
+    """Return the object if a body is one in JSON without duplicate fields, as most that is sent as YAML is."""
+    try:
+        tree = from_json(body) if body.startswith(b"{") else None
+    except (BadRequest, UnicodeDecodeError):
+        return None
+    return None if isinstance(tree, DuplicateFieldBody) else tree
+
+
 def from_yaml(body: bytes) -> Any:
     """Decode one YAML document, with JSON's types only; raises BadRequest."""
+    if (tree := plain_json(body)) is not None:
+        return tree
     try:
         tree, duplicates = yaml.load_strict(body)
     except yaml.YamlError as error:

@@ -46,7 +46,7 @@ async def evict(context: RequestContext) -> Response:
     sent = context.tree()
     if sent.get("apiVersion") == "policy/v1beta1":  # Gone as a version, but still taken here.
         sent["apiVersion"] = POLICY
-    eviction = check_body(context, sent, POLICY, "Eviction")
+    eviction = await context.offload.run(check_body, context, sent, POLICY, "Eviction")
     if (eviction.get("metadata") or {}).get("name", target.name) != target.name:
         raise BadRequest("name in URL does not match name in Eviction object")
     eviction = await context.review(eviction, (POLICY, "Eviction"))

@@ -31,6 +31,7 @@ from edgekube.apiserver.kubelet import resource_metrics
 from edgekube.apiserver.lists import without_item_types
 from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.negotiation import PROTOBUF, YAML, choose, not_acceptable
+from edgekube.apiserver.offload import Offload, is_large, owner_of
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.representation import LISTS, ResponseTransformer
 from edgekube.apiserver.request import JSON, Request, Response
@@ -60,6 +61,8 @@ log = logging.getLogger(__name__)
 
 MANY_WRITES = 3
 """Writes under way from which creates go in stages; a lone one would only wait for more turns."""
+WITH_OBJECT = frozenset({"create", "update", "delete", "deletecollection"})
+"""Verbs whose body is an object."""
 PathHandler = Callable[[Request], Awaitable[Response]]
 """Serves a path that is no resource."""
 
@@ -162,6 +165,11 @@ class ApiHandler:
             self._metrics.inflight["mutating"] >= MANY_WRITES and not request.is_in_process
         )
         serve = self._server_of(context, address)
+        if request.body:
+            large = is_large(request.body, request.headers.get("content-type", ""))
+            context.offload = Offload(self.services.workers, owner_of(request.user), large)
+            if large and context.verb in WITH_OBJECT:
+                context.sent = await context.offload.run(context.tree)
         try:
             view = self.services.versions.of(context.target.row)
             response = await (serve(context) if view is None else _viewed(context, view, serve))
@@ -172,7 +180,8 @@ class ApiHandler:
         elif context.verb in LISTS and not (context.target.row.custom or request.is_in_process):
             response = await without_item_types(response, context.target.row)
         if context.media.type == YAML and response.events is None:
-            response.body, response.content_type = yaml_of(response.body), YAML
+            text = await self.services.workers.run(owner_of(request.user), lambda: yaml_of(response.body))
+            response.body, response.content_type = text, YAML
         elif context.media.type == PROTOBUF:
             response = await _in_protobuf(context, response)
         if context.warnings:
@@ -281,6 +290,7 @@ WARNINGS_LIMIT, WARNING_LIMIT = 4096, 256
 
 
 async def _in_protobuf(context: RequestContext, response: Response) -> Response:
+    await context.services.workers.import_module("edgekube.apiserver.protobuf")
     from edgekube.apiserver import protobuf  # noqa: PLC0415 - its tables are only for those who ask
 
     fallback = context.media.fallback
@@ -301,8 +311,9 @@ async def _viewed(context: RequestContext, view: ServedVersion, serve: VerbHandl
     if whole and context.verb in {"create", "update"}:
         tree = context.tree()
         strictness = context.query.get("fieldValidation", "")
-        found = context.services.codec.normalise(tree, view.row, strictness, context.warnings)
-        causes = validation.create_as(view.row, found.tree) if context.verb == "create" else ()
+        normalise, run = context.services.codec.normalise, context.offload.run
+        found = await run(normalise, tree, view.row, strictness, context.warnings)
+        causes = await run(validation.create_as, view.row, found.tree) if context.verb == "create" else ()
         if wrong := (*found.missing, *causes):
             name = shown.name or (found.tree.get("metadata") or {}).get("name", "")
             raise errors.invalid(view.row.kind, view.row.group, name, wrong)

@@ -10,17 +10,22 @@ from edgekube.apiserver.request import Request
 from edgekube.apiserver.request_info import METHODS
 from edgekube.apiserver.watch_stream import close
 from edgekube.client.base import ApiRequest, RawWatchEvent
+from edgekube.lib.turns import TurnLimit
+
+CALLS_PER_TURN = 4
+"""Of all parts of the server together that begin in one turn of the event loop; a write takes half a millisecond."""
 
 
 class InProcessTransport:
     """Calls the request handler as `user`."""
 
-    def __init__(self, handler: ApiHandler, user: User) -> None:
-        self._handler = handler
+    def __init__(self, handler: ApiHandler, user: User, *, turns: TurnLimit) -> None:
+        self._handler, self._turns = handler, turns
         self._user = user
 
     async def do(self, call: ApiRequest) -> bytes:
         """Return the body of the successful answer."""
+        await self._turns.wait()
         response = await self._handler.dispatch(self._request(call))
         return response.body
 
@@ -60,6 +65,7 @@ class AuditedTransport(InProcessTransport):
         """Return the body of the successful answer."""
         if call.verb in {"get", "list"}:
             return await super().do(call)
+        await self._turns.wait()
         response = await self._handler.answer(self._request(call))
         if response.code >= 400:
             raise from_tree(from_json(response.body))

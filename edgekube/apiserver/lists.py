@@ -4,7 +4,6 @@ Bodies of lists: a part for each item, so that a long one is never copied or dec
 Kind and apiVersion, with which all items begin, are in the separator between the parts: leaving them out costs nothing.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
 
 import msgspec
@@ -12,6 +11,7 @@ import msgspec
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.cache import CacheEntry, WatchCache
 from edgekube.apiserver.request import Response, Tree
+from edgekube.lib.turns import in_turns
 
 ITEMS, END = b'"items":[', b"]}"
 ITEMS_PER_TURN = 64
@@ -56,10 +56,8 @@ async def items_in_turns(listed: Response) -> AsyncIterator[Sequence[bytes]]:
     parts, type_meta = list(listed.parts), listed.separator[1:]
     parts[0] = parts[0].partition(ITEMS + type_meta)[2]
     parts[-1] = parts[-1].removesuffix(END)
-    for start in range(0, len(parts) if parts[0] else 0, ITEMS_PER_TURN):
-        if start:
-            await asyncio.sleep(0)
-        yield [type_meta + part for part in parts[start : start + ITEMS_PER_TURN]]
+    async for some in in_turns(parts if parts[0] else (), len, most=ITEMS_PER_TURN):
+        yield [type_meta + part for part in some]
 
 
 async def without_item_types(listed: Response, row: AnyResource) -> Response:

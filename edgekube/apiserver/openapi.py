@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 import msgspec
 
@@ -14,6 +15,7 @@ from edgekube.api.schema import Schemas
 from edgekube.apiserver.aggregation.openapi import OpenApiDocument, unpacked
 from edgekube.apiserver.request import JSON, Request, Response
 from edgekube.apiserver.request_info import not_served
+from edgekube.lib.workers import WorkerThreads
 
 V3_PATH = "/openapi/v3"
 V2_PATH = "/openapi/v2"
@@ -37,9 +39,10 @@ class OpenApiHandler:
         version: str,
         *,
         schema_of: SchemaOf,
+        workers: WorkerThreads,
         others: Callable[[], Sequence[OpenApiDocument]] = tuple,
     ) -> None:
-        self._schemas = schemas
+        self._schemas, self._workers = schemas, workers
         self._others = others
         """What extension servers say of their kinds."""
         self._rows = rows
@@ -84,8 +87,8 @@ class OpenApiHandler:
                 # Of what is served no more nothing is kept.
                 for known in [k for k in self._documents if k[0].startswith(V2_PATH) and k[1] != digest]:
                     del self._documents[known]
-                self._documents[key] = await asyncio.to_thread(
-                    self._build_older, others, protobuf=bool(wanted)
+                self._documents[key] = await self._workers.run(
+                    V2_PATH, partial(self._build_older, others, protobuf=bool(wanted))
                 )
         # The other name has a sign that media types may not have.
         kind, body = GNOSTIC[0] if wanted else JSON, self._documents[key]
@@ -123,7 +126,9 @@ class OpenApiHandler:
                 ]:
                     del self._documents[known]
                 # Takes a noticeable time on a small board: requests go on meanwhile.
-                self._documents[key] = await asyncio.to_thread(self._build, row.group, row.version)
+                self._documents[key] = await self._workers.run(
+                    V3_PATH, partial(self._build, row.group, row.version)
+                )
         return self._documents[key]
 
     def _build(self, group: str, version: str) -> bytes:

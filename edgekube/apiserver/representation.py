@@ -13,6 +13,7 @@ from edgekube.apiserver.printers import printer_of
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext
 from edgekube.apiserver.watch_stream import Event, Events, close, event
+from edgekube.lib.turns import BYTES_PER_TURN
 
 META = "meta.k8s.io/v1"
 INCLUDES = ("", "Metadata", "Object", "None")
@@ -42,8 +43,9 @@ class ResponseTransformer:
                 self._shape(row, tree, transform, include, listed=context.verb in LISTS), version
             )
 
-        if len(response.parts) > ITEMS_PER_TURN:
-            needed = _needed_for_table(context) if (transform, include) == ("Table", "") else Tree
+        is_long = len(response.parts) > ITEMS_PER_TURN
+        if is_long or (len(response.parts) > 1 and response.length > BYTES_PER_TURN):
+            needed = _needed_for_table(context) if is_long and (transform, include) == ("Table", "") else Tree
             return await _shape_in_turns(response, shape, decode=msgspec.json.Decoder(needed).decode)
         if (tree := msgspec.json.decode(response.body)).get("kind") != "Status":
             response.body = msgspec.json.encode(shape(tree))

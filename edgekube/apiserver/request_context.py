@@ -15,6 +15,7 @@ from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
 from edgekube.apiserver.codec import Codec, check_kind, decode, encode_status
 from edgekube.apiserver.list_watch import ListWatch
 from edgekube.apiserver.negotiation import MediaType
+from edgekube.apiserver.offload import Offload
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.registry import Registry, WriteRequest, WriteResult
@@ -22,6 +23,7 @@ from edgekube.apiserver.request import Request, Response, Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.versions import ServedVersion, VersionRegistry
 from edgekube.apiserver.write_options import FIELD_MANAGER_LENGTH
+from edgekube.lib.workers import WorkerThreads
 
 WHOLE_OBJECT_SUBRESOURCES = frozenset({"", "status"})
 """Subresources that show the object itself."""
@@ -39,6 +41,7 @@ class ApiServices:
     authorization: AuthorizerChain
     rbac: RbacAuthorizer
     versions: VersionRegistry = field(default_factory=VersionRegistry)
+    workers: WorkerThreads = field(default_factory=WorkerThreads)
     tokens: ServiceAccountTokens | None = None
     components: dict[str, Callable[[], Awaitable[str]]] = field(default_factory=dict)
     """Health checks of ComponentStatuses; each returns what is wrong, "" when healthy."""
@@ -60,7 +63,8 @@ class RequestContext(msgspec.Struct):
     view: ServedVersion | None = None
     """The served version, when it is not the storage version."""
     sent: Tree | None = None
-    """The body as it is stored, once it was converted."""
+    """The body, if it was decoded in a thread; as it is stored, once it was converted."""
+    offload: Offload = msgspec.field(default_factory=Offload)
     is_one_of_many: bool = False
     """Whether it comes from outside while several writes are under way."""
 
@@ -94,6 +98,7 @@ class RequestContext(msgspec.Struct):
             if self.view and self.target.subresource in WHOLE_OBJECT_SUBRESOURCES
             else "",
             view=self.view if self.view and self.view.row.custom else None,
+            offload=self.offload,
             in_stages=self.is_one_of_many,
             warns=not self.request.ignores_warnings,
             warnings=self.warnings,
@@ -117,7 +122,7 @@ class RequestContext(msgspec.Struct):
         attributes = Attributes(
             verb=verb, target=target or self.target, obj=asked, old=old, user=self.request.user,
             dry_run=bool(self.query.get("dryRun")), kind=kind,
-            warnings=self.warnings, audit_annotations=self.request.audit_annotations,
+            warnings=self.warnings, audit_annotations=self.request.audit_annotations, offload=self.offload,
         )  # fmt: skip
         await self.services.registry.admission.review(attributes)
         return attributes.obj

@@ -49,7 +49,9 @@ class ReviewResource:
     async def _create(self, context: RequestContext) -> Response:
         if self.row.kind.startswith("Self") and len(context.request.body) > SELF_REVIEW_BYTES:
             raise RequestEntityTooLarge(f"a {self.row.kind} may have {SELF_REVIEW_BYTES} bytes")
-        tree = check_body(context, context.tree(), self.row.api_version, self.row.kind)
+        tree = await context.offload.run(
+            check_body, context, context.tree(), self.row.api_version, self.row.kind
+        )
         return await self.answer(context, tree)
 
 

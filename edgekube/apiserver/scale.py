@@ -62,7 +62,9 @@ async def _set(context: RequestContext, update: Callable[[Tree], Tree]) -> Respo
 
     async def scaled(tree: Tree) -> Tree:
         version = tree["metadata"]["resourceVersion"]
-        scale = check_body(context, update(scale_of(row, tree, version)), *SCALE_KIND)
+        scale = await context.offload.run(
+            lambda: check_body(context, update(scale_of(row, tree, version)), *SCALE_KIND)
+        )
         name = (scale.get("metadata") or {}).get("name") or context.target.name
         if name != context.target.name:
             raise wrong_name(name, context.target.name)
@@ -95,8 +97,8 @@ async def patch(context: RequestContext) -> Response:
 async def _apply(context: RequestContext) -> Response:
     """Apply a Scale: its replicas are applied to the scaled object (KEP-555, subresources)."""
     row = context.target.row
-    config = apply.configuration(context, *SCALE_KIND)
-    check_body(context, dict(config), *SCALE_KIND)
+    config = await apply.configuration(context, *SCALE_KIND)
+    await context.offload.run(check_body, context, dict(config), *SCALE_KIND)
     meta = {
         name: value
         for name, value in config["metadata"].items()

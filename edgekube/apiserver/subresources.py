@@ -32,7 +32,7 @@ MIN_TOKEN_SECONDS, MAX_TOKEN_SECONDS = 600, 1 << 32
 
 async def bind(context: RequestContext) -> Response:
     """Assign a pod to a node (`pods/<name>/binding`, and `bindings` with the pod's name inside)."""
-    binding = check_body(context, context.tree(), "v1", "Binding")
+    binding = await context.offload.run(check_body, context, context.tree(), "v1", "Binding")
     if binding.get("metadata", {}).get("name", context.target.name) != context.target.name:
         raise BadRequest("name in URL does not match name in Binding object")
     return await bind_pod(context, context.target, binding)
@@ -103,7 +103,9 @@ async def request_token(context: RequestContext) -> Response:
     parts, target = context.services, context.target
     if parts.tokens is None:
         raise NotFound("the server issues no ServiceAccount tokens")
-    wanted = check_body(context, context.tree(), "authentication.k8s.io/v1", "TokenRequest")
+    wanted = await context.offload.run(
+        check_body, context, context.tree(), "authentication.k8s.io/v1", "TokenRequest"
+    )
     wanted = await context.review(wanted, ("authentication.k8s.io/v1", "TokenRequest"))
     spec = wanted.get("spec") or {}
     bound = spec.get("boundObjectRef") or {}

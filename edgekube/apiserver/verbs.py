@@ -75,16 +75,18 @@ async def patch_(context: RequestContext, *, part: SubresourceStrategy = WHOLE_O
         cause = Cause("FieldValueForbidden", "Forbidden: may not be specified for non-apply patch", "force")
         raise errors.invalid("PatchOptions", "meta.k8s.io", "", [cause])
 
-    def plain(tree: Tree) -> Tree:
-        return apply_patch(context, tree, context.target.row.api_version, context.target.row.kind)
+    run, row = context.offload.run, context.target.row
+
+    async def plain(tree: Tree) -> Tree:
+        return await run(apply_patch, context, tree, row.api_version, row.kind)
 
     async def viewed(tree: Tree) -> Tree:
         view = context.view
         assert view is not None
-        form = apply_patch(context, await view.shown(tree), view.row.api_version, view.row.kind)
+        form = await run(apply_patch, context, await view.shown(tree), view.row.api_version, view.row.kind)
         # Only what is a whole object of this version can be converted.
         validation = context.query.get("fieldValidation", "")
-        found = context.services.codec.normalise(form, view.row, validation, context.warnings)
+        found = await run(context.services.codec.normalise, form, view.row, validation, context.warnings)
         if found.missing:
             raise errors.invalid(view.row.kind, view.row.group, context.target.name, found.missing)
         return await view.stored(found.tree)

@@ -40,10 +40,12 @@ class ServedVersion:
         """Convert a stored object to this version."""
         return (await self.convert([tree], self.row.api_version))[0]
 
-    async def validate(self, rules: Callable[..., Sequence[Cause]], new: Tree, *old: Tree) -> Sequence[Cause]:
+    async def validate(
+        self, rules: Callable[..., Awaitable[Sequence[Cause]]], new: Tree, *old: Tree
+    ) -> Sequence[Cause]:
         """Check a custom resource by this version's schema; only then `new` loses what the stored version lacks."""
         assert self.storage.custom is not None
-        causes = rules(self.row, *await self.convert([new, *old], self.row.api_version))
+        causes = await rules(self.row, *await self.convert([new, *old], self.row.api_version))
         self.storage.custom.prune(new)
         return causes
 

@@ -1,6 +1,5 @@
 """API client with typed objects: get, list, create, update, patch, delete and watch over a transport."""
 
-import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
@@ -10,6 +9,7 @@ import msgspec
 from edgekube.api.resource import Key, Resource
 from edgekube.api.types import meta_v1
 from edgekube.client.base import ApiRequest, ApiTransport, Unreachable
+from edgekube.lib.turns import in_turns
 
 T = TypeVar("T")
 
@@ -93,10 +93,8 @@ class Client:
         raw = _decode(body, _RawList)
         decoder = msgspec.json.Decoder(resource.type)
         items: list[T] = []
-        for item in raw.items:
-            items.append(_read(decoder, item))
-            if len(items) % DECODED_PER_TURN == 0:
-                await asyncio.sleep(0)
+        async for some in in_turns(raw.items, len, most=DECODED_PER_TURN):
+            items += [_read(decoder, item) for item in some]
         return ObjectList(items, raw.metadata.resource_version, raw.metadata.continue_)
 
     async def create(

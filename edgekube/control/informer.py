@@ -13,7 +13,7 @@ on something older than its own writes (client-go: MutationCache). Resource vers
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any, Generic, TypeVar
 
 from edgekube.api.errors import Expired, StatusError
@@ -33,7 +33,7 @@ V = TypeVar("V", bound=Hashable)
 PAGE_SIZE = 500
 """Objects a list call asks for at once."""
 OBJECTS_PER_TURN = 16
-"""Objects of the first list that are handed out in one turn of the event loop: a pod has some thirty handlers."""
+"""Objects of a list that are handed out in one turn of the event loop: a pod has some thirty handlers."""
 NUMEROUS: tuple[object, ...] = (core_v1.Pod, core_v1.Node)
 MAX_SIBLINGS = 256
 HEALTHY_WATCH_SECONDS = 5.0
@@ -146,41 +146,46 @@ class Informer(ObjectCache[T], Generic[T]):
         if known is not None and known.metadata.uid == uid:
             self.delete(key)
 
-    async def _take_early(self, page: Iterable[T]) -> None:
-        """Take a page of the first list: 10,000 objects in one turn of the event loop would cost a server its lease."""
-        for obj in () if self.synced.is_set() else page:
-            before = len(self)
-            if key_of(obj) not in self._ahead:
-                self.set(obj)
-            # Only new ones count: a list that expired meanwhile is quicker the next time.
-            if len(self) > before and len(self) % OBJECTS_PER_TURN == 0:
+    async def _list(self) -> str:
+        listed: dict[Key, T] = {}
+        token = ""
+        while True:
+            page = await self._client.list(
+                self.resource, labels=self._labels, fields=self._fields, limit=PAGE_SIZE, continue_=token
+            )
+            some = {key_of(obj): obj for obj in page.items}
+            listed |= some
+            if not self.synced.is_set():
+                await self._take_in_turns(some, listed)
+            if not (token := page.continue_):
+                break
+            await asyncio.sleep(0)
+        await self._take_in_turns([*(self._objects.keys() - listed.keys()), *listed], listed)
+        self._seen = _number(page.resource_version)
+        for key in tuple(self._ahead):
+            if self._passed(key, page.resource_version):
+                self._take(key, listed)
+        self.synced.set()
+        return page.resource_version
+
+    async def _take_in_turns(self, keys: Iterable[Key], listed: Mapping[Key, T]) -> None:
+        """Take what a list says of `keys`: 10,000 objects in one turn of the event loop would cost a server its lease."""
+        changes = 0
+        for number, key in enumerate(keys, 1):
+            # Only changes count: a list that expired meanwhile is quicker the next time.
+            changes += key not in self._ahead and self._take(key, listed)
+            if changes == OBJECTS_PER_TURN or number % PAGE_SIZE == 0:
+                changes = 0
                 await asyncio.sleep(0)
 
-    async def _list(self) -> str:
-        items: list[T] = []
-        page = await self._client.list(
-            self.resource, labels=self._labels, fields=self._fields, limit=PAGE_SIZE
-        )
-        items += page.items
-        while page.continue_:
-            await self._take_early(page.items)
-            await asyncio.sleep(0)
-            page = await self._client.list(
-                self.resource,
-                labels=self._labels,
-                fields=self._fields,
-                limit=PAGE_SIZE,
-                continue_=page.continue_,
-            )
-            items += page.items
-        await self._take_early(page.items)
-        self._seen = _number(page.resource_version)
-        self._ahead = {
-            k: o for k, o in self._ahead.items() if _number(o.metadata.resource_version) > self._seen
-        }
-        fresh = {key_of(obj): obj for obj in items}
-        self.replace((fresh | self._ahead).values())
-        return page.resource_version
+    def _take(self, key: Key, listed: Mapping[Key, T]) -> bool:
+        """Store or remove an object as the list has it; tell whether that was a change."""
+        before = self.get(key)
+        if key not in listed:
+            self.delete(key)
+        elif listed[key] is not before:
+            self.set(listed[key])
+        return self.get(key) is not before
 
 
 def _number(version: str) -> int:
@@ -198,6 +203,7 @@ class Informers:
         self._indexes: dict[tuple[int, Callable[[Any], Iterable[Any]]], Index[Any, Any]] = {}
         self._subsets: dict[tuple[int, Callable[[Any], bool]], Subset[Any]] = {}
         self._group: asyncio.TaskGroup | None = None
+        self._starting = asyncio.Lock()
 
     def __iter__(self) -> Iterator[Informer[Any]]:
         return iter(tuple(self._informers.values()))
@@ -244,4 +250,10 @@ class Informers:
 
     def _start(self, informer: Informer[Any]) -> None:
         if self._group is not None:
-            self._group.create_task(informer.run(), name=f"informer-{informer.resource.plural}")
+            self._group.create_task(self._run(informer), name=f"informer-{informer.resource.plural}")
+
+    async def _run(self, informer: Informer[Any]) -> None:
+        # One begins in each turn: its first list compiles the decoder of its kind.
+        async with self._starting:
+            await asyncio.sleep(0)
+        await informer.run()

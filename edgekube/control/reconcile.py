@@ -18,6 +18,7 @@ from edgekube.control.object_cache import Lister
 from edgekube.control.queue import WorkQueue
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.turns import TurnLimit
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +28,8 @@ T = TypeVar("T", bound=Object)
 
 MAX_PROMPT_OBJECTS, GATHER_SECONDS_PER_OBJECT, MAX_GATHER_SECONDS = 100, 0.001, 1.0
 """So a key takes about 1 % of a core for a thousand objects, however fast they change."""
+KEYS_PER_TURN = 4
+"""That a controller begins in one turn of the event loop: after a start it has one for each object."""
 
 
 class TerminalError(EdgekubeError):
@@ -82,20 +85,21 @@ class Controller(Generic[K]):
         """Wait until the caches have synced, then reconcile until cancelled."""
         for synced in self._synced:
             await synced.wait()
-        stopped = asyncio.Event()
+        stopped, turns = asyncio.Event(), TurnLimit(KEYS_PER_TURN)
         async with asyncio.TaskGroup() as group:
             for number in range(self.workers):
-                group.create_task(self._work(stopped), name=f"{self.name}-{number}")
+                group.create_task(self._work(stopped, turns), name=f"{self.name}-{number}")
             try:
                 await stopped.wait()
             finally:
                 stopped.set()
 
-    async def _work(self, stopped: asyncio.Event) -> None:
+    async def _work(self, stopped: asyncio.Event, turns: TurnLimit) -> None:
         # Cancellation alone is not enough: a reconciler's TaskGroup loses it if one of its tasks fails just then.
         while not stopped.is_set():
             key = await self.queue.get()
             try:
+                await turns.wait()
                 await self._reconcile(key)
             finally:
                 self.queue.done(key)

@@ -10,12 +10,18 @@ import msgspec
 import pytest
 
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
+from edgekube.api.resource import Key
+from edgekube.apiserver.cache.entry import entry_decoder
 from edgekube.apiserver.cache.snapshot import MATCHES_PER_TURN
+from edgekube.apiserver.cache.watch_cache import WatchCache
+from edgekube.apiserver.in_process import CALLS_PER_TURN
 from edgekube.apiserver.lists import ITEMS_PER_TURN
 from edgekube.apiserver.protobuf import PROTOBUF, encoded
 from edgekube.apiserver.registry import storage
 from edgekube.client.typed import DECODED_PER_TURN, Client
-from edgekube.control.informer import OBJECTS_PER_TURN, Informer
+from edgekube.control.informer import OBJECTS_PER_TURN, Informer, Informers
+from edgekube.control.reconcile import KEYS_PER_TURN, Controller
+from edgekube.lib.turns import BYTES_PER_TURN
 
 from .conftest import ADMIN
 from .test_connections import MAPS, listening, request
@@ -179,6 +185,63 @@ async def test_an_informer_hands_out_its_first_list_a_few_at_a_time(api):
         task.cancel()
     assert len(informer) >= len(NAMES)
     assert 0 < calls <= 2 * OBJECTS_PER_TURN
+
+
+async def test_a_later_list_is_handed_out_in_turns_too_and_informers_begin_one_by_one(api):
+    client = Client(api.server.local(ADMIN))
+    informer = Informer(client, CONFIG_MAPS)
+    await informer._list()
+    for name in NAMES[:100]:
+        await api.delete(f"{MAPS}/{name}")
+    calls, _ = await most_calls_in_a_turn("_notify", informer._list())
+    assert 0 < calls <= OBJECTS_PER_TURN
+    assert [each.metadata.name for each in informer if each.metadata.name in NAMES] == NAMES[100:]
+
+    informers = Informers(client)
+    synced = [informers.of(CONFIG_MAPS, labels=name).synced for name in NAMES[:20]]
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(informers.run())
+        calls, _ = await most_calls_in_a_turn("ListWatch.list", synced[-1].wait())
+        task.cancel()
+    assert 0 < calls <= 2
+
+
+async def test_large_objects_are_decoded_fewer_at_a_time(api, store):
+    cache = WatchCache(store, api.server.caches.of(CONFIG_MAPS).prefix, entry_decoder())
+    table = "application/json;as=Table;v=v1;g=meta.k8s.io"
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(cache.run())
+        for function, work in (
+            ("WatchCache._entry", cache.ready.wait),
+            ("_read", lambda: Client(api.server.local(ADMIN)).list(CONFIG_MAPS)),
+            ("_row_metadata", lambda: api.get(f"{MAPS}?limit={ITEMS_PER_TURN}", accept=table)),
+        ):
+            calls, _ = await most_calls_in_a_turn(function, work())
+            assert 0 < calls <= BYTES_PER_TURN // 10_000 + 1, function
+        task.cancel()
+
+
+async def test_controllers_and_their_writes_take_turns(api):
+    client, done = Client(api.server.local(ADMIN)), asyncio.Queue()
+
+    class Idle:
+        async def reconcile(self, key):
+            done.put_nowait(key)
+
+    async def reconciled():
+        return [await done.get() for _ in NAMES]
+
+    controller = Controller("idle", Idle(), workers=64)
+    for name in NAMES:
+        controller.queue.add(name)
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(controller.run())
+        calls, keys = await most_calls_in_a_turn("reconcile", reconciled())
+        task.cancel()
+    assert (calls, sorted(keys)) == (KEYS_PER_TURN, NAMES)
+    writes = [asyncio.ensure_future(client.delete(CONFIG_MAPS, Key("default", name))) for name in NAMES[:50]]
+    calls, _ = await most_calls_in_a_turn("InProcessTransport._request", asyncio.gather(*writes))
+    assert 0 < calls <= CALLS_PER_TURN
 
 
 async def test_initial_events_wait_for_a_slow_link(api):

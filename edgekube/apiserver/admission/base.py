@@ -12,6 +12,7 @@ from edgekube.api.resource import AnyResource, Key
 from edgekube.apiserver.admission.metrics import AdmissionMetrics
 from edgekube.apiserver.admission.reinvocation import ReinvocationContext
 from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.offload import Offload
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.lib.metrics import Histogram
@@ -39,6 +40,7 @@ class Attributes(msgspec.Struct, kw_only=True):
     warnings: list[str] = msgspec.field(default_factory=list)
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
     """Annotations of the request's audit event."""
+    offload: Offload = msgspec.field(default_factory=Offload)
     missing: Sequence[Cause] | None = None
     """Required fields that a changed object lacks; None: a webhook changed nothing."""
     changed: bool = False

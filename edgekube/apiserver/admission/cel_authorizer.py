@@ -6,6 +6,7 @@ from typing import Any
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.authn.user import SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, User
 from edgekube.apiserver.authz import AccessRequest, AuthorizerChain, forbidden_error
+from edgekube.apiserver.offload import Offload
 
 PermissionQuery = dict[str, Any]
 
@@ -62,3 +63,9 @@ def functions_of(authorization: AuthorizerChain, user: User) -> Mapping[str, Cal
         "errored": lambda _answer: False,
         "error": lambda _answer: "",
     }
+
+
+def offload_of(expressions: object, attributes: Attributes) -> Offload:
+    """Return where the expressions in a tree run: the authorizer reads what the event loop changes."""
+    offload = attributes.offload
+    return Offload() if offload.is_large and "authorizer" in str(expressions) else offload

@@ -17,6 +17,8 @@ class SizeLimits:
         if (
             row.namespaced
             and row.custom is None
-            and (cause := oversized(row.kind, attributes.obj, old=attributes.old))
+            and (
+                cause := await attributes.offload.run(oversized, row.kind, attributes.obj, old=attributes.old)
+            )
         ):
             raise errors.invalid(row.kind, row.group, attributes.name, [cause])

@@ -18,6 +18,7 @@ from edgekube.api.structural import without_descriptions
 from edgekube.apiserver.apiextensions import crd_status
 from edgekube.apiserver.apiextensions.resources import fingerprint, rows_of, storage_version
 from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.offload import Offload
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.registry.registry import Registry, WriteRequest
@@ -32,6 +33,7 @@ from edgekube.apiserver.versions import (
     refuse_conversion,
 )
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.workers import WorkerThreads
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -72,10 +74,11 @@ class CrdController:
 
     def __init__(
         self, scheme: Scheme, caches: WatchCaches, versions: VersionRegistry, registry: Registry, *,
-        compile_rules: Compile = compile_rules, converter: Converter | None = None,
+        workers: WorkerThreads, compile_rules: Compile = compile_rules, converter: Converter | None = None,
     ) -> None:  # fmt: skip
         self._scheme, self._caches, self._versions, self._registry = scheme, caches, versions, registry
         self._compile, self._converter = compile_rules, converter
+        self._workers = workers
         self._served: dict[str, _ServedDefinition] = {}
         self._cleaning: set[str] = set()
 
@@ -155,11 +158,13 @@ class CrdController:
         before = self._served.get(name)
         if before is not None and before.print == mark:
             return
-        rules = self._compile(definition)
-        rows = rows_of(definition, rules=rules)
+        offload = Offload(self._workers, SERVER_USER.name)
+        offload.note_stored(msgspec.json.encode(definition))
+        rules = await offload.run(self._compile, definition)
+        rows = await offload.run(rows_of, definition, rules=rules)
         if "deletionTimestamp" in definition["metadata"]:
             rows = [replace(row, verbs=tuple(verb for verb in row.verbs if verb != "create")) for row in rows]
-        storage = self._storage_row(definition, rules)
+        storage = await offload.run(self._storage_row, definition, rules)
         await self._caches.serve(storage)
         for row in before.rows if before else ():
             if all((row.group, row.version, row.plural) != (r.group, r.version, r.plural) for r in rows):
@@ -261,5 +266,7 @@ class CrdController:
 
         target = RequestTarget(DEFINITIONS, "", name, "status")
         await self._registry.guaranteed_update(
-            WriteRequest(target=target, user=SERVER_USER), update, part=STATUS
+            WriteRequest(target=target, user=SERVER_USER, offload=Offload(self._workers, SERVER_USER.name)),
+            update,
+            part=STATUS,
         )

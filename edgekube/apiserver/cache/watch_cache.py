@@ -22,7 +22,8 @@ from edgekube.apiserver.cache.selector_index import SelectorIndex
 from edgekube.apiserver.cache.snapshot import ListPage, roll_back, select_page, select_page_in_turns
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 from edgekube.apiserver.cache.watcher_index import WatcherIndex
-from edgekube.store.base import Compacted, Record, RecordPage, Store, StoreEvent, StoreUnavailable
+from edgekube.lib.turns import in_turns
+from edgekube.store.base import Compacted, Record, Store, StoreEvent, StoreUnavailable
 
 log = logging.getLogger(__name__)
 
@@ -31,6 +32,8 @@ HISTORY_EVENTS = 1024
 HISTORY_BYTES = 4 << 20
 WATCHER_QUEUE_LIMIT = 4096
 """How many events may wait for one watcher before it is cut off."""
+RECORDS_PER_TURN = 64
+"""Records of the store's list that are decoded before the event loop turns to others."""
 RETRY_SECONDS = 1.0
 """Seconds before the store is tried again after an error."""
 
@@ -238,7 +241,7 @@ class WatchCache:
         while True:
             try:
                 if not listed:
-                    self._take(await self._store.list(self.prefix))
+                    await self._list()
                     listed = True
                 await self._follow()
             except Compacted:
@@ -276,7 +279,13 @@ class WatchCache:
     def _gone(last: CacheEntry, revision: int) -> CacheEvent:
         return CacheEvent(last.at(revision), last, deleted=True)
 
-    def _take(self, page: RecordPage) -> None:
+    async def _list(self) -> None:
+        page, entries = await self._store.list(self.prefix), {}
+        async for some in in_turns(page.records, lambda record: len(record.value), most=RECORDS_PER_TURN):
+            entries |= {entry.path: entry for entry in map(self._entry, some) if entry is not None}
+        self._take(entries, page.revision)
+
+    def _take(self, entries: dict[str, CacheEntry], revision: int) -> None:
         """
         Begin anew with a list.
 
@@ -284,8 +293,7 @@ class WatchCache:
         and went meanwhile, nor when. So there is no history before this list, and every watch ends as
         one that starts too early does: its client lists again (410 Gone).
         """
-        entries = filter(None, map(self._entry, page.records))
-        self._entries = {entry.path: entry for entry in entries}
+        self._entries = entries
         self._paths = sorted(self._entries)
         self._listed = [self._entries[path] for path in self._paths]
         self._members = [entry.members for entry in self._listed]
@@ -293,10 +301,10 @@ class WatchCache:
         self._index = SelectorIndex(self._listed)
         self._history.clear()
         self._weight = 0
-        self.floor = page.revision
+        self.floor = revision
         for watcher in self._watchers.all():
             watcher.expire()
-        self._publish((), page.revision)
+        self._publish((), revision)
         self.ready.set()
 
     def _publish(self, cache_events: Iterable[CacheEvent], revision: int) -> None:

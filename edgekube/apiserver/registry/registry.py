@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 
 import msgspec
 
@@ -23,6 +24,7 @@ from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.cache import with_revision
 from edgekube.apiserver.codec import Codec, encode
 from edgekube.apiserver.field_manager import FieldManager
+from edgekube.apiserver.offload import Offload
 from edgekube.apiserver.registry import deletion, errors, metadata
 from edgekube.apiserver.registry.conflict_retry import ConflictRetry
 from edgekube.apiserver.registry.deletion import DeleteOptions
@@ -73,6 +75,7 @@ class WriteRequest(msgspec.Struct, kw_only=True):
     warnings: list[str] = msgspec.field(default_factory=list)
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
     """Annotations of the request's audit event."""
+    offload: Offload = msgspec.field(default_factory=Offload)
     in_stages: bool = False
     """Whether the event loop turns between the stages of a create."""
 
@@ -80,6 +83,12 @@ class WriteRequest(msgspec.Struct, kw_only=True):
         """Let the other creates catch up: turns stay short, and a stage's code stays in the processor's caches."""
         if self.in_stages:
             await asyncio.sleep(0)
+
+    def validate(self, rules: Callable[..., Sequence[Cause]], *trees: Tree) -> Awaitable[Sequence[Cause]]:
+        """Return what `rules` find wrong with the new object, which the old one may follow."""
+        if self.view:
+            return self.view.validate(partial(self.offload.validate, rules), *trees)
+        return self.offload.validate(rules, self.target.row, *trees)
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
@@ -120,7 +129,7 @@ class Registry:
         """Create an object; raises AlreadyExists, Invalid and what admission raises."""
         row = action.target.row
         await action.next_stage()
-        found = self._normalise(action, tree)
+        found = await action.offload.run(self._normalise, action, tree)
         obj = found.tree
         check_namespace(obj, action.target)
         generated = not obj["metadata"].get("name")
@@ -128,7 +137,7 @@ class Registry:
         metadata.fill_new_metadata(
             obj, action.target.namespace, uid=self._uids.draw(), now=timestamp(self.now())
         )
-        defaults.apply(row, obj)
+        await action.offload.run(defaults.apply, row, obj)
         sent = encode(obj)
         prepare_create(row, obj)
         await action.next_stage()
@@ -137,8 +146,7 @@ class Registry:
             await self.admission.admit(attributes)
             finish_create(row, obj)
             await action.next_stage()
-            view = action.view
-            causes = await view.validate(validation.create, obj) if view else validation.create(row, obj)
+            causes = await action.validate(validation.create, obj)
             self._validate(action, found, causes, attributes.missing)
             if action.warns:
                 action.warnings += warnings.created(row, obj)
@@ -209,12 +217,13 @@ class Registry:
         async def attempt() -> WriteResult:
             del action.warnings[warned:]
             stored = await self.stored(target)
-            old = stored.tree()
+            action.offload.note_stored(stored.body)
+            old = await action.offload.run(stored.tree)
             desired = update if isinstance(update, dict) else update(stored.tree(versioned=True))
             if not isinstance(desired, dict):
                 desired = await desired
             check_identity(target, desired, old, stored)
-            found = self._normalise(action, desired)
+            found = await action.offload.run(self._normalise, action, desired)
             return await self._replace(action, found, old, stored, part=part)
 
         return await self._retry.run(target, attempt)
@@ -250,7 +259,7 @@ class Registry:
         row, new = action.target.row, found.tree
         new["metadata"].pop("resourceVersion", None)
         metadata.keep_immutable_metadata(new, old)
-        defaults.apply(row, new)
+        await action.offload.run(defaults.apply, row, new)
         part.prepare(row, new, old)
         if found.missing:
             # What the write may not touch is the stored object's again, and lacks nothing.
@@ -262,8 +271,7 @@ class Registry:
             if attributes.missing is not None:
                 # A webhook changed it: what the write may not touch is put back, the generation counted.
                 part.prepare(row, new, old)
-            view = action.view
-            causes = await view.validate(part.validate, new, old) if view else part.validate(row, new, old)
+            causes = await action.validate(part.validate, new, old)
             if action.version:
                 causes = [*causes, *validation.update_as(action.version, new, old)]
             self._validate(action, found, causes, attributes.missing)
@@ -305,7 +313,7 @@ class Registry:
     def _own(
         self, action: WriteRequest, new: Tree, old: Tree | None, *, sent: bytes | None
     ) -> Awaitable[None] | None:
-        """Update the managed fields; asynchronous when they have to be converted between versions."""
+        """Return what updates the managed fields; None if the object has them already."""
         if action.applied:
             return None
         row, subresource = action.target.row, action.target.subresource
@@ -313,10 +321,9 @@ class Registry:
         now = made or timestamp(self.now())
         version = action.version or row.api_version
         if not self.fields.owned_in_other_version(row, old, version):
-            self.fields.record_update(
-                row, new, old, manager=action.manager, subresource=subresource, now=now, sent=sent
-            )
-            return None
+            return action.offload.run(
+                self.fields.record_update, row, new, old, manager=action.manager, subresource=subresource, now=now, sent=sent
+            )  # fmt: skip
         return self.fields.update_across_versions(
             row,
             new,
@@ -389,6 +396,7 @@ class Registry:
         return Attributes(
             verb=verb, target=action.target, obj=obj, old=old, user=action.user, dry_run=action.dry_run,
             warnings=action.warnings, audit_annotations=action.audit_annotations, reviewed=action.reviewed,
+            offload=action.offload,
         )  # fmt: skip
 
     def _validate(

@@ -14,7 +14,7 @@ from edgekube.api.scheme import Scheme
 from edgekube.api.selectors import label_matcher
 from edgekube.api.types import meta_v1
 from edgekube.apiserver.admission.base import Attributes
-from edgekube.apiserver.admission.cel_authorizer import authorizer_of, functions_of
+from edgekube.apiserver.admission.cel_authorizer import authorizer_of, functions_of, offload_of
 from edgekube.apiserver.admission.matching import Selectors, is_exempt, rules_match
 from edgekube.apiserver.admission.policy.source import Binding, Policy, PolicySource
 from edgekube.apiserver.admission.webhook.plugin import variables_of
@@ -86,7 +86,8 @@ class PolicyDispatcher:
                 ):
                     continue
                 for params in await self._params(policy, binding, attributes):
-                    case = self._case(policy, binding, attributes, (params, namespace), budget)
+                    run = offload_of(policy.spec, attributes).run
+                    case = await run(self._case, policy, binding, attributes, (params, namespace), budget)
                     if case is not None:
                         yield case
 

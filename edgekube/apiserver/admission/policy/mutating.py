@@ -13,6 +13,7 @@ from edgekube.api.managed_fields.merge import merge
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.base import Attributes
+from edgekube.apiserver.admission.cel_authorizer import offload_of
 from edgekube.apiserver.admission.policy.dispatcher import PolicyDispatcher, PolicyInvocation
 from edgekube.apiserver.admission.policy.source import Binding, Policy
 from edgekube.apiserver.admission.reinvocation import ReinvocationContext
@@ -45,7 +46,7 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
             return
         done = ReinvocationContext()
         async for case in self.cases(attributes):
-            changed = self._mutate(case, attributes)
+            changed = await offload_of(case.policy.spec, attributes).run(self._mutate, case, attributes)
             again = case.policy.spec.get("reinvocationPolicy") == "IfNeeded"
             done.note(case.key, changed=changed, again=again)
         if done.ran:
@@ -59,7 +60,7 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
         if due:
             async for case in self.cases(attributes):
                 if case.key in due:
-                    self._mutate(case, attributes)
+                    await offload_of(case.policy.spec, attributes).run(self._mutate, case, attributes)
 
     def _mutate(self, case: PolicyInvocation, attributes: Attributes) -> bool:
         """Run one policy's mutations, all or none of them; return whether the object is another one."""

@@ -8,6 +8,7 @@ from edgekube.api.cel import CelError
 from edgekube.api.errors import BY_REASON, Cause, Invalid
 from edgekube.api.kinds.admissionregistration_v1 import VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS
 from edgekube.apiserver.admission.base import Attributes
+from edgekube.apiserver.admission.cel_authorizer import offload_of
 from edgekube.apiserver.admission.policy.dispatcher import PolicyDispatcher, PolicyInvocation
 from edgekube.apiserver.admission.policy.source import Binding, Policy, Validation
 
@@ -25,9 +26,12 @@ class ValidatingAdmissionPolicies(PolicyDispatcher):
     async def validate(self, attributes: Attributes) -> None:
         """Run every matching policy; raises Forbidden or Invalid for action Deny."""
         async for case in self.cases(attributes):
-            _annotate(case, attributes)
-            for validation in case.policy.validations:
-                self._validate(case, validation, attributes)
+            await offload_of(case.policy.spec, attributes).run(self._invoke, case, attributes)
+
+    def _invoke(self, case: PolicyInvocation, attributes: Attributes) -> None:
+        _annotate(case, attributes)
+        for validation in case.policy.validations:
+            self._validate(case, validation, attributes)
 
     def _validate(self, case: PolicyInvocation, rule: Validation, attributes: Attributes) -> None:
         policy, binding = case.policy, case.binding

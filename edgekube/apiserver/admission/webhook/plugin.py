@@ -19,7 +19,7 @@ from edgekube.api.resource import AnyResource, Key
 from edgekube.api.schema import Normalised
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.base import Attributes
-from edgekube.apiserver.admission.cel_authorizer import authorizer_of, functions_of
+from edgekube.apiserver.admission.cel_authorizer import authorizer_of, functions_of, offload_of
 from edgekube.apiserver.admission.matching import is_exempt, rules_match
 from edgekube.apiserver.admission.metrics import AdmissionMetrics
 from edgekube.apiserver.admission.reinvocation import ReinvocationContext
@@ -93,7 +93,13 @@ class _WebhookDispatcher:
             return ()
         labels = await self._namespace_labels(attributes)
         return [
-            h for h in found if h.selectors.choose(attributes, labels) and self._conditions(h, attributes)
+            hook
+            for hook in found
+            if hook.selectors.choose(attributes, labels)
+            and (
+                not hook.conditions
+                or await offload_of(hook.tree, attributes).run(self._conditions, hook, attributes)
+            )
         ]
 
     def _versions(self, row: AnyResource) -> frozenset[str]:
@@ -111,8 +117,6 @@ class _WebhookDispatcher:
 
     def _conditions(self, hook: Webhook, attributes: Attributes) -> bool:
         """Whether all match conditions hold; an error is handled by the failure policy."""
-        if not hook.conditions:
-            return True
         variables, budget = {**variables_of(attributes), "authorizer": authorizer_of(attributes)}, Budget()
         functions = functions_of(self._authorization, attributes.user)
         failed = None
