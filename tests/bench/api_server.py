@@ -23,6 +23,7 @@ from pathlib import Path
 import msgspec
 import uvloop
 
+from edgekube.api.protobuf.wire import write_bytes
 from edgekube.app import server as program
 from edgekube.app.options import ServerOptions
 from edgekube.app.server_config import tls_context
@@ -32,6 +33,8 @@ PODS = "/api/v1/namespaces/default/pods"
 MAPS = "/api/v1/namespaces/default/configmaps"
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"
 PROTOBUF = "application/vnd.kubernetes.protobuf"
+YAML = "application/yaml"
+DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 GZIP = "application/json\r\nAccept-Encoding: gzip"
 FIXED = b"HTTP/1.1 200 OK\r\nContent-Length: 1700\r\n\r\n" + bytes(1700)
 PIECE = bytes(120 * 1024)
@@ -230,6 +233,29 @@ class Server:
         self.watchers += await asyncio.gather(*(self.connect(1) for _ in range(50)))
         return (await self.stopwatch())[0]
 
+    async def held_by_body(self, path, body, content_type="application/json"):
+        with suppress(AssertionError):  # What is refused costs, too.
+            await self.stopwatch()
+            await self.clients[0].send("POST", path, body, f"*/*\r\nContent-Type: {content_type}")
+        await asyncio.sleep(0.5)  # Caches and controllers follow.
+        return (await self.stopwatch())[0]
+
+    async def answered_beside(self, work):
+        """Return the longest time by the clock that a GET takes meanwhile."""
+        task, longest = asyncio.create_task(work), 0
+        while not task.done():
+            begun = time.perf_counter()
+            await self.clients[1].send("GET", f"{PODS}/p0")
+            longest = max(longest, time.perf_counter() - begun)
+            await asyncio.sleep(0.002)
+        return longest
+
+    async def held_by_deployment(self):
+        template = json.loads(pod(0)) | {"metadata": {"labels": {"app": "many"}}}
+        spec = {"replicas": 500, "selector": {"matchLabels": {"app": "many"}}, "template": template}
+        body = json.dumps({"metadata": {"name": "many"}, "spec": spec}).encode()
+        return await self.held_by_body("/apis/apps/v1/namespaces/default/deployments", body)
+
     async def held_by_conversion(self):
         event = (
             b'{"metadata":{"name":"e%d"},"involvedObject":{"kind":"Pod","namespace":"default","name":"p0"}}'
@@ -268,6 +294,33 @@ def pod(number):
     return json.dumps(
         {"metadata": {"name": f"p{number}", "labels": {"app": f"a{number % 20}"}}, "spec": spec}
     ).encode()
+
+
+def config_map(keys, length):
+    data = {f"k{number}": "x" * length for number in range(keys)}
+    return json.dumps({"metadata": {"generateName": "large-"}, "data": data}).encode()
+
+
+def huge_protobuf():
+    identity, spec = write_bytes(1, b"v1") + write_bytes(2, b"Pod"), write_bytes(2, b"") * 140_000
+    return b"k8s\0" + write_bytes(1, identity) + write_bytes(2, write_bytes(2, spec))
+
+
+def definition():
+    rules = [[{"rule": f"self.startsWith('a') || self == 'b{number}'"}] for number in range(200)]
+    fields = {
+        f"f{number}": {"type": "string", "maxLength": 9, "description": "d" * 1000, "x-kubernetes-validations": rule}
+        for number, rule in enumerate(rules)
+    }  # fmt: skip
+    schema = {"openAPIV3Schema": {"type": "object", "properties": fields}}
+    version = {"name": "v1", "served": True, "storage": True, "schema": schema}
+    spec = {
+        "group": "x.io",
+        "scope": "Cluster",
+        "names": {"plural": "ws", "kind": "W"},
+        "versions": [version],
+    }
+    return json.dumps({"metadata": {"name": "ws.x.io"}, "spec": spec}).encode()
 
 
 @asynccontextmanager
@@ -310,8 +363,14 @@ HELD_ONCE = {
     "a stricter Namespace": Server.held_by_stricter_namespace,
     "Events, converted": Server.held_by_conversion,
     "delete all, dry run": lambda server: server.held(f"{PODS}?dryRun=All", method="DELETE"),
-    "YAML of 100": lambda server: server.held(f"{PODS}?limit=100", "application/yaml"),
+    "YAML of 100": lambda server: server.held(f"{PODS}?limit=100", YAML),
     "50 handshakes": Server.held_by_handshakes,
+    "1 MB in one value": lambda server: server.held_by_body(MAPS, config_map(1, 1_000_000)),
+    "1 MB in 10,000": lambda server: server.held_by_body(MAPS, config_map(10_000, 80)),
+    "a body in YAML": lambda server: server.held_by_body(MAPS, b"---\n" + config_map(10_000, 8), YAML),
+    "huge protobuf": lambda server: server.held_by_body(PODS, huge_protobuf(), PROTOBUF),
+    "a CRD, 200 rules": lambda server: server.held_by_body(DEFINITIONS, definition()),
+    "500 replicas": Server.held_by_deployment,
 }
 
 
@@ -337,6 +396,9 @@ async def main(pythons):
         say("list in protobuf, once", [await server.cost(in_protobuf, server.clients) for server in servers])
         for what, measure in HELD_ONCE.items():
             say(f"longest turn: {what}", [await measure(server) for server in servers])
+        yaml = [("GET", f"{PODS}?limit=100", b"", YAML)] * 5
+        beside = [await server.answered_beside(server.cost(yaml, server.clients[:1])) for server in servers]
+        say("longest GET beside YAML, wall", beside)
         say("longest collection of cycles", [(await server.stopwatch())[1] for server in servers])
         say("a full collection, forced", [await server.full_collection() for server in servers])
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 
 import msgspec
 
@@ -30,6 +31,7 @@ async def serve_discovery(joining: JoinHandler, options: Callable[[], ServerOpti
 
 async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -> None:
     # Libraries that a server without a LAN does without.
+    await asyncio.to_thread(import_module, "edgekube.transport.coap.responder")
     from edgekube.board.interfaces import lan_interfaces  # noqa: PLC0415
     from edgekube.transport.coap.link import ServerOffer  # noqa: PLC0415
     from edgekube.transport.coap.responder import JoinResponder  # noqa: PLC0415
