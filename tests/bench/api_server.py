@@ -242,12 +242,14 @@ class Server:
 
     async def answered_beside(self, work):
         """Return the longest time by the clock that a GET takes meanwhile."""
+        (client,) = await self.connect(1)
         task, longest = asyncio.create_task(work), 0
         while not task.done():
             begun = time.perf_counter()
-            await self.clients[1].send("GET", f"{PODS}/p0")
+            await client.send("GET", f"{PODS}/p0")
             longest = max(longest, time.perf_counter() - begun)
             await asyncio.sleep(0.002)
+        self.watchers.append(client)
         return longest
 
     async def held_by_deployment(self):

@@ -280,7 +280,8 @@ class WatchCache:
         return CacheEvent(last.at(revision), last, deleted=True)
 
     async def _list(self) -> None:
-        page, entries = await self._store.list(self.prefix), {}
+        page = await self._store.list(self.prefix)
+        entries: dict[str, CacheEntry] = {}
         async for some in in_turns(page.records, lambda record: len(record.value), most=RECORDS_PER_TURN):
             entries |= {entry.path: entry for entry in map(self._entry, some) if entry is not None}
         self._take(entries, page.revision)
