@@ -12,8 +12,11 @@ from edgekube.apiserver.watch_stream import close
 from edgekube.client.base import ApiRequest, RawWatchEvent
 from edgekube.lib.turns import TurnLimit
 
-CALLS_PER_TURN = 4
-"""Of all parts of the server together that begin in one turn of the event loop; a write takes half a millisecond."""
+CALLS_PER_TURN = 16
+"""
+Of all parts of the server together that begin in one turn of the event loop; a write takes half a millisecond.
+Fewer make more commits and more messages to boards: with 4, a rollout takes a quarter more CPU.
+"""
 
 
 class InProcessTransport:

@@ -28,7 +28,7 @@ T = TypeVar("T", bound=Object)
 
 MAX_PROMPT_OBJECTS, GATHER_SECONDS_PER_OBJECT, MAX_GATHER_SECONDS = 100, 0.001, 1.0
 """So a key takes about 1 % of a core for a thousand objects, however fast they change."""
-KEYS_PER_TURN = 4
+KEYS_PER_TURN = 16
 """That a controller begins in one turn of the event loop: after a start it has one for each object."""
 
 

@@ -26,7 +26,7 @@ mosquitto 2.0.11 counts a message that it drops for its size as in flight for ev
 """
 _MAX_CONTROL_BYTES, _MAX_UNSENT_PACKETS = 4096, 20_000
 _QOS_BITS, _EXACTLY_ONCE = 0b110, 0b100
-READ_SECONDS = 0.003
+READ_SECONDS = 0.005
 """CPU time for which messages are read in one turn."""
 _CORKED_PACKETS = 3
 _TCP_CLOSE = b"\x07"
