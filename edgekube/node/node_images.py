@@ -168,8 +168,9 @@ class NodeImages:
             return None
 
     async def _pull(self, image: str, logins: Sequence[PullLogin]) -> None:
+        public = await self._usable(image, ())
         try:
-            await self._pulled.begin(image)
+            await self._pulled.begin(image, public=public)
         except OSError as error:
             message = f"{image}: it cannot be noted who may use it: {error.strerror}"
             raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from error

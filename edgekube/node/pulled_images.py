@@ -60,6 +60,8 @@ class _Records(msgspec.Struct):
     images: dict[str, PulledImage] = {}
     names: set[str] = set()
     """Names that were ever pulled: an image of that name without a record is of a pull that a crash cut off."""
+    preloaded: dict[str, str] = {}
+    """Ids of the images that such names stood for before their first pull, and that were for all."""
 
 
 class PulledImages:
@@ -86,6 +88,8 @@ class PulledImages:
     ) -> bool:
         """Tell whether a pod with these logins may use the image `identity`, which is there, by the name `image`."""
         reference, record = parse_reference(image), self._records.images.get(identity)
+        if self._records.preloaded.get(reference.exact) == identity:
+            return True
         # `imported` are names that archives gave it: they hold though somebody pulls the same image from elsewhere.
         if record is None or (reference.exact in imported and reference.exact not in self._records.names):
             return not self._damaged and reference.exact not in self._records.names
@@ -96,11 +100,17 @@ class PulledImages:
             return True
         return any([await self._hash(login.credentials) in access.logins for login in logins])
 
-    async def begin(self, image: str) -> None:
-        """Note that an image is about to be pulled, before anything of it is there; raises OSError."""
+    async def begin(self, image: str, *, public: ImageInfo | None = None) -> None:
+        """
+        Note that an image is about to be pulled, before anything of it is there; raises OSError.
+
+        `public` is an image of that name that is there for all pods: it stays so, however the pull ends.
+        """
         name = parse_reference(image).exact
         self._pulling.add(name)
         if name not in self._records.names:
+            if public is not None and self._is_preloaded(public, name):
+                self._records.preloaded[name] = public.id
             self._records.names.add(name)
             try:
                 await self._write()
@@ -141,9 +151,16 @@ class PulledImages:
         stale = self._records.names - names - self._pulling
         if gone or stale:
             self._records.names -= stale
+            self._records.preloaded = {name: one for name, one in self._records.preloaded.items() if one in here}
             for identity in gone:
                 del self._records.images[identity]
             await self._try_write()
+
+    def _is_preloaded(self, image: ImageInfo, name: str) -> bool:
+        """Tell it from one that a pull by another name has brought and not recorded yet: a digest names that, too."""
+        tags, digests = ({parse_reference(one).exact for one in some} for some in (image.names, image.digests))
+        pulled = (tags | digests) & self._records.names
+        return name in tags - digests or all(self._records.preloaded.get(one) == image.id for one in pulled)
 
     async def _hash(self, login: RegistryCredentials) -> str:
         known = self._hashes.get(login)

@@ -121,3 +121,29 @@ async def test_a_damaged_file_opens_nothing(tmp_path):
     await kept.begin(IMAGE)
     (tmp_path / "deep" / "pulled.json").write_bytes(b"{torn")
     assert not await images(tmp_path).may_use("127.0.0.1:5/other:1", "i", ())
+
+
+@pytest.mark.looptime
+@pytest.mark.parametrize("is_pulled", [False, True])
+async def test_a_pull_takes_a_preloaded_image_from_nobody(private, pod_of, is_pulled):
+    rig = private
+    rig.machine.add_image(IMAGE)
+    rig.start()
+    first = wants(pod_of, "a" if is_pulled else "b", "Always")
+    rig.put(first)
+    await rig.until(lambda: runs(rig, first) if is_pulled else waits_for(rig, first) == "ErrImagePull")
+    await rig.stop()
+    rig.start()
+    other = wants(pod_of, "d", "Never", secret="none")
+    rig.put(other)
+    await rig.until(lambda: runs(rig, other))
+
+
+async def test_what_a_pull_has_just_brought_is_not_preloaded(tmp_path):
+    kept, by_digest = images(tmp_path), f"127.0.0.1:5/private@sha256:{'a' * 64}"
+    await kept.begin(IMAGE, public=ImageInfo(id="old", names=(IMAGE,)))
+    await kept.begin(by_digest, public=ImageInfo(id="new", names=(IMAGE,), digests=(by_digest,)))
+    await kept.add(IMAGE, "new", ANN)
+    assert await kept.may_use(IMAGE, "old", ())
+    assert not await kept.may_use(IMAGE, "new", ())
+    assert not await kept.may_use(by_digest, "new", ())
