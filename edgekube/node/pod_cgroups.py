@@ -5,24 +5,22 @@ Cgroups of pods and QoS classes: CPU weight, CPU quota and memory limit (kubelet
 """
 
 import logging
+import math
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 
 import msgspec
 
-from edgekube.api import quantity
 from edgekube.api.pod_resources import of_pod
 from edgekube.api.types import core_v1
 from edgekube.node.config import KubeletConfig
 from edgekube.node.pod.limits import MIN_QUOTA, MIN_SHARES, PERIOD, SHARES_PER_CPU
-from edgekube.node.pod.spec import all_containers, qos_class
+from edgekube.node.pod.spec import qos_class
 from edgekube.runtime.cgroups import MAX_DESCENDANTS
 
 log = logging.getLogger(__name__)
 MAX_SHARES = 262_144
-MONITOR = 4 << 20
-"""Bytes that the runtime's monitor of a container may take."""
 MAX_DEPTH = 14
 """Of cgroups below a pod's: deeper ones might have paths too long to remove them."""
 V2 = "cgroup.controllers"
@@ -45,16 +43,17 @@ class CgroupResources:
 
 def cgroup_resources(pod: core_v1.Pod) -> CgroupResources:
     """
-    Return what a pod's cgroup gets: limits only where the pod itself has some (KEP-2837).
+    Return what a pod's cgroup gets: limits only where the pod itself has some (KEP-2837), with its overhead.
 
     The sum of its containers' limits is none: the runtime's monitors live in this cgroup too, and would
     take of what is the containers'.
     """
-    requests = of_pod(msgspec.to_builtins(pod.spec), "requests")
-    limits = pod.spec.resources.limits if pod.spec.resources is not None else {}
-    quota = max(quantity.milli(limits["cpu"]) * PERIOD // 1000, MIN_QUOTA) if "cpu" in limits else None
-    monitors = MONITOR * sum(1 for _ in all_containers(pod))
-    memory = quantity.value(limits["memory"]) + monitors if "memory" in limits else None
+    spec = msgspec.to_builtins(pod.spec)
+    requests, own = of_pod(spec, "requests"), pod.spec.resources
+    limits = of_pod(spec, "limits") if own else {}
+    limited = {name for name in own.limits if limits[name]} if own else set()
+    quota = max(int(limits["cpu"] * PERIOD), MIN_QUOTA) if "cpu" in limited else None
+    memory = math.ceil(limits["memory"]) if "memory" in limited else None
     return CgroupResources(_shares(int(requests.get("cpu", Decimal(0)) * 1000)), quota, memory)
 
 

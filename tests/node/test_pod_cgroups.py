@@ -14,7 +14,9 @@ MIB = 1 << 20
         ([{}], {}, CgroupResources(2)),
         ([{"requests": {"cpu": "250m"}}, {"requests": {"cpu": "250m"}}], {}, CgroupResources(512)),
         ([{"limits": {"cpu": "1", "memory": "64Mi"}, "requests": {"cpu": "1", "memory": "64Mi"}}], {}, CgroupResources(1024)),
-        ([{}, {}], {"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "1500m", "memory": "64Mi"}}}, CgroupResources(1024, 150_000, 72 * MIB)),
+        ([{}, {}], {"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "1500m", "memory": "64Mi"}}}, CgroupResources(1024, 150_000, 64 * MIB)),
+        ([{}], {"resources": {"limits": {"cpu": "1", "memory": "64Mi"}}, "overhead": {"memory": "1Mi"}}, CgroupResources(2, 100_000, 65 * MIB)),
+        ([{}], {"resources": {"limits": {"cpu": "0", "memory": "0"}}}, CgroupResources(2)),
         (
             [{"requests": {"cpu": "100m"}}],
             {"initContainers": [{"name": "i", "resources": {"requests": {"cpu": "1"}}}]},
