@@ -187,6 +187,40 @@ def test_the_order_of_an_end(pod_of):
     ]
 
 
+@pytest.mark.parametrize(
+    ("found", "phase", "ended"),
+    [
+        ([], "Failed", [False, False]),
+        ([container("a", phase=EXITED)], "Failed", [True, False]),
+        ([container("a", phase=EXITED), container("b", phase=ContainerPhase.CREATED)], "Failed", [True, False]),
+        ([container("a", phase=EXITED), container("b", phase=EXITED), container("b", 1, ContainerPhase.CREATED)], "Succeeded", [True, True]),
+        ([container("a", phase=EXITED), container("b", phase=EXITED, code=1), container("b", 1, ContainerPhase.CREATED)], "Failed", [True, True]),
+    ],
+)  # fmt: skip
+def test_a_deleted_pod_has_a_last_phase(pod_of, found, phase, ended):
+    pod = pod_of({"containers": [{"name": "a"}, {"name": "b"}]}, deletionTimestamp="2023-11-14T22:14:00Z")
+    status = look(pod, *found, memory=ready(status=core_v1.PodStatus(phase="Pending"))).status
+    assert status.phase == phase
+    assert [one.state.terminated is not None for one in status.container_statuses] == ended
+
+
+@pytest.mark.parametrize(
+    ("image", "memory", "steps"),
+    [("fake/sleep", "1Mi", []), ("fake/other", "1Mi", AGAIN), ("fake/sleep", "2Mi", AGAIN)],
+)
+def test_no_back_off_holds_up_another_image_or_other_resources(pod_of, image, memory, steps):
+    pod = pod_of(
+        {"containers": [{"name": "main", "image": image, "resources": {"limits": {"memory": memory}}}]}
+    )
+    state = ready(
+        restarts={"main": Restart(300, NOW - 10)}, granted={"main": pod.spec.containers[0].resources},
+        applied={"main-0": core_v1.ResourceRequirements(limits={"memory": "1Mi"})},
+    )  # fmt: skip
+    made = look(pod, container(phase=EXITED, code=137), memory=state)
+    assert list(made.steps) == steps
+    assert (made.status.container_statuses[0].state.waiting is None) == bool(steps)
+
+
 def test_a_terminal_pod_never_runs_again(pod_of):
     status = core_v1.PodStatus(phase="Succeeded")
     pod = msgspec.structs.replace(pod_of({"restartPolicy": "Never"}), status=status)

@@ -502,3 +502,8 @@ async def test_a_trust_bundle_is_waited_for_and_followed(rig, pod_of):
     publish("23")
     await rig.until(lambda: (folder / "ca").read_text() == "123")
     assert not (folder / "none").read_text()
+
+
+async def test_a_host_name_that_linux_would_refuse_is_explained(rig, pod_of):
+    pod = pod_of({"hostname": "x" * 60, "subdomain": "sub", "setHostnameAsFQDN": True})
+    assert "is too long (64 characters is the max" in await waiting(rig, pod, "CreateContainerConfigError")

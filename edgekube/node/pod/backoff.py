@@ -1,7 +1,8 @@
 """
 Crash back-off: 10 s after the second exit, doubled each time, at most 5 min, forgotten after a run of 10 min.
 
-The first restart is at once. (kubelet's `doBackOff` over client-go's flowcontrol.Backoff.)
+The first restart is at once, as is one with another image or other resources.
+(kubelet's `doBackOff` over client-go's flowcontrol.Backoff.)
 """
 
 from edgekube.node.pod.state import Restart

@@ -27,6 +27,9 @@ from edgekube.runtime.base import ImageInfo
 from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.spec import ContainerSpec
 
+HOST_NAME_MAX = 64
+"""Characters of a host name in Linux (sethostname(2))."""
+
 LABEL_BYTES = 256 << 10
 """Most that an image's labels may have: each look at the node's containers repeats them for each of them."""
 
@@ -117,6 +120,11 @@ def pod_cgroup(config: KubeletConfig, pod: core_v1.Pod) -> str:
 
 def _hostname(pod: core_v1.Pod, config: KubeletConfig) -> str:
     if pod.spec.set_hostname_as_fqdn and (full := pod_fqdn(pod, config.cluster_domain)):
+        if len(full) > HOST_NAME_MAX:
+            raise ConfigError(
+                f"failed to construct FQDN from pod hostname and cluster domain, FQDN {full} is too long "
+                f"({HOST_NAME_MAX} characters is the max, {len(full)} characters requested)"
+            )
         return full
     return pod_hostname(pod, config.node_name)
 

@@ -235,7 +235,7 @@ def _must_wait(draft: _Draft, row: ContainerView) -> bool:
         if failure.reason == "ErrImagePull" and seen.now >= failure.at + FRESH:
             draft.notices += _pull_back_off(row, failure)
         return True
-    if row.current is None:
+    if row.current is None or resize.is_outdated(row, seen):
         return False
     if row.start_error is not None:
         draft.at(row.start_error.at + FRESH)
@@ -302,16 +302,14 @@ def _end(draft: _Draft) -> Plan:
     return draft.finish(status, final=True)
 
 
-def _last_word(seen: PodSnapshot) -> PodOutcome | None:
-    """Return the phase of a deleted pod whose containers have ended; None when it never ran."""
+def _last_word(seen: PodSnapshot) -> PodOutcome:
+    """Return the phase of a deleted pod whose containers have ended; one that never ran has failed (KEP-3329)."""
     if seen.pod.status.phase in TERMINAL_PHASES:
         return PodOutcome(seen.pod.status.phase, seen.pod.status.reason, seen.pod.status.message)
     if seen.memory.termination is not None:
         return PodOutcome("Failed", seen.memory.termination.reason, seen.memory.termination.message)
-    ended = [row for row in seen.of(ContainerRole.MAIN) if row.exited]
-    if not ended:
-        return None
-    return PodOutcome("Succeeded" if all(row.succeeded for row in ended) else "Failed")
+    last = [row.current if row.exited else row.previous for row in seen.of(ContainerRole.MAIN)]
+    return PodOutcome("Succeeded" if all(info and info.exit_code == 0 for info in last) else "Failed")
 
 
 def _stops(seen: PodSnapshot) -> StopContainers | None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.types import core_v1
+from edgekube.node.container_labels import IMAGE
 from edgekube.node.pod.allocation import (
     NOTHING,
     WHOLE_POD,
@@ -66,6 +67,15 @@ def actual_resources(row: ContainerView, seen: PodSnapshot) -> core_v1.ResourceR
 def granted_resources(name: str, grant: GrantedResources) -> core_v1.ResourceRequirements:
     """Return what a container's cgroup is to have."""
     return effective_resources(grant.get(name), grant.get(WHOLE_POD))
+
+
+def is_outdated(row: ContainerView, seen: PodSnapshot) -> bool:
+    """Tell whether the newest attempt had another image or other resources than the next: no back-off holds that up."""
+    assert row.current is not None
+    image = row.current.labels.get(IMAGE, row.container.image)
+    return image != row.container.image or actual_resources(row, seen) != granted_resources(
+        row.name, seen.memory.granted
+    )
 
 
 def containers_to_resize(seen: PodSnapshot) -> list[ContainerView]:

@@ -216,6 +216,10 @@ def _container(seen: PodSnapshot, row: ContainerView, *, ended: bool) -> core_v1
     elif current is not None and row.exited and waiting is None:
         terminated = _terminated(seen, row, current)
         state, last, shown = core_v1.ContainerState(terminated=terminated), previous, current
+    elif ended and previous is not None:
+        # The next attempt was made and will never start.
+        terminated = _terminated(seen, row, previous)
+        state, last, shown = core_v1.ContainerState(terminated=terminated), None, previous
     else:
         dead = current if row.exited else previous
         state, last, shown = core_v1.ContainerState(waiting=waiting or _creating(row)), dead, dead
@@ -296,7 +300,11 @@ def _crash_loop(
     seen: PodSnapshot, row: ContainerView, exited: ContainerInfo
 ) -> core_v1.ContainerStateWaiting | None:
     restart = seen.memory.restarts.get(row.name)
-    if restart is None or backoff.retry_at(restart, exited.finished_at) <= seen.now:
+    if (
+        restart is None
+        or backoff.retry_at(restart, exited.finished_at) <= seen.now
+        or resize.is_outdated(row, seen)
+    ):
         return None
     text = f"back-off {_go_duration(restart.delay)} restarting failed container={row.name} pod={full_name(seen.pod)}"
     return core_v1.ContainerStateWaiting(reason="CrashLoopBackOff", message=text)
