@@ -188,6 +188,11 @@ async def test_the_node_says_what_stops_its_pods_and_touches_nothing(node):
     assert await node.rules.intact()
 
 
+async def test_half_closed_connections_are_kept_for_an_hour(node):
+    await node.rules.replace({WEB: ForwardingRule("a/web", node.backends(0))})
+    assert (SYSCTLS / "nf_conntrack_tcp_timeout_close_wait").read_text() == "3600\n"
+
+
 async def test_a_full_table_of_connections_is_told_with_figures(node, tmp_path):
     """The kernel counts for each namespace; the limit is the machine's, so a small one is said in its place."""
     await node.rules.replace({WEB: ForwardingRule("a/web", node.backends(0))})

@@ -9,7 +9,7 @@ import errno
 import socket
 import struct
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,16 @@ from edgekube.network.base import Backend, ConntrackUsage, Frontend, NetworkErro
 from edgekube.network.netlink import NetfilterSocket, NetlinkError, attribute, attributes
 
 SYSCTLS = Path("/proc/sys/net/netfilter")
+CLOSE_WAIT_SECONDS = 3600
+"""As kube-proxy sets it: after the kernel's 60 a client that has closed its half gets no late answer through NAT."""
+
+
+def keep_half_closed_flows(settings: Path = SYSCTLS) -> None:
+    """Raise the timeout of TCP's CLOSE_WAIT in this namespace, where that is allowed; the file comes with NAT's module."""
+    file = settings / "nf_conntrack_tcp_timeout_close_wait"
+    with suppress(OSError, ValueError):
+        if int(file.read_text()) < CLOSE_WAIT_SECONDS:
+            file.write_text(str(CLOSE_WAIT_SECONDS))
 
 
 def conntrack_usage(settings: Path = SYSCTLS) -> ConntrackUsage:

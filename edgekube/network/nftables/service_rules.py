@@ -8,7 +8,12 @@ from typing import TypeVar
 from edgekube.network.base import ConntrackUsage, ForwardingRule, Frontend, NetworkError, Transport
 from edgekube.network.netlink import NetlinkError
 from edgekube.network.nftables import service_layout
-from edgekube.network.nftables.conntrack import SYSCTLS, conntrack_usage, delete_stale_flows
+from edgekube.network.nftables.conntrack import (
+    SYSCTLS,
+    conntrack_usage,
+    delete_stale_flows,
+    keep_half_closed_flows,
+)
 from edgekube.network.nftables.packet_log import PacketLog, open_log
 from edgekube.network.nftables.service_table import ServiceTable
 from edgekube.network.nftables.table import KernelTable, TableSize
@@ -98,6 +103,7 @@ class NftablesServiceRules:
             del tables[IPV6]
             refused = str(error)
         self._complain(refused)
+        keep_half_closed_flows(self._settings)
         self._swept = self._swept and IPV6 not in tables
         if IPV6 not in tables and not self._swept:
             self._sweep()
