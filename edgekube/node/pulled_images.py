@@ -151,14 +151,18 @@ class PulledImages:
         stale = self._records.names - names - self._pulling
         if gone or stale:
             self._records.names -= stale
-            self._records.preloaded = {name: one for name, one in self._records.preloaded.items() if one in here}
+            self._records.preloaded = {
+                name: one for name, one in self._records.preloaded.items() if one in here
+            }
             for identity in gone:
                 del self._records.images[identity]
             await self._try_write()
 
     def _is_preloaded(self, image: ImageInfo, name: str) -> bool:
         """Tell it from one that a pull by another name has brought and not recorded yet: a digest names that, too."""
-        tags, digests = ({parse_reference(one).exact for one in some} for some in (image.names, image.digests))
+        tags, digests = (
+            {parse_reference(one).exact for one in some} for some in (image.names, image.digests)
+        )
         pulled = (tags | digests) & self._records.names
         return name in tags - digests or all(self._records.preloaded.get(one) == image.id for one in pulled)
 

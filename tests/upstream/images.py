@@ -1,9 +1,13 @@
 """The images that the upstream tests ask for, made of programs of this machine: nothing is pulled."""
 
+import hashlib
+import io
+import json
 import os
 import re
 import shutil
 import subprocess
+import tarfile
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,7 +17,7 @@ from edgekube.lib import pki
 from edgekube.runtime.image_archive import ArchiveEntry, write_archive
 
 ENV = {"PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
-NET = ("bash", "curl", "dig", "getent", "ip", "iperf", "nc", "nslookup", "printenv", "ss", "wget")
+NET = ("bash", "curl", "dig", "getent", "ip", "iperf", "nc", "nslookup", "ss", "wget")
 PAGE = b"<html><body><h1>It works!</h1></body></html>\n"
 WEB_ROOTS = {"httpd": "usr/local/apache2/htdocs", "nginx": "usr/share/nginx/html"}
 DNS = ("bash", "dig", "getent", "hostname", "nslookup")
@@ -21,6 +25,8 @@ SHELLS = {
     "busybox": (),
     "jessie-dnsutils": DNS,
     "glibc-dns-testing": DNS,
+    "debian-iptables": ("conntrack",),
+    "distroless-iptables": ("conntrack",),
     "ipc-utils": ("bash", "ipcmk", "ipcrm", "ipcs"),
 }
 """Images that are a shell and these programs."""
@@ -31,12 +37,12 @@ Image = tuple[dict[str, ArchiveEntry], dict[str, Any]]
 
 
 def build(names: Iterable[str], folder: Path, *, program: Callable[[str], Path]) -> list[Path]:
-    """Write stand-ins for those of the images that have one into `folder`; `program` finds Kubernetes' test programs."""
+    """Write stand-ins for those of the images that have one into `folder`; `program` finds busybox and Kubernetes' test programs."""
     folder.mkdir(parents=True, exist_ok=True)
     archives = []
     for name in sorted(set(names)):
         # Tests count on those not being there.
-        image = None if "authenticated" in name else _image(name, lambda one: _program(program(one)))
+        image = None if "authenticated" in name else _image(name, program)
         if image is not None:
             archives.append(folder / f"{re.sub('[/:]', '_', name)}.tar")
             # Two tags are two images: tests see an update by the image's id.
@@ -45,70 +51,101 @@ def build(names: Iterable[str], folder: Path, *, program: Callable[[str], Path])
     return archives
 
 
-def _image(name: str, program: Callable[[str], ArchiveEntry]) -> Image | None:
+def _image(name: str, find: Callable[[str], Path]) -> Image | None:
+    def program(one: str) -> ArchiveEntry:
+        return _program(find(one))
+
+    def tools(*names: str) -> dict[str, ArchiveEntry]:
+        return _tools(find("busybox"), names)
+
     short = name.rpartition("/")[2].partition(":")[0]
     if short in SHELLS:
-        return _tools(SHELLS[short]), {"command": ["sh"]}
+        return tools(*SHELLS[short]), {"command": ["sh"]}
     if short in ALONE:
         return {short: program(short)}, {"entrypoint": [f"/{short}"]}
     if home := WEB_ROOTS.get(short):
         # busybox' server takes no notice of SIGTERM: each pod would need its whole grace period.
         config = {"command": ["httpd", "-f", "-p", "80", "-h", f"/{home}"], "stop_signal": "SIGKILL"}
-        return _tools(("bash", "printenv")) | {f"{home}/index.html": ArchiveEntry(PAGE)}, config
+        return tools("bash") | {f"{home}/index.html": ArchiveEntry(PAGE)}, config
     match short:
         case "agnhost":
-            return _agnhost(program("agnhost")), {"entrypoint": ["/agnhost"], "command": ["pause"]}
+            files = _agnhost(program("agnhost"), tools(*NET)) | _registry(program("pause"))
+            return files, {"entrypoint": ["/agnhost"], "command": ["pause"]}
         case "nautilus" | "kitten":
             files = {
                 "agnhost": program("agnhost"),
                 "data.json": ArchiveEntry(f'{{\n  "image": "{short}.jpg"\n}}\n'.encode()),
             }
-            return _tools(()) | files, {"entrypoint": ["/agnhost"], "command": ["test-webserver"]}
+            return tools() | files, {"entrypoint": ["/agnhost"], "command": ["test-webserver"]}
         case "nonewprivs":
-            return _tools(()) | {"usr/local/bin/nnp": ArchiveEntry(program("nnp").data, 0o4755)}, {
+            return tools() | {"usr/local/bin/nnp": ArchiveEntry(program("nnp").data, 0o4755)}, {
                 "command": ["nnp"]
             }
         case "nonroot":
-            return _tools(()), {"command": ["sh"], "user": "1234"}
+            return tools(), {"command": ["sh"], "user": "1234"}
         case "etcd":
-            return _tools(("etcd",)) | {"usr/local/bin/etcd": ArchiveEntry(link="/usr/bin/etcd")}, {
+            return tools("etcd") | {"usr/local/bin/etcd": ArchiveEntry(link="/usr/bin/etcd")}, {
                 "command": ["etcd"]
             }
     return None
 
 
-def _agnhost(program: ArchiveEntry) -> dict[str, ArchiveEntry]:
-    now, files = datetime.now(UTC), _tools(NET)
+def _agnhost(program: ArchiveEntry, files: dict[str, ArchiveEntry]) -> dict[str, ArchiveEntry]:
+    now = datetime.now(UTC)
     pair = pki.issue(pki.new_authority("ca", now), pki.Subject(name="localhost", hosts=("localhost",)), now)
     groups = b"user-defined-in-image:x:1000:\ngroup-defined-in-image:x:50000:user-defined-in-image\n"
     return files | {
         "agnhost": program, "agnhost-2": ArchiveEntry(link="agnhost"), "uploads": ArchiveEntry(mode=0o777),
+        "coredns": ArchiveEntry(b'#!/bin/sh\nexec /agnhost coredns "$@"\n', 0o755),
         "localhost.crt": ArchiveEntry(pair.certificate), "localhost.key": ArchiveEntry(pair.key),
         "etc/passwd": ArchiveEntry(files["etc/passwd"].data + b"user-defined-in-image:x:1000:1000::/:/bin/sh\n"),
         "etc/group": ArchiveEntry(files["etc/group"].data + groups),
     }  # fmt: skip
 
 
-def _tools(names: Iterable[str]) -> dict[str, ArchiveEntry]:
+def _registry(pause: ArchiveEntry) -> dict[str, ArchiveEntry]:
+    """Return what `agnhost fake-registry-server` serves: the image pause:testing (OCI image specification)."""
+    files = {}
+
+    def add(folder: str, kind: str, data: bytes) -> dict[str, Any]:
+        digest = f"sha256:{hashlib.sha256(data).hexdigest()}"
+        files[f"var/registry/pause/{folder}/{digest}"] = ArchiveEntry(data)
+        return {"mediaType": f"application/vnd.oci.image.{kind}", "digest": digest, "size": len(data)}
+
+    archive, member = io.BytesIO(), tarfile.TarInfo("pause")
+    member.size, member.mode = len(pause.data), pause.mode
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        tar.addfile(member, io.BytesIO(pause.data))
+    layer = add("blobs", "layer.v1.tar", archive.getvalue())
+    config = {
+        "architecture": "amd64", "os": "linux", "config": {"Entrypoint": ["/pause"]},
+        "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
+    }  # fmt: skip
+    manifest = {
+        "schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json", "layers": [layer],
+        "config": add("blobs", "config.v1+json", json.dumps(config).encode()),
+    }  # fmt: skip
+    digest = add("manifests", "manifest.v1+json", json.dumps(manifest).encode())["digest"]
+    return files | {"var/registry/pause/manifests/testing": ArchiveEntry(digest.encode())}
+
+
+def _tools(busybox: Path, names: Iterable[str]) -> dict[str, ArchiveEntry]:
     """Return busybox with all its applets, and these programs with their libraries, as a root file system."""
-    busybox = Path(shutil.which("busybox") or "/bin/busybox")
     applets = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True).stdout.split()
     tree = {f"bin/{name}": ArchiveEntry(link="busybox", mode=0o777) for name in applets}
+    # Tests name programs by their places in Alpine, Debian or busybox' own image.
+    tree |= {folder: ArchiveEntry(link="/bin", mode=0o777) for folder in ("sbin", "usr/bin", "usr/sbin")}
     tree |= {
         "bin/busybox": _program(busybox), "tmp": ArchiveEntry(mode=0o1777), "etc/nsswitch.conf": ArchiveEntry(b"hosts: files dns\n"),
         "etc/passwd": ArchiveEntry(b"root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n"),
-        "etc/group": ArchiveEntry(b"root:x:0:\nnogroup:x:65534:\n"), "usr/bin/env": ArchiveEntry(link="/bin/busybox"),
+        "etc/group": ArchiveEntry(b"root:x:0:\nnogroup:x:65534:\n"),
     }  # fmt: skip
     for name in names:
-        found = shutil.which(name)
+        found = shutil.which(name) or shutil.which(name, path=ENV["PATH"])
         assert found, f"{name} is missing"
         program = Path(os.path.realpath(found))
-        tree.pop(f"bin/{name}", None)
-        tree[f"usr/bin/{name}"] = _program(program)
+        tree[f"bin/{name}"] = _program(program)
         tree |= {str(library).lstrip("/"): _program(library) for library in _libraries(program)}
-    if "usr/bin/bash" in tree:
-        # busybox' own shell would call its applets, whatever PATH says.
-        tree["bin/sh"] = ArchiveEntry(link="/usr/bin/bash", mode=0o777)
     return tree
 
 

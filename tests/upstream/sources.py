@@ -1,5 +1,6 @@
 """Kubernetes' own end-to-end tests (v1.20, the newest that Debian packages), built from the source package."""
 
+import os
 import re
 import shutil
 import subprocess
@@ -28,10 +29,18 @@ EDITS = {
     # These call what the folder agnhost/ beside this file adds, for newer suites.
     f"{AGNHOST}/agnhost.go": (
         ("(webhook.CmdWebhook)", "(webhook.CmdWebhook, grpcHealthChecking(), tcpReset())"),
+        ("(pause.CmdPause)", "(pause.CmdPause, fakeRegistryServer(), coreDNS())"),
+    ),
+    f"{AGNHOST}/connect/connect.go": (
+        ('\tcase "sctp":', '\tcase "udp": connectUDP(dest, timeout); case "sctp":'),
     ),
     f"{AGNHOST}/netexec/netexec.go": (
         ("go startUDPServer(udpPort)", "serveNewer()"),
         ("// older handlers", "addNewerRoutes(mux)"),
+        (
+            '} else if len(receivedText) > 0 {\n\t\t\tlog.Printf("Unknown UDP',
+            '} else if receivedText == "serverport" { sendPort(serverConn, clientAddress) } else if len(receivedText) > 0 { log.Printf("Unknown UDP',
+        ),
         ("startUDPServer(udpPort int)", "startUDPServer(address string, udpPort int)"),
         ('fmt.Sprintf(":%d", udpPort)', "net.JoinHostPort(address, strconv.Itoa(udpPort))"),
     ),
@@ -65,16 +74,20 @@ EDITS = {
 
 
 def program(directory: Path, name: str) -> Path:
-    """Return `pause` or one of PROGRAMS, which is built in `directory` unless it is there."""
+    """Return `busybox`, `pause` or one of PROGRAMS, which is built in `directory` unless it is there and up to date."""
     made = directory / name
-    if not made.exists():
-        tree = source_tree(directory)
-        if name == "pause":
-            _run(
-                ["gcc", "-static", "-O2", "-DVERSION=3.2", "-o", str(made), "build/pause/linux/pause.c"], tree
-            )
-        else:
-            _go(directory, "build", "-o", str(made), PROGRAMS[name])
+    recipe = (Path(__file__), *Path(__file__).with_name("agnhost").rglob("*.go")) if name == "agnhost" else ()
+    if made.exists() and all(file.stat().st_mtime <= made.stat().st_mtime for file in recipe):
+        return made
+    if name == "busybox":
+        _build_busybox(directory, made)
+    elif name == "pause":
+        command = ["gcc", "-static", "-O2", "-DVERSION=3.2", "-o", str(made), "build/pause/linux/pause.c"]
+        _run(command, source_tree(directory))
+    else:
+        source_tree(directory)
+        _go(directory, "build", "-o", str(made), PROGRAMS[name])
+        made.touch()
     return made
 
 
@@ -82,7 +95,7 @@ def source_tree(directory: Path) -> Path:
     """Return the sources, fetched unless they are there, with EDITS made."""
     tree = directory / "go" / TREE
     if not tree.exists():
-        _unpack(directory, tree)
+        _unpack(directory, "kubernetes", tree)
     shutil.copytree(Path(__file__).with_name("agnhost"), tree / AGNHOST, dirs_exist_ok=True)
     for name, edits in EDITS.items():
         text = (tree / name).read_text()
@@ -124,8 +137,20 @@ def source_lists(apt: Path) -> dict[str, str]:
     return found
 
 
-def _unpack(directory: Path, tree: Path) -> None:
-    """Take the sources from Debian, without touching the machine's own list of repositories."""
+def _build_busybox(directory: Path, made: Path) -> None:
+    """Build it as its authors ship it: Debian's shell drops variables like `data-1`, and its nc knows no -z or -u."""
+    tree = directory / "busybox-source"
+    shutil.rmtree(tree, ignore_errors=True)
+    _unpack(directory, "busybox", tree)
+    _run(["make", "--silent", "defconfig"], tree)
+    config = (tree / ".config").read_text()
+    (tree / ".config").write_text(config.replace("# CONFIG_STATIC is not set", "CONFIG_STATIC=y"))
+    _run(["make", "--silent", f"--jobs={os.cpu_count()}", "busybox"], tree)
+    shutil.copy(tree / "busybox", made)
+
+
+def _unpack(directory: Path, package: str, tree: Path) -> None:
+    """Take a package's sources from Debian, without touching the machine's own list of repositories."""
     apt = directory / "apt"
     (apt / "lists/partial").mkdir(parents=True, exist_ok=True)
     (apt / "parts").mkdir(exist_ok=True)
@@ -138,10 +163,10 @@ def _unpack(directory: Path, tree: Path) -> None:
     ]
     flags = [part for option in options for part in ("-o", option)]
     _run(["apt-get", *flags, "update", "-qq"], apt)
-    _run(["apt-get", *flags, "source", "-qq", "--download-only", "kubernetes"], apt)
-    (archive,) = apt.glob("kubernetes_*.orig.tar.gz")
+    _run(["apt-get", *flags, "source", "-qq", "--download-only", package], apt)
+    (archive,) = apt.glob(f"{package}_*.orig.tar.*")
     tree.mkdir(parents=True)
-    _run(["tar", "xzf", str(archive), "--strip-components=1", "-C", str(tree)], apt)
+    _run(["tar", "xf", str(archive), "--strip-components=1", "-C", str(tree)], apt)
 
 
 def _go(directory: Path, verb: str, *words: str) -> None:

@@ -29,10 +29,12 @@ from edgekube.app.lab import Lab, LabOptions
 from upstream import images, results, sources
 
 PACKAGES = (
-    "apt", "bash", "bind9-dnsutils", "curl", "etcd-server", "gcc", "golang-1.19-go", "iperf", "iproute2", "libc6-dev",
-    "netcat-openbsd", "wget",
+    "apt", "bash", "bind9-dnsutils", "bzip2", "conntrack", "curl", "etcd-server", "gcc", "golang-1.19-go", "iperf", "iproute2", "libc6-dev",
+    "make", "netcat-openbsd", "wget",
 )  # fmt: skip
 NAME = "upstream"
+EXTERNAL_IPS = "203.0.113.0/24"
+"""Where tests take Services' external IPs from (RFC 5737)."""
 CONFORMANCE = r"\[Conformance\]"
 ALONE = r"\[Serial\]|\[Disruptive\]"
 SKEW = (
@@ -46,9 +48,10 @@ SKEW = (
 BEYOND_A_LAB = (
     r"\[(Flaky|Alpha|sig-windows|sig-cloud-provider.*|sig-cluster-lifecycle|sig-autoscaling)\]|CSI [Mm]ock"
     r"|\[Driver: (csi|pd|gce|aws|azure|cinder|vsphere|windows|ceph|rbd|gluster|nfs|iscsi)"
+    r"|PersistentVolumes NFS|Volumes NFSv|DynamicProvisioner External"
     r"|\[Feature:(OffByDefault|DynamicResourceAllocation|GPU|Windows|Performance|Reboot|IPv6|Networking-|SCTP|SELinux|Volume|Flex|vsphere|\w*(Up|Down)grade)"
 )
-"""What `--focus all` skips; the tests of DRA drivers, like those of CSI, need the real image hostpathplugin."""
+"""What `--focus all` skips; the tests of DRA drivers, like those of CSI, need the real image hostpathplugin, those of NFS a server's."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +104,8 @@ def main() -> int:
             name=NAME,
             nodes=2,
             port=options.port,
+            server_flags=("--external-ip-cidr", EXTERNAL_IPS),
+            agent_flags=("--private-registry", str(Path(__file__).with_name("registries.yaml").resolve())),
             images=suite.archives(),
         )
     )
@@ -110,6 +115,7 @@ def main() -> int:
     began, complete = time.monotonic(), True
     try:
         lab.up()
+        _add_address_pool(lab, suite)
         inside, text = f"https://{lab.address('master')}:6443", lab.server_paths.kubeconfig.read_text()
         (options.directory / "kubeconfig").write_text(
             text.replace(f"https://127.0.0.1:{options.port}", inside)
@@ -128,6 +134,18 @@ def main() -> int:
     return _tell(found, SKEW if suite.has_ginkgo_1() else (), seconds=time.monotonic() - began) or int(
         not complete
     )
+
+
+def _add_address_pool(lab: Lab, suite: Suite) -> None:
+    """Give load balancers addresses of their own: many tests want port 80 at the same time."""
+    lan = lab.address("master").rpartition(".")[0]
+    subprocess.run(
+        [
+            suite.program("kubectl"), f"--kubeconfig={lab.server_paths.kubeconfig}", "--namespace=kube-system", "create",
+            "configmap", "cloud-config", f"--from-literal=pool.default={lan}.220-{lan}.249",
+        ],
+        check=True,
+    )  # fmt: skip
 
 
 def _options() -> argparse.Namespace:

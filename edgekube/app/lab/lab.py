@@ -140,7 +140,7 @@ class Lab:
                 *self.programs.get(name, PROGRAM), "server", "--data-dir", str(self.paths_of(name).root), "--cluster", self.options.name,
                 "--listen-fd", str(listener.fileno()), "--advertise", master, "--external-port", str(self.options.port),
                 "--bind", "127.0.0.1", "--bind", master, "--network", self.options.network,
-                *family_flags(self.options.families), *self._member_flags(name),
+                *family_flags(self.options.families), *self._member_flags(name), *self.options.server_flags,
             )  # fmt: skip
             self._machines.start(name, (("server", server),), listener.fileno())
         self.plug(name)
@@ -153,7 +153,7 @@ class Lab:
         agent = (
             *self.programs.get(node, PROGRAM), "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{in_url(self.places[master].address)}:6443",
             "--await-token-file", "--token-file", str(self.server_paths.node_token), "--node-name", node, "--node-interface", NODE_INTERFACE,
-            "--cgroup-root", self._machines.cgroup(node), *SHARED_DISK,
+            "--cgroup-root", self._machines.cgroup(node), *SHARED_DISK, *self.options.agent_flags,
         )  # fmt: skip
         self._machines.start(node, (("agent", agent),))
         if plugged:

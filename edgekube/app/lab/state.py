@@ -43,12 +43,15 @@ class LabState(msgspec.Struct):
     masters: int = 1
     cells: bool = False
     sites: int = 0
+    server_flags: tuple[str, ...] = ()
+    agent_flags: tuple[str, ...] = ()
 
     def options(self, directory: Path) -> LabOptions:
         """Return the options again."""
         return LabOptions(
             directory=directory, name=self.name, nodes=self.nodes, masters=self.masters, cells=self.cells, lans=self.lans, port=self.port,
             sites=self.sites, network=self.network, families=self.families, images=tuple(Path(image) for image in self.images),
+            server_flags=self.server_flags, agent_flags=self.agent_flags,
         )  # fmt: skip
 
 
@@ -57,6 +60,7 @@ def fresh(options: LabOptions, names: list[str]) -> LabState:
     return LabState(
         name=options.name, nodes=options.nodes, masters=options.masters, cells=options.cells, lans=options.lans, port=options.port, network=options.network,
         sites=options.sites, families=options.families, images=[str(image) for image in options.images], machines={name: MachineState() for name in names},
+        server_flags=options.server_flags, agent_flags=options.agent_flags,
     )  # fmt: skip
 
 

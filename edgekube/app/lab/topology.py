@@ -56,6 +56,9 @@ class LabOptions:
     """The way to other nodes' pods: `auto`, `routes` or `vxlan`."""
     families: str = "IPv4"
     """Of machines', pods' and Services' addresses: IPv4, IPv6 or both, those they are known by first."""
+    server_flags: tuple[str, ...] = ()
+    agent_flags: tuple[str, ...] = ()
+    """Further flags of `edgekube server` and `edgekube agent`."""
     images: tuple[Path, ...] = ()
     """Image archives every node has on its disk."""
 

@@ -6,8 +6,12 @@ import (
 	"log"
 	"net"
 	"net/http"
+	"os"
+	"path"
+	"strings"
 	"time"
 
+	"github.com/miekg/dns"
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/health"
@@ -54,6 +58,55 @@ func tcpReset() *cobra.Command {
 				connection.Close()
 			}
 		}
+	}
+	return command
+}
+
+// fakeRegistryServer serves /var/registry, where the file of a tag holds its manifest's digest.
+func fakeRegistryServer() *cobra.Command {
+	command := &cobra.Command{Use: "fake-registry-server"}
+	port := command.Flags().Int("port", 5000, "of HTTP")
+	private := command.Flags().Bool("private", false, "only for the login user:password")
+	command.Run = func(*cobra.Command, []string) {
+		http.HandleFunc("/v2/", func(w http.ResponseWriter, r *http.Request) {
+			file := "/var/registry" + strings.TrimPrefix(r.URL.Path, "/v2")
+			if user, password, _ := r.BasicAuth(); *private && user+":"+password != "user:password" {
+				w.Header().Set("WWW-Authenticate", `Basic realm="registry"`)
+				w.WriteHeader(http.StatusUnauthorized)
+			} else if !strings.Contains(file, "/manifests/") {
+				http.ServeFile(w, r, file)
+			} else if content, _ := os.ReadFile(file); strings.HasPrefix(string(content), "sha256:") {
+				http.Redirect(w, r, path.Join(path.Dir(r.URL.Path), string(content)), http.StatusTemporaryRedirect)
+			} else {
+				w.Header().Set("Content-Type", "application/vnd.oci.image.manifest.v1+json")
+				http.ServeFile(w, r, file)
+			}
+		})
+		log.Fatal(http.Serve(listen(*port), nil))
+	}
+	return command
+}
+
+// coreDNS stands in for the image's /coredns: it answers with the lines `ADDRESS NAME` of a Corefile.
+func coreDNS() *cobra.Command {
+	command := &cobra.Command{Use: "coredns -conf FILE", DisableFlagParsing: true}
+	command.Run = func(_ *cobra.Command, args []string) {
+		dns.HandleFunc(".", func(w dns.ResponseWriter, query *dns.Msg) {
+			answer := new(dns.Msg).SetRcode(query, dns.RcodeNameError)
+			text, _ := os.ReadFile(args[len(args)-1])
+			words, asked := strings.Fields(string(text)), query.Question[0]
+			for i := 1; i < len(words); i++ {
+				if dns.Fqdn(words[i]) != asked.Name {
+					continue
+				}
+				answer.Rcode = dns.RcodeSuccess
+				if record, err := dns.NewRR(asked.Name + " " + dns.TypeToString[asked.Qtype] + " " + words[i-1]); err == nil {
+					answer.Answer = append(answer.Answer, record)
+				}
+			}
+			w.WriteMsg(answer)
+		})
+		log.Fatal(dns.ListenAndServe(":53", "udp", nil))
 	}
 	return command
 }

@@ -58,3 +58,7 @@ func addNewerRoutes(mux *http.ServeMux) {
 		fmt.Fprint(w, r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr).Port)
 	})
 }
+
+func sendPort(connection *net.UDPConn, client *net.UDPAddr) {
+	connection.WriteToUDP([]byte(fmt.Sprint(connection.LocalAddr().(*net.UDPAddr).Port)), client)
+}

@@ -1,0 +1,38 @@
+// What suites after v1.20 ask of `agnhost connect`.
+package connect
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"syscall"
+	"time"
+)
+
+// connectUDP succeeds if anything answers a datagram.
+func connectUDP(dest string, timeout time.Duration) {
+	connection, err := net.Dial("udp", dest)
+	if err == nil {
+		if timeout > 0 {
+			connection.SetDeadline(time.Now().Add(timeout))
+		}
+		if _, err = connection.Write([]byte("hostname\n")); err == nil {
+			_, err = connection.Read(make([]byte, 1024))
+		}
+	}
+	var lookup *net.DNSError
+	switch {
+	case err == nil:
+		return
+	case errors.As(err, &lookup):
+		fmt.Fprintln(os.Stderr, "DNS:", err)
+	case os.IsTimeout(err):
+		fmt.Fprintln(os.Stderr, "TIMEOUT")
+	case errors.Is(err, syscall.ECONNREFUSED):
+		fmt.Fprintln(os.Stderr, "REFUSED")
+	default:
+		fmt.Fprintln(os.Stderr, "OTHER:", err)
+	}
+	os.Exit(1)
+}
