@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from edgekube.api.resource import key_of
+from edgekube.node.pod.allocation import Allocations
 from edgekube.runtime.base import ContainerRuntimeError
 
 pytestmark = pytest.mark.looptime
@@ -110,6 +111,34 @@ async def test_what_never_fits_is_infeasible(rig, sized, cpu, memory, message):
     assert has(rig) == SMALL
     rig.put(sized(SMALL, 3))
     await rig.until(lambda: condition(rig, "PodResizePending") is None)
+
+
+def test_deferred_resizes_go_by_priority_then_qos_then_age(tmp_path, pod_of):
+    def pod(name, cpu):
+        amounts = {"cpu": cpu, "memory": "1Mi"}
+        resources = {"requests": amounts} | ({"limits": amounts} if name == "guaranteed" else {})
+        spec = {
+            "containers": [{"name": "main", "resources": resources}],
+            "priority": {"high": 1, "huge": 2}.get(name),
+        }
+        return pod_of(spec, name=name, uid=name)
+
+    allocations, granted = Allocations(tmp_path), []
+    names = ("older", "guaranteed", "huge", "high", "younger")
+    pods = {name: pod(name, "9" if name == "huge" else "2") for name in names}
+
+    def fits(name):
+        room = allocations.room(name, pods.values(), {"cpu": "3", "memory": "1Gi"})
+        return room.used["cpu"] + 2000 <= room.capacity["cpu"]
+
+    pods["first"] = pod("first", "2")
+    for name in names:
+        allocations.load(pod(name, "100m"), ())
+    assert not any(map(fits, names))
+    for _ in range(4):
+        del pods[granted[-1] if granted else "first"]
+        granted += [name for name in names if name in pods and name != "huge" and fits(name)]
+    assert granted == ["high", "guaranteed", "older", "younger"]
 
 
 async def test_what_does_not_fit_now_is_deferred(rig, sized, pod_of):

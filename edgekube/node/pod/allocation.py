@@ -17,6 +17,7 @@ from edgekube.api import quantity
 from edgekube.api.pod_resources import of_pod
 from edgekube.api.types import core_v1
 from edgekube.node import container_labels
+from edgekube.node.pod.spec import qos_class
 from edgekube.node.pod_folder import PodFolder
 from edgekube.runtime.base import ContainerInfo
 
@@ -93,6 +94,8 @@ class Allocations:
     def __init__(self, pods_dir: Path) -> None:
         self._pods_dir = pods_dir
         self._known: dict[str, GrantedResources] = {}
+        self._waiting: list[str] = []
+        """Uids of pods that asked for room, the first to ask first."""
 
     def load(self, pod: core_v1.Pod, infos: Iterable[ContainerInfo]) -> GrantedResources:
         """Return what the pod was granted; what it asks for when nothing else is known."""
@@ -122,20 +125,38 @@ class Allocations:
         self._known.pop(uid, None)
 
     def room(self, uid: str, pods: Iterable[core_v1.Pod], allocatable: Mapping[str, str]) -> FreeResources:
-        """Return what there is for pod `uid` beside the node's other pods."""
-        used = {"cpu": 0, "memory": 0}
-        for pod in pods:
-            if pod.metadata.uid == uid or pod.status.phase in ENDED:
-                continue
-            for name, amount in requests_of(
-                with_granted_resources(pod, self._known.get(pod.metadata.uid, {}))
-            ).items():
-                used[name] += amount
+        """Return what there is for pod `uid` beside the node's other pods, and the resizes that go before its own."""
         capacity = {
             "cpu": quantity.milli(allocatable.get("cpu", "0")),
             "memory": quantity.value(allocatable.get("memory", "0")),
         }
-        return FreeResources(capacity, used)
+        live = {pod.metadata.uid: pod for pod in pods if pod.status.phase not in ENDED}
+        had = {
+            one: requests_of(with_granted_resources(pod, self._known.get(one, {})))
+            for one, pod in live.items()
+        }
+        total = {name: sum(amounts[name] for amounts in had.values()) for name in capacity}
+        for one in self._before(uid, live):
+            more = {name: max(amount - had[one][name], 0) for name, amount in requests_of(live[one]).items()}
+            if all(total[name] + amount <= capacity[name] for name, amount in more.items() if amount):
+                total = {name: total[name] + more[name] for name in total}
+        own = had.get(uid, {})
+        return FreeResources(capacity, {name: amount - own.get(name, 0) for name, amount in total.items()})
+
+    def _before(self, uid: str, pods: Mapping[str, core_v1.Pod]) -> list[str]:
+        """Return the pods whose deferred resizes go first: by priority, then Guaranteed ones, then who waits longest."""
+        self._waiting = [
+            one
+            for one in dict.fromkeys((*self._waiting, uid))
+            if one in pods
+            and not pods[one].metadata.deletion_timestamp
+            and requested_resources(pods[one]) != self._known.get(one)
+        ]
+        queue = sorted(
+            self._waiting,
+            key=lambda one: (-(pods[one].spec.priority or 0), qos_class(pods[one]) != "Guaranteed"),
+        )
+        return queue[: queue.index(uid)] if uid in queue else []
 
     def _kept(self, pod: core_v1.Pod) -> GrantedResources:
         try:
