@@ -74,6 +74,7 @@ def _image(name: str, find: Callable[[str], Path]) -> Image | None:
         case "nautilus" | "kitten":
             files = {
                 "agnhost": program("agnhost"),
+                "etc/os-release": ArchiveEntry(b'NAME="A stand-in for Alpine Linux"\n'),
                 "data.json": ArchiveEntry(f'{{\n  "image": "{short}.jpg"\n}}\n'.encode()),
             }
             return tools() | files, {"entrypoint": ["/agnhost"], "command": ["test-webserver"]}

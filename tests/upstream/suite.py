@@ -6,7 +6,7 @@ Run Kubernetes' own end-to-end tests against a lab of two nodes, as any certifie
     sudo make conformance SUITE=DIR FOCUS=all      # and all others that need no cloud, storage driver or alpha feature
     sudo .venv/bin/python tests/upstream/suite.py --focus NetworkPolicy --skip API
 
-Nothing is pulled: the tests' images are stand-ins, whose programs the first run builds from Debian 12's sources in
+Nothing is pulled from outside the lab: the tests' images are stand-ins, whose programs the first run builds from Debian 12's sources in
 --directory (10 minutes, 4 GB). Programs in DIR (agnhost, sample-apiserver, kubectl) and archives in DIR/images
 (`podman save`) are taken instead. It prints the results of each SIG, leaves e2e.log and junit_01.xml in --results,
 and fails when a test fails in a way that is not in SKEW: what v1.20 expects and later versions do otherwise.
@@ -19,7 +19,8 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -120,7 +121,7 @@ def main() -> int:
         (options.directory / "kubeconfig").write_text(
             text.replace(f"https://127.0.0.1:{options.port}", inside)
         )
-        with (options.results / "e2e.log").open("wb") as log:
+        with (options.results / "e2e.log").open("wb") as log, _mirror(lab):
             for number, run in enumerate(_runs(options)):
                 # The tests run on the client's machine: what they send leaves no namespace of the lab.
                 command = lab.command(lab.clients[0], _command(suite, run, reports / str(number)))
@@ -134,6 +135,23 @@ def main() -> int:
     return _tell(found, SKEW if suite.has_ginkgo_1() else (), seconds=time.monotonic() - began) or int(
         not complete
     )
+
+
+@contextmanager
+def _mirror(lab: Lab) -> Iterator[None]:
+    """Serve the nodes' images where registries.yaml says; the server ends with its machine."""
+    client = lab.clients[0]
+    command = [
+        sys.executable,
+        str(Path(__file__).with_name("mirror.py").resolve()),
+        lab.address(client),
+        *map(str, lab.options.images),
+    ]
+    with subprocess.Popen(lab.command(client, command), stderr=subprocess.DEVNULL):
+        try:
+            yield
+        finally:
+            lab.cut_power(client)
 
 
 def _add_address_pool(lab: Lab, suite: Suite) -> None:

@@ -1,0 +1,89 @@
+"""
+A registry that serves image archives, for tests whose pull policy is Always (OCI distribution specification).
+
+    python mirror.py ADDRESS ARCHIVE...
+"""
+
+import hashlib
+import json
+import sys
+import tarfile
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+PORT = 5000
+MEDIA = "application/vnd.oci.image"
+
+
+@dataclass(frozen=True, slots=True)
+class Blob:
+    """A file in an archive."""
+
+    archive: Path
+    name: str
+
+    def read(self) -> bytes:
+        """Return its bytes."""
+        with tarfile.open(self.archive) as files:
+            return files.extractfile(self.name).read()
+
+
+def contents(archives: Iterable[Path]) -> dict[str, Blob | bytes]:
+    """Return blobs and manifests by their URLs' paths, which do not name the registry."""
+    found: dict[str, Blob | bytes] = {}
+    for archive in archives:
+        for image in json.loads(Blob(archive, "manifest.json").read()):
+            config, *layers = blobs = [Blob(archive, name) for name in (image["Config"], *image["Layers"])]
+            described = [
+                _describe(config, "config.v1+json"),
+                *(_describe(one, "layer.v1.tar") for one in layers),
+            ]
+            manifest = json.dumps(
+                {"schemaVersion": 2, "mediaType": f"{MEDIA}.manifest.v1+json", "config": described[0], "layers": described[1:]}
+            ).encode()  # fmt: skip
+            for name in image["RepoTags"]:
+                path, _, tag = name.partition("/")[2].rpartition(":")
+                found |= {f"/v2/{path}/manifests/{one}": manifest for one in (tag, _digest(manifest))}
+                found |= {
+                    f"/v2/{path}/blobs/{about['digest']}": blob
+                    for about, blob in zip(described, blobs, strict=True)
+                }
+    return found
+
+
+def server(address: tuple[str, int], found: Mapping[str, Blob | bytes]) -> ThreadingHTTPServer:
+    """Return a server of these contents that listens."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            item = b"{}" if self.path == "/v2/" else found.get(self.path, b"")
+            body = item.read() if isinstance(item, Blob) else item
+            self.send_response(200 if body else 404)
+            self.send_header(
+                "Content-Type",
+                f"{MEDIA}.manifest.v1+json" if "/manifests/" in self.path else "application/octet-stream",
+            )
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            if self.command == "GET":
+                self.wfile.write(body)
+
+        do_HEAD = do_GET  # noqa: N815 - http.server's name
+
+    return ThreadingHTTPServer(address, Handler)
+
+
+def _describe(blob: Blob, kind: str) -> dict[str, Any]:
+    data = blob.read()
+    return {"mediaType": f"{MEDIA}.{kind}", "digest": _digest(data), "size": len(data)}
+
+
+def _digest(data: bytes) -> str:
+    return f"sha256:{hashlib.sha256(data).hexdigest()}"
+
+
+if __name__ == "__main__":
+    server((sys.argv[1], PORT), contents(map(Path, sys.argv[2:]))).serve_forever()
