@@ -76,7 +76,7 @@ EDITS = {
 def program(directory: Path, name: str) -> Path:
     """Return `busybox`, `pause` or one of PROGRAMS, which is built in `directory` unless it is there and up to date."""
     made = directory / name
-    recipe = (Path(__file__), *Path(__file__).with_name("agnhost").rglob("*.go")) if name == "agnhost" else ()
+    recipe = (Path(__file__), *Path(__file__).with_name("agnhost").rglob("*.go")) if name in PROGRAMS else ()
     if made.exists() and all(file.stat().st_mtime <= made.stat().st_mtime for file in recipe):
         return made
     if name == "busybox":
