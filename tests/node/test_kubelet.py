@@ -135,6 +135,17 @@ async def test_crash_back_off_doubles_and_says_so(rig, pod_of):
     assert len(rig.containers()) == 2
 
 
+async def test_another_image_forgets_the_back_off(rig, pod_of):
+    rig.start()
+    rig.put(pod_of({"containers": [{"name": "main", "image": "fake/exit:1"}]}))
+    await asyncio.sleep(400)
+    rig.put(pod_of({"containers": [{"name": "main", "image": "fake/exit:2"}]}))
+    await asyncio.sleep(5)
+    status = rig.notes.last().container_statuses[0]
+    assert status.last_state.terminated.exit_code == 2
+    assert status.state.waiting.message.startswith("back-off 10s")
+
+
 async def test_a_long_run_forgets_the_back_off(rig, pod_of):
     rig.start()
     rig.put(pod_of({"containers": [{"name": "main", "command": ["sh", "-c", "sleep 601; exit 1"]}]}))

@@ -1,7 +1,7 @@
 """
 Crash back-off: 10 s after the second exit, doubled each time, at most 5 min, forgotten after a run of 10 min.
 
-The first restart is at once, as is one with another image or other resources.
+The first restart is at once, as is one with another image or other resources, with which it begins anew.
 (kubelet's `doBackOff` over client-go's flowcontrol.Backoff.)
 """
 

@@ -9,7 +9,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.architecture import architecture_mismatch
 from edgekube.lib.backoff import Backoff
-from edgekube.node.container_labels import CONTAINER_NAME, IMAGE, POD_RESTARTS, attempt_of
+from edgekube.node.container_labels import CONTAINER_NAME, IMAGE, POD_RESTARTS, RESOURCES, attempt_of
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.files import remove_logs
@@ -187,7 +187,8 @@ class PodExecutor:
         self._remake.forget(container.name)
         memory.attempts[container.name] = step.attempt
         if before is not None:
-            known = memory.restarts.get(container.name)
+            is_same = all(before.labels.get(label) == spec.labels.get(label) for label in (IMAGE, RESOURCES))
+            known = memory.restarts.get(container.name) if is_same else None
             memory.restarts[container.name] = backoff.after_restart(
                 known, _ended_at(before, memory), now=host.clock()
             )
