@@ -16,8 +16,8 @@ from edgekube.apiserver.node.report_limits import is_mirror
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
 from edgekube.apiserver.registry.metadata import timestamp
-from edgekube.apiserver.registry.registry import WriteRequest
 from edgekube.apiserver.registry.subresource_strategy import STATUS
+from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext, check_body, success
 from edgekube.apiserver.request_info import RequestTarget

@@ -18,7 +18,8 @@ from edgekube.apiserver.negotiation import MediaType
 from edgekube.apiserver.offload import Offload
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.registry.registry import Registry, WriteRequest, WriteResult
+from edgekube.apiserver.registry.registry import Registry
+from edgekube.apiserver.registry.write_request import WriteRequest, WriteResult
 from edgekube.apiserver.request import Request, Response, Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.versions import ServedVersion, VersionRegistry

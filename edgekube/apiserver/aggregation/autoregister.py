@@ -19,7 +19,8 @@ from edgekube.api.scheme import Scheme
 from edgekube.apiserver import reviews
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.registry.deletion import DeleteOptions
-from edgekube.apiserver.registry.registry import Registry, WriteRequest
+from edgekube.apiserver.registry.registry import Registry
+from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.store.base import StoreUnavailable

@@ -21,8 +21,9 @@ from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.offload import Offload
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.metadata import timestamp, utcnow
-from edgekube.apiserver.registry.registry import Registry, WriteRequest
+from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
+from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.versions import (

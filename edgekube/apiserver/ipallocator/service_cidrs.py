@@ -18,8 +18,9 @@ from edgekube.api.kinds.networking_v1 import IP_ADDRESSES, SERVICE_CIDRS
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.ipallocator.cluster_ips import DEFAULT_CIDR, ClusterIpAllocator, Network
 from edgekube.apiserver.registry.metadata import timestamp, utcnow
-from edgekube.apiserver.registry.registry import Registry, WriteRequest
+from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
+from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.watch_caches import WatchCaches

@@ -6,13 +6,9 @@ written with optimistic locking. What differs between kinds is in tables (strate
 defaults, validation, parts).
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
-from functools import partial
-
-import msgspec
 
 from edgekube.api import defaults, validation, warnings
 from edgekube.api.custom_resources import CustomKind
@@ -20,11 +16,9 @@ from edgekube.api.errors import BadRequest, Cause, NotFound, StatusError
 from edgekube.api.resource import Durability, Key
 from edgekube.api.schema import Normalised
 from edgekube.apiserver.admission.base import AdmissionChain, Attributes
-from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.cache import with_revision
 from edgekube.apiserver.codec import Codec, encode
 from edgekube.apiserver.field_manager import FieldManager
-from edgekube.apiserver.offload import Offload
 from edgekube.apiserver.registry import deletion, errors, metadata
 from edgekube.apiserver.registry.conflict_retry import ConflictRetry
 from edgekube.apiserver.registry.deletion import DeleteOptions
@@ -41,9 +35,10 @@ from edgekube.apiserver.registry.storage import ObjectStorage, StoredObject
 from edgekube.apiserver.registry.strategy import durability_of, finish_create, prepare_create, strategy_of
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
 from edgekube.apiserver.registry.uids import UidGenerator
+from edgekube.apiserver.registry.write_request import WriteRequest, WriteResult
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
-from edgekube.apiserver.versions import ServedVersion, VersionRegistry
+from edgekube.apiserver.versions import VersionRegistry
 from edgekube.store.base import KeyExists, RevisionMismatch
 
 NAME_TRIES = 8
@@ -51,52 +46,6 @@ NOTHING_WRITTEN = (StatusError, KeyExists, RevisionMismatch, RecursionError)
 """Errors after which it is certain that nothing was written."""
 Update = Tree | Callable[[Tree], Tree | Awaitable[Tree]]
 """The new object, or a function of the stored one (with resourceVersion), which it may change in place."""
-
-
-class WriteRequest(msgspec.Struct, kw_only=True):
-    """One write: target, user, dry run, field validation and field manager."""
-
-    target: RequestTarget
-    user: User
-    dry_run: bool = False
-    validation: str = ""
-    manager: str = "kube-apiserver"
-    """Who owns what this write changes (fieldManager)."""
-    version: str = ""
-    """The apiVersion of the request, when it is not the storage version."""
-    view: ServedVersion | None = None
-    """That version of a custom resource: its schema decides what is valid."""
-    applied: bool = False
-    """Whether the new object has its managed fields already (server-side apply)."""
-    reviewed: bool = False
-    """Whether webhooks and policies have seen it in another form already."""
-    warns: bool = True
-    """Whether to compute warnings: in-process clients do not read them."""
-    warnings: list[str] = msgspec.field(default_factory=list)
-    audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
-    """Annotations of the request's audit event."""
-    offload: Offload = msgspec.field(default_factory=Offload)
-    in_stages: bool = False
-    """Whether the event loop turns between the stages of a create."""
-
-    async def next_stage(self) -> None:
-        """Let the other creates catch up: turns stay short, and a stage's code stays in the processor's caches."""
-        if self.in_stages:
-            await asyncio.sleep(0)
-
-    def validate(self, rules: Callable[..., Sequence[Cause]], *trees: Tree) -> Awaitable[Sequence[Cause]]:
-        """Return what `rules` find wrong with the new object, which the old one may follow."""
-        if self.view:
-            return self.view.validate(partial(self.offload.validate, rules), *trees)
-        return self.offload.validate(rules, self.target.row, *trees)
-
-
-class WriteResult(msgspec.Struct, frozen=True, gc=False):
-    """The stored object after a write."""
-
-    body: bytes
-    created: bool = False
-    gone: bool = False
 
 
 class Registry:
@@ -154,8 +103,7 @@ class Registry:
             await self.admission.validate(attributes)
             if version.isdecimal() and version.strip("0"):
                 raise BadRequest("resourceVersion should not be set on objects to be created")
-            if (owning := self._own(action, obj, None, sent=sent)) is not None:
-                await owning
+            await self._own(action, obj, None, sent=sent)
             stored = await self._insert(action, obj, tries=NAME_TRIES if generated else 1)
         except NOTHING_WRITTEN:
             await attributes.settle(written=False)
@@ -295,8 +243,7 @@ class Registry:
         gone = deletion.finished(row, new)
         if new == old and not gone:
             return WriteResult(stored.body)
-        if (owning := self._own(action, new, old, sent=sent)) is not None:
-            await owning
+        await self._own(action, new, old, sent=sent)
         value = encode(new)
         check_object(value, stored_bytes=len(stored.body))
         if action.dry_run:
@@ -310,30 +257,22 @@ class Registry:
         written = await self.storage.write(row, key, value, expected=stored.revision, durability=durability)
         return WriteResult(written.body)
 
-    def _own(
-        self, action: WriteRequest, new: Tree, old: Tree | None, *, sent: bytes | None
-    ) -> Awaitable[None] | None:
-        """Return what updates the managed fields; None if the object has them already."""
+    async def _own(self, action: WriteRequest, new: Tree, old: Tree | None, *, sent: bytes | None) -> None:
+        """Update the managed fields, unless the object has them already."""
         if action.applied:
-            return None
+            return
         row, subresource = action.target.row, action.target.subresource
         made = new["metadata"].get("creationTimestamp") if old is None else None
         now = made or timestamp(self.now())
         version = action.version or row.api_version
-        if not self.fields.owned_in_other_version(row, old, version):
-            return action.offload.run(
+        if self.fields.owned_in_other_version(row, old, version):
+            await self.fields.update_across_versions(
+                row, new, old, manager=action.manager, version=version, subresource=subresource, now=now, sent=sent
+            )  # fmt: skip
+        else:
+            await action.offload.run(
                 self.fields.record_update, row, new, old, manager=action.manager, subresource=subresource, now=now, sent=sent
             )  # fmt: skip
-        return self.fields.update_across_versions(
-            row,
-            new,
-            old,
-            manager=action.manager,
-            version=version,
-            subresource=subresource,
-            now=now,
-            sent=sent,
-        )
 
     async def delete(self, action: WriteRequest, options: DeleteOptions) -> WriteResult:
         """Delete an object, or mark it for deletion; raises NotFound or Conflict (preconditions)."""

@@ -1,0 +1,60 @@
+"""One write to the registry, and its result."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+import msgspec
+
+from edgekube.api.errors import Cause
+from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.offload import Offload
+from edgekube.apiserver.request import Tree
+from edgekube.apiserver.request_info import RequestTarget
+from edgekube.apiserver.versions import ServedVersion
+
+
+class WriteRequest(msgspec.Struct, kw_only=True):
+    """One write: target, user, dry run, field validation and field manager."""
+
+    target: RequestTarget
+    user: User
+    dry_run: bool = False
+    validation: str = ""
+    manager: str = "kube-apiserver"
+    """Who owns what this write changes (fieldManager)."""
+    version: str = ""
+    """The apiVersion of the request, when it is not the storage version."""
+    view: ServedVersion | None = None
+    """That version of a custom resource: its schema decides what is valid."""
+    applied: bool = False
+    """Whether the new object has its managed fields already (server-side apply)."""
+    reviewed: bool = False
+    """Whether webhooks and policies have seen it in another form already."""
+    warns: bool = True
+    """Whether to compute warnings: in-process clients do not read them."""
+    warnings: list[str] = msgspec.field(default_factory=list)
+    audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
+    """Annotations of the request's audit event."""
+    offload: Offload = msgspec.field(default_factory=Offload)
+    in_stages: bool = False
+    """Whether the event loop turns between the stages of a create."""
+
+    async def next_stage(self) -> None:
+        """Let the other creates catch up: turns stay short, and a stage's code stays in the processor's caches."""
+        if self.in_stages:
+            await asyncio.sleep(0)
+
+    def validate(self, rules: Callable[..., Sequence[Cause]], *trees: Tree) -> Awaitable[Sequence[Cause]]:
+        """Return what `rules` find wrong with the new object, which the old one may follow."""
+        if self.view:
+            return self.view.validate(partial(self.offload.validate, rules), *trees)
+        return self.offload.validate(rules, self.target.row, *trees)
+
+
+class WriteResult(msgspec.Struct, frozen=True, gc=False):
+    """The stored object after a write."""
+
+    body: bytes
+    created: bool = False
+    gone: bool = False
