@@ -139,7 +139,7 @@ def _tools(busybox: Path, names: Iterable[str]) -> dict[str, ArchiveEntry]:
     tree |= {
         "bin/busybox": _program(busybox), "tmp": ArchiveEntry(mode=0o1777), "etc/nsswitch.conf": ArchiveEntry(b"hosts: files dns\n"),
         "etc/passwd": ArchiveEntry(b"root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n"),
-        "etc/group": ArchiveEntry(b"root:x:0:\nnogroup:x:65534:\n"),
+        "etc/group": ArchiveEntry(b"root:x:0:\nnogroup:x:65534:\n"), "var/tmp": ArchiveEntry(mode=0o1777),
     }  # fmt: skip
     for name in names:
         found = shutil.which(name) or shutil.which(name, path=ENV["PATH"])
