@@ -150,3 +150,12 @@ async def test_a_repetition_needs_a_seat(api):
     seat = dispatcher.classify(JOE, AccessRequest(verb="get", plural="configmaps", name="a"))
     assert sum(dispatcher.try_for_one_turn(seat) for _ in range(50)) == seat.level.queuing.seats
     await dispatcher.acquire(seat)
+
+
+async def test_who_repeats_nothing_is_seldom_prepared_for(ask, monkeypatch):
+    prepared, of = [], RepeatedGet.of
+    monkeypatch.setattr(RepeatedGet, "of", lambda *given: prepared.append(given) or of(*given))
+    for number in range(80):
+        await ask(f"{MAPS}/a?timeout={number}s")
+    assert len(prepared) < 20
+    await until_short(ask, f"{MAPS}/a")

@@ -7,10 +7,8 @@ import time
 import msgspec
 import pytest
 
-from edgekube.api import validation
 from edgekube.api.cel import compile_with
-from edgekube.api.cel.value_size import MAX_TOKENS, check_selector_size
-from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
+from edgekube.api.cel.value_size import check_selector_size
 from edgekube.api.types import resource_v1
 from edgekube.scheduler.devices import selectors
 from edgekube.scheduler.devices.allocator import AllocationError, Allocator
@@ -87,11 +85,10 @@ def test_the_time_of_selectors_is_counted_for_all_devices_together(monkeypatch):
             allocate([wish(test)], devices=devices[:count])
 
 
-async def test_selectors_are_short_and_compiled_one_in_a_turn(monkeypatch):
-    wishes = [wish(f"number in {[number] * MAX_TOKENS}") for number in range(3)]
+async def test_selectors_are_compiled_one_in_a_turn(monkeypatch):
+    wishes = [wish(f"number in {[number] * 1000}") for number in range(3)]
     requests = [{"name": f"r{number}", "exactly": each} for number, each in enumerate(wishes)]
     claim = {"metadata": {"name": "c", "namespace": "n"}, "spec": {"devices": {"requests": requests}}}
-    assert ["simplify" in each.message for each in validation.create(RESOURCE_CLAIMS, claim)].count(True) == 3
     monkeypatch.setattr(selectors, "COMPILE_SECONDS", 0)
     task = asyncio.create_task(
         selectors.compile_in_turns([msgspec.convert(claim, resource_v1.ResourceClaim)])

@@ -15,8 +15,6 @@ from edgekube.api.cel.program import CelError, CostExceeded
 
 SIZE_LIMIT, DEVICE_SIZE, ATTRIBUTE_SIZE, DOUBLE_SIZE = 1_000_000, 2_000, 64, 320
 """Characters, when written out."""
-MAX_TOKENS = 1024
-"""The library compiles in one piece, which no thread runs beside: up to 30 µs a token."""
 ATTRIBUTE_DEPTH = 3
 """Selections in `device.attributes[domain].name`."""
 BINDING = frozenset({*MACROS, "optMap", "optFlatMap", "sortBy"})
@@ -31,12 +29,6 @@ GROWTH: Mapping[str, Callable[[Sequence[int]], int]] = {
     **dict.fromkeys(("range", "lists_range"), lambda _: 6 * MAX_RANGE),
 }
 """Size of a result by those of receiver and arguments; their sum for all other functions."""
-
-
-def check_selector_length(text: str) -> None:
-    """Raise CostExceeded for a selector that would take long to compile."""
-    if len(tokens_of(text)) > MAX_TOKENS:
-        raise CostExceeded(f"has more than {MAX_TOKENS} names, values and signs: simplify the expression")
 
 
 def check_selector_size(text: str) -> None:

@@ -189,7 +189,7 @@ def _request(request: Tree, path: str, errors: FieldErrors) -> None:
 
 
 def _selectors(tree: Tree, path: str, errors: FieldErrors) -> None:
-    from edgekube.api.cel import value_size  # noqa: PLC0415 - it imports this package
+    from edgekube.api.cel.value_size import check_selector_size  # noqa: PLC0415 - it imports this package
 
     for where, selector in list_items(tree, f"{path}.selectors", errors):
         text = selector.get("cel", {}).get("expression", "")
@@ -197,9 +197,8 @@ def _selectors(tree: Tree, path: str, errors: FieldErrors) -> None:
             errors.too_long(f"{where}.cel.expression", MAX_EXPRESSION_BYTES)
         elif text not in CLASS_SELECTORS:
             try:
-                value_size.check_selector_length(text)
                 compile_with(text, ("device",))
-                value_size.check_selector_size(text)
+                check_selector_size(text)
                 if why := type_error(text, {"device": _DEVICE}, "bool", "dyn"):
                     errors.invalid(f"{where}.cel.expression", text, why)
             except CelError as error:

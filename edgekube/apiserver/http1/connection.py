@@ -28,7 +28,7 @@ from edgekube.apiserver.http1.headers import (
     parse_target,
 )
 from edgekube.apiserver.http1.large_bodies import WRITE_BYTES, compressed_headers, pieces_of
-from edgekube.apiserver.http1.repetition import Repetition
+from edgekube.apiserver.http1.repetition import Repetition, is_worth_preparing
 from edgekube.apiserver.http1.upload_slots import UploadSlots
 from edgekube.apiserver.repeated_get import REPEAT_SECONDS
 from edgekube.apiserver.request import Response
@@ -64,7 +64,7 @@ class Connection(asyncio.Protocol):
     """One HTTP/1.1 connection; requests are answered one after the other."""
 
     __slots__ = (
-        "_block", "_buffer", "_certificate", "_headers", "_needed", "_owner", "_repetition", "_room", "_since",
+        "_block", "_buffer", "_certificate", "_headers", "_misses", "_needed", "_owner", "_repetition", "_room", "_since",
         "_task", "_unsent", "_uploader", "_user", "_writing", "transport",
     )  # fmt: skip
 
@@ -85,6 +85,8 @@ class Connection(asyncio.Protocol):
         self._user = ""
         """Who sent the last request."""
         self._repetition: Repetition | None = None
+        self._misses = 0
+        """Requests since the last one that was a repetition."""
         self._unsent: bytes | None = None
         """The answer to a repetition, until the end of the event loop's turn."""
 
@@ -130,6 +132,7 @@ class Connection(asyncio.Protocol):
             return False
         self._unsent = self._repetition.answer(data, self._owner.loop.time())
         if self._unsent:
+            self._misses = 0
             self._owner.loop.call_soon(self._flush)  # With the others, as in `_send`.
         return bool(self._unsent)
 
@@ -183,8 +186,10 @@ class Connection(asyncio.Protocol):
 
     def _start(self, sent: RawRequest, head: bytes) -> None:
         now = self._owner.loop.time()
+        self._misses += 1
         # Preparing for repetitions pays only with a client that asks in quick succession.
-        may_repeat = now - self._since < REPEAT_SECONDS and len(head) <= CACHED_HEADER_BYTES and not sent.body
+        pays = now - self._since < REPEAT_SECONDS and is_worth_preparing(self._misses)
+        may_repeat = pays and len(head) <= CACHED_HEADER_BYTES and not sent.body
         self._since, self._writing, self._repetition = now, sent.method not in READ_METHODS, None
         serving = self._serve(sent, head if may_repeat else b"")
         self._task = self._owner.newest = self._owner.loop.create_task(serving)

@@ -8,6 +8,13 @@ from edgekube.apiserver.repeated_get import RepeatedGet
 NAME = re.compile(rb"[a-z0-9][a-z0-9.-]{0,252}")
 """Names that are the same in a URL, and cannot end its path."""
 _GET = re.compile(rb"(GET [^ ?]*/)%b([ ?].*)" % NAME.pattern, re.DOTALL)
+MAX_MISSES = 8
+"""Requests in a row that repeat none, after which only one in so many prepares for it."""
+
+
+def is_worth_preparing(misses: int) -> bool:
+    """Whether to prepare for a repetition after so many requests that were none: it costs a third of a GET."""
+    return misses < MAX_MISSES or misses % MAX_MISSES == 0
 
 
 @dataclass(frozen=True, slots=True)
