@@ -181,9 +181,10 @@ async def test_a_claim_gets_a_class_later_and_a_failed_expansion_is_taken_back(a
     assert validation.update(row, old, new)
 
 
-async def test_only_the_series_of_a_new_event_goes_on(api):
+async def test_only_series_and_note_of_a_new_event_go_on(api):
     await api.post(NEW_EVENTS, named({**TOLD, "reportingController": "c"}))
-    assert fields(await api.patch(f"{NEW_EVENTS}/a", {"note": "x"}, 422)) == ["message"]
+    assert fields(await api.patch(f"{NEW_EVENTS}/a", {"reason": "x"}, 422)) == ["reason"]
+    await api.patch(f"{NEW_EVENTS}/a", {"note": "x"})
     for count, code in ((1, 422), (2, 200)):
         series = {"count": count, "lastObservedTime": TOLD["eventTime"]}
         await api.patch(f"{NEW_EVENTS}/a", {"series": series}, code)

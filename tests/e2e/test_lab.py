@@ -6,6 +6,7 @@ import pytest
 
 from e2e.harness import BIN, eventually, running_lab
 from edgekube.app import demo
+from edgekube.cli.session import LOCAL
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -74,10 +75,10 @@ def test_a_partitioned_node_keeps_its_pods_and_comes_back(lab):
 
 def test_root_on_a_board_looks_at_its_pods_and_restarts_one(lab):
     def on_board(*words, program=("kubectl", "--kubeconfig=/run/edgekube-node/kubeconfig")):
-        done = lab.run(
-            "node1",
-            ["env", "-u", "KUBECONFIG", "HOME=/run/home", str(BIN / program[0]), *program[1:], *words],
-        )
+        command = ["env", "-u", "KUBECONFIG", "HOME=/run/home", str(BIN / program[0]), *program[1:], *words]
+        # The lab shares this machine's files: after `make up` the board would take itself for a server.
+        hidden = f'[ ! -d {LOCAL.parent} ] || mount -t tmpfs none {LOCAL.parent}; exec "$@"'
+        done = lab.run("node1", ["unshare", "--mount", "sh", "-c", hidden, "sh", *command])
         return done.stdout + done.stderr
 
     name = pods_of(lab)["node1"]["metadata"]["name"]

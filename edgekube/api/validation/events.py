@@ -16,7 +16,7 @@ OLD = {
 
 _FOR_THE_CLUSTER = ("default", "kube-system")
 _FROZEN = (
-    "involvedObject", "reason", "message", "source", "firstTimestamp", "lastTimestamp", "count", "type", "eventTime",
+    "involvedObject", "reason", "source", "firstTimestamp", "lastTimestamp", "count", "type", "eventTime",
     "action", "related", "reportingComponent", "reportingInstance",
 )  # fmt: skip
 _CALLED = {"reportingComponent": "reportingController"}
@@ -36,7 +36,7 @@ def event(tree: dict[str, Any], errors: FieldErrors) -> None:
 
 
 def update(tree: dict[str, Any], old: dict[str, Any], errors: FieldErrors) -> None:
-    """Check an update through events.k8s.io/v1, of core Events: only the series goes on."""
+    """Check an update through events.k8s.io/v1, of core Events: only the series goes on, and the note, as clients of v1.20 expect."""
     for field in _FROZEN:
         if (tree.get(field) or None) != (old.get(field) or None):
             errors.invalid(_CALLED.get(field, field), tree.get(field, ""), IMMUTABLE)
