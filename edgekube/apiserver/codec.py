@@ -17,6 +17,7 @@ from edgekube.api.custom_resources import CustomKind
 from edgekube.api.errors import BadRequest, UnsupportedMediaType
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Normalised, Schemas
+from edgekube.api.structural.numbers import normalise_numbers
 from edgekube.apiserver.body_limits import SMALL_BYTES, check_json, check_tree
 from edgekube.apiserver.request import Tree
 from edgekube.lib import yaml
@@ -233,6 +234,7 @@ class Codec:
 
         sent, tree = tree, dict(tree)
         unknown = [*prune_metadata(tree), *kind.prune(tree, prune_metadata)]
+        normalise_numbers(tree)
         self._report(sent, unknown, validation, warnings)
         return Normalised(tree, tuple(unknown))
 

@@ -13,7 +13,7 @@ from edgekube.lib.workers import WorkerThreads
 
 P = ParamSpec("P")
 T = TypeVar("T")
-LARGE_JSON_BYTES, LARGE_PROTOBUF_BYTES = 16 << 10, 8 << 10
+LARGE_JSON_BYTES, LARGE_PROTOBUF_BYTES, LARGE_YAML_BYTES = 16 << 10, 8 << 10, 1 << 10
 LARGE_STORED_BYTES = 32 << 10
 """Much of a stored object is its managed fields, which cost little."""
 GROUPS_WITH_EXPRESSIONS = frozenset(
@@ -53,8 +53,10 @@ def owner_of(user: User) -> str:
 
 
 def is_large(body: bytes, content_type: str) -> bool:
-    """Whether a request's body may take long; YAML of any length may, by its aliases."""
+    """Whether a request's body may take long; YAML with aliases may at any length."""
     content_type = content_type.lower()
     if len(body) > (LARGE_PROTOBUF_BYTES if "protobuf" in content_type else LARGE_JSON_BYTES):
         return True
-    return "yaml" in content_type and plain_json(body) is None
+    return (
+        "yaml" in content_type and (len(body) > LARGE_YAML_BYTES or b"*" in body) and plain_json(body) is None
+    )

@@ -7,6 +7,7 @@ otherwise stand for gigabytes of JSON. PyYAML is imported with the first documen
 """
 
 import math
+import re
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -18,7 +19,11 @@ NODE_BYTES = 64
 """What a key or a value counts towards that, besides its text."""
 MAX_NODES = 200_000
 """Keys and values of one document; each takes half a kilobyte while it is read."""
-TIMESTAMP = "tag:yaml.org,2002:timestamp"
+MAX_INTEGER_BITS = 1024
+"""Beyond them it is not even a float64."""
+TEXT, TIMESTAMP, VALUE = (f"tag:yaml.org,2002:{name}" for name in ("str", "timestamp", "value"))
+BASE_60 = r"[-+]?[0-9][0-9_]*:"
+"""How numbers like `22:22` begin in YAML 1.1; to Kubernetes they are text, as `=` is."""
 UNREADABLE = (ValueError, TypeError, LookupError, AttributeError, OverflowError)
 """What PyYAML's constructors raise for values that are not of their tag, such as `!!bool x`."""
 
@@ -83,10 +88,13 @@ def _json_tree(node: Any) -> Any:
     """Return a tree with text as keys; raises YamlError for values that JSON has not."""
     if isinstance(node, dict):
         return {
-            key if isinstance(key, str) else _text_of(key): _json_tree(value) for key, value in node.items()
+            key if isinstance(key, str) else _text_of(_json_tree(key)): _json_tree(value)
+            for key, value in node.items()
         }
     if isinstance(node, list):
         return [_json_tree(item) for item in node]
+    if isinstance(node, int) and node.bit_length() > MAX_INTEGER_BITS:
+        raise YamlError("a number is too large")
     if node is None or isinstance(node, (str, int)) or (isinstance(node, float) and math.isfinite(node)):
         return node
     raise YamlError(f"{node!r} is no JSON value")
@@ -108,7 +116,10 @@ def _loader() -> type[Any]:  # noqa: C901 - a class, whose base is imported late
         """The safe loader without timestamps; notes duplicate keys and measures aliases."""
 
         yaml_implicit_resolvers = {  # noqa: RUF012 - PyYAML's
-            first: [(tag, pattern) for tag, pattern in rules if tag != TIMESTAMP]
+            first: [
+                (TEXT, re.compile(BASE_60)),
+                *(rule for rule in rules if rule[0] not in {TIMESTAMP, VALUE}),
+            ]
             for first, rules in base.yaml_implicit_resolvers.items()
         }
 
@@ -183,10 +194,9 @@ def _dumper() -> type[Any]:
             return True
 
     def represent_text(dumper: Any, text: str) -> Any:
-        tag = "tag:yaml.org,2002:str"
-        plain = dumper.resolve(yaml.ScalarNode, text, (True, False)) == tag
+        plain = dumper.resolve(yaml.ScalarNode, text, (True, False)) == TEXT
         style = "|" if "\n" in text else None if plain else '"'
-        return dumper.represent_scalar(tag, text, style=style)
+        return dumper.represent_scalar(TEXT, text, style=style)
 
     JsonDumper.add_representer(str, represent_text)
     return JsonDumper

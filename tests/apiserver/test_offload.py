@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import threading
+from functools import partial
 
 import pytest
 
@@ -116,3 +117,30 @@ async def test_a_namespace_has_one_thread_even_if_it_gives_up_waiting():
         release.set()
         await asyncio.wait(tasks)
     assert sys.getswitchinterval() == pytest.approx(workers.DEFAULT_SWITCH_SECONDS, 0.1)
+
+
+async def test_two_busy_namespaces_do_not_go_before_a_third():
+    threads, release, order = workers.WorkerThreads(), threading.Event(), []
+
+    def work(owner):
+        order.append(owner)
+        release.wait(60)
+
+    owners = [*"ab" * 10, "c"]
+    tasks = [asyncio.create_task(threads.run(owner, partial(work, owner))) for owner in owners]
+    await asyncio.sleep(0)
+    release.set()
+    await asyncio.gather(*tasks)
+    assert order.index("c") <= workers.THREADS + 1
+
+
+@pytest.mark.parametrize("turns", range(4))
+async def test_who_gives_up_at_any_moment_keeps_no_thread(turns):
+    threads = workers.WorkerThreads()
+    first = asyncio.create_task(threads.run("a", int))
+    others = [asyncio.create_task(threads.run("a", int)) for _ in range(2)]
+    await (asyncio.sleep(0) if turns == 0 else first)
+    for _ in range(turns - 1):
+        await asyncio.sleep(0)
+    others[0].cancel()
+    assert await asyncio.gather(first, others[1]) == [0, 0]

@@ -8,6 +8,7 @@ import msgspec
 
 from edgekube.api.cel.regex_match import matches
 from edgekube.api.structural.formats import CHECKS
+from edgekube.api.structural.numbers import is_int64
 from edgekube.api.structural.ratcheting import NEW, is_unchanged, old_field, with_old_items
 from edgekube.api.structural.schema import (
     EMBEDDED,
@@ -72,7 +73,7 @@ def _type_fits(value: Any, schema: Schema, path: str, errors: FieldErrors) -> bo
         wanted == "boolean" or not isinstance(value, bool)
     )
     if wanted == "integer" and isinstance(value, float):
-        fits = value.is_integer()
+        fits = is_int64(value)
     if not fits:
         _mistyped(value, wanted, path, errors)
     return fits

@@ -17,6 +17,7 @@ from edgekube.store.base import Record
 
 METADATA = b'"metadata":'
 VERSION = b'"resourceVersion":"'
+_NO_OBJECT = str | int | float | bool | list[Any] | None
 
 
 class CacheEntry(msgspec.Struct, frozen=True, gc=False):
@@ -85,11 +86,12 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
     `selectable` maps field labels to their places; metadata.name and metadata.namespace need not be
     told. Booleans read as `true` and `false`.
     """
+    selectable = selectable or {}
     places = {
-        label: (field.path.split("."), field.absent, field.instead.split("."))
-        for label, field in (selectable or {}).items()
+        label: (_attributes(field.path), field.absent, _attributes(field.instead))
+        for label, field in selectable.items()
     }
-    paths = [path for first, _, second in places.values() for path in (first, second) if path != [""]]
+    paths = [path.split(".") for field in selectable.values() for path in (field.path, field.instead) if path]
     decoder = msgspec.json.Decoder(_partial(tuple(tuple(path) for path in paths if path[0] != "metadata")))
 
     shared = lru_cache(256)(lambda value: value)
@@ -125,28 +127,41 @@ def entry_decoder(selectable: Mapping[str, SelectableField] | None = None) -> De
 @lru_cache(maxsize=128)
 def _partial(paths: tuple[tuple[str, ...], ...]) -> Any:
     """Return a Struct type that has metadata and the members named by `paths`; most kinds share a few."""
-    members = _members(paths)
-    return msgspec.defstruct("Partial", [("metadata", _Metadata), *members], frozen=True)
+    return msgspec.defstruct("Partial", [("metadata", _Metadata), *_members(paths)], frozen=True)
 
 
 def _members(paths: Iterable[Sequence[str]]) -> list[tuple[str, Any, Any]]:
+    """Return fields that take any value: an object may be older than its schema, and must not vanish for that."""
     below: dict[str, list[Sequence[str]]] = {}
     for path in paths:
         below.setdefault(path[0], []).append(path[1:])
     members: list[tuple[str, Any, Any]] = []
     for name, rest in below.items():
         inner = [path for path in rest if path]
-        kind = msgspec.defstruct(name, _members(inner), frozen=True) if inner else str | int | bool
-        members.append((name, kind | None, None))
+        kind = msgspec.defstruct("Part", _members(inner), frozen=True) | _NO_OBJECT if inner else Any
+        members.append((_attribute(name), kind, msgspec.field(default=None, name=name)))
     return members
 
 
-def _text(node: Any, path: list[str]) -> str:
-    for name in path:
+def _attribute(name: str) -> str:
+    """Return an identifier for a member, whose own name may be anything."""
+    return f"member_{name.encode().hex()}"
+
+
+def _attributes(path: str) -> Sequence[str]:
+    return [_attribute(name) for name in path.split(".")]
+
+
+def _text(node: Any, attributes: Sequence[str]) -> str:
+    for name in attributes:
         node = getattr(node, name, None)
         if node is None:
             return ""
-    return str(node).lower() if isinstance(node, bool) else str(node)
+    if type(node) is str:
+        return node
+    if type(node) is float and node.is_integer():
+        return str(int(node))
+    return "" if isinstance(node, (dict, list)) else str(node).lower()
 
 
 def with_revision(value: bytes, revision: int) -> bytes:
