@@ -15,6 +15,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.hub.mark_written import MarkWritten, PendingLimit
 from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
 from edgekube.hub.node_view import KUBELET_CONDITIONS, to_json_tree
+from edgekube.hub.volume_mounts import with_volume_mounts
 from edgekube.lib.decoding import decode_json
 from edgekube.transport.wire import PodStatusReport, PodTerminated
 
@@ -97,7 +98,8 @@ class PodReportWriter:
         return ObjectWriter(self._clients(node), self._pods)
 
     async def _write_status(self, pod: core_v1.Pod, body: PodStatusReport) -> None:
-        patch = status_patch(pod.status, decode_json(body.status, core_v1.PodStatus))
+        report = with_volume_mounts(decode_json(body.status, core_v1.PodStatus), pod.spec)
+        patch = status_patch(pod.status, report)
         if not patch:
             return
         meta = {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version}

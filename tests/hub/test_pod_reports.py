@@ -4,6 +4,7 @@ import msgspec
 
 from edgekube.api.types import core_v1
 from edgekube.hub.pod_reports import status_patch
+from edgekube.hub.volume_mounts import with_volume_mounts
 
 
 def patch_of(*statuses):
@@ -43,3 +44,18 @@ def test_the_schedulers_condition_follows_the_generation_that_the_node_saw():
     written = patch_of({"conditions": [scheduled]}, seen)
     assert written == seen | {"conditions": [scheduled | seen]}
     assert patch_of(written, seen) == {}
+
+
+def test_containers_of_all_kinds_show_their_mounts_and_a_repeated_name_gets_none():
+    data, token = {"name": "data", "mountPath": "/d"}, {"name": "token", "mountPath": "/t", "readOnly": True}
+    mounts = [data | {"readOnly": False, "subPath": "a"}, token | {"recursiveReadOnly": "IfPossible"}]
+    lists = {"initContainer": "i", "container": "c", "ephemeralContainer": "e"}
+    spec = {f"{kind}s": [{"name": name, "volumeMounts": mounts}] for kind, name in lists.items()}
+    common = {"image": "", "imageID": "", "ready": True, "restartCount": 0}
+    report = {f"{kind}Statuses": [{"name": name, **common}] * 2 for kind, name in lists.items()}
+    status = with_volume_mounts(
+        msgspec.convert(report, core_v1.PodStatus), msgspec.convert(spec, core_v1.PodSpec)
+    )
+    for first, second in status_patch(core_v1.PodStatus(), status).values():
+        assert list(first["volumeMounts"]) == [data, token | {"recursiveReadOnly": "Disabled"}]
+        assert "volumeMounts" not in second

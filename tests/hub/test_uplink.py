@@ -446,3 +446,17 @@ def test_unchanged_metadata_is_no_patch():
     report = node_object(a="b").metadata
     owned = {"edgekube.io/agent-labels": "a,kubernetes.io/hostname"}
     assert metadata_patch(msgspec.structs.replace(report, annotations=owned), report) == {}
+
+
+@pytest.mark.parametrize(("count", "shown"), [(1, 1), (300, 0)])
+async def test_a_status_has_the_mounts_of_the_spec_unless_it_would_be_too_large(world, count, shown):
+    mounts = [{"name": "v", "mountPath": f"/{number}" + "/x" * 2000} for number in range(count)]
+    container = {"name": "main", "image": "localhost/x", "volumeMounts": mounts}
+    pod = await world.pod("a", spec={"containers": [container], "volumes": [{"name": "v", "emptyDir": {}}]})
+    main = core_v1.ContainerStatus(name="main", image="localhost/x", image_id="", ready=True, restart_count=0)
+    async with world.hub_running(), world.node_running() as link:
+        await until(lambda: len(link.cache.pods))
+        link.pod_status(POD_A, pod.metadata.uid, core_v1.PodStatus(container_statuses=(main,)))
+        await until(lambda: link.unconfirmed == 0)
+    (written,) = (await world.get("a")).status.container_statuses
+    assert [each.name for each in written.volume_mounts].count("v") == shown
