@@ -150,6 +150,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     usage = ServiceUsage(link.cache, link, node_name=name, file=paths.desired_state / "used-services.json")
     proxy = ServiceProxy(
         link.cache, rules, name, network=policies.open_network, own_addresses=own, health_port=proxy_health.PORT,
+        status_port=proxy_health.STATUS_PORT,
         guard=guard, usage=usage,
     )  # fmt: skip
     config = network.announce(_kubelet(options, facts, name, network.node_ips))
@@ -207,8 +208,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         group.create_task(kubelet.system_pods.run(DNS, dns.run), name="dns")
         group.create_task(LocalhostNodePorts(link.cache).run(), name="localhost-ports")
         if config.port:
-            served = (config.port, config.data_dir, config.summary_file)
-            group.create_task(keep_module_running("edgekube.app.kubelet_api", *served), name="kubelet-api")
+            group.create_task(_serve_kubelet_api(config), name="kubelet-api")
         group.create_task(
             nameservers.follow(own, dns.set_upstreams, settings=config.resolv_conf), name="nameservers"
         )
@@ -291,6 +291,13 @@ async def _node_network(
     chosen = NetworkOptions(directory=paths.network, mode=options.network, node=node, probe_key=probe_key)
     node_ips = await current_node_ips(node, member.facts)
     return NodeNetwork(chosen, member.facts, link.cache, member.node_name, node_ips=node_ips)
+
+
+async def _serve_kubelet_api(config: KubeletConfig) -> None:
+    from edgekube.node.configz import configz  # noqa: PLC0415 - few nodes have the port
+
+    served = (config.port, config.data_dir, config.summary_file, configz(config).decode())
+    await keep_module_running("edgekube.app.kubelet_api", *served)
 
 
 def _kubelet(

@@ -47,6 +47,7 @@ log = logging.getLogger(__name__)
 
 SUBRESOURCES = {
     "stats": ("stats",), "metrics": ("metrics",), "logs": ("log",), "pods": ("pods", "proxy"), "healthz": ("healthz", "proxy"),
+    "configz": ("configz", "proxy"),
 }  # fmt: skip
 """Of nodes, by the first part of the path: a caller needs `get` on one of them. All else needs `proxy`."""
 REVIEW_SECONDS, REVIEWS = 30.0, 256
@@ -59,8 +60,8 @@ CERTIFICATE_CHECK_SECONDS = 10.0
 class KubeletApi:
     """Answers requests for one node; `api` has the node's own rights."""
 
-    def __init__(self, api: HttpsTransport, node: str, *, summary: Path) -> None:
-        self._api, self._node, self._summary = api, node, summary
+    def __init__(self, api: HttpsTransport, node: str, *, summary: Path, configz: bytes) -> None:
+        self._api, self._node, self._summary, self._configz = api, node, summary, configz
         self._reviews: dict[bytes, tuple[float, Any]] = {}
         self.limits = ConnectionLimits(STRANGERS_CONNECTIONS)
         self._asking = asyncio.Semaphore(2)
@@ -93,6 +94,8 @@ class KubeletApi:
     async def _page(self, path: str) -> tuple[str, bytes]:
         if path == "healthz":
             return "text/plain", b"ok"
+        if path == "configz":
+            return "application/json", self._configz
         if path == "pods":
             return "application/json", await self._pods()
         summary = self._summary.read_bytes()
@@ -196,7 +199,7 @@ async def _tls(client: Client, node: str, *, folder: Path) -> ssl.SSLContext:
     return context
 
 
-async def serve(port: int, paths: AgentPaths, *, summary: Path) -> None:
+async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) -> None:
     """Serve until the node's certificate is renewed; the agent starts another process then."""
     member, certificate = membership.load(paths.membership), paths.api_certificate.read_bytes()
     # The Service `kubernetes` has the first address of the range, DNS the tenth.
@@ -209,7 +212,7 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path) -> None:
     )
     async with HttpsTransport(access) as api:
         context = await _tls(Client(api), member.node_name, folder=summary.parent)
-        handler = KubeletApi(api, member.node_name, summary=summary)
+        handler = KubeletApi(api, member.node_name, summary=summary, configz=configz)
         http = MeteredServer(
             handler.serve,
             access_log=None,
@@ -230,14 +233,15 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path) -> None:
 
 
 def main() -> None:
-    """Run with the arguments PORT DATA-DIR SUMMARY-FILE."""
+    """Run with the arguments PORT DATA-DIR SUMMARY-FILE CONFIGZ."""
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname).1s kubelet-api: %(message)s")
     # What strangers send must neither fill the card nor cost pods their memory.
     for name in ("aiohttp", "asyncio"):
         logging.getLogger(name).setLevel(logging.CRITICAL)
     Path("/proc/self/oom_score_adj").write_text("1000")
     resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, OPEN_FILES))
-    asyncio.run(serve(int(sys.argv[1]), AgentPaths(Path(sys.argv[2])), summary=Path(sys.argv[3])))
+    port, data, summary, configz = sys.argv[1:]
+    asyncio.run(serve(int(port), AgentPaths(Path(data)), summary=Path(summary), configz=configz.encode()))
 
 
 if __name__ == "__main__":

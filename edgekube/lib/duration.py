@@ -26,3 +26,11 @@ def parse_duration(text: str) -> float:
 def parse_timeout(text: str) -> float:
     """Return the seconds of a duration or of a plain number, as kubectl reads --request-timeout; raises ValueError."""
     return parse_duration(f"{text}s" if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text) else text)
+
+
+def format_duration(seconds: float) -> str:
+    """Return `0s`, `1.5s`, `5m0s` or `1h0m0s`."""
+    minutes, rest = divmod(seconds, 60)
+    hours, minutes = divmod(int(minutes), 60)
+    larger = f"{hours}h{minutes}m" if hours else f"{minutes}m" if minutes else ""
+    return f"{larger}{round(rest, 3):g}s"

@@ -14,6 +14,7 @@ from edgekube.lib.aio import drop
 from edgekube.lib.decoding import decode_json
 from edgekube.node import container_labels
 from edgekube.node.clock import parse_time
+from edgekube.node.config import KubeletConfig
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.container_log import read_log
 from edgekube.node.log.files import logged
@@ -26,6 +27,7 @@ from edgekube.runtime.base import ContainerInfo, ContainerPhase, ContainerRuntim
 from edgekube.transport.base import (
     ERROR,
     NODE_CHECKS,
+    NODE_CONFIG,
     NODE_LOGS,
     RESIZE,
     STDERR,
@@ -91,6 +93,8 @@ class StreamServer:
                 from edgekube.node.doctor import send_checks  # noqa: PLC0415 - seldom asked for
 
                 await _while_open(stream, send_checks(stream, self._checking))
+            elif request.kind == NODE_CONFIG:
+                await _send_config(stream, self._context.config)
             elif kind is None:
                 raise BadRequest(f"unknown stream {request.kind}")
             else:
@@ -257,6 +261,15 @@ async def _node_logs(stream: Stream, url: str) -> None:
     await stream.send(STDERR, msgspec.json.encode({"code": answer.code, "headers": answer.headers}))
     async for piece in answer.body:
         await stream.send(STDOUT, piece)
+
+
+async def _send_config(stream: Stream, config: KubeletConfig) -> None:
+    """Send `/configz` as an HTTP answer."""
+    from edgekube.node.configz import configz  # noqa: PLC0415 - seldom asked for
+
+    head = {"code": 200, "headers": {"Content-Type": "application/json"}}
+    await stream.send(STDERR, msgspec.json.encode(head))
+    await stream.send(STDOUT, configz(config))
 
 
 async def _send_output(stream: Stream, output: AsyncGenerator[tuple[int, bytes], None]) -> None:

@@ -19,7 +19,7 @@ from edgekube.lib.connection_limit import FairConnectionLimit, network_of
 from edgekube.network.base import ANY_IPV4, ANY_IPV6
 from edgekube.network.sysctl import has_ipv6
 from edgekube.proxy.endpoints import Slices, is_ready
-from edgekube.proxy.proxy_health import ProxyHealth
+from edgekube.proxy.proxy_health import STATUS_PAGES, ProxyHealth
 
 log = logging.getLogger(__name__)
 
@@ -74,11 +74,13 @@ def health_response(check: ServiceHealthCheck, *, method: str = "GET", healthy: 
     return _answer(200 if check.endpoints and healthy else 503, tree, weight, method=method)
 
 
-def _answer(code: int, tree: object, more: str = "", *, method: str) -> bytes:
-    body = json.dumps(tree).encode() if tree else b"404 page not found\n"
+def _answer(code: int, page: object, more: str = "", *, method: str) -> bytes:
+    """Return a response with text, or with JSON of anything else."""
+    page = page or "404 page not found\n"
+    body = (page if isinstance(page, str) else json.dumps(page)).encode()
     head = (
         f"HTTP/1.1 {code} {HTTPStatus(code).phrase}\r\nX-Content-Type-Options: nosniff\r\n{more}"
-        f"Content-Type: {'application/json' if tree else 'text/plain; charset=utf-8'}\r\n"
+        f"Content-Type: {'text/plain; charset=utf-8' if isinstance(page, str) else 'application/json'}\r\n"
         f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
     )
     return head.encode() + (b"" if method == "HEAD" else body)
@@ -88,13 +90,19 @@ class HealthCheckServer:
     """
     Listens at the ports of all checks, on every address of the node (`hosts` says otherwise).
 
-    `own` is the proxy's own page at `own_port`; 0: it is not served.
+    `own` is the proxy's own page at `own_port`, and `status_port` has STATUS_PAGES; 0: it is not served.
     """
 
     def __init__(
-        self, own: ProxyHealth | None = None, *, own_port: int = 0, hosts: Sequence[str] = ()
+        self,
+        own: ProxyHealth | None = None,
+        *,
+        own_port: int = 0,
+        status_port: int = 0,
+        hosts: Sequence[str] = (),
     ) -> None:
         self._own, self._own_port = own, own_port if own else 0
+        self._status_port = status_port
         self._hosts = hosts or ((ANY_IPV4, ANY_IPV6) if has_ipv6() else (ANY_IPV4,))
         self._checks: dict[Key, ServiceHealthCheck] = {}
         self._servers: dict[int, asyncio.Server] = {}
@@ -133,8 +141,7 @@ class HealthCheckServer:
     async def _listen(self) -> bool:
         """Open and close listeners; False if a port is in use."""
         wanted = {port: str(check.service) for port, check in self.ports.items()}
-        if self._own_port:
-            wanted[self._own_port] = "the proxy itself"
+        wanted |= {port: "the proxy itself" for port in (self._own_port, self._status_port) if port}
         for port in self._servers.keys() - wanted.keys():
             self._servers.pop(port).close()
         well = True
@@ -142,7 +149,7 @@ class HealthCheckServer:
             try:
                 self._servers[port] = await asyncio.start_server(
                     lambda reader, writer, port=port: self._serve(reader, writer, port),  # type: ignore[misc]  # the default binds it
-                    self._hosts,
+                    ("127.0.0.1",) if port == self._status_port else self._hosts,
                     port,
                     limit=_REQUEST,
                 )
@@ -169,6 +176,8 @@ class HealthCheckServer:
     def _respond(self, port: int, method: str, path: str) -> bytes:
         if self._own is not None and port == self._own_port:
             return _answer(*self._own.page(path), method=method)
+        if port == self._status_port:
+            return _answer(200 if path in STATUS_PAGES else 404, STATUS_PAGES.get(path), method=method)
         check = self.ports.get(port)
         if check is None:
             return b""

@@ -14,6 +14,9 @@ from edgekube.control.clock import Clock
 from edgekube.control.taints import TO_BE_DELETED
 
 PORT = 10256
+STATUS_PORT = 10249
+STATUS_PAGES = {"/proxyMode": "nftables", "/healthz": "ok"}
+"""What kube-proxy answers there, on loopback only: programs ask it how Services are implemented."""
 STALE_SECONDS = 60.0
 """Seconds that changes may wait before the rules count as stale (kube-proxy: twice its sync period)."""
 NEVER = "0001-01-01T00:00:00Z"

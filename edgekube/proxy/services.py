@@ -61,6 +61,7 @@ class ServiceProxy:
         gather: float = 0.1,
         check: float = 30.0,
         health_port: int = 0,
+        status_port: int = 0,
         guard: PortGuard | None = None,
         usage: ServiceUsage | None = None,
     ) -> None:
@@ -83,7 +84,7 @@ class ServiceProxy:
         self.own = ProxyHealth(
             lambda: cache.nodes.get(Key("", node_name)), ("IPv4", "IPv6") if has_ipv6() else ("IPv4",)
         )
-        self.health = HealthCheckServer(self.own, own_port=health_port)
+        self.health = HealthCheckServer(self.own, own_port=health_port, status_port=status_port)
         self._desired = DesiredRules()
         self.programmed = asyncio.Event()
         """Set once the rules have been written."""

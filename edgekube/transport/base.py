@@ -90,6 +90,7 @@ STDIN, STDOUT, STDERR, ERROR, RESIZE = range(5)
 
 NODE_LOGS = "nodelogs"
 NODE_CHECKS = "nodechecks"
+NODE_CONFIG = "nodeconfig"
 NODE_OBJECTS, RESTART = "nodeobjects", "restart"
 """Kinds of streams that only the board's local API may open."""
 

@@ -97,7 +97,7 @@ async def test_the_dashboard_keeps_no_large_heads():
 
 async def test_the_kubelets_port_passes_few_guessed_tokens_on(tmp_path):
     async with HttpsTransport(ClientConfig("http://127.0.0.1:1")) as nobody:
-        http = MeteredServer(KubeletApi(nobody, "pi", summary=tmp_path).serve)
+        http = MeteredServer(KubeletApi(nobody, "pi", summary=tmp_path, configz=b"{}").serve)
         server, codes = await asyncio.get_running_loop().create_server(http, "127.0.0.1", 0), []
         async with serving(server.serve_forever(), server.sockets[0].getsockname()[1]) as connect:
             for source in [*["127.0.1.1"] * 25, "127.0.0.1"]:

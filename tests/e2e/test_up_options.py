@@ -63,7 +63,15 @@ def test_the_kubelets_port_answers_those_whom_the_api_server_allows(cluster, tmp
     token = ("--oauth2-bearer", cluster.kubectl("create", "token", "default").strip())
     eventually(lambda: "node_memory_working_set_bytes" in ask("metrics/resource", *token), "it is scraped")
     assert [ask(path, *token)[-3:] for path in ("metrics/cadvisor", "pods", "logs/")] == ["200", "403", "403"]
+    assert ask("configz", *token)[-3:] == "403"
+    settings = cluster.kubectl("get", "--raw", "/api/v1/nodes/edge1/proxy/configz")
+    assert '"port":10250' in settings
     admin = kubeconfig.load((cluster.paths.kubeconfig,))
     (tmp_path / "admin.pem").write_bytes(admin.certificate + admin.key)
-    for path, word in {"pods": "PodList", "stats/summary": "edge1", "logs/": "200"}.items():
+    for path, word in {
+        "pods": "PodList",
+        "stats/summary": "edge1",
+        "logs/": "200",
+        "configz": settings,
+    }.items():
         assert word in ask(path, "--cert", str(tmp_path / "admin.pem"))

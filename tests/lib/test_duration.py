@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.lib.duration import parse_duration, parse_timeout
+from edgekube.lib.duration import format_duration, parse_duration, parse_timeout
 
 
 @pytest.mark.parametrize(
@@ -19,3 +19,8 @@ def test_wrong_durations_are_named(text):
     for parse in (parse_duration, parse_timeout):
         with pytest.raises(ValueError, match=f"^'{text}'"):
             parse(text)
+
+
+@pytest.mark.parametrize("text", ["0s", "1.5s", "40s", "2m40s", "5m0s", "1h0m0s"])
+def test_durations_are_written_as_go_writes_them(text):
+    assert format_duration(parse_duration(text)) == text

@@ -52,6 +52,15 @@ async def serve(rig, pipe, **request):
         await rig.kubelet.stream_handler(wish, pipe)
 
 
+async def test_configz_has_the_nodes_own_settings(rig, pod):
+    pipe = Pipe()
+    await serve(rig, pipe, kind="nodeconfig")
+    assert json.loads(pipe.of(STDERR))["code"] == 200
+    assert json.loads(pipe.of(STDOUT))["kubeletconfig"].items() >= {
+        "kind": "KubeletConfiguration", "maxPods": 110, "containerLogMaxSize": "10Mi", "imageMinimumGCAge": "2m0s",
+    }.items()  # fmt: skip
+
+
 async def test_exec_sends_output_and_success(rig, pod):
     pipe = Pipe()
     await serve(rig, pipe, kind="exec", command=("sh", "-c", "echo out; echo err >&2"))

@@ -111,3 +111,16 @@ async def test_it_is_served_and_services_are_as_ill_as_the_proxy():
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
+
+
+async def test_the_mode_is_told_on_loopback_only():
+    port = free_port()
+    task = asyncio.create_task(HealthCheckServer(status_port=port, hosts=["127.0.0.2"]).run())
+    assert await ask(port, "/proxyMode") == (200, b"nftables")
+    assert await ask(port, "/healthz") == (200, b"ok")
+    assert (await ask(port, "/metrics"))[0] == 404
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.2", port)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task

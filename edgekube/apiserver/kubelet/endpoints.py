@@ -37,7 +37,7 @@ class KubeletEndpoints:
         page = self._pages.get(path.strip("/"))
         if page is None:
             raise NotFound(
-                f"a kubelet's page {path!r} is not served; there are: {', '.join(self._pages)}, logs/"
+                f"a kubelet's page {path!r} is not served; there are: {', '.join(self._pages)}, configz, logs/"
             )
         try:
             return await page(node)

@@ -1,4 +1,4 @@
-"""The kubelet's `/logs/` endpoint and the board's `/checks`, read from the node by a stream."""
+"""The kubelet's `/logs/` and `/configz` endpoints and the board's `/checks`, read from the node by a stream."""
 
 from http import HTTPStatus
 from urllib.parse import quote, unquote
@@ -11,10 +11,19 @@ from edgekube.api.errors import ServiceUnavailable
 from edgekube.apiserver.request_filters import InFlightRequest
 from edgekube.apiserver.streams.node_data import status_error
 from edgekube.lib.decoding import MalformedData, decode_json
-from edgekube.transport.base import ERROR, NODE_CHECKS, NODE_LOGS, STDOUT, Stream, StreamClosed, StreamRequest
+from edgekube.transport.base import (
+    ERROR,
+    NODE_CHECKS,
+    NODE_CONFIG,
+    NODE_LOGS,
+    STDOUT,
+    Stream,
+    StreamClosed,
+    StreamRequest,
+)
 
 LOGS_PATH = "logs"
-STREAMS = {LOGS_PATH: NODE_LOGS, "checks": NODE_CHECKS}
+STREAMS = {LOGS_PATH: NODE_LOGS, "checks": NODE_CHECKS, "configz": NODE_CONFIG}
 """The first part of a path → the stream that answers it."""
 NODE_HEADERS = ("Content-Type", "Content-Length")
 INERT_PAGE = {"Content-Security-Policy": "sandbox; default-src 'none'", "X-Content-Type-Options": "nosniff"}

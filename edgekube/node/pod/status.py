@@ -7,6 +7,7 @@ import msgspec
 
 from edgekube.api.pod_resources import texts_of_pod
 from edgekube.api.types import core_v1
+from edgekube.lib.duration import format_duration
 from edgekube.network.base import Attachment
 from edgekube.node import container_labels
 from edgekube.node.clock import format_time
@@ -306,7 +307,7 @@ def _crash_loop(
         or resize.is_outdated(row, seen)
     ):
         return None
-    text = f"back-off {_go_duration(restart.delay)} restarting failed container={row.name} pod={full_name(seen.pod)}"
+    text = f"back-off {format_duration(restart.delay)} restarting failed container={row.name} pod={full_name(seen.pod)}"
     return core_v1.ContainerStateWaiting(reason="CrashLoopBackOff", message=text)
 
 
@@ -344,8 +345,3 @@ def _reason(info: ContainerInfo, row: ContainerView) -> str:
     if info.oom_killed:
         return "OOMKilled"
     return "Completed" if info.exit_code == 0 else "Error"
-
-
-def _go_duration(seconds: float) -> str:
-    minutes, rest = divmod(int(seconds), 60)
-    return f"{minutes}m{rest}s" if minutes else f"{rest}s"
