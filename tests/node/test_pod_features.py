@@ -46,6 +46,29 @@ async def waiting(rig, pod, reason):
 # --- Containers and their order ---------------------------------------------------------------
 
 
+async def test_statuses_of_containers_go_by_name_and_those_of_init_containers_by_their_turn(rig, pod_of):
+    first = [{"name": "z", "command": ["sleep", "5"]}, {"name": "s", "restartPolicy": "Always"}]
+    await running(rig, pod_of({"initContainers": first, "containers": [{"name": "web"}, {"name": "cache"}]}))
+    early = [each for each in rig.notes.statuses["uid-web"] if each.init_container_statuses[0].state.running][
+        -1
+    ]
+    # Any other reason is shown by kubectl instead of Init:0/2.
+    assert [(each.name, each.state.waiting.reason) for each in (*early.init_container_statuses[1:], *early.container_statuses)] == [
+        ("s", "PodInitializing"), ("cache", "PodInitializing"), ("web", "PodInitializing"),
+    ]  # fmt: skip
+
+
+async def test_a_status_names_the_image_that_runs_not_the_one_that_will(rig, pod_of):
+    slow = {"name": "main", "lifecycle": {"preStop": {"sleep": {"seconds": 10}}}}
+    await running(rig, pod_of({"containers": [slow | {"image": "fake/sleep:1"}]}))
+    rig.put(pod_of({"containers": [slow | {"image": "fake/sleep:2"}]}, generation=2))
+    await rig.until(lambda: rig.notes.last().container_statuses[0].restart_count == 1, seconds=60)
+    shown = (each.container_statuses[0] for each in rig.notes.statuses["uid-web"])
+    assert {(each.restart_count, each.image) for each in shown if each.state.running} == {
+        (0, "fake/sleep:1"), (1, "fake/sleep:2"),
+    }  # fmt: skip
+
+
 async def test_sidecars_start_in_order_and_end_in_reverse(rig, pod_of):
     sidecars = [{"name": f"side-{n}", "restartPolicy": "Always", "image": "fake/slow"} for n in (1, 2)]
     plain = {"name": "init", "image": "fake/exit:0"}

@@ -49,7 +49,9 @@ def pod_status(seen: PodSnapshot, *, outcome: PodOutcome | None = None) -> core_
     refused = outcome is not None and bool(outcome.reason)
 
     def statuses(*roles: ContainerRole) -> tuple[core_v1.ContainerStatus, ...]:
-        rows = (row for row in seen.of(*roles) if row.begun or not refused)
+        rows = [row for row in seen.of(*roles) if row.begun or not refused]
+        if ContainerRole.INIT not in roles:
+            rows.sort(key=lambda row: row.name)
         return tuple(_container(seen, row, ended=ended) for row in rows)
 
     return core_v1.PodStatus(
@@ -223,10 +225,10 @@ def _container(seen: PodSnapshot, row: ContainerView, *, ended: bool) -> core_v1
         state, last, shown = core_v1.ContainerState(terminated=terminated), None, previous
     else:
         dead = current if row.exited else previous
-        state, last, shown = core_v1.ContainerState(waiting=waiting or _creating(row)), dead, dead
+        state, last, shown = core_v1.ContainerState(waiting=waiting or _creating(seen)), dead, dead
     return core_v1.ContainerStatus(
         name=row.name,
-        image=row.container.image,
+        image=(shown and shown.labels.get(container_labels.IMAGE)) or row.container.image,
         image_id=shown.labels.get(container_labels.IMAGE_ID, shown.image_id) if shown else "",
         container_id=f"{shown.runtime}://{shown.id}" if shown else "",
         restart_count=_restart_count(row),
@@ -275,9 +277,9 @@ def _is_ready(row: ContainerView) -> bool:
     return row.role is not ContainerRole.VISITOR and row.ready
 
 
-def _creating(row: ContainerView) -> core_v1.ContainerStateWaiting:
+def _creating(seen: PodSnapshot) -> core_v1.ContainerStateWaiting:
     return core_v1.ContainerStateWaiting(
-        reason="PodInitializing" if row.role is ContainerRole.INIT else "ContainerCreating"
+        reason="PodInitializing" if seen.pod.spec.init_containers else "ContainerCreating"
     )
 
 
@@ -292,9 +294,7 @@ def _waiting(seen: PodSnapshot, row: ContainerView) -> core_v1.ContainerStateWai
         return core_v1.ContainerStateWaiting(reason="RunContainerError", message=row.start_error.message)
     if row.exited and row.current is not None:
         return _crash_loop(seen, row, row.current)
-    if row.role is ContainerRole.MAIN and seen.of(ContainerRole.INIT, ContainerRole.SIDECAR):
-        return core_v1.ContainerStateWaiting(reason="PodInitializing")
-    return _creating(row)
+    return _creating(seen)
 
 
 def _crash_loop(
