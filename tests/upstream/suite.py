@@ -22,6 +22,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from ipaddress import ip_address, summarize_address_range
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -36,6 +37,8 @@ PACKAGES = (
 NAME = "upstream"
 EXTERNAL_IPS = "203.0.113.0/24"
 """Where tests take Services' external IPs from (RFC 5737)."""
+OUTSIDER = "198.51.100.1"
+"""From where tests call load balancers: they take a caller of the nodes' /16 for a masqueraded one."""
 CONFORMANCE = r"\[Conformance\]"
 ALONE = r"\[Serial\]|\[Disruptive\]"
 SKEW = (
@@ -159,14 +162,21 @@ def _mirror(lab: Lab) -> Iterator[None]:
 
 def _add_address_pool(lab: Lab, suite: Suite) -> None:
     """Give load balancers addresses of their own: many tests want port 80 at the same time."""
-    lan = lab.address("master").rpartition(".")[0]
+    lan, client = lab.address("master").rpartition(".")[0], lab.clients[0]
+    pool = ip_address(f"{lan}.220"), ip_address(f"{lan}.249")
     subprocess.run(
         [
             suite.program("kubectl"), f"--kubeconfig={lab.server_paths.kubeconfig}", "--namespace=kube-system", "create",
-            "configmap", "cloud-config", f"--from-literal=pool.default={lan}.220-{lan}.249",
+            "configmap", "cloud-config", f"--from-literal=pool.default={pool[0]}-{pool[1]}",
         ],
         check=True,
     )  # fmt: skip
+    for machine, change in (
+        (client, f"address add {OUTSIDER} dev eth0"),
+        *((client, f"route add {part} dev eth0 src {OUTSIDER}") for part in summarize_address_range(*pool)),
+        *((node, f"route add {OUTSIDER} via {lab.address(client)}") for node in lab.names),
+    ):
+        subprocess.run(lab.command(machine, ["ip", *change.split()]), check=True)
 
 
 def _options() -> argparse.Namespace:
