@@ -188,7 +188,7 @@ def test_the_order_of_an_end(pod_of):
 
 
 @pytest.mark.parametrize(
-    ("found", "phase", "ended"),
+    ("found", "phase", "ran"),
     [
         ([], "Failed", [False, False]),
         ([container("a", phase=EXITED)], "Failed", [True, False]),
@@ -197,11 +197,13 @@ def test_the_order_of_an_end(pod_of):
         ([container("a", phase=EXITED), container("b", phase=EXITED, code=1), container("b", 1, ContainerPhase.CREATED)], "Failed", [True, True]),
     ],
 )  # fmt: skip
-def test_a_deleted_pod_has_a_last_phase(pod_of, found, phase, ended):
+def test_a_deleted_pod_has_a_last_phase(pod_of, found, phase, ran):
     pod = pod_of({"containers": [{"name": "a"}, {"name": "b"}]}, deletionTimestamp="2023-11-14T22:14:00Z")
     status = look(pod, *found, memory=ready(status=core_v1.PodStatus(phase="Pending"))).status
     assert status.phase == phase
-    assert [one.state.terminated is not None for one in status.container_statuses] == ended
+    assert [
+        one.state.terminated.reason != "ContainerStatusUnknown" for one in status.container_statuses
+    ] == ran
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from edgekube.node import container_labels
 from edgekube.node.clock import format_time
 from edgekube.node.pod import backoff, resize
 from edgekube.node.pod.allocation import NOTHING, WHOLE_POD, with_granted_resources
-from edgekube.node.pod.container_view import ContainerRole, ContainerView, PodSnapshot
+from edgekube.node.pod.container_view import LOST_EXIT, ContainerRole, ContainerView, PodSnapshot
 from edgekube.node.pod.spec import full_name, qos_class
 from edgekube.node.pod.state import Failure
 from edgekube.runtime.base import ContainerInfo, ContainerPhase
@@ -25,6 +25,13 @@ FRESH = 3.0
 MESSAGES = 12 * 1024
 """Characters that the termination messages of a pod's containers may have in all."""
 LOST_MESSAGE = "The container ended when the node restarted"
+
+NEVER_RAN = core_v1.ContainerStateTerminated(
+    exit_code=LOST_EXIT,
+    reason="ContainerStatusUnknown",
+    message="The container could not be located when the pod was terminated",
+)
+"""The last state of a container whose pod ended before its start (kubelet's TerminatePod)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,10 +104,14 @@ def _begun(seen: PodSnapshot) -> float:
     return min((info.created_at for info in seen.observed.containers if info.created_at), default=seen.now)
 
 
+def _is_initialized(seen: PodSnapshot) -> bool:
+    return all(row.initialized for row in seen.of(ContainerRole.INIT, ContainerRole.SIDECAR))
+
+
 def _phase(seen: PodSnapshot) -> str:
     mains = seen.of(ContainerRole.MAIN)
     begun = any(row.begun or row.superseded for row in mains)
-    if not begun and not all(row.initialized for row in seen.of(ContainerRole.INIT, ContainerRole.SIDECAR)):
+    if not begun and not _is_initialized(seen):
         return "Pending"
     never_ran = [
         row
@@ -223,6 +234,8 @@ def _container(seen: PodSnapshot, row: ContainerView, *, ended: bool) -> core_v1
         # The next attempt was made and will never start.
         terminated = _terminated(seen, row, previous)
         state, last, shown = core_v1.ContainerState(terminated=terminated), None, previous
+    elif ended and row.role is ContainerRole.MAIN and _is_initialized(seen):
+        state, last, shown = core_v1.ContainerState(terminated=NEVER_RAN), None, None
     else:
         dead = current if row.exited else previous
         state, last, shown = core_v1.ContainerState(waiting=waiting or _creating(seen)), dead, dead
