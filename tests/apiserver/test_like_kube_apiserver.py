@@ -1,6 +1,6 @@
 """What kube-apiserver takes, stores and refuses, as tables."""
 
-from edgekube.api import validation
+from edgekube.api import protobuf, validation
 from edgekube.api.kinds.batch_v1 import JOBS
 from edgekube.api.kinds.core_v1 import PODS as POD_ROW
 from edgekube.api.scheme import Scheme
@@ -56,6 +56,12 @@ def fields(answer):
     return [cause["field"] for cause in answer["details"]["causes"]]
 
 
+def value_at(tree, way):
+    for step in way.split():
+        tree = tree[int(step)] if step.isdigit() else tree.get(step)
+    return tree
+
+
 TAKEN = [
     pod({"securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"add": ["SYS_ADMIN"]}}}),
     pod(topologySpreadConstraints=[{**SPREAD, "topologyKey": "a/b/c"}]),
@@ -65,6 +71,8 @@ TAKEN = [
     (MAPS, {"metadata": {"name": "a", "ownerReferences": [OWNER, OWNER]}}),
     ("/apis/policy/v1/namespaces/default/poddisruptionbudgets", {"metadata": {"name": "A:b"}}),
     ("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", {"metadata": {}, "spec": {"resourceAttributes": {}}}),
+    ("/apis/coordination.k8s.io/v1/namespaces/default/leases",
+     {"spec": {"holderIdentity": "", "preferredHolder": "", "strategy": "OldestEmulationVersion"}}),
 ]  # fmt: skip
 REFUSED = [
     (*pod({"lifecycle": {"preStop": {"sleep": {"seconds": 31}}}}), "lifecycle.preStop.sleep"),
@@ -108,6 +116,20 @@ STORED = [
     (PODS, {**pod(topologySpreadConstraints=[{**SPREAD, "matchLabelKeys": ["k", "absent"]}])[1], "metadata": {"name": "a", "labels": {"k": "v"}}},
      "spec topologySpreadConstraints 0 labelSelector matchExpressions", [{"key": "k", "operator": "In", "values": ["v"]}]),
 ]  # fmt: skip
+SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
+SLICE = {"addressType": "IPv4", "endpoints": [{"addresses": ["192.0.2.1"], "zone": ""}], "ports": [{"name": "", "port": 1}]}  # fmt: skip
+CSI = {"driver": "a.io", "fsType": "", "readOnly": False}
+ZEROS = [
+    ("Pod", *pod(dnsConfig={"options": [{"name": "edns0", "value": ""}]}), "spec dnsConfig options 0 value", ""),
+    ("Pod", *pod_volume(csi=CSI), "spec volumes 0 csi", CSI),
+    ("PersistentVolumeClaim", CLAIMS, {"spec": {**CLAIM, "storageClassName": ""}}, "spec storageClassName", ""),
+    ("PersistentVolumeClaim", CLAIMS, {"spec": {**CLAIM, "dataSourceRef": {**SOURCE, "apiGroup": ""}}}, "spec dataSourceRef apiGroup", ""),
+    ("PersistentVolume", *volume(hostPath={"path": "/a"}, storageClassName=""), "spec storageClassName", None),
+    ("EndpointSlice", SLICES, SLICE, "endpoints 0 zone", ""),
+    ("EndpointSlice", SLICES, SLICE, "ports 0 name", ""),
+    ("Endpoints", f"{CORE}/endpoints", {"subsets": [{"addresses": [{"ip": "192.0.2.1"}], "ports": [{"name": "", "port": 1}]}]},
+     "subsets 0 ports 0 name", None),
+]  # fmt: skip
 STATUS_REFUSED = [
     (*pod(), {}, {"conditions": [{"type": "a b", "status": "True"}]}, "conditions[0].Type"),
     (*pod(), {}, {"nominatedNodeName": "A"}, "nominatedNodeName"),
@@ -137,10 +159,17 @@ async def test_what_is_refused(api, account):
 
 async def test_what_is_stored(api, account):
     for path, body, way, expected in STORED:
-        found = await api.post(f"{path}?dryRun=All", named(body))
-        for step in way.split():
-            found = found[int(step) if step.isdigit() else step]
-        assert found == expected
+        assert value_at(await api.post(f"{path}?dryRun=All", named(body)), way) == expected
+
+
+async def test_zero_values_are_stored_as_go_has_them_from_json_and_protobuf(api, account):
+    table = protobuf.FieldTable.load()
+    for kind, path, body, way, expected in ZEROS:
+        tree = named({"apiVersion": "discovery.k8s.io/v1" if path == SLICES else "v1", "kind": kind, **body})
+        packed = protobuf.encode(tree, table=table)
+        for sent, media_type in ((tree, "application/json"), (packed, protobuf.CONTENT_TYPE)):
+            found = await api.post(f"{path}?dryRun=All", sent, content_type=media_type)
+            assert value_at(found, way) == expected
 
 
 async def test_what_is_refused_in_a_status(api, account):

@@ -84,7 +84,7 @@ class Builder:
 
     def keeps_zero(self, message: str, name: str, kind: str) -> bool:
         if kind in SCALARS.values():
-            return is_pointer(message.rpartition(".")[2], name, text=kind in ("string", "bytes"))
+            return is_pointer(definition_name(message), name, text=kind in ("string", "bytes"))
         return True
 
     def build(self) -> bytes:

@@ -43,6 +43,13 @@ NULLABLE = {
     "runtimeClassName",
     "volumeAttributesClassName",
 }
+IMMUTABLE_POINTERS = {
+    ("AzureDiskVolumeSource", "fsType"),
+    ("LocalVolumeSource", "fsType"),
+    ("TypedLocalObjectReference", "apiGroup"),
+    ("TypedObjectReference", "apiGroup"),
+}
+"""Strings whose "" is stored in volumes and claims: an update that left it out would change an immutable spec."""
 REQUIRED = {
     ("ReplicaSetSpec", "template"),
     ("PodTemplateSpec", "spec"),
@@ -134,7 +141,7 @@ class Writer:
             args.insert(0, "default=()")
         elif typ.startswith("dict"):
             args.insert(0, "default_factory=dict") if not needed else None
-        elif not needed and typ == "str" and name not in NULLABLE:
+        elif not needed and typ == "str" and name not in NULLABLE and (cls, name) not in IMMUTABLE_POINTERS:
             args.insert(0, 'default=""')
         elif not needed:
             typ += " | None"

@@ -101,10 +101,20 @@ class Compiler:
 class _Struct:
     """The decoder of a Go struct: known fields only, each compiled with its first value."""
 
-    __slots__ = ("_compiler", "_definition", "_fields", "_go_type", "_keeps", "_name", "_plain", "_required")
+    __slots__ = (
+        "_compiler",
+        "_definition",
+        "_fields",
+        "_full_name",
+        "_go_type",
+        "_keeps",
+        "_name",
+        "_plain",
+        "_required",
+    )
 
     def __init__(self, name: str, definition: Definition, compiler: Compiler) -> None:
-        self._name = name.rpartition(".")[2]
+        self._full_name, self._name = name, name.rpartition(".")[2]
         self._go_type = ".".join(name.split(".")[-2:])
         self._definition = definition
         self._compiler = compiler
@@ -152,7 +162,7 @@ class _Struct:
         if "$ref" in spec:
             return True
         kind = spec.get("type")
-        return kind not in ("array", "object") and is_pointer(self._name, name, text=kind == "string")
+        return kind not in ("array", "object") and is_pointer(self._full_name, name, text=kind == "string")
 
     def _fill(self, result: dict[str, Any], path: Path, found: DecodeErrors) -> None:
         for name in sorted(self._required - result.keys()):

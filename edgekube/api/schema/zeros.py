@@ -3,6 +3,7 @@ Fields whose zero value is kept: pointers in Go, or fields without omitempty.
 
 In Go an optional field is either a pointer (nil: nothing was said) or a plain value, whose zero
 is left out when it is encoded. Schemas do not tell the two apart, so this table does.
+Pointers in which Kubernetes refuses "" are not in it: there "" counts as absent.
 """
 
 # Optional strings that are pointers, and in which "" is not the same as nothing.
@@ -15,10 +16,20 @@ _POINTERS = frozenset({
     ("LeaseSpec", "preferredHolder"), ("IngressClassParametersReference", "apiGroup"),
     ("MutatingWebhook", "timeoutSeconds"), ("TypedLocalObjectReference", "apiGroup"),
     ("ValidatingWebhook", "timeoutSeconds"), ("DeviceAttribute", "string"),
+    ("AzureDiskVolumeSource", "fsType"), ("AzureDiskVolumeSource", "readOnly"), ("CSIVolumeSource", "fsType"),
+    ("CSIVolumeSource", "readOnly"), ("CustomResourceSubresourceScale", "labelSelectorPath"), ("Endpoint", "zone"),
+    ("HorizontalPodAutoscalerStatus", "observedGeneration"), ("JobStatus", "failedIndexes"), ("LocalVolumeSource", "fsType"),
+    ("PersistentVolumeClaimStatus", "currentVolumeAttributesClassName"), ("PodDNSConfigOption", "value"),
+    ("ServiceReference", "path"), ("TypedObjectReference", "apiGroup"),
     # Plain values that are never left out.
     ("PodDisruptionBudgetStatus", "currentHealthy"), ("PodDisruptionBudgetStatus", "desiredHealthy"),
     ("PodDisruptionBudgetStatus", "disruptionsAllowed"), ("PodDisruptionBudgetStatus", "expectedPods"),
     ("StatefulSetStatus", "availableReplicas"),
+})  # fmt: skip
+# Plain values whose namesakes are pointers. In protobuf Go sends their zero with every write.
+_VALUES_OF_CORE = frozenset({
+    ("AWSElasticBlockStoreVolumeSource", "partition"), ("EndpointPort", "name"),
+    ("GCEPersistentDiskVolumeSource", "partition"), ("PersistentVolumeSpec", "storageClassName"),
 })  # fmt: skip
 # Optional numbers and booleans that are plain values.
 _VALUES = frozenset({
@@ -56,8 +67,11 @@ ZERO_WILL_DO = frozenset({
 """Required fields that may be left out all the same: nobody checks that they are more than their zero value."""
 
 
-def is_pointer(struct: str, field: str, *, text: bool) -> bool:
+def is_pointer(definition: str, field: str, *, text: bool) -> bool:
     """Return whether an optional scalar is a pointer; `text` says that it is a string or bytes."""
+    package, _, struct = definition.rpartition(".")
+    if package == "io.k8s.api.core.v1" and (struct, field) in _VALUES_OF_CORE:
+        return False
     if (struct, field) in _POINTERS:
         return True
     if text:

@@ -44,7 +44,7 @@ class AzureDiskVolumeSource(msgspec.Struct, frozen=True, kw_only=True, omit_defa
     caching_mode: str = msgspec.field(default="", name="cachingMode")
     disk_name: str = msgspec.field(name="diskName")
     disk_uri: str = msgspec.field(name="diskURI")
-    fs_type: str = msgspec.field(default="", name="fsType")
+    fs_type: str | None = msgspec.field(default=None, name="fsType")
     kind: str = ""
     read_only: bool | None = msgspec.field(default=None, name="readOnly")
 
@@ -811,7 +811,7 @@ class LocalObjectReference(msgspec.Struct, frozen=True, kw_only=True, omit_defau
 class LocalVolumeSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """Local represents directly-attached storage with node affinity."""
 
-    fs_type: str = msgspec.field(default="", name="fsType")
+    fs_type: str | None = msgspec.field(default=None, name="fsType")
     path: str
 
 
@@ -1915,7 +1915,7 @@ class TopologySpreadConstraint(msgspec.Struct, frozen=True, kw_only=True, omit_d
 class TypedLocalObjectReference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """TypedLocalObjectReference contains enough information to let you locate the typed referenced object inside the same namespace."""
 
-    api_group: str = msgspec.field(default="", name="apiGroup")
+    api_group: str | None = msgspec.field(default=None, name="apiGroup")
     kind: str
     name: str
 
@@ -1923,7 +1923,7 @@ class TypedLocalObjectReference(msgspec.Struct, frozen=True, kw_only=True, omit_
 class TypedObjectReference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """TypedObjectReference contains enough information to let you locate the typed referenced object."""
 
-    api_group: str = msgspec.field(default="", name="apiGroup")
+    api_group: str | None = msgspec.field(default=None, name="apiGroup")
     kind: str
     name: str
     namespace: str = ""
