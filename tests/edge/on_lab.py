@@ -45,9 +45,9 @@ def deploy(cluster, kind, name, *arguments, **options):
     cluster.kubectl("rollout", "status", f"{kind}/{name}", timeout=120)
 
 
-def seconds_until(check, what):
+def seconds_until(check, what, *, seconds=200):
     begun = time.monotonic()
-    eventually(lambda: check() or time.sleep(0.2), what, seconds=200)
+    eventually(lambda: check() or time.sleep(0.2), what, seconds=seconds)
     print(f"\n{what}: {time.monotonic() - begun:.1f} s")
     return time.monotonic() - begun
 
@@ -87,7 +87,8 @@ def test_a_metered_board_is_not_probed_and_missed_within_two_minutes(cluster):
         sockets = lab.run("master", ["ss", "-tonH", "sport", "8883", "dst", lab.address(node)]).stdout
         return sockets and "timer" not in sockets
 
-    seconds_until(lambda: is_spared("node2"), "metered board probed no more")
+    # The hub's hellos (60 s) and the board's pings (74 s) leave a gap of 46 s only once in their beat of 317 s.
+    seconds_until(lambda: is_spared("node2"), "metered board probed no more", seconds=450)
     assert not is_spared("node1")
     print(table := cluster.edgekube("top", "boards").stdout)
     lab.link("node2", "down")
