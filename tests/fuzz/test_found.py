@@ -153,12 +153,13 @@ def test_schemas_that_are_none(api, node):
     assert answer.code in {400, 422}, answer
 
 
-def test_numbers_that_rules_cannot_hold(api):
+@pytest.mark.parametrize(("number", "code"), [(10**30, 422), (10**400, 400)], ids=["int64", "float64"])
+def test_numbers_that_rules_cannot_hold(api, number, code):
     assert api.send("POST", DEFINITIONS, SEEDS[-2]).code in {201, 409}
-    thing = {**SEEDS[-1], "spec": {"n": 1, "m": {"a": 10**400}}}
+    thing = {**SEEDS[-1], "spec": {"n": 1, "m": {"a": number}}}
     wait_for_things(api)
     answer = api.send("POST", THINGS, thing)
-    assert answer.code == 422, answer
+    assert answer.code == code, answer
 
 
 def test_an_event_that_says_hardly_anything(api):
