@@ -32,7 +32,8 @@ def server_routes(
 
     async def leave(name: str) -> object:
         own = election.identity
-        others = [each for each in election.alive if each != own]
+        # The lease of a server that has just left lives on for some seconds.
+        others = [each for each in election.alive if each != own and each in election.known]
         if others and name in {own.name, own.address}:
             # Its own member would be gone before the work is done.
             await peers.ask(others[0], "leave", argument=name, returns=object)
