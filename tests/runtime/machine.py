@@ -4,6 +4,7 @@ import contextlib
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import time
@@ -85,9 +86,14 @@ class PodmanMachine:
                 env=os.environ | {"CONTAINERS_CONF": str(settings)},
                 start_new_session=True,
             )
-        while not self.paths.socket.exists():
+        while not self._is_listening():
             assert self._process.poll() is None, (self.root / "podman.log").read_text()
             time.sleep(0.01)
+
+    def _is_listening(self) -> bool:
+        """The socket's file is there a moment earlier."""
+        with socket.socket(socket.AF_UNIX) as probe:
+            return probe.connect_ex(str(self.paths.socket)) == 0
 
     def pid(self) -> int:
         """The service's pid, as the host sees it."""
