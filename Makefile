@@ -10,6 +10,9 @@ JOBS    ?= $(shell echo $$((2 * $$(nproc))))
 # Compiled modules are kept: the tests start Python some thousand times.
 unexport PYTHONDONTWRITEBYTECODE
 
+# Every Python library comes from a lock file in requirements/.
+PIP_INSTALL := $(BIN)/pip install --quiet --require-hashes --no-deps
+
 RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv
 TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go nftables procps e2fsprogs mount haproxy docker-registry etcd-server
 # For the booted machines of tests/fleet.
@@ -69,7 +72,7 @@ fleet fleet-servers: ansible-lint
 ansible-lint: export PATH := $(abspath $(BIN)):$(PATH)
 ansible-lint: export ANSIBLE_COLLECTIONS_PATH := $(abspath $(VENV))/collections
 ansible-lint: $(VENV)/test.stamp
-	$(BIN)/pip install --quiet --editable '.[fleet]'
+	$(PIP_INSTALL) -r requirements/fleet.txt
 	$(BIN)/ansible-galaxy collection install --offline --force ./ansible
 	cd ansible && ansible-lint
 
@@ -101,7 +104,7 @@ homelab: $(VENV)/test.stamp
 .PHONY: dashboards
 dashboards: $(VENV)/test.stamp
 	tools/install-packages chromium prometheus
-	$(BIN)/pip install --quiet --editable '.[browser]'
+	$(PIP_INSTALL) -r requirements/browser.txt
 	$(BIN)/pytest --capture no tests/dashboards/with_*.py
 
 # An emulated arm64 board boots from a prepared card, joins, runs pods and is power-cut; prints the report of hw_tests/.
@@ -127,7 +130,7 @@ masters: $(VENV)/test.stamp
 # Second adapters: Docker under the runtime's contract suite, libcloud against moto's server.
 .PHONY: adapters
 adapters: $(VENV)/test.stamp $(VENV)/docker/usr
-	$(BIN)/pip install --quiet --editable '.[cloud-test]'
+	$(PIP_INSTALL) -r requirements/cloud-test.txt
 	$(BIN)/pytest tests/adapters/on_*.py
 
 # Unpacked only: an installed Docker would start at the next boot and change the machine's firewall.
@@ -154,10 +157,17 @@ format: $(VENV)/test.stamp
 generate: $(VENV)/test.stamp
 	$(BIN)/python -m tools.generate
 
+# Update requirements/*.txt after a change to pyproject.toml. UPGRADE=all or UPGRADE="NAME ..." selects newer versions.
+.PHONY: lock
+lock:
+	$(PYTHON) -m venv build/lock
+	build/lock/bin/pip install --quiet --require-hashes --no-deps -r requirements/lock.txt
+	build/lock/bin/python -m tools.lock $(UPGRADE)
+
 # A wheel and a source archive in dist/.
 dist: $(VENV)/test.stamp
 	rm -rf dist
-	$(BIN)/python -m build --outdir dist .
+	$(BIN)/hatchling build --directory dist
 
 # Debian packages in dist/, with a Python of their own. A module that has no wheel for armhf is cross-compiled.
 ARMHF_PACKAGES := gcc-arm-linux-gnueabihf libc6-dev-armhf-cross patchelf
@@ -189,7 +199,7 @@ CLIENTS := $(VENV)/share/clients
 clients: $(VENV)/test.stamp
 	command -v npm >/dev/null || tools/install-packages npm
 	npm install --silent --no-audit --ignore-scripts --prefix $(CLIENTS) @kubernetes/client-node@1
-	$(BIN)/pip install --quiet --no-compile 'ansible-core>=2.19' jsonpatch
+	$(PIP_INSTALL) --no-compile -r requirements/clients.txt
 	$(BIN)/pip download --quiet --no-deps --dest $(CLIENTS) 'ansible==12.*'
 	$(BIN)/pytest tests/clients/with_*.py
 
@@ -199,13 +209,14 @@ bench: $(VENV)/test.stamp
 clean:
 	rm -rf $(VENV) build dist
 
-$(VENV)/run.stamp: pyproject.toml tools/install-packages
+$(VENV)/run.stamp: pyproject.toml requirements/build.txt requirements/runtime.txt tools/install-packages
 	tools/install-packages $(RUN_PACKAGES)
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install --quiet --editable .
+	$(PIP_INSTALL) -r requirements/build.txt -r requirements/runtime.txt
+	$(BIN)/pip install --quiet --no-deps --no-build-isolation --editable .
 	touch $@
 
-$(VENV)/test.stamp: pyproject.toml tools/install-packages $(VENV)/run.stamp
+$(VENV)/test.stamp: requirements/test.txt tools/install-packages $(VENV)/run.stamp
 	tools/install-packages $(TEST_PACKAGES)
-	$(BIN)/pip install --quiet --editable '.[test]'
+	$(PIP_INSTALL) -r requirements/test.txt
 	touch $@

@@ -12,36 +12,23 @@ from packaging.requirements import Requirement
 
 from e2e.harness import free_port
 from edgekube import __version__
+from tools.lock import read_pins
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 TOP = Path(__file__).parents[2]
 
 
-def dependencies(distribution):
-    """Return the distributions that one needs here, and those that they need, by name; their versions fit."""
-    found, todo = {}, [(distribution, "")]
-    while todo:
-        needy, extra = todo.pop()
-        for wish in map(Requirement, needy.requires or ()):
-            if wish.marker and not wish.marker.evaluate({"extra": extra}):
-                continue
-            needed = metadata.distribution(wish.name)
-            assert wish.specifier.contains(needed.version, prereleases=True), f"{needy.name} needs {wish}"
-            for each in ("", *wish.extras):
-                if (wish.name, each) not in found:
-                    found[wish.name, each] = needed
-                    todo.append((needed, each))
-    return {name: needed for (name, _), needed in found.items()}
-
-
 def link_dependencies(folder):
     """
-    Put what the installed edgekube says it needs beside it, from this environment, and nothing else.
+    Link the libraries of requirements/runtime.txt, and no others, from this environment into `folder`.
 
-    Installing it again would take the package index and most of a minute.
+    Installing them again would need the package index and take most of a minute.
     """
-    (installed,) = metadata.distributions(name="edgekube", path=[str(folder)])
-    for distribution in dependencies(installed).values():
+    for pin in read_pins(TOP / "requirements/runtime.txt"):
+        requirement = Requirement(pin.requirement)
+        if requirement.marker and not requirement.marker.evaluate():
+            continue
+        distribution = metadata.distribution(pin.name)
         for top in {file.parts[0] for file in distribution.files or ()} - {"..", "__pycache__"}:
             if not (folder / top).exists():
                 (folder / top).symlink_to(Path(str(distribution.locate_file(top))).resolve())
@@ -69,7 +56,7 @@ def program(tmp_path_factory):
         assert done.returncode == 0, f"{words}: {done.stdout[-2000:]}{done.stderr[-4000:]}"
         return done.stdout
 
-    run(sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", folder, TOP)
+    run(sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", folder, TOP)
     run(sys.executable, "-m", "venv", "--without-pip", folder / "venv")
     (wheel,) = folder.glob("edgekube-*.whl")
     pip = (sys.executable, "-m", "pip", "--python", folder / "venv")
