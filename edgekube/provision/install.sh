@@ -15,8 +15,7 @@ package=$(grep -o "edgekube_.*_$architecture\.deb$" "$bundle/SHA256SUMS") ||
     fail "the bundle has no package for $architecture; add one: edgekube bundle --package FILE"
 
 work=$(mktemp -d)
-masked=
-trap '[ -z "$masked" ] || systemctl --quiet --runtime unmask $masked; rm -rf "$work"' EXIT
+trap 'rm -rf "$work"' EXIT
 # apt takes no blanks in the name of a source.
 ln -s "$bundle" "$work/bundle"
 repository=$work/bundle/debs/$release-$architecture
@@ -36,25 +35,14 @@ if [ -n "$wanted" ] || ! installed edgekube ||
     else
         echo "note: the bundle has no packages for $release on $architecture; using this machine's apt sources" >&2
     fi
-    # edgekube runs these programs itself: Debian's services for them stay off, unless they were here before.
-    unused=
-    for pair in mosquitto:mosquitto.service haproxy:haproxy.service etcd-server:etcd.service \
-        podman:podman.service podman:podman.socket podman:podman-restart.service \
-        podman:podman-auto-update.service podman:podman-auto-update.timer; do
-        installed "${pair%:*}" || unused="$unused ${pair#*:}"
-    done
-    if [ -n "$unused" ] && [ -d /run/systemd/system ]; then
-        masked=$unused
-        systemctl --quiet --runtime mask $masked
-    fi
     # A power cut may have interrupted the last attempt.
     dpkg --configure --pending || true
     $apt update || [ ! -d "$repository" ]
     broken=$(dpkg-query -W -f '${db:Status-Eflag} ${Package}\n' | sed -n '/ edgekube$/d; s/^reinstreq //p')
+    # The package's systemd preset keeps Debian's services for mosquitto, haproxy, etcd and podman disabled.
     $apt install --fix-broken --reinstall --no-remove --no-install-recommends --allow-downgrades \
         "$work/bundle/$package" $wanted $broken
     case "$wanted " in *" haproxy "*) apt-mark -qq auto haproxy ;; esac
-    for unit in $unused; do rm -f /etc/systemd/system/*.wants/"$unit"; done
     sync
     result=changed
 fi

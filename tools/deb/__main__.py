@@ -14,6 +14,7 @@ from edgekube.provision.steps import ProvisionError, output_of
 from tools.deb.runtime import ARCHITECTURES, LIBRARIES, PREFIX, SITE, compile_bytecode, runtime
 
 FILES = Path(__file__).with_name("files")
+PRESET = "50-edgekube.preset"
 SCRIPTS = {"edgekube": "usr/bin", "postinst": "DEBIAN", "prerm": "DEBIAN", "postrm": "DEBIAN"}
 
 
@@ -44,6 +45,8 @@ def lay_out(root: Path, source: Path, *, wheel: Path, architecture: str, version
     (prefix / "BUILD").write_text(f"{version}\n")
     for name, folder in SCRIPTS.items():
         output_of(("install", "-D", "-m755", FILES / name, root / folder / name))
+    for folder in ("system-preset", "user-preset"):
+        output_of(("install", "-D", "-m644", FILES / PRESET, root / "usr/lib/systemd" / folder / PRESET))
     output_of(("install", "-D", "-m644", source / "LICENSE", root / "usr/share/doc/edgekube/copyright"))
     files = sorted(path for path in (root / "usr").rglob("*") if path.is_file() and not path.is_symlink())
     # For `dpkg --verify`: SD cards damage files.
