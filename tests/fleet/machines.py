@@ -5,6 +5,8 @@ They share this machine's kernel and clock, and are not allowed to change either
 
 import fcntl
 import json
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -23,6 +25,10 @@ NAMESPACES = Path("/run/netns")
 BOOT_ID = "/proc/sys/kernel/random/boot_id"
 # The exit code by which systemd-nspawn says that the machine wants to boot again.
 REBOOT = 133
+# The user whom Raspberry Pi OS creates, and the password that `Machine.require_sudo_password` sets.
+USER = "pi"
+PASSWORD = "correct horse's $taple"
+PASSWORD_PROMPT = re.compile(rb"(\[sudo\] password for \S+|BECOME password|sudo password): $")
 NSPAWN = (
     *("--quiet", "--boot", "--register=no", "--keep-unit", "--console=read-only", "--link-journal=no"),
     *("--resolv-conf=off", "--timezone=off", "--setenv=SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1"),
@@ -202,6 +208,32 @@ class Machine:
 
     def run(self, script: str, **options: Any) -> str:
         return output_of(self.attempt(script, **options))
+
+    def require_sudo_password(self) -> None:
+        """Make sudo ask USER for PASSWORD, as current Raspberry Pi OS does. Call this before the first boot."""
+        self.path("/etc/sudoers.d/pi").write_text(f"{USER} ALL=(ALL) ALL\n")
+        run("chroot", self.path("/"), "chpasswd", stdin=f"{USER}:{PASSWORD}\n")
+
+    def attempt_in_terminal(self, script: str, *, timeout: int = 900) -> "subprocess.CompletedProcess[str]":
+        """Run a Bash script as USER in a terminal, and type PASSWORD at each password prompt.
+
+        The script stops at the first command that fails. The result's `stdout` is all that the terminal showed.
+        """
+        ssh = ["ssh", "-tt", "-F", self.lan.ssh_config, "-l", USER, self.address]
+        command = self.lan.command(["timeout", timeout, *ssh, f"TERM=dumb bash -lec {shlex.quote(script)}"])
+        screen = bytearray()
+        with subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, bufsize=0
+        ) as process:
+            while chunk := process.stdout.read(65536):
+                screen += chunk
+                if PASSWORD_PROMPT.search(screen[-100:]):
+                    process.stdin.write(f"{PASSWORD}\n".encode())
+        text = screen.decode(errors="replace").replace("\r", "")
+        return subprocess.CompletedProcess([script], process.returncode, text, "")
+
+    def run_in_terminal(self, script: str, **options: Any) -> str:
+        return output_of(self.attempt_in_terminal(script, **options))
 
     def wait_until(self, script: str, *, seconds: float = 180) -> str:
         """Return the output of a shell command as soon as it succeeds."""
