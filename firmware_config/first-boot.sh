@@ -86,21 +86,28 @@ advance_clock() {
 }
 
 install_edgekube() {
-    set -- "$ROLE" --no-start ${NAME:+--node-name "$NAME"} ${SERVER:+--server "$SERVER"}
-    [ ! -s "$here/token" ] || set -- "$@" --token-file "$here/token"
+    # A card without a role gets only the packages. It starts no service and joins no cluster.
+    if [ -n "$ROLE" ]; then
+        set -- "$ROLE" --no-start ${NAME:+--node-name "$NAME"} ${SERVER:+--server "$SERVER"}
+        if [ -s "$here/token" ]; then
+            set -- "$@" --token-file "$here/token"
+        elif [ -n "$INSECURE_JOIN" ]; then
+            set -- "$@" --insecure-join
+        fi
+    fi
     if [ -d "$here/bundle" ]; then
         sh "$here/bundle/install.sh" "$@"
     elif command -v edgekube > /dev/null; then
-        edgekube install "$@"
+        [ -z "$ROLE" ] || edgekube install "$@"
     else
         echo "edgekube is not installed, and the card has no bundle"
-        [ -z "$SERVER" ]  # With a server to join, wait for the package.
+        [ -z "$ROLE" ]  # With a role to install, fail now and retry until the package is installed.
         return
     fi
     # This reloads systemd, which feeds no watchdog meanwhile: services start afterwards, even if it fails.
     status=0
     edgekube board prepare ${SKIP:+--skip "$SKIP"} || status=$?
-    edgekube install
+    [ -z "$ROLE" ] || edgekube install
     return $status
 }
 

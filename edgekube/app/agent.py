@@ -20,6 +20,7 @@ from edgekube.app.joining.enroll_process import (
     ensure_member,
     leave_if_copied,
     stop_when_refused,
+    warn_of_ignored_options,
 )
 from edgekube.app.membership import ClusterFacts, Membership
 from edgekube.app.node_network import NetworkOptions, NodeNetwork, current_node_ips
@@ -187,6 +188,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
             group.create_task(service.run(), name="podman")
             await service.ready()
         group.create_task(_server_search(options, transport, brokers).run(), name="server-search")
+        group.create_task(warn_of_ignored_options(options, member), name="ignored-options")
         group.create_task(stop_when_refused(link.refused, paths, agent=itself), name="duplicate")
         group.create_task(
             autonomy.connect(link, kubelet, proxy=proxy, transport=transport, options=options)(),

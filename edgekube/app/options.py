@@ -200,8 +200,10 @@ class AgentOptions:
 
     data_dir: Path = DEFAULT / "agent"
     server: str = ""
-    """`https://host:6443` or AUTO; needed once, to join."""
+    """The server to join, as `https://host:6443`. With "" or AUTO, the agent searches the LAN."""
     token_file: Path | None = None
+    insecure_join: bool = False
+    """Whether the node may join without a token, and therefore without verifying the server."""
     await_token_file: bool = False
     """Whether a server that starts now will write the token file."""
     node_name: str = ""

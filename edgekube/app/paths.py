@@ -46,6 +46,11 @@ class ServerPaths:
         return self.root / "tls"
 
     @property
+    def api_authority(self) -> Path:
+        """The CA certificate of the API servers. Its hash identifies the cluster in join tokens."""
+        return self.tls / "server-ca.crt"
+
+    @property
     def store(self) -> Path:
         """The embedded store; absolute, since in its URL a relative path would begin at /."""
         return self.root.absolute() / "state.db"

@@ -19,12 +19,17 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--server",
         default="",
         metavar="URL",
-        help="https://HOST:6443, or auto to look for it on the LAN; needed to join",
+        help="the server to join, as https://HOST:6443 (default: auto, which searches the LAN)",
     )
     parser.add_argument(
         "--token-file",
         type=Path,
-        help="a file with the line `edgekube token create` printed; without one, the board waits for approval",
+        help="a file that contains the output of `edgekube token create` or `edgekube token ca-hash`",
+    )
+    parser.add_argument(
+        "--insecure-join",
+        action="store_true",
+        help="join without a token, by approval. Whichever server answers gets root on this machine",
     )
     parser.add_argument("--await-token-file", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--node-name", type=node_name, default="", help="default: the host name")

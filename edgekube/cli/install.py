@@ -7,8 +7,11 @@ import time
 from pathlib import Path
 
 from edgekube.app import installation, preflight, sandbox, up
+from edgekube.app.joining import installed_trust, trust
+from edgekube.app.joining.tokens import InvalidToken, JoinToken
 from edgekube.app.options import UpOptions
-from edgekube.cli import changes, service_flags
+from edgekube.board.base import PreflightFailure
+from edgekube.cli import changes, server_ha_flags, service_flags
 from edgekube.cli.hints import command_line
 from edgekube.cli.machine import need_root
 from edgekube.cli.parsing import UsageError, timeout
@@ -28,7 +31,11 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--config", metavar="FILE", help="replace all settings by those of a YAML file; -: standard input"
     )
     parser.add_argument(
-        "--unset", action="append", default=[], metavar="KEY", help="remove a setting; may be repeated"
+        "--unset",
+        action="append",
+        default=[],
+        metavar="KEY",
+        help="remove a setting, or the stored token with token-file; may be repeated",
     )
     parser.add_argument(
         "--no-start", action="store_true", help="enable the services, but neither start nor restart them"
@@ -53,17 +60,22 @@ def run(options: argparse.Namespace) -> int:
     root, live = options.root or installation.ROOT, options.root is None
     if live:
         need_root("install")
-    wanted, token = _take_token(_wanted(options, root))
-    arguments = service_flags.checked_arguments(
-        wanted, has_token=bool(token) or below(root, TOKEN_FILE).exists()
-    )
+    wanted, new_token = _take_token(_wanted(options, root))
+    removes_token = new_token is None and "token-file" in options.unset
+    keeps_token = not removes_token and below(root, TOKEN_FILE).exists()
+    arguments = service_flags.checked_arguments(wanted, has_token=new_token is not None or keeps_token)
     if live:
         _check_machine(wanted)
-    problems = preflight.failures_of(wanted, remember=not options.dry_run) if live else ()
+    token = new_token or (installed_trust.stored_token(wanted, root) if keeps_token else None)
+    _check_token_usage(wanted, token, is_new=new_token is not None, options=options)
+    problems = _check_cluster(wanted, token, root=root)
+    if live:
+        problems += preflight.failures_of(wanted, remember=not options.dry_run)
     if not options.dry_run:
         # The agent runs with a node condition, and reports it.
         preflight.refuse([problem for problem in problems if problem.fatal and not problem.condition])
-    desired = installation.desired(wanted, arguments, token=token)
+    token_file = f"{new_token}\n".encode() if new_token else None
+    desired = installation.desired(wanted, arguments, token=b"" if removes_token else token_file)
     steps = plan_install(desired, installation.observe() if live else None, root=root)
     if options.no_start:
         steps = [step for step in steps if not isinstance(step, systemd.RestartUnit)]
@@ -104,18 +116,52 @@ def _wanted(options: argparse.Namespace, root: Path) -> Settings:
     return Settings(role, {key: value for key, value in base.values.items() if key not in dropped} | given)
 
 
-def _take_token(wanted: Settings) -> tuple[Settings, bytes | None]:
-    """Return the settings without the token, which has a file of its own, and the token if there is a new one."""
+def _take_token(wanted: Settings) -> tuple[Settings, JoinToken | None]:
+    """Return the settings without the token, which is stored in its own file, and the token if one was given."""
     values = dict(wanted.values)
-    text, file = values.pop("token", None), Path(str(values.pop("token-file", TOKEN_FILE)))
+    text = values.pop("token", None)
+    file = Path(str(values.pop("token-file", TOKEN_FILE)))
     if file != TOKEN_FILE:
-        try:
-            text = file.read_text()
-        except OSError as error:
-            raise UsageError(f"--token-file {file}: {error.strerror}") from error
-    if text is not None and len(str(text).split()) != 1:
-        raise UsageError("the token must be the one line that `edgekube token create` printed")
-    return Settings(wanted.role, values), None if text is None else f"{str(text).strip()}\n".encode()
+        return Settings(wanted.role, values), JoinToken.read(file)
+    try:
+        return Settings(wanted.role, values), None if text is None else JoinToken.parse(str(text))
+    except InvalidToken as error:
+        raise UsageError(f"token: {error}") from error
+
+
+def _check_token_usage(
+    wanted: Settings, token: JoinToken | None, *, is_new: bool, options: argparse.Namespace
+) -> None:
+    """Raise UsageError if the machine needs a token and has none, or if the token or a flag would be ignored."""
+    is_member = installed_trust.is_member(wanted, options.root or installation.ROOT)
+    if wanted.role == AGENT:
+        if not (token or is_member or wanted.values.get("insecure-join")):
+            raise UsageError(trust.TOKEN_REQUIRED)
+        if token and not is_new and service_flags.given(options).get("insecure-join"):
+            raise UsageError(
+                f"--insecure-join has no effect while the token in {TOKEN_FILE} names a cluster. "
+                "To remove the token, add --unset token-file"
+            )
+    elif "server" not in wanted.values:
+        if is_new:
+            raise UsageError(server_ha_flags.TOKEN_WITHOUT_SERVER)
+    elif not (token or is_member):
+        raise UsageError(
+            "--server needs --token-file with the output of `edgekube token create --role server`"
+        )
+
+
+def _check_cluster(wanted: Settings, token: JoinToken | None, *, root: Path) -> list[PreflightFailure]:
+    """Raise ProvisionError if the token or a changed `--server` names another cluster. Return the warnings."""
+    before = Settings()
+    with contextlib.suppress(ProvisionError):
+        before = settings.load(root)
+    conflicts = installed_trust.conflicts(wanted, token, root=root)
+    for conflict in conflicts:
+        # An unchanged server URL must not block an upgrade, because its address may have been reassigned.
+        if conflict.fatal or wanted.values.get("server") != before.values.get("server"):
+            raise ProvisionError(f"{conflict.problem}. Nothing was changed.\n{conflict.fix}")
+    return conflicts
 
 
 def _check_machine(wanted: Settings) -> None:

@@ -8,6 +8,11 @@ from edgekube.api import cron
 from edgekube.app.options import ServerOptions
 from edgekube.cli.parsing import UsageError, node_name, port_number
 
+TOKEN_WITHOUT_SERVER = (
+    "--token-file needs --server https://HOST:6443 on a server. "  # noqa: S105 - This is a message, not a secret.
+    "Without --server, this machine would ignore the token and create a separate cluster"
+)
+
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare them."""
@@ -82,6 +87,7 @@ def check(options: ServerOptions) -> None:
     wrong = {
         "--cluster-init founds a cluster and --server joins one: give one of them": options.cluster_init
         and options.server,
+        TOKEN_WITHOUT_SERVER: options.token_file and not options.server,
         "--cluster-init starts an etcd of its own: leave out --store": options.cluster_init and options.store,
         "--server: servers can share no other --store than etcd://": options.server
         and options.store

@@ -26,7 +26,7 @@ ONE_START_ONLY = frozenset({"--listen-fd", "--cluster-reset"})
 _PREFIX = "setting:"
 _HELP = {
     "data-dir": "holds server/ and agent/; default: /var/lib/edgekube",
-    "server": "https://HOST:6443 of the cluster to join; default: an agent looks for one on its LAN",
+    "server": "the server to join, as https://HOST:6443 (default: an agent searches the LAN for its token's cluster)",
     "token-file": "a file with the line that `edgekube token create` printed; it is copied",
 }
 

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 
 from edgekube import __version__
 from edgekube.app import installation, preflight, sandbox, supervisor
-from edgekube.app.joining import join_status
+from edgekube.app.joining import installed_trust, join_status
 from edgekube.app.options import UpOptions
 from edgekube.app.paths import AgentPaths, ServerPaths
 from edgekube.board.base import PreflightFailure
@@ -136,6 +136,7 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
 
 
 def _add_cluster(report: StatusReport, installed: Settings) -> None:
+    report.problems += installed_trust.conflicts(installed, installed_trust.stored_token(installed))
     if SERVER in installed.services:
         ready = installation.is_api_ready(installed)
         report.rows["API server"] = f"{settings.local_url(installed)} ({'ready' if ready else 'not ready'})"

@@ -127,3 +127,14 @@ def sync_folder(folder: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def read_user_text(file: Path) -> str:
+    """Return the text of a file that a user created, in UTF-8 or in the UTF-16 that Windows PowerShell's `>` writes.
+
+    Raises:
+        OSError: The file is unreadable.
+        UnicodeError: The file is in neither encoding.
+    """
+    content = file.read_bytes()
+    return content.decode("utf-16" if content.startswith(b"\xff\xfe") else "utf-8-sig")

@@ -18,7 +18,11 @@ RELOAD = RunCommand(("systemctl", "daemon-reload"))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DesiredInstallation:
-    """What a machine is to run. `arguments` are by service; `token` None keeps the one that is there."""
+    """What a machine is to run.
+
+    `arguments` maps each service to its command line. `token` is the new content of the token file.
+    None keeps the file as it is, and empty bytes remove it.
+    """
 
     settings: Settings
     arguments: Mapping[str, Sequence[str]]
@@ -48,7 +52,7 @@ def plan_install(
     # First, while the settings that they ran with are still there.
     steps = plan_removal(observed, root=root, keep=texts)
     if desired.token is not None:
-        steps += plan_file(below(root, settings.TOKEN_FILE), desired.token, mode=0o600, secret=True)
+        steps += plan_file(below(root, settings.TOKEN_FILE), desired.token or None, mode=0o600, secret=True)
     steps += _plan_settings(desired.settings, root)
     steps += plan_file(below(root, fixed_settings.FILE), fixed_settings.encode(desired.settings.values))
     written = [

@@ -132,11 +132,9 @@ def check_keys(settings: Settings, flags: FlagTable) -> None:
 def arguments(settings: Settings, service: str, *, flags: FlagTable, has_token: bool) -> list[str]:
     """Return a service's command line arguments; `has_token`: TOKEN_FILE exists. Raises ProvisionError."""
     values = {**settings.values, "data-dir": str(settings.data_dir / service)}
-    if service == AGENT:
-        values.setdefault("server", "auto")
-    elif "port" in values:
+    if service != AGENT and "port" in values:
         values.setdefault("external-port", values["port"])
-    if has_token and "server" in values:
+    if has_token and (service == AGENT or "server" in values):
         values.setdefault("token-file", str(TOKEN_FILE))
     if (service, settings.role) == (AGENT, BOTH):
         token = settings.data_dir / SERVER / "node-token"

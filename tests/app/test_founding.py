@@ -95,13 +95,12 @@ async def test_an_empty_server_founds_no_cluster_at_a_virtual_ip_that_answers(op
             await _first_state(options, ServerPaths(options.data_dir))
 
 
-async def test_a_member_says_that_it_joins_no_other_cluster(options, member, caplog):
+async def test_a_server_refuses_to_start_with_the_token_of_another_cluster(options, member):
     options = replace(options, server="https://other:6443", token_file=member.node_token)
     await _first_state(options, member)
-    assert "--server is ignored" not in caplog.text
     member.node_token.write_text(str(JoinToken.new("0" * 64)))
-    await _first_state(options, member)
-    assert "--server is ignored" in caplog.text
+    with pytest.raises(MembershipError, match=r"CA hash 000000000000, but .* edgekube uninstall"):
+        await _first_state(options, member)
 
 
 @pytest.mark.usefixtures("member")

@@ -163,8 +163,8 @@ def joined(card):
     return membership.load(card.membership)
 
 
-def test_a_board_with_only_the_package_needs_one_approval_and_removed_stays_out(site, record_property):
-    card = site.boot_agent("node3", "--server", "auto", serial="10000000c0ffee00")
+def test_insecure_join_needs_one_approval_and_a_removed_node_stays_out(site, record_property):
+    card = site.boot_agent("node3", "--insecure-join", serial="10000000c0ffee00")
     line = shown(card, "board approve .*")
     record_property("board shows", join_status.read(card).splitlines()[1:])
     assert re.search(

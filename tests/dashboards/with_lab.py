@@ -210,7 +210,7 @@ async def test_one_board_is_approved_and_one_refused_by_who_may(cluster, browser
         for name in ("workshop", "stranger"):
             agent = (
                 str(BIN / "edgekube"), "agent", f"--server=https://{lab.address('master')}:6443", f"--node-name={name}",
-                f"--data-dir={tmp_path / name}", f"--cgroup-root=/{lab.options.name}-client1", *SHARED_DISK,
+                "--insecure-join", f"--data-dir={tmp_path / name}", f"--cgroup-root=/{lab.options.name}-client1", *SHARED_DISK,
             )  # fmt: skip
             stack.enter_context(subprocess.Popen(lab.command("client1", agent)))
             stack.callback(lab.power, "client1", "off")

@@ -213,6 +213,30 @@ def test_a_second_run_takes_no_way_in_off_a_card(tmp_path, prepare, flags):
     assert prepare(boot, *flags)["changed"]
 
 
+@pytest.mark.parametrize("words", ["--role agent", "--server auto", "--server https://192.168.1.10:6443"])
+def test_a_card_joins_without_a_token_only_with_insecure_join(tmp_path, prepare, words):
+    boot = flash(tmp_path / "boot", "pi-os-13")
+    with pytest.raises(EdgekubeError, match="needs a join token"):
+        prepare(boot, *words.split())
+    assert prepare(boot, *words.split(), "--insecure-join")["changed"]
+
+
+@pytest.mark.parametrize(
+    ("words", "installer_arguments"),
+    [([], ""), (["--insecure-join"], "agent --no-start --insecure-join")],
+)
+def test_the_first_boot_starts_an_agent_only_on_request(tmp_path, prepare, words, installer_arguments):
+    boot = flash(tmp_path / "boot", "pi-os-13")
+    prepare(boot, *words)
+    own = boot / "edgekube"
+    write_files(own / "bundle", {"install.sh": 'echo "installer: $*"'})
+    function = re.search(r"(?ms)^install_edgekube\(\).*?^}", (own / "first-boot.sh").read_text())[0]
+    script = f'here=.; . ./first-boot.env; edgekube() {{ echo "$*"; }}\n{function}\ninstall_edgekube'
+    calls = subprocess.check_output(["sh", "-euc", script], cwd=own, text=True).splitlines()
+    assert calls[0] == f"installer: {installer_arguments}"
+    assert ("install" in calls) == bool(installer_arguments)
+
+
 def test_next_card_next_name(tmp_path):
     slot = flash(tmp_path / "bootfs", "pi-os-12")
     command = [sys.executable, "-m", "edgekube.cli.main", "board", "prepare", slot, "--name", "pi-{09..10}"]

@@ -29,12 +29,12 @@ def install(root, capsys):
 
 
 def test_a_dry_run_tells_the_truth_and_a_second_run_changes_nothing(install, root, tmp_path):
-    (tmp_path / "token").write_text("very-secret\n")
+    (tmp_path / "token").write_text(f"edge1::{'0' * 64}::abcdef.verysecret012345\n")
     words = ("agent", "--server", "https://pi1:6443", "--token-file", tmp_path / "token", "--max-pods", 20)
     dry = install(*words, "--dry-run")
     assert not root.exists()
     assert "+max-pods: 20\n" in dry["diff"]
-    assert "very-secret" not in str(dry)
+    assert "verysecret" not in str(dry)
     assert install(*words) == dry
     assert (root / "etc/edgekube/token").stat().st_mode & 0o777 == 0o600
     with (root / "etc/edgekube/config.yaml").open("a") as file:
@@ -62,7 +62,8 @@ def test_flags_add_to_the_settings_and_a_file_replaces_them(install, root, tmp_p
     ("max-pod: 3", "did you mean max-pods"), ("port: 0", "--port: '0' is no port"), ("verbose: 3", "true or false"),
     ("cluster-cidr: 10/8", "--cluster-cidr"), ("node-name: {a: b}", "setting node-name"), ("[1]", "key: value"),
     ("data-dir: /", "folder of its own"), ('data-dir: "/a\\nExecStart=x"', "line breaks"), ("role: king", "role:"),
-    ("listen-fd: 3", "unknown setting"), ("token-file: /nowhere", "No such file"), ("token: ''", "one line"),
+    ("listen-fd: 3", "unknown setting"), ("token-file: /nowhere", "No such file"), ("token: ''", "whole line"),
+    ("token: abcdef.0123456789abcdef", "whole line"), ("server: https://pi1:6443", "needs --token-file"),
 ])  # fmt: skip
 def test_what_a_service_would_refuse_changes_nothing(install, root, tmp_path, text, said):
     (tmp_path / "new").write_text(text)
@@ -104,8 +105,8 @@ def test_a_bundle_knows_what_is_missing_and_replaces_no_other_folder(tmp_path):
 
 
 def test_an_agent_that_becomes_a_server_does_not_join_its_old_one(install, root):
-    install("agent", "--server=https://pi1:6443", "--max-pods=9")
-    install("both")
+    install("agent", "--server=https://pi1:6443", "--max-pods=9", "--insecure-join")
+    install("both", "--unset=insecure-join")
     assert settings.load(root) == Settings("both", {"max-pods": 9})
 
 

@@ -4,6 +4,7 @@ import hashlib
 import json
 import re
 import socket
+import ssl
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
@@ -64,9 +65,9 @@ def search(pattern, text):
 
 
 def fingerprint(path):
-    """Return a short hash of a CA's certificate."""
+    """Return the hash of a CA certificate as a join token contains it, or "" if the file is missing."""
     text = read(path).strip()
-    return text and hashlib.sha256(text.encode()).hexdigest()[:16]
+    return text and hashlib.sha256(ssl.PEM_cert_to_DER_cert(text)).hexdigest()
 
 
 def main():

@@ -8,10 +8,10 @@ import msgspec
 
 from edgekube.app.ha.joining import is_superseded
 from edgekube.app.ha.state import MembershipError, MemberState, Phase, save_state
+from edgekube.app.joining import trust
 from edgekube.app.joining.tokens import InvalidToken, JoinToken
 from edgekube.app.options import ServerOptions, in_url
 from edgekube.app.paths import ServerPaths
-from edgekube.lib import pki
 
 log = logging.getLogger(__name__)
 
@@ -48,11 +48,13 @@ async def give_way(options: ServerOptions, state: MemberState) -> MemberState:
     return save_state(paths, before)
 
 
-def warn_of_foreign_token(options: ServerOptions) -> None:
-    """Say so if a member is told to join another cluster; it starts all the same, for the token may be a leftover."""
+def refuse_token_of_another_cluster(options: ServerOptions) -> None:
+    """Raise MembershipError if this server's token is for another cluster than the one that it belongs to."""
+    if options.token_file is None:
+        return
     paths = ServerPaths(options.data_dir)
-    with suppress(OSError, InvalidToken):
-        if options.server and options.token_file:
-            token = JoinToken.parse(options.token_file.read_text(errors="replace"))
-            if token.authority != pki.fingerprint((paths.tls / "server-ca.crt").read_bytes()):
-                log.warning("--server is ignored: %s has another cluster than the token's", paths.root)
+    # A server that has joined does not need its token, so a missing or damaged file must not stop it.
+    with suppress(InvalidToken):
+        token = JoinToken.read(options.token_file)
+        if failure := trust.token_mismatch(token, paths.api_authority, data_dir=paths.root):
+            raise MembershipError(f"{failure.problem}. {failure.fix}")

@@ -128,7 +128,7 @@ def _ask_with_token(options: ServerOptions, request: ServerJoinRequest) -> Serve
         raise MembershipError(
             "--server needs --token-file, with what `edgekube token create --role server` printed"
         )
-    token = JoinToken.parse(options.token_file.read_text(errors="replace"))
+    token = JoinToken.read(options.token_file)
     body = msgspec.json.encode(msgspec.structs.replace(request, token=str(token)))
     try:
         authority = fetch_authority(options.server, token.authority)

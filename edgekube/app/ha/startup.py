@@ -65,7 +65,7 @@ async def _first_state(options: ServerOptions, paths: ServerPaths) -> MemberStat
         state = await joining.join(options, None)
     if state is None and options.virtual_ip and not paths.store.exists():
         await founding.check_virtual_ip(options)
-    founding.warn_of_foreign_token(options)
+    founding.refuse_token_of_another_cluster(options)
     state = state or MemberState(phase=Phase.FOUNDING, is_external=bool(options.store))
     if state.phase is Phase.REMOVED:
         raise _removed(paths)

@@ -78,6 +78,9 @@ class Applicant:
         paths = self.paths
         if not self.is_member:
             paths.membership.unlink(missing_ok=True)
+            if paths.api_authority.exists() and paths.api_authority.read_bytes() != authority:
+                # The pods of the previous cluster must not start again.
+                shutil.rmtree(paths.desired_state, ignore_errors=True)
             write_atomic(paths.api_authority, authority, mode=0o644)
             write_atomic(paths.broker_authority, answer.broker_authority.encode(), mode=0o644)
         if self.key_file != paths.key:

@@ -56,12 +56,7 @@ def enroll(options: argparse.Namespace) -> bool:
 
 
 def _read_token(file: Path | None) -> JoinToken | None:
-    try:
-        return None if file is None else JoinToken.parse(file.read_text(errors="replace"))
-    except OSError as error:
-        raise InvalidToken(f"--token-file {file}: {error.strerror}") from error
-    except InvalidToken as error:
-        raise InvalidToken(f"--token-file {file}: {error}") from error
+    return None if file is None else JoinToken.read(file)
 
 
 def main() -> int:

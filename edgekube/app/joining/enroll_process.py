@@ -13,6 +13,8 @@ from urllib.parse import urlsplit
 
 from edgekube.app import membership
 from edgekube.app.child_process import die_with_parent
+from edgekube.app.joining import trust
+from edgekube.app.joining.tokens import InvalidToken, JoinToken
 from edgekube.app.membership import ClusterFacts, Membership, NotJoined
 from edgekube.app.options import AUTO, AgentOptions, is_loopback
 from edgekube.app.paths import AgentPaths
@@ -28,20 +30,27 @@ FIRST_SEARCH_SECONDS, MAX_SEARCH_SECONDS = 20.0, 200.0
 
 
 def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
-    """Return this board's membership; without one, join, which may take days. Raises NotJoined."""
-    servers = [options.server] if options.server else []
-    with contextlib.suppress(NotJoined):
+    """Return this node's membership. Without one, join first, which may wait days for an approval.
+
+    Raises:
+        NotJoined: The node cannot verify a server, its token is for another cluster than its membership,
+            or joining failed.
+    """
+    try:
         member = membership.load(paths.membership)
+    except NotJoined:
+        servers = [options.server or AUTO]
+    else:
+        _refuse_token_of_another_cluster(options, paths)
         if not membership.is_copied(paths, serial_number(SystemFiles(Path("/")))):
             return member
         servers = _known_servers(options, member)
-    if not servers:
-        raise NotJoined(
-            "this node has not joined a cluster: give --server https://HOST:6443 and --token-file FILE, "
-            f"or --server {AUTO} to look for one on the LAN"
-        )
     command = _command(paths, options.node_name, servers)
-    if options.token_file is not None and (options.token_file.exists() or not paths.membership.exists()):
+    knows_cluster = paths.api_authority.exists()
+    if options.token_file is None:
+        if not (knows_cluster or options.insecure_join):
+            raise NotJoined(trust.TOKEN_REQUIRED)
+    elif options.token_file.exists() or not paths.membership.exists():
         command += ["--token-file", str(options.token_file)]
     if options.await_token_file:
         command.append("--await-token-file")
@@ -50,6 +59,37 @@ def ensure_member(options: AgentOptions, paths: AgentPaths) -> Membership:
     member = membership.load(paths.membership)
     log.info("joined the cluster %s as node %s", member.facts.cluster, member.node_name)
     return member
+
+
+def _refuse_token_of_another_cluster(options: AgentOptions, paths: AgentPaths) -> None:
+    if options.token_file is None or not options.token_file.exists():
+        return
+    try:
+        token = JoinToken.read(options.token_file)
+    except InvalidToken as error:
+        # A node that has joined does not need its token, so a damaged file must not stop it.
+        log.warning("ignoring the join token: %s", error)
+        return
+    if failure := trust.token_mismatch(token, paths.api_authority, data_dir=paths.root):
+        raise NotJoined(f"{failure.problem}. {failure.fix}")
+
+
+async def warn_of_ignored_options(options: AgentOptions, member: Membership) -> None:
+    """Log a warning for each option that has no effect because the node has already joined with another value."""
+    paths = AgentPaths(options.data_dir)
+    if options.node_name != member.node_name:
+        log.warning(
+            "this node keeps the name %s, with which it joined, and ignores the host name or --node-name %s",
+            member.node_name,
+            options.node_name,
+        )
+    if options.server == member.server:
+        return
+    failure = await asyncio.to_thread(
+        trust.server_mismatch, options.server, paths.api_authority, data_dir=paths.root
+    )
+    if failure is not None:
+        log.warning("%s", failure.describe())
 
 
 async def stop_when_refused(

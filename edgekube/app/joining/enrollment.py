@@ -1,8 +1,9 @@
 """
 One attempt of a board to join: find servers, ask them, and decide whom to believe.
 
-A board that knows a CA's hash, from its token or from having joined, believes nobody else. One that knows none believes
-the only cluster it has seen; if it has seen several, the one whose approver knew its PIN.
+A node that knows a CA's hash, from its token or from an earlier join, trusts no other CA.
+A node that knows none gets here only with `--insecure-join`. It trusts the only cluster that it has seen.
+If it has seen several, it trusts the one whose administrator entered its PIN.
 """
 
 import contextlib
@@ -102,9 +103,11 @@ class Enrollment:
             self._clusters.add(authority)
 
     def _known_authority(self) -> str:
-        if self._applicant.member is None:
+        """Return the hash of the stored CA, which still applies after the membership was deleted or damaged."""
+        certificate = self._applicant.paths.api_authority
+        if self._applicant.member is None and not certificate.exists():
             return ""
-        return pki.fingerprint(self._applicant.paths.api_authority.read_bytes())
+        return pki.fingerprint(certificate.read_bytes())
 
     def _request(self, token: JoinToken | None, *, needs_pin: bool) -> JoinRequest:
         board = self._applicant

@@ -46,7 +46,8 @@ def fetch_authority(server: str, expected: str) -> bytes:
         raise JoinRefused("sends no certificate: it is no edgekube server") from error
     if expected and pki.fingerprint(authority) != expected:
         raise JoinRefused(
-            "has another CA than expected: it is another cluster's server, or somebody in between"
+            "has another CA than the join token or the stored membership names, so it is another cluster's server. "
+            "Check --server, or use a token that this server created"
         )
     return authority
 

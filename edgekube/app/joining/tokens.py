@@ -11,11 +11,13 @@ import re
 import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 from edgekube.api.join_tokens import LABEL, SECRET_TYPE
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.files import read_user_text
 
 ALPHABET = "abcdefghijklmnopqrstuvwxyz0123456789"
 PATTERN = re.compile(r"edge1::([0-9a-f]{64})(?:::([a-z0-9]{6})\.([a-z0-9]{16}))?")
@@ -52,9 +54,24 @@ class JoinToken:
         match = PATTERN.fullmatch(text.strip())
         if match is None:
             raise InvalidToken(
-                "a join token looks like edge1::<64 hex digits>::<6 characters>.<16 characters>"
+                "a join token looks like edge1::<64 hex digits>::<6 characters>.<16 characters>. "
+                "Use the whole line that `edgekube token create` prints"
             )
         return cls(*match.groups(""))
+
+    @classmethod
+    def read(cls, file: Path) -> "JoinToken":
+        """Read the token from the file that `--token-file` names.
+
+        Raises:
+            InvalidToken: The file is unreadable or does not contain a token.
+        """
+        try:
+            return cls.parse(read_user_text(file))
+        except OSError as error:
+            raise InvalidToken(f"--token-file {file}: {error.strerror}") from error
+        except (InvalidToken, UnicodeError) as error:
+            raise InvalidToken(f"--token-file {file}: {error}") from error
 
     @classmethod
     def new(cls, authority: str) -> "JoinToken":

@@ -7,11 +7,12 @@ import sys
 from pathlib import Path
 
 from edgekube.cli.parsing import UsageError, node_name
+from edgekube.lib.files import read_user_text
 from edgekube.provision import bundle
 from edgekube.provision.firmware.card import CardSettings
 from edgekube.provision.firmware.wifi import Wifi
 
-FLAGS = ("name", "role", "server", "token_file", "bundle", "arch", "ssh_key", "wifi", "wifi_country", "wifi_password_file")  # fmt: skip
+FLAGS = ("name", "role", "server", "token_file", "insecure_join", "bundle", "arch", "ssh_key", "wifi", "wifi_country", "wifi_password_file")  # fmt: skip
 PUBLIC_KEY = re.compile(r"(ssh|ecdsa|sk)-\S+ AAAA[A-Za-z0-9+/=]+( .*)?")
 SERVER = re.compile(r"auto|https://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?/?")
 
@@ -23,13 +24,27 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--name", nargs="+", type=_names, action="extend",
         help="of the host and the node; several, or pi-{01..10}, for one card after the other",
     )  # fmt: skip
-    group.add_argument("--role", choices=["agent", "server", "both"], help="what to install; default: agent")
-    group.add_argument("--server", metavar="URL", help="https://HOST:6443; default: an agent asks the LAN")
+    group.add_argument(
+        "--role",
+        choices=["agent", "server", "both"],
+        help="what to run (default: agent with --token-file or --insecure-join, otherwise nothing)",
+    )
+    group.add_argument(
+        "--server",
+        metavar="URL",
+        help="the server to join, as https://HOST:6443 (default: an agent searches the LAN for its token's cluster)",
+    )
     group.add_argument(
         "--token-file",
         type=Path,
         metavar="FILE",
-        help="from edgekube token create; default: join by approval",
+        help="a file that contains the output of `edgekube token create` or `edgekube token ca-hash`",
+    )
+    group.add_argument(
+        "--insecure-join",
+        action="store_true",
+        default=None,
+        help="join without a token, by approval. Whichever server answers gets root on the board",
     )
     group.add_argument(
         "--bundle", type=Path, metavar="DIR", help="from edgekube bundle; default: $EDGEKUBE_BUNDLE"
@@ -72,9 +87,10 @@ def settings_of(options: argparse.Namespace) -> CardSettings:
     if folder:
         bundle.verify(Path(folder))
     return CardSettings(
-        role=options.role or "agent",
+        role=_role(options),
         server=options.server or "",
         token=_token(options.token_file) if options.token_file else "",
+        insecure_join=bool(options.insecure_join),
         ssh_keys=tuple(key for each in options.ssh_key or () for key in _public_keys(each)),
         wifi=_wifi(options),
         bundle=Path(folder) if folder else None,
@@ -97,25 +113,32 @@ def _names(text: str) -> list[str]:
     ]
 
 
-def _read(file: Path) -> str:
-    """Return a file's text; `>` in Windows PowerShell writes UTF-16."""
-    content = file.read_bytes()
-    return content.decode("utf-16" if content.startswith(b"\xff\xfe") else "utf-8-sig")
+def _role(options: argparse.Namespace) -> str:
+    """Return the role to install, or "" for none. Raise UsageError if the board could not join as requested."""
+    if options.role in {"server", "both"}:
+        if options.insecure_join or bool(options.server) != bool(options.token_file):
+            raise UsageError(
+                f"--role {options.role}: pass both --server and --token-file to join a cluster, or neither to "
+                "create one. A server cannot use --insecure-join"
+            )
+        return str(options.role)
+    if options.token_file or options.insecure_join:
+        return "agent"
+    if options.role or options.server:
+        from edgekube.app.joining.trust import TOKEN_REQUIRED  # noqa: PLC0415 - loads the API's types
+
+        raise UsageError(TOKEN_REQUIRED)
+    return ""
 
 
 def _token(file: Path) -> str:
-    from edgekube.app.joining.tokens import InvalidToken, JoinToken  # noqa: PLC0415 - loads the API's types
+    from edgekube.app.joining.tokens import JoinToken  # noqa: PLC0415 - loads the API's types
 
-    text = _read(file).strip()
-    try:
-        JoinToken.parse(text)
-    except InvalidToken as error:
-        raise UsageError(f"--token-file {file}: {error}") from error
-    return text
+    return str(JoinToken.read(file))
 
 
 def _public_keys(source: str) -> list[str]:
-    text = source if PUBLIC_KEY.fullmatch(source) else _read(Path(source).expanduser())
+    text = source if PUBLIC_KEY.fullmatch(source) else read_user_text(Path(source).expanduser())
     keys = [line for line in map(str.strip, text.splitlines()) if line and not line.startswith("#")]
     if not keys or not all(map(PUBLIC_KEY.fullmatch, keys)):
         raise UsageError(f"--ssh-key {source}: this is no public key; name the file that ends in .pub")
@@ -128,7 +151,7 @@ def _wifi(options: argparse.Namespace) -> Wifi | None:
             raise UsageError("--wifi-country and --wifi-password-file need --wifi SSID")
         return None
     if options.wifi_password_file:
-        password = _read(options.wifi_password_file).rstrip("\r\n")
+        password = read_user_text(options.wifi_password_file).rstrip("\r\n")
     elif sys.stdin.isatty():
         import getpass  # noqa: PLC0415 - loads the terminal's modules
 

@@ -24,9 +24,11 @@ class CardSettings:
     """What a board is to become at its first boot; the fields are the options of `edgekube board prepare`."""
 
     name: str = ""
-    role: str = "agent"
+    role: str = ""
+    """The role to install. With "", the first boot installs the packages and starts no service."""
     server: str = ""
     token: str = field(default="", repr=False)
+    insecure_join: bool = False
     ssh_keys: tuple[str, ...] = ()
     wifi: Wifi | None = None
     bundle: Path | None = None
@@ -85,9 +87,10 @@ def _flags_left_out(own: Path, settings: CardSettings) -> list[str]:
     """Return the flags that a card which has not booted was prepared with, and that `settings` lack."""
     had = dict(re.findall(r"^(\w+)=(?!''$)(.+)$", text_of(own / SETTINGS), re.MULTILINE))
     lost = {
-        "--role": had.get("ROLE", "agent") != "agent" and settings.role == "agent",
+        "--role": had.get("ROLE", "agent") != "agent" and settings.role in {"", "agent"},
         "--server": "SERVER" in had and not settings.server,
         "--token-file": (own / "token").exists() and not settings.token,
+        "--insecure-join": "INSECURE_JOIN" in had and not settings.role,
         "--ssh-key": "SSH_KEYS" in had and not settings.ssh_keys,
         "--wifi": "WIFI_COUNTRY" in had and not settings.wifi,
         "--skip": "SKIP" in had and not settings.skip,
@@ -132,6 +135,7 @@ def _plan_own_files(boot: Path, settings: CardSettings) -> list[Step]:
         "NAME": settings.name,
         "ROLE": settings.role,
         "SERVER": settings.server,
+        "INSECURE_JOIN": "yes" if settings.insecure_join else "",
         "SKIP": ",".join(settings.skip),
         "SSH_KEYS": "\n".join(settings.ssh_keys),
         "WIFI_COUNTRY": settings.wifi.country if settings.wifi else "",
@@ -170,8 +174,9 @@ def _notes(boot: Path, layout: catalog.Layout, *, settings: CardSettings) -> lis
     has_bundle = settings.bundle is not None or (boot / catalog.OWN_FOLDER / "bundle").is_dir()
     notes = {
         f"{boot} is {layout.name}": True,
-        "no --bundle: the board becomes a node only if its image has edgekube, or once you install the package": not has_bundle,
+        "no --bundle: the first boot can set up edgekube only if the image already contains it": not has_bundle,
         "bundles hold Debian's packages only: this system needs its own apt sources for podman": has_bundle and not layout.bundled,
-        "no --token-file: the board will wait for approval; see edgekube board list": settings.role == "agent" and not settings.token,
+        "no --token-file: the board will not join a cluster until you run `sudo edgekube install` on it": not settings.role,
+        "--insecure-join: the board will trust whichever server approves it; see edgekube board list": settings.insecure_join and not settings.token,
     }  # fmt: skip
     return [note for note, holds in notes.items() if holds]

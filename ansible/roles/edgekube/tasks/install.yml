@@ -22,9 +22,11 @@
   edgekube.fleet.services:
     program: "{{ board_package.program | default(omit) }}"
     settings: "{{ edgekube_merged.settings }}"
-    token: "{{ edgekube_token.stdout | default('check-mode' if edgekube_token_flags else omit) }}"
+    token: "{{ edgekube_token.stdout | default(edgekube_check_mode_token if edgekube_token_flags else omit) }}"
   vars:
     edgekube_merged: "{{ ([edgekube_role_settings] + edgekube_sources) | edgekube.fleet.settings }}"
+    # Check mode creates no token. This one names the cluster's CA, if there is one yet, and contains no secret.
+    edgekube_check_mode_token: "edge1::{{ edgekube_primary_facts.server_of or '0' * 64 }}"
 
 - name: Set up the node
   when: edgekube_given.settings.role | default('') != 'server'

@@ -55,6 +55,6 @@ export class Joining extends Component {
       <section class="steps"><h2>${boards.length ? "Add a board" : "Add the first one"}</h2>
         <ol><li>On the server, make a token. It is good for a day:<${Command} text="sudo edgekube token create > token" /></li>
         <li>Copy it to the board, and start the agent there:<${Command} text="sudo edgekube install agent --server ${server} --token-file token" /></li></ol>
-        <p class="muted">Without server and token the board finds the server by itself and waits here for your approval.</p></section>`;
+        <p class="muted">To approve each board here instead, give it the output of <code>edgekube token ca-hash</code> as its token.</p></section>`;
   }
 }
