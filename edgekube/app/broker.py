@@ -23,6 +23,7 @@ from pathlib import Path
 from edgekube.app.child_process import die_with_parent, end_process
 from edgekube.lib import pki, tcp_keepalive
 from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
+from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_atomic, write_changed
 from edgekube.network.netlink import NetlinkError
@@ -300,7 +301,8 @@ class Broker:
                 preexec_fn=die_with_parent(os.getpid()), start_new_session=True,
             )  # fmt: skip
         except FileNotFoundError as error:
-            raise BrokerFailed(f"{self._options.program} is not installed: apt install mosquitto") from error
+            message = f"{self._options.program} is not installed. Run: {install_command('mosquitto')}"
+            raise BrokerFailed(message) from error
 
     async def _watch(self) -> None:
         """Set `up` as soon as a connection is accepted, then look after the connections."""

@@ -15,13 +15,14 @@ from edgekube.ingress.controller import IngressFailed
 from edgekube.ingress.haproxy import ProxyOptions, certificate_list, render, server_commands, servers_of
 from edgekube.ingress.plan import RoutingTable
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.debian_packages import install_command
 from edgekube.lib.files import private_folder, write_atomic, write_changed
 
 log = logging.getLogger(__name__)
 
 PROGRAM = "haproxy"
 CONFIG = "haproxy.cfg"
-NOT_INSTALLED = "haproxy is not installed: apt install haproxy"
+NOT_INSTALLED = f"haproxy is not installed. Run: {install_command('haproxy')}"
 RELOAD_SECONDS = 30.0
 WORKERS = 8
 """A worker outlives a reload until its last connection ends. Beyond so many the oldest is ended: each takes megabytes."""

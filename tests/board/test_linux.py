@@ -158,7 +158,10 @@ def test_missing_programs_are_named_with_one_line_that_installs_them(tmp_path):
         (tmp_path / name).unlink()
     fatal, optional = board(tmp_path).preflight_failures()
     assert fatal.problem == "missing: podman, crun or runc, mosquitto"
-    assert fatal.fix == "sudo apt-get install -y podman crun mosquitto"
+    assert fatal.fix == (
+        "sudo apt-get install -y podman crun mosquitto && sudo systemctl disable --now "
+        "podman.socket podman podman-restart podman-auto-update.timer podman-auto-update mosquitto"
+    )
     assert (fatal.fatal, optional.fatal) == (True, False)
     assert optional.fix.endswith("nftables")
     assert "mosquitto" not in board(tmp_path, server=False).preflight_failures()[0].problem

@@ -14,6 +14,7 @@ from typing import NoReturn
 from edgekube.app.child_process import die_with_parent, end_process
 from edgekube.app.options import in_url
 from edgekube.lib.architecture import goarch
+from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.store.etcd.client import EtcdClient, TlsFiles
 
@@ -62,7 +63,7 @@ def find_program() -> str:
     """Return the path of etcd; raises EtcdFailed."""
     program = shutil.which("etcd")
     if program is None:
-        raise EtcdFailed("etcd is not installed: systemctl mask etcd && apt install etcd-server")
+        raise EtcdFailed(f"etcd is not installed. Run: {install_command('etcd-server')}")
     return program
 
 

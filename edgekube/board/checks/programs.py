@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from edgekube.board.base import PreflightFailure
 from edgekube.board.checks.inputs import CheckInputs
 from edgekube.board.system_files import SystemFiles
+from edgekube.lib.debian_packages import install_command
 
 PROGRAM_FOLDERS = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
 HELPER_FOLDERS = (
@@ -46,11 +47,10 @@ def installed(inputs: CheckInputs) -> Iterator[PreflightFailure]:
         missing = [p for p in wanted if p.fatal is fatal and not _is_installed(files, p)]
         if missing:
             names = ", ".join(" or ".join(program.names) for program in missing)
-            packages = " ".join(program.package for program in missing)
             verb = "missing" if fatal else "not installed (optional)"
             yield PreflightFailure(
                 f"{verb}: {names}",
-                f"sudo apt-get install -y {packages}",
+                install_command(*(program.package for program in missing)),
                 fatal=fatal,
                 reason="ProgramMissing",
             )

@@ -2,6 +2,7 @@
 
 import shutil
 
+from edgekube.lib.debian_packages import install_command
 from edgekube.lib.mounts import is_mounted
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
@@ -15,7 +16,9 @@ class NfsPlugin:
         """Return what will be mounted."""
         del context
         if shutil.which("mount.nfs", path="/sbin:/usr/sbin") is None:
-            raise VolumeError("mount.nfs is not installed on the node: apt install nfs-common")
+            raise VolumeError(
+                f"mount.nfs is not installed on the node. Run there: {install_command('nfs-common')}"
+            )
         return MountRecord(kind="nfs", target=str(volume.path), handle=str(volume.path))
 
     async def set_up(
