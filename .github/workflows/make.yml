@@ -1,0 +1,43 @@
+# Run one Make target on Debian 12. The other workflows call this one.
+name: Make
+
+on:
+  workflow_call:
+    inputs:
+      target:
+        description: The arguments for make.
+        type: string
+        required: true
+      timeout-minutes:
+        type: number
+        default: 60
+
+permissions:
+  contents: read
+
+jobs:
+  make:
+    name: make ${{ inputs.target }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: ${{ inputs.timeout-minutes }}
+    container:
+      image: debian:12
+      # The tests create network namespaces, cgroups and containers.
+      options: --privileged --cgroupns=host --init
+      # podman's overlay storage does not work on top of the container's own overlay file system.
+      volumes: [/tmp, /var/cache/edgekube-tests, /var/lib/containers]
+    steps:
+      - name: Install git and make
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq --no-install-recommends ca-certificates git make
+          git config --system --add safe.directory '*'
+      - uses: actions/checkout@v5
+        with:
+          # Package versions and the upgrade tests need the history and the tags.
+          fetch-depth: 0
+          persist-credentials: false
+      - name: Run make
+        env:
+          TARGET: ${{ inputs.target }}
+        run: echo "$TARGET" | xargs make

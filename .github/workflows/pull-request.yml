@@ -1,0 +1,23 @@
+name: Pull request
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  check:
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [test, release ARCHS=amd64]
+    uses: ./.github/workflows/make.yml
+    with:
+      target: ${{ matrix.target }}
