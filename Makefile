@@ -14,7 +14,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PIP_INSTALL := $(BIN)/pip install --quiet --require-hashes --no-deps
 
 RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv
-TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go nftables procps e2fsprogs mount haproxy docker-registry etcd-server
+TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go nftables procps e2fsprogs mount haproxy docker-registry etcd-server git gpg gpg-agent gpgv
 # For the booted machines of tests/fleet.
 FLEET_PACKAGES := mmdebstrap systemd-container openssh-client dpkg-dev
 
@@ -54,7 +54,7 @@ day: $(VENV)/test.stamp
 # Boards on bad links: a day away in virtual time, a boot without network, a partition, 50 power cuts; then an idle hour.
 .PHONY: edge
 edge: $(VENV)/test.stamp
-	tools/install-packages gcc libc6-dev $(FLEET_PACKAGES)
+	tools/install-packages gcc libc6-dev $(FLEET_PACKAGES) $(DEB_PACKAGES)
 	$(BIN)/pytest --capture=no tests/edge/in_virtual_time.py tests/edge/on_*.py
 	PYTHONPATH=tests unshare --mount $(BIN)/python -m day --edge --boards 2 $(DAY)
 	$(BIN)/python tests/bench/comeback.py
@@ -66,7 +66,7 @@ edge: $(VENV)/test.stamp
 fleet: tests/fleet/on_ansible.py tests/fleet/on_card.py
 fleet-servers: tests/fleet/on_ansible_servers.py
 fleet fleet-servers: ansible-lint
-	tools/install-packages $(FLEET_PACKAGES) debian-archive-keyring
+	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES)
 	$(SUDO) env PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no $(filter %.py,$^)
 
 ansible-lint: export PATH := $(abspath $(BIN)):$(PATH)
@@ -110,7 +110,7 @@ dashboards: $(VENV)/test.stamp
 # An emulated arm64 board boots from a prepared card, joins, runs pods and is power-cut; prints the report of hw_tests/.
 .PHONY: boards boards-all
 boards: $(VENV)/test.stamp
-	tools/install-packages $(FLEET_PACKAGES) qemu-system-arm kmod mtools dosfstools
+	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES) qemu-system-arm kmod mtools dosfstools
 	$(SUDO) env ALLOW=$(ALLOW) $(BIN)/pytest --exitfirst --verbose --capture=no tests/boards/on_board.py $(BOARD_TESTS)
 
 # Also load, a crashed kernel, and updates that fail.
@@ -140,7 +140,7 @@ $(VENV)/docker/usr:
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day edge homelab network sites dashboards boards services hardware clients conformance bench SKIP=none ROUNDS=50
+	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day edge homelab network sites dashboards boards services release release-test hardware clients conformance bench SKIP=none ROUNDS=50
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .
@@ -164,25 +164,58 @@ lock:
 	build/lock/bin/pip install --quiet --require-hashes --no-deps -r requirements/lock.txt
 	build/lock/bin/python -m tools.lock $(UPGRADE)
 
-# A wheel and a source archive in dist/.
-dist: $(VENV)/test.stamp
-	rm -rf dist
-	$(BIN)/hatchling build --directory dist
+# The targets that build packages use their own environment. They need none of the test tools.
+BUILD_VENV     := build/venv
+BUILD_PYTHON   := $(BUILD_VENV)/bin/python
+BUILD_LOCKS    := requirements/build.txt requirements/runtime.txt requirements/release.txt
+ARCHS          ?= arm64 amd64 armhf
+PACKAGES_amd64 := binutils-x86-64-linux-gnu
+PACKAGES_arm64 := binutils-aarch64-linux-gnu
+# The Python libraries that have no wheel for armhf are cross-compiled.
+PACKAGES_armhf := gcc-arm-linux-gnueabihf libc6-dev-armhf-cross patchelf
+DEB_PACKAGES   := debian-archive-keyring git $(foreach arch,$(ARCHS),$(PACKAGES_$(arch)))
 
-# Debian packages in dist/, with a Python of their own. A module that has no wheel for armhf is cross-compiled.
-ARMHF_PACKAGES := gcc-arm-linux-gnueabihf libc6-dev-armhf-cross patchelf
-ARCHS ?= arm64 amd64 armhf
-.PHONY: deb
-deb: $(VENV)/test.stamp
-	tools/install-packages debian-archive-keyring $(if $(filter armhf,$(ARCHS)),$(ARMHF_PACKAGES))
+$(BUILD_VENV)/stamp: $(BUILD_LOCKS)
+	tools/install-packages python3-venv ca-certificates
+	$(PYTHON) -m venv --clear $(BUILD_VENV)
+	$(BUILD_PYTHON) -m pip install --quiet --require-hashes --no-deps $(BUILD_LOCKS:%=-r %)
+	touch $@
+
+# Build a wheel and a source archive in dist/.
+dist: $(BUILD_VENV)/stamp
+	rm -f dist/edgekube-*
+	$(BUILD_PYTHON) -m hatchling build --directory dist
+
+# Build Debian packages in dist/. ARCHS=arm64 builds only one.
+.PHONY: deb bundle release
+deb: $(BUILD_VENV)/stamp
+	tools/install-packages $(DEB_PACKAGES)
 	rm -f $(ARCHS:%=dist/edgekube_*_%.deb)
-	$(BIN)/python -m tools.deb $(ARCHS:%=--arch %)
+	$(BUILD_PYTHON) -m tools.deb $(ARCHS:%=--arch %)
+
+# Build dist/bundle for boards without Internet access. BUNDLE_FLAGS are passed to `edgekube bundle`.
+bundle: deb
+	$(BUILD_PYTHON) -m edgekube.cli.main bundle $(BUNDLE_FLAGS) \
+		$$(printf -- '--package %s ' $(ARCHS:%=dist/edgekube_*_%.deb))
+
+# Build a signed release in dist/release. SIGNING_KEY names a key in your GnuPG keyring. See docs/releasing.md.
+release: $(BUILD_VENV)/stamp
+	tools/install-packages $(DEB_PACKAGES) gpg gpg-agent
+	$(BUILD_PYTHON) -m tools.release $(ARCHS:%=--arch %) --key '$(SIGNING_KEY)'
+
+# Check dist/release with lintian, and install it on booted Debian machines.
+.PHONY: release-test
+release-test: $(VENV)/test.stamp
+	tools/install-packages $(FLEET_PACKAGES) lintian gpg gpg-agent gpgv
+	[ -d dist/release ] || $(MAKE) release
+	lintian --fail-on error dist/release/*.deb
+	$(SUDO) env PYTHONDONTWRITEBYTECODE=1 $(BIN)/pytest -p no:cacheprovider --verbose tests/fleet/on_release.py
 
 # Packages, units and `make up` on booted machines; the ARM packages under qemu-user. SKIP=none adds an upgrade of Debian.
 SKIP ?= debian_12_to_13
 .PHONY: services
 services: $(VENV)/test.stamp
-	tools/install-packages $(FLEET_PACKAGES) $(ARMHF_PACKAGES) qemu-user-static
+	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES) qemu-user-static
 	$(SUDO) $(BIN)/pytest --capture=no -k "not $(SKIP)" tests/fleet/on_services.py tests/fleet/on_arm_packages.py
 
 # The server as a container image; BASE=… takes another Debian.

@@ -24,13 +24,21 @@ def add(parser: argparse.ArgumentParser) -> None:
         "--output", type=Path, default=Path("dist/bundle"), metavar="DIR", help="default: dist/bundle"
     )
     parser.add_argument("--verify", type=Path, metavar="DIR", help="check a bundle instead of making one")
+    parser.add_argument("--sign", default="", metavar="KEY", help="sign the bundle with this GnuPG key")
+    parser.add_argument(
+        "--keyring",
+        type=Path,
+        metavar="FILE",
+        help="require a signature from this public key on each package's release, or on the directory of --verify",
+    )
 
 
 def run(options: argparse.Namespace) -> int:
     """Make a bundle, or check one."""
     if options.verify:
-        bundle.verify(options.verify)
-        print(f"bundle {options.verify} is complete")
+        bundle.verify(options.verify, options.keyring)
+        signature = "is valid" if options.keyring else "was not checked (see --keyring)"
+        print(f"{options.verify} is complete, and its signature {signature}")
         return 0
     packages = options.package or sorted(Path("dist").glob("edgekube_*.deb"))
     if not packages:
@@ -38,10 +46,17 @@ def run(options: argparse.Namespace) -> int:
     for file in (*packages, *options.image):
         if not file.is_file():
             raise UsageError(f"{file}: no such file")
+    if options.keyring:
+        for package in packages:
+            bundle.verify_released_package(package, options.keyring)
     contents = bundle.BundleContents(
-        packages=packages, releases=options.release or bundle.RELEASES, images=options.image,
-        included=options.include, mirror=options.mirror,
-    )  # fmt: skip
+        packages=packages,
+        releases=options.release or bundle.RELEASES,
+        images=options.image,
+        included=options.include,
+        mirror=options.mirror,
+        signing_key=options.sign,
+    )
     bundle.build(contents, options.output, say=print)
     installer = shlex.quote(f"{options.output.name}/{bundle.INSTALLER}")
     print(

@@ -2,6 +2,9 @@
 Air-gap bundle: a folder from which boards install without a network. Its names are valid on FAT.
 
     install.sh  SHA256SUMS  edgekube_<version>_<architecture>.deb  debs/<release>-<architecture>/  images/
+
+SHA256SUMS detects damage. A signed bundle also has SHA256SUMS.sig, which detects forgery if the user supplies
+the public key. The bundle never contains that key, because a forger could replace it too.
 """
 
 import hashlib
@@ -12,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from edgekube.provision import signatures
 from edgekube.provision.apt import AptDownloader, debian_sources
 from edgekube.provision.steps import ProvisionError, output_of
 
@@ -23,17 +27,32 @@ RECOMMENDED = ("haproxy",)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BundleContents:
-    """What goes into a bundle: edgekube's `packages`, one an architecture, and Debian's that are `included` besides."""
+    """What goes into a bundle.
+
+    Attributes:
+        packages: edgekube's packages, one for each architecture.
+        releases: The code names of the Debian releases whose dependencies are downloaded.
+        images: Container image archives.
+        included: The names of additional Debian packages to install.
+        mirror: The URL of a Debian mirror. If it is empty, this machine's mirrors are used.
+        signing_key: The GnuPG key that signs the bundle. If it is empty, the bundle is not signed.
+    """
 
     packages: Sequence[Path]
     releases: Sequence[str] = RELEASES
     images: Sequence[Path] = ()
     included: Sequence[str] = ()
     mirror: str = ""
+    signing_key: str = ""
 
 
 def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None]) -> None:
-    """Make the bundle, or replace the one that is there once the new one is whole; raises ProvisionError, OSError."""
+    """Create the bundle in `folder`. An existing bundle is replaced only after the new one is complete.
+
+    Raises:
+        ProvisionError: The contents are invalid, or downloading or signing failed.
+        OSError: The bundle cannot be written.
+    """
     if folder.exists() and not set(_files(folder)) <= _listed(folder):
         raise ProvisionError(
             f"--output {folder}: it holds files that are not a bundle's; name another folder"
@@ -61,6 +80,8 @@ def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None])
                 write_index(repository)
                 (repository / "included").write_text(" ".join(included) + "\n")
         seal(new)
+        if contents.signing_key:
+            signatures.sign(new / CHECKSUMS, contents.signing_key)
         if folder.exists():
             folder.rename(Path(work, "old"))
         new.rename(folder)
@@ -69,25 +90,53 @@ def build(contents: BundleContents, folder: Path, *, say: Callable[[str], None])
 def seal(folder: Path) -> None:
     """Add the installer and the checksums of all files."""
     shutil.copyfile(Path(__file__).with_name(INSTALLER), folder / INSTALLER)
-    lines = [f"{_digest(folder / name)}  {name}\n" for name in _files(folder)]
+    write_checksums(folder)
+
+
+def write_checksums(folder: Path) -> None:
+    """List all files of a directory in SHA256SUMS, in the format of sha256sum(1)."""
+    lines = [f"{digest_of(folder / name)}  {name}\n" for name in _files(folder)]
     (folder / CHECKSUMS).write_text("".join(lines))
 
 
-def verify(folder: Path) -> None:
-    """Raise ProvisionError with the files that are missing or damaged."""
+def verify(folder: Path, keyring: Path | None = None) -> None:
+    """Check the files of a bundle against its checksums.
+
+    Args:
+        folder: A bundle. With a keyring, it can also be a release that `make release` built.
+        keyring: Public keys. If given, one of them must have signed the checksums, and every file must be listed.
+
+    Raises:
+        ProvisionError: A file is missing, damaged or not signed.
+    """
     sums = _checksums(folder)
-    if INSTALLER not in sums:
-        raise ProvisionError(
-            f"{folder} is no bundle: {CHECKSUMS} is missing or incomplete; see edgekube bundle --help"
-        )
     there = set(_files(folder))
+    if keyring:
+        signatures.verify(folder / CHECKSUMS, keyring)
+    elif INSTALLER not in sums:
+        raise ProvisionError(
+            f"{folder} is not a bundle: {CHECKSUMS} is missing or incomplete. See `edgekube bundle --help`."
+        )
     faults = [
         f"{name} is {'damaged' if name in there else 'missing'}"
         for name, digest in sums.items()
-        if name not in there or _digest(folder / name) != digest
+        if name not in there or digest_of(folder / name) != digest
     ]
+    if keyring:
+        faults += [f"{name} is not signed" for name in sorted(there - sums.keys())]
     if faults:
-        raise ProvisionError(f"bundle {folder}: {'; '.join(faults[:10])}; copy or make it again")
+        raise ProvisionError(f"{folder}: {'; '.join(faults[:10])}. Copy or build it again.")
+
+
+def verify_released_package(package: Path, keyring: Path) -> None:
+    """Check that the signed checksums in the package's directory list this package.
+
+    Raises:
+        ProvisionError: No key in `keyring` signed this package.
+    """
+    signatures.verify(package.with_name(CHECKSUMS), keyring)
+    if _checksums(package.parent).get(package.name) != digest_of(package):
+        raise ProvisionError(f"{package} does not match the signed {CHECKSUMS}. Download it again.")
 
 
 def _checksums(folder: Path) -> dict[str, str]:
@@ -105,7 +154,7 @@ def _files(folder: Path) -> list[str]:
     if not folder.is_dir():
         raise ProvisionError(f"{folder} is no folder")
     names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
-    return sorted(name for name in names if name != CHECKSUMS)
+    return sorted(name for name in names if name not in (CHECKSUMS, f"{CHECKSUMS}.sig"))
 
 
 def write_index(repository: Path) -> None:
@@ -115,7 +164,7 @@ def write_index(repository: Path) -> None:
         file = downloaded.rename(repository / _portable(downloaded.name))
         control = output_of(("dpkg-deb", "--field", file)).rstrip()
         stanzas.append(
-            f"{control}\nFilename: ./{file.name}\nSize: {file.stat().st_size}\nSHA256: {_digest(file)}\n"
+            f"{control}\nFilename: ./{file.name}\nSize: {file.stat().st_size}\nSHA256: {digest_of(file)}\n"
         )
     (repository / "Packages").write_text("\n".join(stanzas), encoding="utf-8")
 
@@ -128,6 +177,7 @@ def _portable(name: str) -> str:
     return re.sub(r"%3a|[^A-Za-z0-9._+~-]", "-", name)
 
 
-def _digest(path: Path) -> str:
+def digest_of(path: Path) -> str:
+    """Return the SHA-256 digest of a file in hexadecimal."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

@@ -2,12 +2,27 @@
 # Installs edgekube from this folder, without a network.
 #   sh install.sh                            the packages only; the last line is "changed" or "unchanged"
 #   sh install.sh server|agent|both [FLAG…]  and then `edgekube install` with these arguments, and the images
+# If EDGEKUBE_KEYRING names a public key (the output of `gpg --export`), the bundle must be signed with that key.
 set -eu
 fail() { echo "error: $*" >&2; exit 1; }
 installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
 
 bundle=$(dirname "$(readlink -f "$0")")
 [ "$(id -u)" = 0 ] || fail "this needs root: sudo sh $0 $*"
+if [ -n "${EDGEKUBE_KEYRING:-}" ]; then
+    keyring=$(readlink -e "$EDGEKUBE_KEYRING") || fail "EDGEKUBE_KEYRING=$EDGEKUBE_KEYRING: no such file"
+    # apt brings gpgv on Debian 12 and sqv on Debian 13.
+    if command -v gpgv >/dev/null; then
+        gpgv --keyring "$keyring" "$bundle/SHA256SUMS.sig" "$bundle/SHA256SUMS" >&2
+    else
+        sqv --keyring "$keyring" --signature-file "$bundle/SHA256SUMS.sig" "$bundle/SHA256SUMS" >&2
+    fi || fail "the bundle has no valid signature from a key in $keyring; nothing was changed"
+    unsigned=$(find "$bundle" ! -type d -printf '%P\n' |
+        grep -vxF -e SHA256SUMS -e SHA256SUMS.sig -e "$(cut -c 67- "$bundle/SHA256SUMS")" || true)
+    [ -z "$unsigned" ] || fail "the bundle contains files that are not signed; nothing was changed: $unsigned"
+elif [ -e "$bundle/SHA256SUMS.sig" ]; then
+    fail "the bundle is signed. To verify it, run: sudo EDGEKUBE_KEYRING=PUBLIC_KEY_FILE sh $0 $*"
+fi
 (cd "$bundle" && sha256sum --check --quiet --strict SHA256SUMS >&2) || fail "the bundle is damaged; nothing was changed"
 architecture=$(dpkg --print-architecture)
 release=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from edgekube.app import demo
 from fleet.images import CACHE, cached, remove, run
+from tools.deb.version import PACKAGED
 
 TOP = Path(__file__).parents[2]
 BIN = Path(sys.executable).parent
-PACKAGED = ("edgekube", "firmware_config", "tools/deb", "pyproject.toml")
 # What decides on all of a bundle but the package itself.
 RECIPE = ("tools/deb/files/control", "edgekube/provision/bundle.py", "edgekube/provision/install.sh")
 

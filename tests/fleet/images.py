@@ -18,7 +18,17 @@ BASE = (
 )
 RUNTIME = ("podman", "crun", "conmon", "netavark", "mosquitto", "busybox-static", "python3-venv")
 # What apt can install on a machine.
-OFFERED = (*RUNTIME, "cloud-init", "curl", "etcd-server", "etcd-client", "git", "haproxy", "make")
+OFFERED = (
+    *RUNTIME,
+    "cloud-init",
+    "curl",
+    "etcd-server",
+    "etcd-client",
+    "git",
+    "haproxy",
+    "make",
+    "nfs-common",
+)
 
 FILES = {
     "etc/apt/sources.list": "deb [trusted=yes] file:/srv/repository ./\n",

@@ -53,8 +53,8 @@ def test_a_host_gets_its_version_and_only_the_packages_it_lacks(tmp_path):
     (tmp_path / repository).mkdir(parents=True)
     for name in (
         "install.sh",
-        "edgekube_1.0+7.a_arm64.deb",
-        "edgekube_1.1_arm64.deb",
+        "edgekube_1.0~20260101.7-99_arm64.deb",
+        "edgekube_1.1-99_arm64.deb",
         f"{repository}/included",
     ):
         (tmp_path / name).touch()
@@ -70,7 +70,7 @@ def test_a_host_gets_its_version_and_only_the_packages_it_lacks(tmp_path):
     chosen = bundle["select"](tmp_path, "arm64", release="trixie", version="v1.0")
     sent = bundle["files_to_send"](chosen, {"old": "1", "same": "2"})
     assert [Path(name).stem for name in sent if name.endswith(".deb")] == [
-        "edgekube_1.0+7.a_arm64",
+        "edgekube_1.0~20260101.7-99_arm64",
         "old",
         "new",
     ]

@@ -92,7 +92,7 @@ def test_only_what_a_setting_concerns_restarts(values, restarted):
 def test_a_bundle_knows_what_is_missing_and_replaces_no_other_folder(tmp_path):
     for name in "ab":
         (tmp_path / name).write_text(name)
-    with pytest.raises(EdgekubeError, match="is no bundle"):
+    with pytest.raises(EdgekubeError, match="is not a bundle"):
         bundle.verify(tmp_path)
     with pytest.raises(EdgekubeError, match="not a bundle's"):
         bundle.build(bundle.BundleContents(packages=()), tmp_path, say=print)

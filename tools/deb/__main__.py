@@ -1,63 +1,117 @@
-"""Build Debian packages of edgekube, for any architecture on any: `python -m tools.deb --arch arm64`."""
+"""Build edgekube's Debian packages for any architecture on any machine: `python -m tools.deb --arch arm64`."""
 
 import argparse
+import gzip
 import hashlib
+import json
 import os
-import shutil
 import sys
 import tempfile
-import tomllib
 import zipfile
+from email.utils import formatdate
 from pathlib import Path
 
 from edgekube.provision.steps import ProvisionError, output_of
-from tools.deb.runtime import ARCHITECTURES, LIBRARIES, PREFIX, SITE, compile_bytecode, runtime
+from tools.deb import sbom
+from tools.deb.runtime import (
+    ARCHITECTURES,
+    LIBRARIES,
+    PREFIX,
+    SITE,
+    compile_bytecode,
+    debian_files,
+    native_python,
+    runtime,
+)
+from tools.deb.version import inspect_checkout, package_version
 
 FILES = Path(__file__).with_name("files")
-PRESET = "50-edgekube.preset"
-SCRIPTS = {"edgekube": "usr/bin", "postinst": "DEBIAN", "prerm": "DEBIAN", "postrm": "DEBIAN"}
+PROGRAMS = {"edgekube": "usr/bin", "postinst": "DEBIAN", "prerm": "DEBIAN", "postrm": "DEBIAN"}
+DATA = {
+    "usr/lib/systemd/system-preset/50-edgekube.preset": "50-edgekube.preset",
+    "usr/lib/systemd/user-preset/50-edgekube.preset": "50-edgekube.preset",
+    "usr/share/doc/edgekube/copyright": "copyright",
+    "usr/share/lintian/overrides/edgekube": "lintian-overrides",
+}
+# The project has no mail address, but Debian's format requires one.
+MAINTAINER = "The edgekube authors <edgekube@localhost>"
+CHANGELOG = """\
+edgekube ({version}) unstable; urgency=medium
+
+  * Automated build. See changelog.gz for the changes in edgekube.
+
+ -- {maintainer}  {date}
+"""
 
 
-def version_of(source: Path, wheel: Path) -> str:
-    """Return the project's version on its tag; else with the number of commits, which orders builds, and a digest."""
-    version = wheel.name.split("-")[1]
-    try:
-        if (
-            output_of(("git", "-C", source, "describe", "--tags", "--always", "--dirty")).strip()
-            == f"v{version}"
-        ):
-            return version
-        commits = output_of(("git", "-C", source, "rev-list", "--count", "HEAD")).strip()
-    except ProvisionError:
-        commits = "0"
-    return f"{version}+{commits}.{hashlib.sha256(wheel.read_bytes()).hexdigest()[:8]}"
+def add_documents(root: Path, source: Path, *, version: str, date: int) -> None:
+    """Write the changelogs that Debian Policy 12.7 requires. `date` is in seconds since 1970."""
+    entry = CHANGELOG.format(version=version, maintainer=MAINTAINER, date=formatdate(date))
+    texts = {"changelog.Debian.gz": entry.encode(), "changelog.gz": (source / "CHANGELOG.md").read_bytes()}
+    for name, text in texts.items():
+        (root / "usr/share/doc/edgekube" / name).write_bytes(gzip.compress(text, mtime=0))
 
 
-def lay_out(root: Path, source: Path, *, wheel: Path, architecture: str, version: str) -> None:
-    """Put the package's files below `root`."""
-    requirements = tomllib.loads((source / "pyproject.toml").read_text())["project"]["dependencies"]
-    prefix = root / PREFIX.relative_to("/")
-    prefix.parent.mkdir(parents=True)
-    output_of(("cp", "-a", runtime(architecture, requirements), prefix))
-    with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(prefix / SITE)
-    compile_bytecode(prefix, f"{SITE}/edgekube")
-    (prefix / "BUILD").write_text(f"{version}\n")
-    for name, folder in SCRIPTS.items():
-        output_of(("install", "-D", "-m755", FILES / name, root / folder / name))
-    for folder in ("system-preset", "user-preset"):
-        output_of(("install", "-D", "-m644", FILES / PRESET, root / "usr/lib/systemd" / folder / PRESET))
-    output_of(("install", "-D", "-m644", source / "LICENSE", root / "usr/share/doc/edgekube/copyright"))
+def add_control_files(root: Path, *, architecture: str, version: str) -> None:
+    """Write DEBIAN/control and DEBIAN/md5sums for the files below `root`."""
     files = sorted(path for path in (root / "usr").rglob("*") if path.is_file() and not path.is_symlink())
-    # For `dpkg --verify`: SD cards damage files.
+    # `dpkg --verify` uses these checksums to find files that an SD card has damaged.
     sums = (f"{hashlib.md5(path.read_bytes()).hexdigest()}  {path.relative_to(root)}\n" for path in files)
     (root / "DEBIAN/md5sums").write_text("".join(sums))
-    libraries = ", ".join(each for each in LIBRARIES if each not in ARCHITECTURES[architecture].private)
-    size = sum(path.stat().st_size // 1024 + 1 for path in files)
     control = (FILES / "control").read_text()
     (root / "DEBIAN/control").write_text(
-        control.format(version=version, architecture=architecture, size=size, libraries=libraries)
+        control.format(
+            version=version,
+            architecture=architecture,
+            maintainer=MAINTAINER,
+            size=sum(path.stat().st_size // 1024 + 1 for path in files),
+            libraries=", ".join(
+                each for each in LIBRARIES if each not in ARCHITECTURES[architecture].private
+            ),
+        )
     )
+
+
+def build_package(wheel: Path, architecture: str, *, python: Path, options: argparse.Namespace) -> Path:
+    """Build one package from edgekube's wheel and return its path."""
+    debian = debian_files(architecture)
+    project_version = wheel.name.split("-")[1]
+    checkout = inspect_checkout(options.source, project_version)
+    dates = [package.released for package in debian.bundled]
+    version = package_version(project_version, checkout, bundled_dates=dates)
+    date = max(checkout.changed, *dates)
+    package = options.output / f"edgekube_{version}_{architecture}.deb"
+    with tempfile.TemporaryDirectory() as work:
+        root = Path(work, "root")
+        prefix = root / PREFIX.relative_to("/")
+        prefix.parent.mkdir(parents=True)
+        output_of(("cp", "-R", runtime(architecture, options.source, debian=debian, python=python), prefix))
+        with zipfile.ZipFile(wheel) as archive:
+            archive.extractall(prefix / SITE)
+        compile_bytecode(prefix / SITE / "edgekube", prefix, python=python)
+        (prefix / "BUILD").write_text(f"{version}\n")
+        contents = sbom.describe(
+            prefix / SITE,
+            debian.bundled,
+            version=version,
+            architecture=architecture,
+            compiled=ARCHITECTURES[architecture].compiled,
+        )
+        (prefix / "sbom.cdx.json").write_text(json.dumps(contents, indent=1) + "\n")
+        # Only the interpreter is a program. Some wheels mark modules and shared libraries as executable.
+        output_of(("chmod", "-R", "a-x,a+X", prefix / "lib"))
+        for name, folder in PROGRAMS.items():
+            output_of(("install", "-D", "-m755", FILES / name, root / folder / name))
+        for path, name in DATA.items():
+            output_of(("install", "-D", "-m644", FILES / name, root / path))
+        add_documents(root, options.source, version=version, date=date)
+        add_control_files(root, architecture=architecture, version=version)
+        compression = ("-Zzstd", "-z1") if options.fast else ("-Zxz",)
+        output_of(
+            ("dpkg-deb", "--root-owner-group", *compression, "--build", root, package),
+            env={**os.environ, "SOURCE_DATE_EPOCH": str(date)},
+        )
+    return package
 
 
 def main() -> None:
@@ -68,38 +122,18 @@ def main() -> None:
     parser.add_argument(
         "--source", type=Path, default=Path(__file__).parents[2], help="the checkout to package"
     )
-    parser.add_argument("--version", help="default: the project's, and which commit")
     parser.add_argument("--output", type=Path, default=Path("dist"))
-    parser.add_argument("--fast", action="store_true", help="compress little: for tests")
+    parser.add_argument("--fast", action="store_true", help="use a faster but weaker compression, for tests")
     options = parser.parse_args()
     os.umask(0o022)
     options.output.mkdir(parents=True, exist_ok=True)
+    python = native_python()
     with tempfile.TemporaryDirectory() as work:
-        output_of(
-            (
-                sys.executable,
-                "-m",
-                "pip",
-                "wheel",
-                "--quiet",
-                "--no-deps",
-                "--wheel-dir",
-                work,
-                options.source.absolute(),
-            )
-        )
+        hatchling = (sys.executable, "-m", "hatchling", "build", "--target=wheel", f"--directory={work}")
+        output_of(("env", "--chdir", options.source, *hatchling))
         [wheel] = Path(work).glob("*.whl")
-        version = options.version or version_of(options.source, wheel)
         for architecture in options.arch or ARCHITECTURES:
-            root, package = (
-                Path(work, architecture),
-                options.output / f"edgekube_{version}_{architecture}.deb",
-            )
-            lay_out(root, options.source, wheel=wheel, architecture=architecture, version=version)
-            compression = ("-Zzstd", "-z1") if options.fast else ("-Zxz",)
-            output_of(("dpkg-deb", "--root-owner-group", *compression, "--build", root, package))
-            shutil.rmtree(root)
-            print(package, flush=True)
+            print(build_package(wheel, architecture, python=python, options=options), flush=True)
 
 
 if __name__ == "__main__":

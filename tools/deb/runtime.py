@@ -1,74 +1,116 @@
-"""The package's own Python: Debian 12's interpreter, which runs on all later releases, and the libraries for it."""
+"""Assemble the package's own Python: Debian 12's interpreter and the libraries from the lock file.
+
+Debian 12's interpreter also runs on every later release. No program for the target architecture is executed,
+so any machine can build the package for any architecture.
+"""
 
 import fcntl
 import hashlib
-import json
+import inspect
 import os
 import shutil
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
+from packaging.markers import Marker
 
 from edgekube.provision.apt import AptDownloader, debian_sources
 from edgekube.provision.steps import output_of
+from tools.lock import Pin, read_pins
 
-RELEASE, PYTHON, GLIBC_MINOR = "bookworm", "python3.11", 36
+RELEASE = "bookworm"
+PYTHON = "python3.11"
+GLIBC_MINOR = 36
 PREFIX = Path("/usr/lib/edgekube")
 SITE = "lib/site-packages"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "edgekube-deb"
 INTERPRETER = (f"{PYTHON}-minimal", f"lib{PYTHON}-minimal", f"lib{PYTHON}-stdlib")
+HEADERS = (
+    *(f"lib{PYTHON}-dev", "libc6", "libc6-dev", "libgcc-s1", "linux-libc-dev"),
+    *("libffi8", "libffi-dev", "libyaml-dev"),
+)
+"""The packages that cross-compiling needs. They are not part of the result."""
 LIBRARIES = (
     f"libc6 (>= 2.{GLIBC_MINOR})", "libgcc-s1", "libstdc++6", "libexpat1", "zlib1g", "libbz2-1.0", "liblzma5", "libffi8",
     "libsqlite3-0", "libuuid1", "libssl3",
 )  # fmt: skip
 UNUSED = (
-    "test", "pydoc_data", "curses", "dbm", "turtle.py", "sitecustomize.py", "EXTERNALLY-MANAGED",
+    "test", "pydoc_data", "cgi.py", "cgitb.py", "curses", "dbm", "turtle.py", "sitecustomize.py", "EXTERNALLY-MANAGED",
     *(f"lib-dynload/{name}*" for name in ("_curses", "_dbm", "nis", "readline", "_test", "_xx", "xx", "_crypt", "_ctypes_test")),
 )  # fmt: skip
+UNUSED_IN_LIBRARIES = ("bin", "*/tests", "**/*.c", "**/*.pyx", "**/*.pxd", "**/*.pxi", "*.dist-info/RECORD")
+"""RECORD is removed because stripping changes the files. dpkg keeps its own checksums."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Architecture:
-    """`debian`: distributions without a wheel → Debian's packages; `compiled`: those that Debian lacks, too."""
+    """What differs between the packages.
+
+    Attributes:
+        machine: The output of `uname -m`.
+        triplet: The prefix of the compiler and of binutils.
+        compiled: The Python libraries that have no wheel and are compiled from their locked source archives.
+        private: Debian's shared libraries that the package contains instead of depending on them.
+    """
 
     machine: str
-    debian: dict[str, tuple[str, ...]]
+    triplet: str
     compiled: tuple[str, ...] = ()
     private: tuple[str, ...] = ()
-    """Shared libraries that the package brings along."""
-    triplet: str = ""
 
 
 ARCHITECTURES = {
-    "amd64": Architecture("x86_64", {}),
-    "arm64": Architecture("aarch64", {}),
+    "amd64": Architecture(machine="x86_64", triplet="x86_64-linux-gnu"),
+    "arm64": Architecture(machine="aarch64", triplet="aarch64-linux-gnu"),
     "armhf": Architecture(
-        "armv7l",
-        debian={
-            "cffi": ("python3-cffi-backend",), "psutil": ("python3-psutil",), "pyyaml": ("python3-yaml",),
-            "uvloop": ("python3-uvloop",),
-        },
-        compiled=("msgspec",),
-        # Debian 13 widened time_t on 32-bit machines: its libraries of the same name have another ABI.
-        private=("libssl3", "libuv1", "libyaml-0-2"),
+        machine="armv7l",
         triplet="arm-linux-gnueabihf",
+        compiled=("cffi", "msgspec", "psutil", "pyyaml", "uvloop"),
+        # Debian 13 widened time_t on 32-bit machines, so its libraries can have a different ABI.
+        private=("libssl3", "libyaml-0-2"),
     ),
-}  # fmt: skip
+}
 
 
-def cached(name: str, recipe: object, build: Callable[[Path], None]) -> Path:
-    """Return the folder that `build` fills, anew for each recipe and each week: security updates must get in."""
-    key = repr((recipe, Path(__file__).read_text(), time.strftime("%G-%V")))
-    folder = CACHE / f"{name}-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
+@dataclass(frozen=True, kw_only=True)
+class DebianPackage:
+    """A Debian package whose files are copied into edgekube's package.
+
+    Attributes:
+        name: The name of the binary package.
+        version: Its Debian version.
+        released: The date of its changelog entry, in seconds since 1970.
+    """
+
+    name: str
+    version: str
+    released: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class DebianFiles:
+    """The directory `root` with the unpacked packages of one architecture, and those that are `bundled`."""
+
+    root: Path
+    bundled: tuple[DebianPackage, ...]
+
+
+@contextmanager
+def _locked(name: str) -> Iterator[None]:
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / f"{name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def cached(name: str, recipe: object, build: Callable[[Path], None]) -> Path:
+    """Return the directory that `build` creates. It is built again when `recipe` changes."""
+    folder = CACHE / f"{name}-{hashlib.sha256(repr(recipe).encode()).hexdigest()[:12]}"
+    with _locked(name):
         if not folder.exists():
             with tempfile.TemporaryDirectory(dir=CACHE) as work:
                 build(Path(work, "new"))
@@ -76,125 +118,162 @@ def cached(name: str, recipe: object, build: Callable[[Path], None]) -> Path:
     return folder
 
 
-def debian_files(name: str) -> Path:
-    """Return a folder with the unpacked Debian packages for an architecture."""
+def debian_files(name: str) -> DebianFiles:
+    """Download and unpack the newest Debian 12 packages for an architecture.
+
+    The mirror is checked on every build, so a security update is never hidden by the cache.
+    """
     architecture = ARCHITECTURES[name]
-    packages = [
-        *INTERPRETER,
-        *architecture.private,
-        *(each for row in architecture.debian.values() for each in row),
-    ]
-
-    def build(folder: Path) -> None:
-        apt = AptDownloader(folder.with_name("apt"), name)
+    bundled = (*INTERPRETER, *architecture.private)
+    apt = AptDownloader(CACHE / f"apt-{name}", name)
+    with _locked(apt.state.name), tempfile.TemporaryDirectory() as work:
         apt.update(debian_sources(RELEASE, os.environ.get("DEBIAN_MIRROR", "")))
-        apt.download(
-            [*packages, *([f"lib{PYTHON}-dev"] if architecture.compiled else [])], apt.state / "debs"
-        )
-        for package in (apt.state / "debs").iterdir():
-            output_of(("dpkg-deb", "--extract", package, folder))
+        apt.download([*bundled, *(HEADERS if architecture.compiled else ())], Path(work))
+        files = sorted(Path(work).iterdir())
 
-    return cached(f"debian-{name}", packages, build)
+        def unpack(folder: Path) -> None:
+            for file in files:
+                output_of(("dpkg-deb", "--extract", file, folder))
+
+        return DebianFiles(
+            root=cached(f"debian-{name}", [file.name for file in files], unpack),
+            bundled=tuple(each for each in map(describe_package, files) if each.name in bundled),
+        )
+
+
+def describe_package(file: Path) -> DebianPackage:
+    """Read the name, the version and the date of a .deb file."""
+    name, version = output_of(("dpkg-deb", "--show", file)).split()
+    # The first member of the ar archive has the date of the changelog entry. See deb(5) and ar(5).
+    with file.open("rb") as archive:
+        released = int(archive.read(36)[24:])
+    return DebianPackage(name=name, version=version, released=released)
 
 
 def native_python() -> Path:
-    """Return the same interpreter for this machine: it resolves requirements and writes bytecode as the package's would."""
-    return debian_files(output_of(("dpkg", "--print-architecture")).strip()) / "usr/bin" / PYTHON
+    """Return Debian 12's interpreter for this machine. It selects wheels and writes bytecode for the package."""
+    return debian_files(output_of(("dpkg", "--print-architecture")).strip()).root / "usr/bin" / PYTHON
 
 
-def pip(*words: str | Path) -> str:
-    return output_of((sys.executable, "-m", "pip", "--python", native_python(), "--quiet", *words))
+def locked_libraries(source: Path, architecture: Architecture) -> list[Pin]:
+    """Return the entries of requirements/runtime.txt that apply to the package, without their markers."""
+    environment = {
+        "platform_machine": architecture.machine,
+        "python_version": PYTHON.removeprefix("python"),
+        "python_full_version": f"{PYTHON.removeprefix('python')}.2",
+    }
+    return [
+        Pin(pin.name, pin.version, "", pin.hashes)
+        for pin in read_pins(source / "requirements/runtime.txt")
+        if not pin.marker or Marker(pin.marker).evaluate(environment)
+    ]
 
 
-def compile_bytecode(prefix: Path, part: str) -> None:
-    """Write bytecode that is valid whatever the files' dates: boards then never compile, and never write to /usr."""
+def compile_bytecode(folder: Path, prefix: Path, *, python: Path) -> None:
+    """Compile the modules in `folder`, which is below `prefix`, so that a board never compiles or writes to /usr."""
     options = ("-q", "--invalidation-mode", "unchecked-hash", "-s", prefix, "-p", PREFIX)
-    output_of((native_python(), "-I", "-m", "compileall", *options, prefix / part))
+    output_of((python, "-I", "-m", "compileall", *options, folder))
 
 
-def runtime(name: str, requirements: Sequence[str]) -> Path:
-    """Return a folder with all of /usr/lib/edgekube except edgekube itself."""
+def runtime(name: str, source: Path, *, debian: DebianFiles, python: Path) -> Path:
+    """Return a cached directory with all of /usr/lib/edgekube except edgekube itself.
+
+    Args:
+        name: The Debian architecture.
+        source: The checkout whose lock files are used.
+        debian: The result of `debian_files(name)`.
+        python: The result of `native_python()`.
+    """
     architecture = ARCHITECTURES[name]
+    pins = locked_libraries(source, architecture)
+    compiled = [pin for pin in pins if pin.name in architecture.compiled]
 
     def build(prefix: Path) -> None:
-        debian = debian_files(name)
-        _add_interpreter(debian, prefix)
-        _add_libraries(architecture, _resolve(architecture, requirements), debian, prefix)
-        for file in debian.glob("usr/share/doc/*/copyright"):
-            (prefix / "licenses").mkdir(exist_ok=True)
-            shutil.copy(file, prefix / "licenses" / file.parent.name)
-        compile_bytecode(prefix, "lib")
+        _add_interpreter(architecture, debian, prefix=prefix)
+        site = prefix / SITE
+        tags = ("manylinux2014", *(f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, 16, -1)))
+        options = ["--only-binary=:all:", *(f"--platform={tag}_{architecture.machine}" for tag in tags)]
+        _install([pin for pin in pins if pin not in compiled], site, python=python, options=options)
+        if compiled:
+            tools = read_pins(source / "requirements/cross-build.txt")
+            modules = _cross_compile(compiled, architecture, tools=tools, sysroot=debian.root, python=python)
+            shutil.copytree(modules, site, dirs_exist_ok=True)
+        output_of(("rm", "-rf", *(path for pattern in UNUSED_IN_LIBRARIES for path in site.glob(pattern))))
+        output_of((f"{architecture.triplet}-strip", "--strip-unneeded", *site.rglob("*.so")))
+        compile_bytecode(prefix / "lib", prefix, python=python)
 
-    return cached(f"runtime-{name}", requirements, build)
+    return cached(f"runtime-{name}", (pins, debian.bundled, Path(__file__).read_text()), build)
 
 
-def _add_interpreter(debian: Path, prefix: Path) -> None:
+def _add_interpreter(architecture: Architecture, debian: DebianFiles, *, prefix: Path) -> None:
     library = prefix / "lib" / PYTHON
     shutil.copytree(
-        debian / "usr/lib" / PYTHON,
+        debian.root / "usr/lib" / PYTHON,
         library,
         symlinks=True,
         ignore=shutil.ignore_patterns("__pycache__", "config-*"),
     )
     output_of(("rm", "-rf", *(path for pattern in UNUSED for path in library.glob(pattern))))
     (prefix / "bin").mkdir()
-    shutil.copy(debian / "usr/bin" / PYTHON, prefix / "bin/python3")
+    shutil.copy(debian.root / "usr/bin" / PYTHON, prefix / "bin/python3")
     # With this file Python ignores the environment, the working directory and the system's modules.
     (prefix / "bin/python3._pth").write_text(f"../lib/{PYTHON}\n../lib/{PYTHON}/lib-dynload\n../{SITE}\n")
-
-
-def _resolve(architecture: Architecture, requirements: Sequence[str]) -> dict[str, str]:
-    """Return name → version of all that the requirements need."""
-    wanted = []
-    for requirement in map(Requirement, requirements):
-        if requirement.marker is None or requirement.marker.evaluate(
-            {"platform_machine": architecture.machine}
-        ):
-            requirement.marker = None
-            wanted.append(str(requirement))
-    report = json.loads(pip("install", "--dry-run", "--ignore-installed", "--report", "-", *wanted))
-    return {
-        canonicalize_name(each["metadata"]["name"]): each["metadata"]["version"] for each in report["install"]
-    }
-
-
-def _add_libraries(architecture: Architecture, versions: dict[str, str], debian: Path, prefix: Path) -> None:
-    site = prefix / SITE
-    tags = ("manylinux2014", *(f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, 16, -1)))
-    platforms = [f"--platform={tag}_{architecture.machine}" for tag in tags]
-    wheels = [
-        f"{name}=={version}"
-        for name, version in versions.items()
-        if name not in (*architecture.debian, *architecture.compiled)
-    ]
-    pip("install", "--no-deps", "--no-compile", "--only-binary=:all:", *platforms, "--target", site, *wheels)
-    shutil.rmtree(site / "bin", ignore_errors=True)
-    if architecture.debian:
-        shutil.copytree(debian / "usr/lib/python3/dist-packages", site, dirs_exist_ok=True)
-    for name in architecture.compiled:
-        _cross_compile(f"{name}=={versions[name]}", architecture.triplet, debian, site)
+    (prefix / "licenses").mkdir()
+    for package in debian.bundled:
+        # Some packages only link to the documentation of another package from the same source.
+        if (notice := debian.root / "usr/share/doc" / package.name / "copyright").exists():
+            shutil.copy(notice, prefix / "licenses" / package.name)
     if architecture.private:
-        for library in debian.glob(f"usr/lib/{architecture.triplet}/lib*.so.?"):
-            shutil.copy(library, prefix / "lib")
-        # DT_RPATH, unlike DT_RUNPATH, holds for modules that are loaded later, too (ld.so(8)).
+        for pattern in ("libssl.so.?", "libcrypto.so.?", "libyaml-0.so.?"):
+            [shared] = (debian.root / "usr/lib" / architecture.triplet).glob(pattern)
+            shutil.copy(shared, prefix / "lib")
+        # DT_RPATH, unlike DT_RUNPATH, also applies to modules that are loaded later. See ld.so(8).
         output_of(("patchelf", "--force-rpath", "--set-rpath", "$ORIGIN/../lib", prefix / "bin/python3"))
 
 
-def _cross_compile(requirement: str, triplet: str, debian: Path, site: Path) -> None:
-    settings = {
-        "CC": f"{triplet}-gcc", "SETUPTOOLS_EXT_SUFFIX": ".so",
-        # Before the folder of this machine's libraries, which setuptools adds for Debian's Python.
-        "LDSHARED": f"{triplet}-gcc -shared -s -L/usr/{triplet}/lib",
-        "CFLAGS": f"-O2 -DNDEBUG -I{debian}/usr/include/{PYTHON} -I{debian}/usr/include",
-    }  # fmt: skip
-    name = requirement.partition("=")[0]
-    install = (
-        "install",
-        "--no-deps",
-        "--no-compile",
-        "--no-cache-dir",
-        f"--no-binary={name}",
-        "--target",
-        site,
-    )
-    output_of((sys.executable, "-m", "pip", "--quiet", *install, requirement), env=os.environ | settings)
+def _install(
+    pins: Sequence[Pin],
+    target: Path,
+    *,
+    python: Path,
+    options: Sequence[str] = (),
+    environment: Mapping[str, str] | None = None,
+) -> None:
+    """Install exactly these libraries into `target`. pip rejects any file whose hash is not in the lock file."""
+    pip = (sys.executable, "-m", "pip", "--python", python, "--quiet", "install", "--no-compile")
+    with tempfile.NamedTemporaryFile("w", suffix=".txt") as file:
+        file.writelines(map(str, pins))
+        file.flush()
+        locked = ("--require-hashes", "--no-deps", "--requirement", file.name)
+        output_of((*pip, *locked, *options, "--target", target), env={**os.environ, **(environment or {})})
+
+
+def _cross_compile(
+    pins: Sequence[Pin], architecture: Architecture, *, tools: Sequence[Pin], sysroot: Path, python: Path
+) -> Path:
+    """Return a cached directory with these libraries, compiled against Debian 12's headers in `sysroot`."""
+    triplet = architecture.triplet
+    includes = (f"usr/include/{PYTHON}", f"usr/include/{triplet}", "usr/include")
+    # Debian 13's compiler defaults to a 64-bit time_t, but the bundled interpreter has a 32-bit one.
+    compiler = f"{triplet}-gcc --sysroot={sysroot} -B{sysroot}/usr/lib/{triplet} -U_TIME_BITS"
+    compiler += "".join(f" -I{sysroot}/{folder}" for folder in includes)
+    compiler += f" -L{sysroot}/usr/lib/{triplet} -L{sysroot}/lib/{triplet}"
+
+    def build(target: Path) -> None:
+        _install(tools, target.with_name("tools"), python=python)
+        environment = {
+            "PYTHONPATH": str(target.with_name("tools")),
+            "CC": compiler,
+            "LDSHARED": f"{compiler} -shared",
+            "CFLAGS": "-O2 -DNDEBUG",
+            "SETUPTOOLS_EXT_SUFFIX": ".so",
+            "LIBUV_CONFIGURE_HOST": triplet,
+            # pkg-config would describe this machine's libffi.
+            "PKG_CONFIG": "false",
+            # Without this, PyYAML silently falls back to its slow parser if compiling fails.
+            "PYYAML_FORCE_LIBYAML": "1",
+        }
+        options = ("--no-binary=:all:", "--no-build-isolation", "--use-pep517", "--no-cache-dir")
+        _install(pins, target, python=python, options=options, environment=environment)
+
+    return cached(f"compiled-{triplet}", (pins, tools, inspect.getsource(_cross_compile)), build)

@@ -15,7 +15,9 @@ def select(folder, architecture, *, release, version=""):
         if file.name.endswith(f"_{architecture}.deb")
     }  # fmt: skip
     matching = [
-        each for each in packages if not version or version.lstrip("v") in {each, each.partition("+")[0]}
+        each
+        for each in packages
+        if not version or version.lstrip("v") in {each, re.split(r"[-+]|~(?=\d)", each)[0]}
     ]
     if len(matching) != 1:
         raise ValueError(

@@ -1,6 +1,7 @@
 ---
 edgekube_bundle: "{{ airgap_dir | default(inventory_dir | default('.', true) ~ '/bundle') }}"
 edgekube_version: ""
+edgekube_keyring: ""
 edgekube_settings: {}
 edgekube_program: edgekube
 edgekube_timeout: 300

@@ -10,6 +10,11 @@ argument_specs:
       edgekube_bundle:
         description: Takes the place of O(airgap_dir), in an inventory that also serves k3s.
         type: path
+      edgekube_keyring:
+        description: >-
+          The absolute path of a public OpenPGP key on the control node. If it is set, O(airgap_dir) must be a release
+          or a bundle that was signed with this key.
+        type: str
       edgekube_version:
         description: The version to install. By default the only one in the bundle.
         type: str

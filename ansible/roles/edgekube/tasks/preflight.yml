@@ -38,11 +38,13 @@
         # A host's facts can set its variables: no agent may name a program for the control node.
         argv: >-
           {{ [hostvars[edgekube_primary].edgekube_program | default('edgekube')]
-             + (['bundle', '--verify', item] if (item ~ '/install.sh') is file else ['--version']) }}
+             + (['bundle', '--verify', item, '--keyring', edgekube_key_file | expanduser] if edgekube_key_file
+                else ['bundle', '--verify', item] if (item ~ '/install.sh') is file else ['--version']) }}
       loop: "{{ ansible_play_hosts | map('extract', hostvars, ['edgekube_files', 'folder']) | unique }}"
       delegate_to: localhost
       vars:
         ansible_become: false
+        edgekube_key_file: "{{ hostvars[edgekube_primary].edgekube_keyring | default(edgekube_keyring) }}"
       changed_when: false
       check_mode: false
 

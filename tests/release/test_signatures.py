@@ -1,0 +1,93 @@
+"""A release and a bundle are accepted only if the expected key signed every file. The tests run GnuPG."""
+
+import os
+import subprocess
+
+import pytest
+
+from edgekube.cli.main import run
+from edgekube.provision import bundle, signatures
+from edgekube.provision.steps import ProvisionError
+from tools.release import repository
+
+PACKAGE = "edgekube_1_all.deb"
+
+
+@pytest.fixture(scope="module")
+def keys(tmp_path_factory):
+    """Return the GnuPG home directories of the publisher and of a forger."""
+    return {name: tmp_path_factory.mktemp(name) for name in ("publisher", "forger")}
+
+
+def signed_bundle(folder, home):
+    folder.mkdir()
+    (folder / PACKAGE).write_text(folder.name)
+    bundle.seal(folder)
+    keyring = folder.with_suffix(".gpg")
+    with repository.local_key(home) as fingerprint:
+        signatures.sign(folder / "SHA256SUMS", fingerprint)
+        subprocess.run(["gpg", "--output", keyring, "--export", fingerprint], check=True)
+    return keyring
+
+
+def replace_package(folder):
+    (folder / PACKAGE).write_text("forged")
+
+
+def replace_package_and_checksums(folder):
+    replace_package(folder)
+    bundle.seal(folder)
+
+
+def remove_signature(folder):
+    (folder / "SHA256SUMS.sig").unlink()
+
+
+def add_file(folder):
+    (folder / "image.tar").touch()
+
+
+def run_installer(folder, keyring):
+    environment = os.environ | {"EDGEKUBE_KEYRING": str(keyring)}
+    command = ["unshare", "--map-root-user", "sh", folder / "install.sh"]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False).stderr
+
+
+@pytest.mark.parametrize(
+    ("tamper", "reason"),
+    [
+        (replace_package, "is damaged"),
+        (replace_package_and_checksums, "no valid signature"),
+        (remove_signature, "not signed|no valid signature"),
+        (add_file, "not signed"),
+    ],
+)
+def test_tampered_bundle_is_refused(tmp_path, keys, tamper, reason):
+    folder = tmp_path / "bundle"
+    keyring = signed_bundle(folder, keys["publisher"])
+    bundle.verify(folder, keyring)
+    # The installer looks for a package only after it has verified the bundle.
+    assert "has no package for" in run_installer(folder, keyring)
+    tamper(folder)
+    with pytest.raises(ProvisionError, match=reason):
+        bundle.verify(folder, keyring)
+    assert any(each in run_installer(folder, keyring) for each in reason.split("|"))
+
+
+def test_signature_of_another_key_is_refused(tmp_path, keys):
+    trusted = signed_bundle(tmp_path / "real", keys["publisher"])
+    forged = signed_bundle(tmp_path / "forged", keys["forger"])
+    bundle.verify(tmp_path / "forged", forged)
+    with pytest.raises(ProvisionError, match="no valid signature"):
+        bundle.verify(tmp_path / "forged", trusted)
+    assert "no valid signature" in run_installer(tmp_path / "forged", trusted)
+    assert "EDGEKUBE_KEYRING=" in run_installer(tmp_path / "real", "")
+
+
+def test_bundle_is_not_built_from_a_tampered_release(tmp_path, keys):
+    folder = tmp_path / "release"
+    keyring = signed_bundle(folder, keys["publisher"])
+    bundle.verify_released_package(folder / PACKAGE, keyring)
+    replace_package(folder)
+    with pytest.raises(ProvisionError, match="does not match the signed"):
+        run(["bundle", f"--package={folder / PACKAGE}", f"--keyring={keyring}"])
