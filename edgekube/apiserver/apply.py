@@ -2,9 +2,10 @@
 
 from collections.abc import Awaitable, Callable
 
-from edgekube.api import managed_fields
+from edgekube.api import last_applied, managed_fields
 from edgekube.api.errors import BadRequest, Cause, Conflict, NotFound
 from edgekube.api.resource import AnyResource, Durability
+from edgekube.api.validation.metadata import ANNOTATIONS_LIMIT
 from edgekube.apiserver.codec import check_kind, from_json, from_yaml
 from edgekube.apiserver.field_manager import decode_managers, reset_fields, set_managed_fields
 from edgekube.apiserver.registry import errors
@@ -14,7 +15,6 @@ from edgekube.apiserver.request import Response, Tree, truthy
 from edgekube.apiserver.request_context import RequestContext, answer
 
 APPLY_PATCH = "application/apply-patch+yaml"
-KUBECTL, LAST_APPLIED = "kubectl", "kubectl.kubernetes.io/last-applied-configuration"
 
 
 async def apply(context: RequestContext, *, part: SubresourceStrategy = WHOLE_OBJECT) -> Response:
@@ -92,10 +92,14 @@ class _ApplyPatch:
         try:
             found = await self._merged(row, before, bare, force=self._force or untracked)
         except managed_fields.Conflicts as error:
-            if self._manager != KUBECTL or not await run(self._wrote_before, row, bare, error):
+            if self._manager != last_applied.FIELD_MANAGER or not await run(
+                self._wrote_before, row, bare, error
+            ):
                 raise await run(_conflict, error) from error
             found = await self._merged(row, before, bare, force=True)
         tree = {**found.tree, "metadata": dict(found.tree["metadata"])}
+        if self._manager == last_applied.FIELD_MANAGER:
+            tree = await run(last_applied.refresh_annotation, tree, self._config, max_bytes=ANNOTATIONS_LIMIT)
         await run(set_managed_fields, tree, {} if untracked else found.managers)
         return tree
 
@@ -123,7 +127,7 @@ class _ApplyPatch:
 
     def _wrote_before(self, row: AnyResource, bare: Tree, error: managed_fields.Conflicts) -> bool:
         """Whether all conflicts are with kubectl's earlier client-side apply of the same values."""
-        text = (bare["metadata"].get("annotations") or {}).get(LAST_APPLIED)
+        text = (bare["metadata"].get("annotations") or {}).get(last_applied.ANNOTATION)
         if not text:
             return False
         try:

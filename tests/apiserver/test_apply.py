@@ -1,5 +1,7 @@
 """Server-side apply through the API: who owns what, conflicts, and what ordinary writes do to owners."""
 
+import json
+
 import pytest
 
 MAPS = "/api/v1/namespaces/default/configmaps"
@@ -105,6 +107,27 @@ async def test_a_container_goes_with_its_defaults(api):
     ]
     left = await apply(api, DEPLOYMENTS, deployment())
     assert [c["name"] for c in left["spec"]["template"]["spec"]["containers"]] == ["c"]
+
+
+async def test_removed_container_is_deleted_although_another_manager_changed_its_image(api):
+    """kube-apiserver behaves the same after `kubectl set image`."""
+    tree = deployment()
+    tree["spec"]["template"]["spec"]["containers"].append({"name": "side", "image": "y:1"})
+    await apply(api, DEPLOYMENTS, tree, code=201)
+    tree["spec"]["template"]["spec"]["containers"][1]["image"] = "y:2"
+    await api.patch(f"{DEPLOYMENTS}/web?fieldManager=kubectl-set", tree)
+    left = await apply(api, DEPLOYMENTS, deployment())
+    assert [each["name"] for each in left["spec"]["template"]["spec"]["containers"]] == ["c"]
+
+
+@pytest.mark.parametrize(("manager", "recorded"), [("kubectl", {"a": "1", "b": "2"}), ("other", {"a": "1"})])
+async def test_only_an_apply_by_kubectl_updates_the_last_applied_annotation(api, manager, recorded):
+    annotation = "kubectl.kubernetes.io/last-applied-configuration"
+    tree = config(a="1")
+    tree["metadata"]["annotations"] = {annotation: json.dumps(tree)}
+    await api.post(f"{MAPS}?fieldManager=kubectl-client-side-apply", tree)
+    changed = await apply(api, MAPS, config(a="1", b="2"), manager=manager)
+    assert json.loads(changed["metadata"]["annotations"][annotation])["data"] == recorded
 
 
 async def test_status_is_owned_apart(api):

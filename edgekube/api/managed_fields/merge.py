@@ -5,7 +5,7 @@ from typing import Any
 
 from edgekube.api.managed_fields.compare import items_of
 from edgekube.api.managed_fields.field_schema import FieldSchema, Ownership
-from edgekube.api.managed_fields.field_sets import SELF, Fields
+from edgekube.api.managed_fields.field_sets import SELF, Fields, member
 
 _MAPS = frozenset({Ownership.STRUCT, Ownership.MAP, Ownership.DEDUCED})
 
@@ -51,7 +51,8 @@ def remove(tree: Any, gone: Fields, owned: Fields, field_schema: FieldSchema) ->
     """
     Return `tree` without those fields of `gone` that have no other owner.
 
-    A parent goes with them when nobody owns anything below it, whatever defaults it has.
+    A parent is removed with its defaults when no manager owns anything below it. As in Kubernetes, a list item is
+    removed unless another manager owns the item itself. Owning only one of its fields does not keep it.
     """
     if isinstance(tree, dict):
         return _remove_fields(tree, gone, owned, field_schema)
@@ -59,7 +60,7 @@ def remove(tree: Any, gone: Fields, owned: Fields, field_schema: FieldSchema) ->
     for element, item, child in items_of(tree, field_schema):
         if element not in gone:
             left.append(item)
-        elif element in owned:
+        elif element in owned and (member(owned[element]) or not member(gone[element])):
             left.append(_below(item, gone[element], owned[element], child))
     return left
 

@@ -1,0 +1,144 @@
+"""kubectl's last-applied annotation, which connects client-side apply with server-side apply.
+
+See "Server-Side Apply" in the Kubernetes documentation, section "Migration between client-side and server-side
+apply". All functions are pure.
+"""
+
+import json
+from typing import Any
+
+from edgekube.api.managed_fields import field_sets
+from edgekube.api.managed_fields.field_sets import SELF, Fields
+from edgekube.api.patch import merge_patch
+
+Tree = dict[str, Any]
+ANNOTATION = "kubectl.kubernetes.io/last-applied-configuration"
+FIELD_MANAGER = "kubectl"
+"""The field manager of `kubectl apply --server-side`."""
+_GO_ESCAPES = {ord(character): f"\\u{ord(character):04x}" for character in "<>&\u2028\u2029"}
+_KEY_DEFAULTS = {"protocol": "TCP"}
+"""Keys of list items that a manifest may omit. A port is identified by its number and its protocol."""
+_MISSING = object()
+
+
+def with_last_applied(manifest: Tree) -> Tree:
+    """Return the manifest with a copy of itself in the annotation.
+
+    The JSON is formatted as Go formats it, because kubectl compares the text to decide whether anything changed.
+    """
+    annotations = dict(manifest["metadata"].get("annotations") or {})
+    annotations.pop(ANNOTATION, None)
+    plain = {**manifest, "metadata": {**manifest["metadata"], "annotations": annotations}}
+    text = json.dumps(plain, ensure_ascii=False, separators=(",", ":"), sort_keys=True)
+    annotations = {**annotations, ANNOTATION: text.translate(_GO_ESCAPES) + "\n"}
+    return {**manifest, "metadata": {**manifest["metadata"], "annotations": annotations}}
+
+
+def refresh_annotation(applied: Tree, manifest: Tree, *, max_bytes: int) -> Tree:
+    """Store the manifest of a server-side apply in the object's annotation, if the object has the annotation.
+
+    Otherwise, a later client-side apply would compare with an outdated manifest and leave removed fields in place.
+    It is dropped if all annotations together would exceed `max_bytes`.
+    The source is `lastappliedupdater.go` in apimachinery.
+    """
+    annotations = applied["metadata"].get("annotations")
+    if not isinstance(annotations, dict) or not annotations.get(ANNOTATION):
+        return applied
+    annotations = {
+        **annotations,
+        ANNOTATION: with_last_applied(manifest)["metadata"]["annotations"][ANNOTATION],
+    }
+    if sum(len(f"{name}{value}".encode()) for name, value in annotations.items()) > max_bytes:
+        del annotations[ANNOTATION]
+    return {**applied, "metadata": {**applied["metadata"], "annotations": annotations}}
+
+
+def claim_removed_fields(live: Tree, manifest: Tree) -> list[Tree] | None:
+    """Plan the change of ownership that lets server-side apply remove what client-side apply would remove.
+
+    Those are the fields that the last applied manifest has and `manifest` lacks. They move to `FIELD_MANAGER`
+    from managers that wrote them with a create or an update, such as `kubectl apply`, `create` and `edit`.
+    Other appliers keep their fields, and so do writers of subresources, such as an autoscaler.
+
+    Returns:
+        The new `metadata.managedFields` of `live`, or None if no field has to move.
+    """
+    try:
+        last = json.loads(live["metadata"]["annotations"][ANNOTATION])
+    except (KeyError, ValueError):
+        last = {}
+    entries = []
+    owned: Fields = {}
+    claimed: Fields = {}
+    if _switches_to_recreate(live, manifest):
+        # kubectl drops the defaulted parameters of the old strategy, which the server would reject.
+        claimed = {"f:spec": {"f:strategy": {"f:rollingUpdate": {}}}}
+        last = merge_patch(last, {"spec": {"strategy": {"rollingUpdate": {}}}})
+    for entry in live["metadata"].get("managedFields") or ():
+        fields = entry.get("fieldsV1") or {}
+        if entry.get("subresource"):
+            entries.append(entry)
+        elif entry["operation"] == "Update":
+            removed = _removed_fields(fields, last, new=manifest)
+            claimed = field_sets.union(claimed, removed)
+            if remaining := field_sets.difference(fields, removed):
+                entries.append({**entry, "fieldsV1": remaining})
+        elif entry.get("manager") == FIELD_MANAGER:
+            owned = fields
+        else:
+            entries.append(entry)
+    if not claimed:
+        return None
+    own_entry = {
+        "manager": FIELD_MANAGER,
+        "operation": "Apply",
+        "apiVersion": live["apiVersion"],
+        "fieldsType": "FieldsV1",
+        "fieldsV1": field_sets.union(owned, claimed),
+    }
+    return [own_entry, *entries]
+
+
+def _switches_to_recreate(live: Tree, manifest: Tree) -> bool:
+    if (live["apiVersion"], live["kind"]) != ("apps/v1", "Deployment"):
+        return False
+    strategy = _child(_child(manifest, "f:spec"), "f:strategy")
+    return strategy == {"type": "Recreate"} and "rollingUpdate" in live["spec"]["strategy"]
+
+
+def _removed_fields(fields: Fields, last: Any, *, new: Any) -> Fields:
+    """Return the part of a manager's `fields` that the `last` manifest has and the `new` one lacks."""
+    removed = {}
+    for element, children in fields.items():
+        before = _child(last, element)
+        if element == SELF or before is _MISSING:
+            continue
+        after = _child(new, element)
+        if after is _MISSING and not _is_shared_collection(element, children):
+            # The defaults that the server added below the field must go with it.
+            removed[element] = children
+        elif below := _removed_fields(children, before, new=after):
+            removed[element] = below
+    return removed
+
+
+def _is_shared_collection(element: str, children: Fields) -> bool:
+    """Return whether a field holds independent entries. Those that other managers added must stay."""
+    return element in {"f:labels", "f:annotations"} or any(key.startswith(("k:", "v:")) for key in children)
+
+
+def _child(value: Any, element: str) -> Any:
+    """Return the field or list item that a FieldsV1 path element selects, or `_MISSING`."""
+    kind, _, text = element.partition(":")
+    if kind == "f" and isinstance(value, dict):
+        return value.get(text, _MISSING)
+    if kind == "v" and isinstance(value, list):
+        return next((item for item in value if item == json.loads(text)), _MISSING)
+    if kind == "k" and isinstance(value, list):
+        keys = json.loads(text).items()
+        for item in value:
+            if isinstance(item, dict) and all(
+                item.get(name, _KEY_DEFAULTS.get(name, key)) == key for name, key in keys
+            ):
+                return item
+    return _MISSING
