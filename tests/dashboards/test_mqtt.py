@@ -147,6 +147,19 @@ async def test_commands_count_only_if_allowed_and_not_retained(seen, outside, fl
     ]
 
 
+async def test_restart_of_a_paused_deployment_is_refused(seen, outside, fleet, served):
+    await fleet.deploy("web")
+    await served.edgekube(
+        "mqtt", "connect", outside.url, "--allow=deployment/default.web/restart", "--wait=60s"
+    )
+    for count, paused in enumerate((True, False), start=1):
+        await fleet.client.patch(DEPLOYMENTS, Key("default", "web"), {"spec": {"paused": paused}})
+        await seen.send("edgekube/farm/deployment/default.web/restart")
+        await until(lambda count=count: len(seen.results) == count)
+    assert [each["accepted"] for each in seen.results] == [False, True]
+    assert "paused" in seen.results[0]["message"]
+
+
 async def test_users_of_the_own_broker_may_only_do_what_each_is_allowed(
     fleet, served, options, background, capsys
 ):

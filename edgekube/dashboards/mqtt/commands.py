@@ -10,6 +10,7 @@ import msgspec
 
 from edgekube.api.boards import REBOOT_ANNOTATION
 from edgekube.api.errors import BadRequest, StatusError
+from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.resource import AnyResource
@@ -81,9 +82,13 @@ class CommandHandler:
             self._arrived.set()
 
     async def _obey(self, message: Message) -> None:
+        """Run one command, and publish whether it was accepted."""
         (subject, command), refusal = split_topic(message.topic), ""
         try:
             resource, patch = plan_command(message, self._boards.get(subject.key), now=self._clock())
+            if resource is DEPLOYMENTS and (await self._client.get(DEPLOYMENTS, subject.key)).spec.paused:
+                # kubectl refuses this too, because no pod would restart until the rollout is resumed.
+                raise BadRequest("can't restart paused deployment (run rollout resume first)")
             await self._client.patch(resource, subject.key, patch)
             log.info("%s %s: %s, by an MQTT command", subject.kind, subject.key, command)
         except StatusError as error:
