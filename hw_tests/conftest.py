@@ -1,5 +1,6 @@
 """Options and fixtures. A test that does more than read says so by `@pytest.mark.needs(...)`."""
 
+import json
 import secrets
 import sys
 import tempfile
@@ -122,7 +123,8 @@ def node(board, options):
 @pytest.fixture(scope="session")
 def pods(node, options):
     """The node, with a namespace for pods and the image pulled."""
-    node.cluster.kubectl("create", "namespace", node.namespace)
+    namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": node.namespace}}
+    node.cluster.kubectl("apply", "-f", "-", stdin=json.dumps(namespace))
     try:
         account = f"namespaces/{node.namespace}/serviceaccounts/default"
         eventually(

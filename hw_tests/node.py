@@ -26,14 +26,19 @@ exec httpd -f -p {PORT}
 
 @dataclass(frozen=True)
 class Cluster:
-    """`kubeconfig` "" is kubectl's own choice."""
+    """Runs kubectl, or edgekube's built-in commands if kubectl is not installed.
+
+    Use only the commands and flags that both have (see docs/cli.md). An empty `kubeconfig` selects the default.
+    """
 
     kubeconfig: str
     patience: float
 
     def attempt(self, *words: str, stdin: str = "") -> "subprocess.CompletedProcess[str]":
         path = os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
-        program = shutil.which("kubectl", path=path) or pytest.skip("needs kubectl")
+        program = shutil.which("kubectl", path=path) or shutil.which("edgekube", path=path)
+        if not program:
+            pytest.skip("requires kubectl or edgekube on PATH")
         command = [program, f"--kubeconfig={self.kubeconfig}", *words]
         return subprocess.run(
             command, input=stdin, capture_output=True, text=True, timeout=self.patience, check=False
@@ -82,9 +87,7 @@ class Node:
             "containers": [container],
         }
         pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
-        self.cluster.kubectl(
-            "-n", self.namespace, "create", "--validate=false", "-f", "-", stdin=json.dumps(pod)
-        )
+        self.cluster.kubectl("-n", self.namespace, "apply", "-f", "-", stdin=json.dumps(pod))
 
     def run_pod(self, name: str, script: str, **more: Any) -> str:
         """Run a pod to its end and return its log."""

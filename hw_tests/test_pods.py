@@ -20,7 +20,7 @@ DEVICES = {
 
 def test_pod_start(pods, web, note):
     """Pod start."""
-    note(f"{web:.1f} s from kubectl create to its first answer, with the image there")
+    note(f"{web:.1f} s from kubectl apply to its first answer, with the image there")
     assert pods.ask_web("limit") == str(MEMORY_LIMIT), "its memory limit does not hold"
 
 

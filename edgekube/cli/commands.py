@@ -1,11 +1,16 @@
 """The table of verbs. Modules are imported when their verb is used."""
 
 import importlib
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from edgekube.cli.parsing import Parser, add_api_options, add_kubeconfig_options
+from edgekube.cli import kubectl
+from edgekube.cli.parsing import Parser, add_api_options, add_kubeconfig_options, split_verb
 
-MACHINE, OBJECTS, PODS, FLEET, OTHER = "Machines", "Objects", "Pods", "Cluster", "Other"
+MACHINE = "Machines"
+FLEET = "Cluster"
+OTHER = "Other"
+BUILT_IN = "kubectl commands that have a built-in version for machines without kubectl"
 API, KUBECONFIG, NOTHING = "api", "kubeconfig", ""
 """What a verb needs: a connection to an API server, a kubeconfig, neither."""
 
@@ -38,19 +43,16 @@ COMMANDS = (
     Command(MACHINE, "ingress", "run the ingress controller in the foreground, with HAProxy", "ingress", needs=KUBECONFIG, linux=True),
     Command(MACHINE, "image", "import images from archives into this machine's node", "image", needs=NOTHING, linux=True),
     Command(MACHINE, "lab", "run a test cluster of several machines in network namespaces", "lab", needs=NOTHING, linux=True),
-    Command(OBJECTS, "get", "display one or many resources", "get"),
-    Command(OBJECTS, "describe", "show details of a resource and its events", "describe"),
-    Command(OBJECTS, "apply", "create or update resources from manifests", "apply"),
-    Command(OBJECTS, "delete", "delete resources by file, name or selector", "delete"),
-    Command(OBJECTS, "scale", "set the number of replicas", "rollout", "add_scale", "run_scale"),
-    Command(OBJECTS, "rollout", "manage the rollout of a workload", "rollout", "add_rollout", "run_rollout"),
-    Command(PODS, "logs", "print the logs of containers", "logs"),
-    Command(PODS, "exec", "execute a command in a container", "exec", "add_exec", "run_exec"),
-    Command(PODS, "attach", "attach to a running container", "exec", "add_attach", "run_attach"),
-    Command(PODS, "top", "display the CPU and memory use of nodes, pods or boards", "top"),
-    Command(FLEET, "cordon", "mark a node as unschedulable", "drain", "add_cordon", "run_cordon"),
-    Command(FLEET, "uncordon", "mark a node as schedulable", "drain", "add_cordon", "run_uncordon"),
-    Command(FLEET, "drain", "evict the pods of a node in preparation for maintenance", "drain"),
+    Command(BUILT_IN, "get", "display one or many resources", "get"),
+    Command(BUILT_IN, "apply", "create or update resources from manifests", "apply"),
+    Command(BUILT_IN, "delete", "delete resources by file, name or selector", "delete"),
+    Command(BUILT_IN, "logs", "print the log of a container", "logs"),
+    Command(BUILT_IN, "exec", "execute a command in a container", "exec"),
+    Command(BUILT_IN, "cordon", "mark a node as unschedulable", "drain", "add_cordon", "run_cordon"),
+    Command(BUILT_IN, "uncordon", "mark a node as schedulable", "drain", "add_cordon", "run_uncordon"),
+    Command(BUILT_IN, "drain", "evict the pods of a node in preparation for maintenance", "drain"),
+    Command(BUILT_IN, "version", "print the versions of edgekube and the server", "version"),
+    Command(FLEET, "top", "show the load, temperature and budgets of boards with 'top boards'", "top"),
     Command(FLEET, "dashboard", "open the web page that says whether everything is all right", "dashboard"),
     Command(FLEET, "mqtt", "publish the state of boards to Home Assistant and other MQTT dashboards", "mqtt"),
     Command(FLEET, "kubeconfig", "print this machine's admin kubeconfig, or merge it into yours", "kubeconfig", needs=NOTHING),
@@ -61,15 +63,23 @@ COMMANDS = (
     Command(FLEET, "store", "move a stopped server's state between the embedded store and etcd", "store", needs=NOTHING, linux=True),
     Command(FLEET, "secrets-encrypt", "show or replace the key that Secrets are encrypted with on the server's disk", "secrets_encrypt"),
     Command(OTHER, "completion", "print the completion script for a shell", "completion", needs=NOTHING),
-    Command(OTHER, "version", "print the client and server version", "version"),
     Command(OTHER, "help", "show help for a command", "", needs=NOTHING),
 )  # fmt: skip
 BY_NAME = {command.name: command for command in COMMANDS}
 
 
+def belongs_to_kubectl(name: str, arguments: Sequence[str]) -> bool:
+    """Return whether a command is one of kubectl's. `top boards` is edgekube's own."""
+    if name == "top":
+        return split_verb(arguments)[0] not in {"boards", "board"}
+    return name in kubectl.COMMANDS
+
+
 def parser_of(command: Command, *, add_help: bool = True) -> Parser:
-    """Return the parser of one verb."""
+    """Return the parser of one command."""
     text = command.help[0].upper() + command.help[1:] + "."
+    if command.group == BUILT_IN:
+        text += " This is the built-in version. If kubectl is installed, edgekube runs kubectl instead."
     parser = Parser(prog=f"edgekube {command.name}", description=text, add_help=add_help)
     declare(command, parser)
     return parser

@@ -2,10 +2,14 @@
 
 import argparse
 import os
+import re
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
-from edgekube.cli.commands import BY_NAME, COMMANDS, declare
+from edgekube.cli import kubectl
+from edgekube.cli.commands import BY_NAME, COMMANDS, belongs_to_kubectl, declare
+from edgekube.cli.parsing import add_api_options, split_verb
 
 SHELLS = ("bash", "zsh", "fish", "powershell")
 
@@ -27,25 +31,51 @@ def run(options: argparse.Namespace) -> int:
 
 
 def answer() -> None:
-    """Answer the shell's question on a command line that is being typed, and exit."""
+    """Print the completions for the command line that the shell passed in the environment, and exit."""
     import argcomplete  # noqa: PLC0415 - only here
 
-    from edgekube.cli import kubectl  # noqa: PLC0415
-    from edgekube.cli.parsing import add_api_options, split_verb  # noqa: PLC0415
+    line = os.environ.get("COMP_LINE", "")
+    line = line[: int(os.environ.get("COMP_POINT", len(line)))]
+    # The last word is still being typed. It is empty after a space.
+    finished_words = re.split(r"\s+", line.lstrip())[1:-1]
+    name, rest = split_verb(finished_words)
+    program = kubectl.find(name, os.environ) if belongs_to_kubectl(name, rest) else None
+    parser = _kubectl_parser(program, name) if program else _own_parser(name)
+    argcomplete.autocomplete(parser, always_complete_options="long")
 
-    words = os.environ.get("COMP_LINE", "").split()[1:]
-    typed = split_verb(words)[0]
+
+def _kubectl_parser(program: Path, name: str) -> argparse.ArgumentParser:
+    """Return a parser that passes all words, including flags, to kubectl's completion."""
+
+    def complete(prefix: str, parsed_args: argparse.Namespace, **_more: Any) -> dict[str, str]:
+        words = parsed_args.words or []
+        completions = kubectl.complete(program, [*words, prefix], command=name)
+        if words[-1:] == ["top"]:
+            completions["boards"] = BY_NAME["top"].help
+        # kubectl completes only the value of `--flag=value`, but argcomplete expects the whole word.
+        flag = "".join(prefix.partition("=")[:2]) if prefix.startswith("-") and "=" in prefix else ""
+        return {flag + word: description for word, description in completions.items()}
+
+    # No word starts with a NUL character, so argparse treats flags as positional arguments.
+    parser = argparse.ArgumentParser(prog="edgekube", prefix_chars="\0", add_help=False)
+    parser.add_argument("words", nargs="*").completer = complete  # type: ignore[attr-defined]
+    return parser
+
+
+def _own_parser(name: str) -> argparse.ArgumentParser:
+    """Return a parser that knows all command names, and the arguments of the command `name`."""
     parser = argparse.ArgumentParser(prog="edgekube")
     add_api_options(parser)
-    verbs = parser.add_subparsers(dest="verb", metavar="COMMAND")
+    subparsers = parser.add_subparsers(dest="verb", metavar="COMMAND")
     for command in COMMANDS:
-        verb = verbs.add_parser(command.name, help=command.help)
-        if command.name == typed and command is BY_NAME[typed] and command.module:
-            declare(command, verb)
-            _complete_names(verb)
-    for name in kubectl.VERBS:
-        verbs.add_parser(name, help="run by kubectl")
-    argcomplete.autocomplete(parser, always_complete_options="long")
+        subparser = subparsers.add_parser(command.name, help=command.help)
+        if command.name == name and command.module:
+            declare(command, subparser)
+            _complete_names(subparser)
+    for other in kubectl.COMMANDS:
+        if other not in BY_NAME:
+            subparsers.add_parser(other, help="requires kubectl")
+    return parser
 
 
 def _complete_names(parser: argparse.ArgumentParser) -> None:
@@ -65,7 +95,8 @@ def _names(
     typed = [word for word in getattr(parsed_args, action.dest, None) or () if word != prefix]
     with open_session(parsed_args) as session:
         if action.dest == "pod":
-            return session.selected("")
+            items = session.get(session.pods.path(session.namespace))["items"]
+            return [item["metadata"]["name"] for item in items]
         if typed:
             (ref, *_) = session.refs(typed[:1])
             items = session.get(session.path(ref))["items"]

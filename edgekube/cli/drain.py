@@ -1,58 +1,60 @@
-"""`edgekube cordon`, `uncordon` and `drain`: take a node out of service, as kubectl does, on boards that have none."""
+"""The built-in `edgekube cordon`, `uncordon` and `drain`, which run when kubectl is not installed.
+
+The Ansible playbooks use them on a server. The rules and messages follow `pkg/drain` of kubectl.
+"""
 
 import argparse
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from edgekube.api.errors import Conflict, NotFound, TooManyRequests
+from edgekube.api.errors import Conflict, Forbidden, NotFound, StatusError, TooManyRequests
 from edgekube.cli.parsing import UsageError, deadline_after, timeout
 from edgekube.cli.session import Session, open_server_session
 
 Pod = dict[str, Any]
 POLL_SECONDS = 0.5
-MIRROR = "kubernetes.io/config.mirror"
+MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 
 
-def _controller_kind(pod: Pod) -> str:
-    owners = pod["metadata"].get("ownerReferences") or ()
-    return next((owner["kind"] for owner in owners if owner.get("controller")), "")
+class Verdict(NamedTuple):
+    """What a drain does with one pod. A `refusal` stops the drain before any pod is evicted."""
 
-
-def _has_empty_dir(pod: Pod) -> bool:
-    volumes = pod["spec"].get("volumes") or ()
-    return _controller_kind(pod) != "DaemonSet" and any("emptyDir" in volume for volume in volumes)
-
-
-class DrainFilter(NamedTuple):
-    """Running pods that stop a drain unless a flag is given."""
-
-    flag: str
-    pods: str
-    matches: Callable[[Pod], bool]
-
-
-FILTERS = (
-    DrainFilter("ignore-daemonsets", "DaemonSet-managed Pods", lambda pod: _controller_kind(pod) == "DaemonSet"),
-    DrainFilter("delete-emptydir-data", "Pods with local storage", _has_empty_dir),
-    DrainFilter("force", "Pods that declare no controller", lambda pod: not _controller_kind(pod)),
-)  # fmt: skip
+    evict: bool = False
+    warning: str = ""
+    refusal: str = ""
 
 
 def add_cordon(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments of `cordon` and `uncordon`."""
-    parser.add_argument("node", nargs="+", metavar="NODE", type=lambda word: word.rpartition("/")[2])
+    parser.add_argument("node", nargs="+", metavar="NODE", type=_node_name)
 
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments of `drain`."""
     add_cordon(parser)
-    for each in FILTERS:
-        parser.add_argument(f"--{each.flag}", action="store_true", help=f"go on if there are {each.pods}")
     parser.add_argument(
-        "--timeout", type=timeout, default="0", metavar="DURATION", help="how long to wait; 0: no limit"
+        "--ignore-daemonsets", action="store_true", help="leave the pods of DaemonSets running"
     )
+    parser.add_argument(
+        "--delete-emptydir-data", action="store_true", help="also evict pods whose emptyDir data will be lost"
+    )
+    parser.add_argument("--force", action="store_true", help="also evict pods that have no controller")
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default="0",
+        metavar="DURATION",
+        help="how long to wait for each node (default: no limit)",
+    )
+
+
+def _node_name(word: str) -> str:
+    kind, _, name = word.rpartition("/")
+    if kind not in {"", "no", "node", "nodes"}:
+        raise argparse.ArgumentTypeError(f"expected the name of a node, got {word!r}")
+    return name
 
 
 def run_cordon(options: argparse.Namespace) -> int:
@@ -70,39 +72,86 @@ def run_uncordon(options: argparse.Namespace) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Cordon nodes, evict their pods as disruption budgets allow, and wait until they are gone."""
-    deadline = deadline_after(options.timeout)
-    filters = [each for each in FILTERS if not getattr(options, each.flag.replace("-", "_"))]
+    """Cordon the nodes and evict their pods. Like kubectl, continue with the next node after an error."""
+    errors = []
     with open_server_session(options) as session:
         _set_unschedulable(session, options.node, wanted=True)
         for node in options.node:
-            _drain(session, node, pods=plan(_pods_on(session, node), filters), deadline=deadline)
-            print(f"node/{node} drained")
+            try:
+                pods = _pods_to_evict(session, node, options=options)
+                _evict_all(session, node, pods=pods, deadline=deadline_after(options.timeout))
+            except (UsageError, StatusError) as error:
+                errors.append(UsageError(f'unable to drain node "{node}", which stays cordoned:\n{error}'))
+            else:
+                print(f"node/{node} drained", flush=True)
+    if errors:
+        raise ExceptionGroup("drain failed", errors)
     return 0
 
 
-def plan(pods: Sequence[Pod], filters: Sequence[DrainFilter]) -> list[Pod]:
-    """Return the pods to evict; raises UsageError with those that a filter keeps."""
-    pods = [pod for pod in pods if MIRROR not in (pod["metadata"].get("annotations") or {})]
-    running = [pod for pod in pods if pod.get("status", {}).get("phase") not in {"Succeeded", "Failed"}]
-    refusals = [
-        f"cannot delete {each.pods} (use --{each.flag} to override): {names}"
-        for each in filters
-        if (names := ", ".join(map(_name, filter(each.matches, running))))
-    ]
-    if refusals:
+def plan(pod: Pod, options: argparse.Namespace, *, orphaned: bool) -> Verdict:
+    """Decide what a drain does with a pod. `orphaned` means that the pod's DaemonSet no longer exists."""
+    if MIRROR_ANNOTATION in (pod["metadata"].get("annotations") or {}):
+        return Verdict()
+    if pod.get("status", {}).get("phase") in {"Succeeded", "Failed"}:
+        return Verdict(evict=True)
+    if _daemon_set_of(pod) and not orphaned:
+        ignored = Verdict(warning="ignoring DaemonSet-managed Pods")
+        refused = Verdict(refusal="DaemonSet-managed Pods (use --ignore-daemonsets to ignore)")
+        return ignored if options.ignore_daemonsets else refused
+    warning = ""
+    if any("emptyDir" in volume for volume in pod["spec"].get("volumes") or ()):
+        if not options.delete_emptydir_data:
+            return Verdict(refusal="Pods with local storage (use --delete-emptydir-data to override)")
+        warning = "deleting Pods with local storage"
+    if orphaned or not _controller_of(pod):
+        if not options.force:
+            return Verdict(refusal="Pods that declare no controller (use --force to override)")
+        warning = "deleting Pods that declare no controller"
+    return Verdict(evict=True, warning=warning)
+
+
+def _controller_of(pod: Pod) -> dict[str, Any]:
+    owners = pod["metadata"].get("ownerReferences") or ()
+    return next((owner for owner in owners if owner.get("controller")), {})
+
+
+def _daemon_set_of(pod: Pod) -> str:
+    owner = _controller_of(pod)
+    return owner["name"] if (owner.get("apiVersion"), owner.get("kind")) == ("apps/v1", "DaemonSet") else ""
+
+
+def _is_orphaned(session: Session, pod: Pod) -> bool:
+    if name := _daemon_set_of(pod):
+        try:
+            session.get(f"/apis/apps/v1/namespaces/{pod['metadata']['namespace']}/daemonsets/{name}")
+        except NotFound:
+            return True
+    return False
+
+
+def _pods_to_evict(session: Session, node: str, *, options: argparse.Namespace) -> list[Pod]:
+    """Return the pods to evict and print warnings about them. Raise UsageError if a pod requires a flag."""
+    groups: dict[Verdict, list[Pod]] = {}
+    for pod in _pods_on(session, node):
+        groups.setdefault(plan(pod, options, orphaned=_is_orphaned(session, pod)), []).append(pod)
+    names = {verdict: ", ".join(map(_name, pods)) for verdict, pods in groups.items()}
+    if refusals := [f"cannot delete {each.refusal}: {names[each]}" for each in groups if each.refusal]:
         raise UsageError("\n".join(refusals))
-    return [pod for pod in pods if _controller_kind(pod) != "DaemonSet"]
+    if warnings := [f"{each.warning}: {names[each]}" for each in groups if each.warning]:
+        print(f"Warning: {'; '.join(warnings)}", file=sys.stderr)
+    return [pod for verdict, pods in groups.items() if verdict.evict for pod in pods]
 
 
-def _drain(session: Session, node: str, *, pods: Sequence[Pod], deadline: float) -> None:
+def _evict_all(session: Session, node: str, *, pods: Sequence[Pod], deadline: float) -> None:
+    """Evict pods as their disruption budgets allow, and wait until they are gone or the deadline passes."""
     refusals: dict[str, str] = {}
     for pod in pods:
         print(f"evicting pod {_name(pod)}", flush=True)
     while pods:
         if refusals and time.monotonic() > deadline:
             left = "".join(f"\n  {name}: {refusals.get(name) or 'terminating'}" for name in map(_name, pods))
-            raise UsageError(f'node "{node}" was not drained in time, and stays cordoned:{left}')
+            raise UsageError(f"the timeout expired before these pods were gone:{left}")
         for pod in pods:
             refusal = "" if pod["metadata"].get("deletionTimestamp") else _evict(session, pod)
             if refusal and refusal != refusals.get(_name(pod)):
@@ -117,7 +166,7 @@ def _drain(session: Session, node: str, *, pods: Sequence[Pod], deadline: float)
 
 
 def _evict(session: Session, pod: Pod) -> str:
-    """Ask for an eviction; return why it is refused for now, "" if it is not."""
+    """Request an eviction. Return the reason for a temporary refusal, or "" if the server accepted it."""
     namespace, name, uid = (pod["metadata"][field] for field in ("namespace", "name", "uid"))
     body = {
         "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},
@@ -128,6 +177,11 @@ def _evict(session: Session, pod: Pod) -> str:
         session.client.send("POST", session.pods.path(namespace, name, "eviction"), body)
     except TooManyRequests as error:
         return error.message
+    except Forbidden as error:
+        # The namespace controller is about to delete the pod.
+        if not any(cause.reason == "NamespaceTerminating" for cause in error.causes):
+            raise
+        return error.message
     except (NotFound, Conflict):
         pass
     return ""
@@ -137,8 +191,9 @@ def _set_unschedulable(session: Session, nodes: Sequence[str], *, wanted: bool) 
     for ref in session.objects(["nodes", *nodes]):
         already = bool(session.get(session.path(ref)).get("spec", {}).get("unschedulable")) == wanted
         if not already:
-            session.patch(
-                ref, {"spec": {"unschedulable": wanted or None}}, kind="application/merge-patch+json"
+            patch = {"spec": {"unschedulable": wanted or None}}
+            session.client.send(
+                "PATCH", session.path(ref), patch, content_type="application/merge-patch+json"
             )
         print(f"{ref} {'already ' if already else ''}{'cordoned' if wanted else 'uncordoned'}", flush=True)
 

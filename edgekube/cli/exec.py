@@ -1,4 +1,4 @@
-"""`edgekube exec` and `edgekube attach`: a command in a container, with its terminal."""
+"""The built-in `edgekube exec`, which runs when kubectl is not installed."""
 
 import argparse
 import contextlib
@@ -7,9 +7,10 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from edgekube.api.errors import from_tree
+from edgekube.cli.containers import add_container_arguments, choose_container
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import open_session
 from edgekube.client.errors import Unreachable
@@ -18,49 +19,38 @@ from edgekube.client.websocket import ERROR, RESIZE, STDERR, STDOUT, CommandStre
 PIECE_BYTES = 1 << 15
 
 
-def add_exec(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `exec`."""
-    add_attach(parser)
-    parser.set_defaults(command=())
-    parser.usage = "edgekube exec [OPTIONS] POD | TYPE/NAME -- COMMAND [ARGUMENT ...]"
-
-
-def add_attach(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments of `attach`."""
-    parser.add_argument("pod", metavar="POD | TYPE/NAME")
-    parser.add_argument(
-        "-c", "--container", default="", metavar="NAME", help="default: the pod's default one"
-    )
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    add_container_arguments(parser)
     parser.add_argument("-i", "--stdin", action="store_true", help="pass standard input to the container")
-    parser.add_argument("-t", "--tty", action="store_true", help="standard input is a terminal")
+    parser.add_argument("-t", "--tty", action="store_true", help="allocate a terminal (requires -i)")
+    parser.set_defaults(command=())
+    parser.usage = "edgekube exec [OPTIONS] POD -- COMMAND [ARGUMENT ...]"
 
 
-def run_exec(options: argparse.Namespace) -> int:
-    """Run a command in a container; the exit code is the command's."""
+def run(options: argparse.Namespace) -> int:
+    """Run a command in a container, and return the command's exit code."""
     if not options.command:
-        raise UsageError(f"name the command behind a --: edgekube exec {options.pod} -- COMMAND")
-    return _run(options, "exec", options.command)
-
-
-def run_attach(options: argparse.Namespace) -> int:
-    """Attach to a container's first process; the exit code is that process's."""
-    return _run(options, "attach", ())
-
-
-def _run(options: argparse.Namespace, verb: str, command: Sequence[str]) -> int:
-    terminal = options.tty and sys.stdin.isatty()
-    if options.tty and not terminal:
+        raise UsageError(f"specify the command after two dashes: edgekube exec {options.pod} -- COMMAND")
+    terminal = options.tty and options.stdin
+    if terminal and not sys.stdin.isatty():
         print("Unable to use a TTY - input is not a terminal or the right kind of file", file=sys.stderr)
+        terminal = False
     with open_session(options) as session:
-        path = session.pods.path(session.namespace, session.pods_of(options.pod)[0], verb)
-        query = query_of(command, options.container, stdin=options.stdin, tty=terminal)
+        path = session.pods.path(session.namespace, options.pod, "exec")
+        query = query_of(
+            options.command, choose_container(session, options), stdin=options.stdin, tty=terminal
+        )
         stream = CommandStream(session.client, path, query)
         with contextlib.closing(stream), _raw_terminal(wanted=terminal):
             if options.stdin:
                 threading.Thread(target=_feed, args=(stream,), daemon=True).start()
             if terminal:
                 _follow_size(stream)
-            return _print(stream)
+            code = _print(stream)
+    if code:
+        print(f"command terminated with exit code {code}", file=sys.stderr)
+    return code
 
 
 def _print(stream: CommandStream) -> int:

@@ -1,54 +1,176 @@
-"""What edgekube leaves to kubectl: the same command line, with the same kubeconfig."""
+"""Run the real kubectl for kubectl's commands, with the kubeconfig that edgekube would use.
+
+A few of these commands also have a built-in version in `commands.COMMANDS`. It runs only when kubectl is not
+installed, which is the normal case on a board. See docs/cli.md.
+"""
 
 import os
-import shlex
-import shutil
-import subprocess
+import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 
-from edgekube.cli.parsing import UsageError
-from edgekube.cli.session import kubeconfig_files
-from edgekube.client.discovery import suggestion
+from edgekube.cli.parsing import split_command
 
-VERBS = (
-    "annotate", "api-resources", "api-versions", "auth", "autoscale", "certificate", "cluster-info", "config",
-    "cp", "create", "debug", "diff", "edit", "events", "explain", "expose", "kuberc", "kustomize", "label",
-    "options", "patch", "plugin", "port-forward", "proxy", "replace", "run", "set", "taint", "wait",
-)  # fmt: skip
-SHARED = frozenset({
-    "get", "describe", "apply", "delete", "scale", "rollout", "logs", "exec", "attach", "top", "version",
-    "cordon", "uncordon", "drain",
-})  # fmt: skip
-"""Verbs that both have: kubectl takes over where an option is unknown here."""
-INSTALL = "https://kubernetes.io/docs/tasks/tools/"
+COMMANDS = (
+    "alpha",
+    "annotate",
+    "api-resources",
+    "api-versions",
+    "apply",
+    "attach",
+    "auth",
+    "autoscale",
+    "certificate",
+    "cluster-info",
+    "config",
+    "cordon",
+    "cp",
+    "create",
+    "debug",
+    "delete",
+    "describe",
+    "diff",
+    "drain",
+    "edit",
+    "events",
+    "exec",
+    "explain",
+    "expose",
+    "get",
+    "kuberc",
+    "kustomize",
+    "label",
+    "logs",
+    "options",
+    "patch",
+    "plugin",
+    "port-forward",
+    "proxy",
+    "replace",
+    "rollout",
+    "run",
+    "scale",
+    "set",
+    "taint",
+    "top",
+    "uncordon",
+    "version",
+    "wait",
+)
+"""All commands of kubectl except `help` and `completion`, which describe edgekube itself."""
+COMMANDS_WITHOUT_CLUSTER = frozenset({"config", "kuberc", "kustomize", "options", "plugin", "version"})
+INSTALL_HINT = (
+    "To install kubectl, see https://kubernetes.io/docs/tasks/tools/\n"
+    "On Debian and Raspberry Pi OS, you can run: sudo apt install kubernetes-client"
+)
+CALL_CHAIN_VARIABLE = "EDGEKUBE_KUBECTL_CHAIN"
+"""Holds a command name and the programs that edgekube has already run for it, one per line.
+
+A `kubectl` script that calls edgekube would otherwise cause an endless loop.
+"""
+COMPLETION_TIMEOUT_SECONDS = 10
 
 
-def find() -> str:
-    """Return kubectl's path, "" if it is not installed."""
-    return shutil.which("kubectl") or ""
+def find(command: str, env: Mapping[str, str]) -> Path | None:
+    """Return the kubectl on PATH that should run `command`, or None if there is none.
+
+    Links to edgekube and scripts that have called edgekube for the same command are skipped. The result is not
+    resolved, because programs such as k3s act as kubectl only when they are called by that name.
+    """
+    tried = _call_chain(command, env)
+    for path in _executables("kubectl", env):
+        if str(path) not in tried and path.resolve().stem != "edgekube":
+            return path
+    return None
 
 
-def run_unknown(name: str, words: Sequence[str], own: Sequence[str]) -> int:
-    """Run a verb that is not edgekube's by kubectl, if it is kubectl's; raises UsageError."""
-    if name not in VERBS:
-        near = suggestion(name, [*own, *VERBS])
-        raise UsageError(f"unknown command \"{name}\"{near}\nSee 'edgekube --help' for usage.")
-    if not find():
-        files = os.pathsep.join(map(str, kubeconfig_files("", os.environ)))
-        line = f"KUBECONFIG={shlex.quote(files)} kubectl {shlex.join(words)}"
-        raise UsageError(
-            f'"{name}" is a command of kubectl, which is not on PATH. Install it ({INSTALL}), then run:\n  {line}'
-        )
-    return run(words)
+def is_plugin(command: str, env: Mapping[str, str]) -> bool:
+    """Return whether a kubectl plugin on PATH provides `command`."""
+    return any(_executables(f"kubectl-{command.replace('-', '_')}", env))
 
 
-def run(words: Sequence[str]) -> int:
-    """Run kubectl with the whole command line; on Unix it takes this process's place."""
-    files = kubeconfig_files("", os.environ)
-    env = {**os.environ, "KUBECONFIG": os.pathsep.join(map(str, files))}
-    command = [find(), *words]
-    if sys.platform == "win32":
-        return subprocess.run(command, env=env, check=False).returncode  # noqa: S603 - the user's own words
+def run(program: Path, words: Sequence[str], *, command: str) -> int:
+    """Run kubectl with the whole command line.
+
+    On Unix, kubectl replaces this process, so it receives signals and the terminal directly.
+
+    Args:
+        program: The result of `find`.
+        words: All arguments, including the command.
+        command: The name of the command in `words`.
+
+    Returns:
+        The exit code of kubectl. The function returns only on Windows.
+    """
+    from edgekube.cli.session import missing_kubeconfig_message  # noqa: PLC0415 - keeps services small
+
+    env = _environment(program, command)
+    files = env["KUBECONFIG"].split(os.pathsep)
+    if _needs_kubeconfig(command, words) and not any(map(os.path.lexists, files)):
+        # kubectl would only report that it cannot connect to localhost:8080.
+        print(f"Warning: {missing_kubeconfig_message(files)}", file=sys.stderr)
     sys.stdout.flush()
-    return os.execve(command[0], command, env)  # noqa: S606 - the user's own words
+    if sys.platform == "win32":
+        import subprocess  # noqa: PLC0415 - slow to import, and not needed on Unix
+
+        # Windows sends Ctrl-C to both processes. Let kubectl handle it, and wait for its exit code.
+        signal.signal(signal.SIGINT, lambda *_: None)
+        return subprocess.call([program, *words], env=env)  # noqa: S603 - the user's own arguments
+    # Python ignores SIGPIPE, and the new program would inherit that.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    return os.execve(program, [str(program), *words], env)  # noqa: S606 - the user's own arguments
+
+
+def complete(program: Path, words: Sequence[str], *, command: str) -> dict[str, str]:
+    """Return kubectl's shell completions for the last of `words`, each with its description.
+
+    This uses the hidden `__complete` command of the Cobra library. The result is empty if kubectl fails.
+    """
+    import subprocess  # noqa: PLC0415 - slow to import
+
+    try:
+        result = subprocess.run(  # noqa: S603 - the user's own arguments
+            [program, "__complete", *words],
+            env=_environment(program, command),
+            capture_output=True,
+            text=True,
+            timeout=COMPLETION_TIMEOUT_SECONDS,
+            check=True,
+        )
+    except (OSError, subprocess.SubprocessError):
+        return {}
+    # The last line is a directive for the shell, such as ":4".
+    rows = (line.partition("\t") for line in result.stdout.splitlines()[:-1])
+    return {word: description for word, _, description in rows}
+
+
+def _environment(program: Path, command: str) -> dict[str, str]:
+    """Return kubectl's environment. A `--kubeconfig` flag takes precedence over it, as it does in edgekube."""
+    from edgekube.cli.session import kubeconfig_files  # noqa: PLC0415 - keeps services small
+
+    return {
+        **os.environ,
+        "KUBECONFIG": os.pathsep.join(map(str, kubeconfig_files("", os.environ))),
+        CALL_CHAIN_VARIABLE: "\n".join([command, *_call_chain(command, os.environ), str(program)]),
+    }
+
+
+def _needs_kubeconfig(command: str, words: Sequence[str]) -> bool:
+    flags = {word.partition("=")[0] for word in split_command(words)[0]}
+    exceptions = {"--kubeconfig", "--server", "-s", "help", "--help", "-h", "--dry-run", "--local"}
+    return command not in COMMANDS_WITHOUT_CLUSTER and flags.isdisjoint(exceptions)
+
+
+def _call_chain(command: str, env: Mapping[str, str]) -> list[str]:
+    previous_command, *programs = env.get(CALL_CHAIN_VARIABLE, "").split("\n")
+    return programs if previous_command == command else []
+
+
+def _executables(name: str, env: Mapping[str, str]) -> Iterator[Path]:
+    """Yield every program of that name on PATH. Unlike `shutil.which`, never search the working directory."""
+    suffixes = (".exe", ".cmd", ".bat") if sys.platform == "win32" else ("",)
+    for folder in map(Path, os.get_exec_path(env)):
+        for path in (folder / (name + suffix) for suffix in suffixes):
+            if folder.is_absolute() and os.access(path, os.X_OK) and path.is_file():
+                yield path

@@ -4,14 +4,15 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 
+from edgekube.cli import kubectl
 from edgekube.cli.commands import (
+    BUILT_IN,
     BY_NAME,
     COMMANDS,
     FLEET,
     MACHINE,
-    OBJECTS,
     OTHER,
-    PODS,
+    belongs_to_kubectl,
     module_of,
     parser_of,
 )
@@ -21,6 +22,7 @@ from edgekube.cli.parsing import (
     split_verb,
 )
 from edgekube.cli.terminal import escape_controls
+from edgekube.client.discovery import suggestion
 from edgekube.lib.errors import EdgekubeError
 
 LOCAL_SERVER = "The connection to the server 127.0.0.1:"
@@ -28,20 +30,20 @@ LOCAL_DATA = "/var/lib/edgekube/server"
 
 
 def usage() -> str:
-    """Return the list of verbs."""
-    from edgekube.cli import kubectl  # noqa: PLC0415 - only help and unknown verbs need it
-
+    """Return the text of `edgekube --help`."""
     lines = [
         "Kubernetes for fleets of Raspberry Pis and other ARM boards.",
         "",
         "Usage: edgekube [OPTIONS] COMMAND …",
     ]
-    for group in (MACHINE, OBJECTS, PODS, FLEET, OTHER):
+    for group in (MACHINE, FLEET, OTHER, BUILT_IN):
         rows = [f"  {each.name:<15} {each.help}" for each in COMMANDS if each.group == group]
         lines += ["", f"{group}:", *rows]
-    lines += ["", "Run by kubectl, with the same kubeconfig:"]
-    lines += [f"  {row}" for row in _wrapped(kubectl.VERBS)]
-    lines += ["", "Use 'edgekube COMMAND --help' for the options of a command."]
+    others = [name for name in kubectl.COMMANDS if name not in BY_NAME or BY_NAME[name].group != BUILT_IN]
+    lines += ["", "kubectl commands that require kubectl:"]
+    lines += [f"  {row}" for row in _wrapped(others)]
+    lines += ["", "If kubectl is installed, it runs every kubectl command, with edgekube's kubeconfig."]
+    lines += ["Use 'edgekube COMMAND --help' for the options of a command."]
     return "\n".join(lines) + "\n"
 
 
@@ -52,39 +54,70 @@ def _wrapped(words: Sequence[str]) -> list[str]:
 
 
 def run(words: Sequence[str]) -> int:
-    """Run a command line and return its exit code; raises EdgekubeError, OSError, groups of them."""
+    """Run a command line and return its exit code. On Unix, an installed kubectl replaces this process.
+
+    Raises:
+        EdgekubeError, OSError, or an ExceptionGroup of them: The command failed.
+    """
     name, rest = split_verb(words)
-    if name == "help":
-        name, rest = split_verb(rest)
-        rest = [*rest, "--help"]
+    while name == "help":
+        words = [*rest, "--help"]
+        name, rest = split_verb(words)
     if not name:
         return _without_verb(rest)
-    command = BY_NAME.get(name)
-    if command is None:
-        from edgekube.cli import kubectl  # noqa: PLC0415 - not for verbs of our own
+    if belongs_to_kubectl(name, rest) or (name not in BY_NAME and kubectl.is_plugin(name, os.environ)):
+        return _run_kubectl_command(words)
+    if name not in BY_NAME:
+        near = suggestion(name, sorted({*BY_NAME, *kubectl.COMMANDS}))
+        raise UsageError(f"unknown command \"{name}\"{near}\nSee 'edgekube --help' for usage.")
+    return _run_own_command(name, rest)
 
-        return kubectl.run_unknown(name, words, list(BY_NAME))
-    if command.linux and not sys.platform.startswith("linux"):
-        raise UsageError(f"edgekube {name} works on Linux only; run it on the board, or on the server")
-    # A command with a table of verbs of its own loads only the one that is named.
-    run_words = getattr(module_of(command), "run_words", None)
-    if run_words is not None and (ended := run_words(rest)) is not None:
-        return int(ended)
-    parser = parser_of(command)
+
+def _run_kubectl_command(words: Sequence[str]) -> int:
+    """Run kubectl if it is installed, and the built-in version of the command otherwise."""
+    name, rest = split_verb(words)
+    if program := kubectl.find(name, os.environ):
+        if name == "version" and not any(
+            word.startswith(("-o", "--output", "-h", "--help")) for word in rest
+        ):
+            _print_own_version()
+        return kubectl.run(program, words, command=name)
+    if name not in BY_NAME or BY_NAME[name].group != BUILT_IN:
+        exception = ' Only "top boards" works without it.' if name == "top" else ""
+        raise UsageError(
+            f'"{name}" requires kubectl, which was not found on PATH.{exception}\n{kubectl.INSTALL_HINT}'
+        )
     try:
-        code: int = getattr(module_of(command), command.run)(parser.parse(rest))
-    except NotSupported:
-        from edgekube.cli import kubectl  # noqa: PLC0415 - not for options of our own
+        return _run_own_command(name, rest)
+    except NotSupported as error:
+        raise NotSupported(
+            f'{error}\nkubectl was not found on PATH, and the built-in "{name}" supports only some of its '
+            f"arguments.\n{kubectl.INSTALL_HINT}"
+        ) from error
 
-        if name not in kubectl.SHARED or not kubectl.find():
-            raise
-        return kubectl.run(words)
-    return code
+
+def _run_own_command(name: str, arguments: Sequence[str]) -> int:
+    command = BY_NAME[name]
+    if command.linux and not sys.platform.startswith("linux"):
+        raise UsageError(f"edgekube {name} works on Linux only. Run it on the board or on the server.")
+    # A command with subcommands imports only the one that is used.
+    run_words = getattr(module_of(command), "run_words", None)
+    if run_words is not None and (ended := run_words(arguments)) is not None:
+        return int(ended)
+    return int(getattr(module_of(command), command.run)(parser_of(command).parse(arguments)))
+
+
+def _print_own_version() -> None:
+    from edgekube.cli.version import print_own_version  # noqa: PLC0415 - commands are imported on use
+
+    print_own_version()
 
 
 def _without_verb(words: Sequence[str]) -> int:
+    """Handle `--version` and `--help`. Other flags without a command are an error."""
     if "--version" in words:
-        return run(["version", "--client"])
+        _print_own_version()
+        return 0
     unknown = [word for word in words if word not in {"-h", "--help"}]
     sys.stdout.write(usage())
     return 1 if unknown else 0

@@ -4,7 +4,6 @@ import json
 import os
 import sys
 from collections.abc import Sequence
-from itertools import zip_longest
 from typing import Any
 
 from edgekube.cli.terminal import escape_controls
@@ -83,14 +82,6 @@ def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
         "".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() + "\n"
         for line in lines
     )
-
-
-def continued_table(lines: Sequence[Sequence[str]], widths: Sequence[int]) -> tuple[str, Sequence[int]]:
-    """Return more lines below a table with columns of `widths`, and the widths from here on: columns only grow."""
-    lines = _escaped(lines)
-    widths = [max(pair) for pair in zip_longest(widths, widths_of(lines), fillvalue=0)]
-    padded = ("".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)) for line in lines)
-    return "".join(line.rstrip() + "\n" for line in padded), widths
 
 
 def _escaped(lines: Sequence[Sequence[str]]) -> list[list[str]]:

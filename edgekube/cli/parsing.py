@@ -13,12 +13,48 @@ from edgekube.client.discovery import suggestion
 from edgekube.lib.duration import parse_duration, parse_timeout
 from edgekube.lib.errors import EdgekubeError
 
-WITH_VALUE = frozenset({
-    "-n", "--namespace", "-s", "--server", "--kubeconfig", "--context", "--cluster", "--user", "--token", "--as",
-    "--as-group", "--as-uid", "--request-timeout", "--certificate-authority", "--client-certificate", "--client-key",
-    "--tls-server-name", "--cache-dir", "-v", "--v",
-})  # fmt: skip
-"""kubectl's global options that take a value: what follows them is not the verb."""
+WITH_VALUE = frozenset(
+    {
+        "--as",
+        "--as-group",
+        "--as-uid",
+        "--as-user-extra",
+        "--cache-dir",
+        "--certificate-authority",
+        "--client-certificate",
+        "--client-key",
+        "--cluster",
+        "--container",
+        "--context",
+        "--filename",
+        "--kubeconfig",
+        "--kuberc",
+        "--log-flush-frequency",
+        "--namespace",
+        "--output",
+        "--password",
+        "--profile",
+        "--profile-output",
+        "--proxy-url",
+        "--request-timeout",
+        "--selector",
+        "--server",
+        "--tls-server-name",
+        "--token",
+        "--user",
+        "--username",
+        "--v",
+        "--vmodule",
+        "-c",
+        "-f",
+        "-l",
+        "-n",
+        "-o",
+        "-s",
+        "-v",
+    }
+)
+"""kubectl's flags that take a value and may come before the command. The word after one is not the command."""
 
 
 class UsageError(EdgekubeError):
@@ -26,7 +62,15 @@ class UsageError(EdgekubeError):
 
 
 class NotSupported(UsageError):
-    """edgekube cannot do this; kubectl's verb of the same name may."""
+    """The command does not accept these arguments. If kubectl has the command, kubectl may accept them."""
+
+
+class OptionalValue(argparse.Action):
+    """A flag whose value must be attached with `=`, like kubectl's `--cascade`. Without one, `const` is used."""
+
+    def __call__(self, _parser: Any, namespace: argparse.Namespace, values: Any, *_: Any) -> None:
+        """Store the value."""
+        setattr(namespace, self.dest, values)
 
 
 class _HelpFormatter(argparse.HelpFormatter):
@@ -48,11 +92,12 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Raise instead of ending the program."""
-        raise UsageError(f"{message}\nSee '{self.prog} --help' for usage.")
+        raise NotSupported(f"{message}\nSee '{self.prog} --help' for usage.")
 
     def parse(self, words: Sequence[str]) -> argparse.Namespace:
         """Return the options; what follows a `--` is their `command` if they have one, else names. Raises UsageError."""
-        words, command = split_command([each for word in words for each in self._plain(word)])
+        words, command = split_command(words)
+        words = [each for word in words for each in self._plain(word)]
         if self.get_default("command") is None and command:
             # argparse would read them as options all the same, when it takes names among options.
             if option := next((word for word in command if word.startswith("-")), ""):
@@ -72,8 +117,11 @@ class Parser(argparse.ArgumentParser):
         return options
 
     def _plain(self, word: str) -> Sequence[str]:
+        """Translate one word from kubectl's flag syntax to argparse's."""
         name, equals, value = word.partition("=")
         action = self._option_string_actions.get(name)
+        if isinstance(action, OptionalValue) and not equals:
+            return (f"{name}={action.const}",)
         if not equals or action is None or action.nargs != 0 or value not in {"true", "false"}:
             return (word,)
         if value == "true":

@@ -2,12 +2,14 @@
 
 import argparse
 import os
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from edgekube.cli.parsing import UsageError
+from edgekube.cli.terminal import escape_controls
 from edgekube.client import kubeconfig
 from edgekube.client.discovery import ApiResource, Discovery, UnknownResource
 from edgekube.client.errors import KubeconfigError
@@ -50,17 +52,22 @@ def kubeconfig_files(explicit: str, env: Mapping[str, str]) -> Sequence[Path]:
     return paths
 
 
+def missing_kubeconfig_message(paths: Sequence[Path | str]) -> str:
+    """Return the message for the case that none of the kubeconfig files exists."""
+    return (
+        f"no kubeconfig at {', '.join(map(str, paths))}\n"
+        "If this machine is a server, create one: sudo edgekube kubeconfig --merge\n"
+        "If it is only a node, run the command with sudo to see the node's own pods.\n"
+        "For another cluster, copy its kubeconfig to that path or pass --kubeconfig."
+    )
+
+
 def config_of(options: argparse.Namespace) -> kubeconfig.ClientConfig:
     """Return what --kubeconfig, --context, KUBECONFIG or the local cluster give; raises KubeconfigError."""
     chosen = {name: getattr(options, name, "") for name in ("context", "cluster", "user")}
     paths = kubeconfig_files(options.kubeconfig, os.environ)
     if not any(os.path.lexists(path) for path in paths):
-        where = ", ".join(map(str, paths))
-        raise KubeconfigError(
-            f"no kubeconfig at {where}\n"
-            "For the cluster on this machine, write one: sudo edgekube kubeconfig --merge\n"
-            "For another, copy its kubeconfig there, or name it by --kubeconfig."
-        )
+        raise KubeconfigError(missing_kubeconfig_message(paths))
     config = kubeconfig.load(paths, **chosen)
     changed: dict[str, Any] = {
         name: value for name in ("server", "token", "impersonate") if (value := getattr(options, name, ""))
@@ -121,38 +128,6 @@ class Session:
         """Return the URL path of a reference in the session's namespace (or in all)."""
         return ref.resource.path("" if everywhere else self.namespace, ref.name, subresource)
 
-    def patch(self, ref: ResourceRef, body: object, *, kind: str, subresource: str = "") -> None:
-        """Patch an object; `kind` is the patch's media type."""
-        query = {"fieldManager": "edgekube"}
-        self.client.send("PATCH", self.path(ref, subresource), body, query=query, content_type=kind)
-
-    def pods_of(self, word: str) -> list[str]:
-        """Return the pods' names for `pod`, `pod/x`, `deployment/x`, `service/x` …: those its selector finds."""
-        if "/" not in word:
-            return [word]
-        (ref,) = self.objects([word])
-        if ref.resource.kind == "Pod":
-            return [ref.name]
-        spec = self.get(self.path(ref)).get("spec", {})
-        selector: Any = spec.get("selector") or {}
-        labels = selector.get("matchLabels", selector) if isinstance(selector, dict) else {}
-        if not labels:
-            raise UsageError(f"{word} selects no pods")
-        # Not mirror pods, which have no account: any board can make one with these labels, and get what is typed.
-        names = self.selected(
-            ",".join(f"{name}={value}" for name, value in labels.items()), fields="spec.serviceAccountName!="
-        )
-        if not names:
-            raise UsageError(f"{word} has no pods")
-        return names
-
-    def selected(self, selector: str, *, fields: str = "") -> list[str]:
-        """Return the names of the pods that a label selector finds."""
-        items = self.get(self.pods.path(self.namespace), labelSelector=selector, fieldSelector=fields)[
-            "items"
-        ]
-        return [str(item["metadata"]["name"]) for item in items]
-
     @property
     def pods(self) -> ApiResource:
         """The pods' resource type, which every server has."""
@@ -164,8 +139,12 @@ def open_session(options: argparse.Namespace) -> Iterator[Session]:
     """Talk to the API server that the options name."""
     config = config_of(options)
     seconds = getattr(options, "request_timeout", 0.0) or 60.0
-    with RestClient(config, seconds=min(seconds, LONGEST_TIMEOUT)) as client:
+    with RestClient(config, seconds=min(seconds, LONGEST_TIMEOUT), on_warning=_print_warning) as client:
         yield Session(client, options.namespace or config.namespace)
+
+
+def _print_warning(text: str) -> None:
+    print(f"Warning: {escape_controls(text)}", file=sys.stderr)
 
 
 def open_server_session(options: argparse.Namespace) -> AbstractContextManager[Session]:

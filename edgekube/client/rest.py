@@ -1,9 +1,10 @@
 """A blocking REST client over http.client: what the command line uses, since it starts fast and runs on any system."""
 
 import json
+import re
 import socket
 import ssl
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
 from types import TracebackType
 from typing import Any, Self
@@ -15,13 +16,28 @@ from edgekube.client.kubeconfig import ClientConfig
 JSON = "application/json"
 CONNECT_SECONDS = 10.0
 PIECE_BYTES = 1 << 16
+WARNING_PATTERN = r'299 \S+ "((?:[^"\\]|\\.)*)"'
 Query = Mapping[str, str] | Iterable[tuple[str, str]]
 
 
 class RestClient:
     """Requests to one API server, one at a time over one connection; raises StatusError and Unreachable."""
 
-    def __init__(self, config: ClientConfig, *, seconds: float = 60.0) -> None:
+    def __init__(
+        self,
+        config: ClientConfig,
+        *,
+        seconds: float = 60.0,
+        on_warning: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        """Create a client without connecting.
+
+        Args:
+            config: The server's address and the credentials.
+            seconds: The timeout of one request.
+            on_warning: Receives the text of each Warning header that the server sends (KEP-1693).
+        """
+        self._on_warning = on_warning
         self.config = config
         self._seconds = seconds
         parts = urlsplit(config.server)
@@ -149,7 +165,10 @@ class RestClient:
         if body or method not in {"GET", "HEAD"}:
             self._connection.putheader("Content-Length", str(len(body)))
         self._connection.endheaders(body or None)
-        return self._connection.getresponse()
+        response = self._connection.getresponse()
+        for text in re.findall(WARNING_PATTERN, response.getheader("Warning", "")):
+            self._on_warning(re.sub(r"\\(.)", r"\1", text))
+        return response
 
     def unreachable(self, error: Exception) -> Unreachable:
         """Return what kubectl says when there is no answer."""

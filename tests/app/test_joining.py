@@ -19,9 +19,8 @@ from edgekube.api import boards
 from edgekube.api.errors import BadRequest, Forbidden, TooManyRequests
 from edgekube.api.join_codes import short_code
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS as REQUESTS
-from edgekube.api.kinds.core_v1 import NODES, PODS, SECRETS, SERVICES
+from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.resource import Key
-from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.policy import EVERYTHING
 from edgekube.apiserver.authn.user import User
@@ -183,18 +182,6 @@ async def test_a_thiefs_second_key_does_not_step_in_for_the_removed_board(fleet)
     assert "joined with it, too: spare" in await fleet.type("board remove pi --revoke-token")
     assert await twin.ask(token)
     assert (await fleet.keys()).keys() == {"spare"}
-
-
-async def test_a_boards_static_pod_does_not_get_what_is_typed_for_a_service(fleet):
-    labels, mirror = {"app": "db"}, {"kubernetes.io/config.mirror": "x"}
-    meta = meta_v1.ObjectMeta(name="db", namespace="default", labels=labels, annotations=mirror)
-    spec = core_v1.PodSpec(node_name="pi", containers=(core_v1.Container(name="c", image="x"),))
-    await fleet.client.create(PODS, core_v1.Pod(metadata=meta, spec=spec))
-    await fleet.client.create(
-        SERVICES, core_v1.Service(metadata=meta, spec=core_v1.ServiceSpec(selector=labels, cluster_ip="None"))
-    )
-    with pytest.raises(UsageError, match="has no pods"):
-        await fleet.type("exec service/db -- psql")
 
 
 def test_a_code_cannot_be_known_before_the_server_has_the_key():

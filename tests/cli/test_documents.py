@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from edgekube.cli.commands import BY_NAME, parser_of
-from edgekube.cli.kubectl import VERBS
+from edgekube.cli.commands import BY_NAME, belongs_to_kubectl, parser_of
 from edgekube.cli.parsing import split_verb
 
 TOP = Path(__file__).parents[2]
@@ -37,7 +36,7 @@ def test_commands_can_be_typed(name):
             tried += 1
         elif program == "edgekube" and len(words) > 1 and "…" not in words:
             verb, rest = split_verb(words[1 : words.index(">") if ">" in words else None])
-            if verb and verb not in VERBS:
+            if verb and not belongs_to_kubectl(verb, rest):
                 parser_of(BY_NAME[verb]).parse(rest)
             tried += 1
         elif program == "pytest":

@@ -12,7 +12,7 @@ from edgekube.cli import lab
 from edgekube.cli.commands import BY_NAME, parser_of
 from edgekube.cli.hints import pasteable
 from edgekube.cli.main import leaves, message_of, run
-from edgekube.cli.parsing import NotSupported, UsageError, split_verb
+from edgekube.cli.parsing import UsageError, split_verb
 from edgekube.runtime.image_archive import write_archive
 
 EDGEKUBE = Path(sys.executable).with_name("edgekube")
@@ -56,16 +56,14 @@ def test_options_may_stand_among_the_names():
     [
         ("gte pods", 'unknown command "gte"; did you mean get'),
         ("pot-forward x 80", "did you mean port-forward"),
-        ("get pods --show-lables", "unknown option: --show-lables; did you mean --show-labels"),
-        ("get pods -o jsonpth=x", "unknown format"),
-        ("logs", "name a pod"),
+        ("get pods --no-haeders", "unknown option: --no-haeders; did you mean --no-headers"),
+        ("logs", "the following arguments are required: POD"),
         ("exec web ls", "unexpected arguments: ls"),
-        ("exec web", "name the command behind a --"),
-        ("scale web --replicas=two", "invalid int value: 'two'"),
-        ("port-forward svc/web 80", "kubectl port-forward svc/web 80"),
+        ("exec web", "specify the command after two dashes"),
+        ("logs web --tail=two", "invalid int value: 'two'"),
         ("apply", "edgekube apply -f FILE"),
         ("apply -f /dev/null", "no objects passed to apply"),
-        ("apply -f https://x/y.yaml", "download it first"),
+        ("apply -f https://x/y.yaml", "Download the file first"),
         ("up --port 700000", "argument --port: '700000' is no port"),
         ("up --name a/b", "argument --name: 'a/b': use lower case letters"),
         ("up --node-name a_b", "argument --node-name: 'a_b': use lower case letters"),
@@ -87,7 +85,7 @@ def test_mistakes_say_what_would_be_right(line, message, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "line",
     [
-        "rollout status deploy/web --timeout",
+        "drain pi-1 --timeout",
         "delete pod -l app=web --timeout",
         "get pods --request-timeout",
         "logs web --since",
@@ -123,14 +121,9 @@ def test_help_and_version(capsys):
     with pytest.raises(SystemExit) as end:
         run(["help", "get"])
     assert end.value.code == 0
-    assert "--sort-by" in capsys.readouterr().out
+    assert "--field-selector" in capsys.readouterr().out
     assert run(["--version"]) == 0
-    assert capsys.readouterr().out.startswith("Client Version: ")
-
-
-def test_unknown_options_are_kubectls_where_it_has_the_verb():
-    with pytest.raises(NotSupported):
-        run(["get", "pods", "--chunk-size=5"])
+    assert capsys.readouterr().out.startswith("edgekube Version: ")
 
 
 def test_errors_are_lines_and_no_tracebacks():

@@ -74,8 +74,9 @@ def test_a_partitioned_node_keeps_its_pods_and_comes_back(lab):
 
 
 def test_root_on_a_board_looks_at_its_pods_and_restarts_one(lab):
-    def on_board(*words, program=("kubectl", "--kubeconfig=/run/edgekube-node/kubeconfig")):
-        command = ["env", "-u", "KUBECONFIG", "HOME=/run/home", str(BIN / program[0]), *program[1:], *words]
+    def on_board(*words, path=BIN):
+        """Run edgekube on the node. It runs kubectl if `path` is the folder that contains kubectl."""
+        command = ["env", "-u", "KUBECONFIG", "HOME=/run/home", f"PATH={path}", str(BIN / "edgekube"), *words]
         # The lab shares this machine's files: after `make up` the board would take itself for a server.
         hidden = f'[ ! -d {LOCAL.parent} ] || mount -t tmpfs none {LOCAL.parent}; exec "$@"'
         done = lab.run("node1", ["unshare", "--mount", "sh", "-c", hidden, "sh", *command])
@@ -83,7 +84,7 @@ def test_root_on_a_board_looks_at_its_pods_and_restarts_one(lab):
 
     name = pods_of(lab)["node1"]["metadata"]["name"]
     restarts = pods_of(lab)["node1"]["status"]["containerStatuses"][0]["restartCount"]
-    shown = on_board("get", "pods", program=("edgekube",))
+    shown = on_board("get", "pods", path="")
     assert [row.split()[:3] for row in shown.splitlines()[1:]] == [[name, "1/1", "Running"]], shown
     assert on_board("exec", name, "--", "sh", "-c", "echo moo | tee /proc/1/fd/1") == "moo\n"
     eventually(lambda: "moo" in on_board("logs", name), "the log has it")

@@ -58,7 +58,7 @@ def apply(machine, *manifests):
 def deploy(machine):
     """Run the demo; return the command that succeeds when its Service answers."""
     apply(machine, demo.deployment(), demo.service())
-    machine.run("edgekube rollout status deployment/demo --timeout=180s")
+    machine.wait_until("edgekube get deployment demo | grep ' 2/2 '")
     return ask(machine)
 
 
@@ -303,13 +303,13 @@ def test_a_pi_without_memory_cgroup_says_so_and_is_not_told_to_reboot_twice(lan,
     assert "FAIL NotJoined" in machine.attempt("edgekube status").stdout
     assert "line: rootwait quiet cgroup_enable=memory" in machine.run("edgekube install both --wait 120s")
     apply(machine, demo.deployment())
-    machine.wait_until("edgekube describe pods | grep 'had no memory cgroup'")
+    machine.wait_until("edgekube get pods,events -o yaml | grep 'had no memory cgroup'")
     print(machine.wait_until("edgekube get events -A | grep 'Warning.*MemoryCgroupMissing.*cmdline.txt'"))
     assert "FAIL MemoryCgroupDisabled" in machine.attempt("edgekube doctor --fleet").stdout
     assert "RebootPending" in machine.run("edgekube doctor --fix")
     machine.reboot()
     assert "FAIL BootFileNotRead" in machine.attempt("edgekube board check").stdout
-    machine.wait_until("edgekube describe node | grep BootFileNotRead")
+    machine.wait_until("edgekube get nodes,events -o yaml | grep BootFileNotRead")
     machine.run("edgekube doctor --undo")
     assert (tmp_path / "cmdline.txt").read_text() == "rootwait  quiet\n"
 

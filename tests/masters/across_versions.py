@@ -47,7 +47,6 @@ VERBS = (
     "get pods,nodes -o wide",
     "get all -o yaml",
     "get boards",
-    "describe pod node1",
     "logs node2 --tail=1",
     "etcd member-list",
     "token list",

@@ -12,7 +12,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("boards", nargs="*", metavar="CODE|NAME", help="as `edgekube board list` shows them")
     parser.add_argument("--all", action="store_true", help="every board that waits")
     parser.epilog = (
-        "A denied board stays off the list for 30 days, or until `kubectl delete csr` of its request."
+        "A denied board stays off the list for 30 days, or until `edgekube delete csr` of its request."
     )
 
 

@@ -20,7 +20,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     )  # fmt: skip
     parser.epilog = (
         "The board need not be reachable. One that still runs is not told to stop its pods: "
-        "move them first, with `kubectl drain NAME --ignore-daemonsets`."
+        "move them first, with `edgekube drain NAME --ignore-daemonsets`."
     )
 
 

@@ -72,7 +72,9 @@ argument_specs:
         type: bool
         default: false
       edgekube_drain_flags:
-        description: Flags of C(edgekube drain).
+        description: >-
+          Flags of C(edgekube drain). Without kubectl on the server, only C(--ignore-daemonsets),
+          C(--delete-emptydir-data) and C(--force) are available.
         type: list
         elements: str
         default: [--ignore-daemonsets, --delete-emptydir-data]

@@ -18,4 +18,7 @@
   delegate_to: "{{ edgekube_primary }}"
   throttle: 4
   when: edgekube_drained is not skipped and 'already cordoned' not in edgekube_drained.stdout
+  register: edgekube_uncordoned
+  # If kubectl is installed, edgekube runs it, and kubectl exits with 0 even if the server rejects the change.
+  failed_when: edgekube_uncordoned.rc != 0 or 'uncordoned' not in edgekube_uncordoned.stdout
   changed_when: true
