@@ -19,7 +19,7 @@ MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 
 
 class Verdict(NamedTuple):
-    """What a drain does with one pod. A `refusal` stops the drain before any pod is evicted."""
+    """The decision of a drain about one pod. A `refusal` stops the drain before any pod is evicted."""
 
     evict: bool = False
     warning: str = ""
