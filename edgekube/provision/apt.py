@@ -10,6 +10,10 @@ from edgekube.provision.steps import ProvisionError, output_of
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 SUITES = {"Debian": "{}", "Debian-Security": "{}-security"}
 """Label of an archive → its suite for a release."""
+OFFICIAL_MIRRORS = {
+    "Debian": "http://deb.debian.org/debian",
+    "Debian-Security": "http://deb.debian.org/debian-security",
+}
 _CONFIGURATION = """\
 #clear APT::Update;
 #clear APT::Architectures;
@@ -30,7 +34,16 @@ Dir::Etc::sourceparts "-";
 
 
 def debian_sources(release: str, mirror: str = "") -> str:
-    """Return a sources.list(5) for a release at `mirror`, else at this machine's mirrors; raises ProvisionError."""
+    """Return a sources.list(5) for a Debian release.
+
+    Args:
+        release: The code name, such as `bookworm`.
+        mirror: The URL of the only mirror to use, without security updates. By default, this machine's Debian
+            mirrors are used. A machine that has none, such as one with Ubuntu, uses Debian's official mirrors.
+
+    Raises:
+        ProvisionError: apt or Debian's archive keys are not installed.
+    """
     if shutil.which("apt-get") is None or not KEYRING.exists():
         raise ProvisionError("this needs apt and debian-archive-keyring: run it on Debian, Ubuntu or a board")
     found = {"Debian": mirror}
@@ -38,7 +51,7 @@ def debian_sources(release: str, mirror: str = "") -> str:
         targets = output_of(("apt-get", "indextargets", "--format", "$(LABEL)|$(REPO_URI)"))
         found = {label: uri for label, _, uri in (line.partition("|") for line in targets.splitlines())}
     if "Debian" not in found:
-        raise ProvisionError("apt knows no Debian mirror here: run `apt-get update`, or name one by --mirror")
+        found = OFFICIAL_MIRRORS
     return "".join(
         f"deb [signed-by={KEYRING}] {found[label]} {suite.format(release)} main\n"
         for label, suite in SUITES.items()
