@@ -28,7 +28,7 @@ class Account:
             from libcloud.compute.providers import get_driver  # noqa: PLC0415 - an extra
         except ImportError as error:
             raise BadCloudConfig(
-                "--cloud libcloud:// needs apache-libcloud: pip install 'edgekube[cloud]'"
+                "--cloud libcloud:// needs an optional library. Run: pip install apache-libcloud"
             ) from error
         parts = urlsplit(url)
         self.driver_name, self._settings = parts.netloc, dict(parse_qsl(parts.query))
