@@ -1,11 +1,11 @@
-"""A board at the other end of ssh. It needs a shell and coreutils, and sudo without a password for some tests."""
+"""Runs scripts on a board over SSH. The board needs a shell and coreutils, and some tests need sudo."""
 
 import contextlib
 import shlex
 import subprocess
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TypeVar
 
@@ -35,24 +35,42 @@ class Board:
     destination: str
     ssh_options: tuple[str, ...]
     patience: float
+    sudo_password: str = field(default="", repr=False)
 
     def command(self, script: str) -> list[str]:
         line = f"env LC_ALL=C sh -ec {shlex.quote(script)}"
         return [*SSH, *self.ssh_options, "--", self.destination, line]
 
-    def attempt(self, script: str, *, seconds: float = 0) -> "subprocess.CompletedProcess[str]":
-        """Run a script, which is meant to take `seconds`."""
+    def attempt(
+        self, script: str, *, seconds: float = 0, root: bool = False
+    ) -> "subprocess.CompletedProcess[str]":
+        """Run a script that is expected to take `seconds`.
+
+        With `root`, run it through sudo, or skip the test if the user cannot use sudo.
+        """
+        if not root:
+            return self._execute(script, seconds=seconds)
+        if self._sudo is None:
+            pytest.skip("needs root: pass --ask-sudo-password if sudo asks for a password")
+        # sudo leaves the password on standard input if it does not need one, and the script must not read it.
+        quoted = shlex.quote(f"exec < /dev/null; {script}")
+        return self._execute(f"{self._sudo} sh -ec {quoted}", seconds=seconds, sends_password=True)
+
+    def _execute(
+        self, script: str, *, seconds: float = 0, sends_password: bool = False
+    ) -> "subprocess.CompletedProcess[str]":
+        # The password goes to standard input, because every user of the board can read a command line.
         return subprocess.run(
             self.command(script),
-            input="",
+            input=f"{self.sudo_password}\n" if sends_password else "",
             capture_output=True,
             errors="replace",
             timeout=self.patience + seconds,
             check=False,
         )
 
-    def run(self, script: str, *, seconds: float = 0) -> str:
-        done = self.attempt(script, seconds=seconds)
+    def run(self, script: str, *, seconds: float = 0, root: bool = False) -> str:
+        done = self.attempt(script, seconds=seconds, root=root)
         if done.returncode:
             pytest.fail(f"exit code {done.returncode}: {(done.stderr or done.stdout).strip()}\n{script}")
         return done.stdout.strip("\0 \n")
@@ -61,17 +79,18 @@ class Board:
         """Return the text of the files that match, "" if there are none."""
         return self.run(f"cat {pattern} 2>/dev/null || true")
 
-    def as_root(self, script: str) -> str:
-        """Return the script that runs `script` as root; skips the test if that is not allowed."""
-        if self._sudo is None:
-            pytest.skip("needs root, or sudo without a password")
-        return f"{self._sudo} sh -ec {shlex.quote(script)}"
+    def check_sudo_password(self) -> None:
+        """Fail if a password was given and sudo refuses it."""
+        if self.sudo_password and self._sudo is None:
+            pytest.fail(f"sudo refuses the password of {self.destination}", pytrace=False)
 
     @cached_property
     def _sudo(self) -> str | None:
+        """The prefix that runs a command as root, or None if the user cannot do that."""
         if self.run("id -u") == "0":
             return ""
-        return None if self.attempt("sudo -n true").returncode else "sudo -n"
+        sudo = "sudo --stdin --prompt=" if self.sudo_password else "sudo --non-interactive"
+        return None if self._execute(f"{sudo} true", sends_password=True).returncode else sudo
 
     @property
     def host(self) -> str:

@@ -1,5 +1,6 @@
 """Options and fixtures. A test that does more than read says so by `@pytest.mark.needs(...)`."""
 
+import getpass
 import json
 import secrets
 import sys
@@ -22,6 +23,7 @@ PERMISSIONS = {
 }
 # Measurements of an idle board first, what may lose it last.
 ORDER = ("test_system", "test_storage", "test_load", "test_pods", "test_restarts")
+SUDO_PASSWORD = pytest.StashKey[str]()
 
 
 def pytest_addoption(parser):
@@ -30,6 +32,8 @@ def pytest_addoption(parser):
     add("--board", action="append", default=[], metavar="USER@HOST", help="a board to test; may be repeated")
     add("--allow", default="", metavar="LIST", help=f"what tests may do besides reading, or all. {allowed}")
     add("--ssh-config", metavar="FILE", help="instead of ~/.ssh/config")
+    add("--ask-sudo-password", action="store_true", help="ask once for the sudo password of the boards")
+    add("--sudo-password-file", type=Path, metavar="FILE", help="read the sudo password from a file instead")
     add("--kubeconfig", default="", metavar="FILE", help="of the boards' cluster; default: kubectl's")
     add("--image", default="busybox:stable", help="an image with busybox that the boards have or can pull")
     add("--power-off", metavar="COMMAND", help="cuts the power of {host}: a smart plug, a PoE port")
@@ -50,11 +54,22 @@ def permissions(config):
     return set(PERMISSIONS) if names == {"all"} else names
 
 
+def read_sudo_password(config):
+    """Return the sudo password of the boards, or "" if no option provides one."""
+    if file := config.option.sudo_password_file:
+        try:
+            return file.read_text().rstrip("\r\n")
+        except OSError as error:
+            raise pytest.UsageError(f"--sudo-password-file {file}: {error.strerror}") from error
+    return getpass.getpass("sudo password: ") if config.option.ask_sudo_password else ""
+
+
 def pytest_configure(config):
     if unknown := permissions(config) - PERMISSIONS.keys():
         raise pytest.UsageError(f"--allow {','.join(unknown)}: give all, or some of {','.join(PERMISSIONS)}")
     if bool(config.option.power_off) != bool(config.option.power_on):
         raise pytest.UsageError("--power-off and --power-on need each other")
+    config.stash[SUDO_PASSWORD] = read_sudo_password(config)
     config.addinivalue_line("markers", "needs(*permissions): runs only if --allow names them")
     config.pluginmanager.register(Report(config.option.report))
 
@@ -92,8 +107,9 @@ def board(request, options):
         if sys.platform != "win32":
             # One login for all: each one writes to the card.
             words += ["-oControlMaster=auto", f"-oControlPath={folder}/ssh", "-oControlPersist=120"]
-        made = Board(request.param, tuple(words), options.patience)
+        made = Board(request.param, tuple(words), options.patience, request.config.stash[SUDO_PASSWORD])
         made.run("true")
+        made.check_sudo_password()
         yield made
         made.disconnect()
 

@@ -39,7 +39,7 @@ def expendable_boot(board):
 def take_down(board, options):
     """Return what was done, at the moment from which the boot is timed."""
     if not options.power_off:
-        board.attempt(board.as_root("systemctl reboot"))
+        board.attempt("systemctl reboot", root=True)
         return "the reboot command (no --power-off)"
     off, on = (
         each.replace("{host}", shlex.quote(board.host)) for each in (options.power_off, options.power_on)
@@ -78,8 +78,8 @@ def test_comes_back(board, restart, note):
         f"after {restart.cause}: ssh {restart.ssh:.0f} s, Ready {restart.ready:.0f} s, answer {restart.answer:.0f} s"
     )
     restarts = board.run("systemctl show --value -p NRestarts edgekube-agent")
-    journal = board.as_root("journalctl --boot --unit edgekube-agent --output short-monotonic --lines 200")
-    assert restarts == "0", f"the agent was restarted {restarts} times:\n{board.run(journal)}"
+    journal = "journalctl --boot --unit edgekube-agent --output short-monotonic --lines 200"
+    assert restarts == "0", f"the agent was restarted {restarts} times:\n{board.run(journal, root=True)}"
 
 
 @pytest.mark.needs("pods", "reboot")
@@ -98,7 +98,7 @@ def test_watchdog_resets(board, note):
         pytest.skip("no watchdog is armed: the board would not come back")
     # Without kernel.panic the kernel stays as it is, and only the watchdog can end that.
     crash = "sleep 2; sync; echo 0 > /proc/sys/kernel/panic; echo c > /proc/sysrq-trigger"
-    board.run(board.as_root(f"test -w /proc/sysrq-trigger; systemd-run --quiet sh -ec '{crash}'"))
+    board.run(f"test -w /proc/sysrq-trigger; systemd-run --quiet sh -ec '{crash}'", root=True)
     start = time.monotonic()
     board.await_boot_after(old)
     note(f"ssh answers again after {time.monotonic() - start:.0f} s")

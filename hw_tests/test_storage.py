@@ -20,9 +20,10 @@ def disk(board):
     return names[-1] if names else pytest.skip("the root file system is on no block device")
 
 
-def timed(board, script):
+def timed(board, script, *, root=False):
     """Return the bytes and the seconds that dd reports."""
-    size, seconds = re.search(r"(\d+) bytes.* copied, (\S+) s", board.run(f"exec 2>&1; {script}")).groups()
+    output = board.run(f"exec 2>&1; {script}", root=root)
+    size, seconds = re.search(r"(\d+) bytes.* copied, (\S+) s", output).groups()
     return int(size), float(seconds)
 
 
@@ -54,7 +55,7 @@ def test_flash_writes(board, disk, options, note):
 
 def test_read_speed(board, disk, note):
     """Read speed."""
-    size, seconds = timed(board, board.as_root(f"dd if=/dev/{disk} of=/dev/null bs=4M count=16 iflag=direct"))
+    size, seconds = timed(board, f"dd if=/dev/{disk} of=/dev/null bs=4M count=16 iflag=direct", root=True)
     note(f"{size / seconds / 1e6:.1f} MB/s")
     assert size / seconds / 1e6 > LEAST_MB_PER_SECOND, "replace the card"
 

@@ -37,7 +37,7 @@ def test_board_check(board, note):
     """`edgekube board check`."""
     if board.attempt("command -v edgekube").returncode:
         pytest.skip("edgekube is not installed")
-    done = board.attempt(board.as_root("edgekube board check -o json"))
+    done = board.attempt("edgekube board check -o json", root=True)
     assert done.stdout, done.stderr
     note("; ".join(each["problem"] for each in json.loads(done.stdout)["problems"]) or "no problems")
     assert done.returncode == 0, "run it on the board for the remedies"

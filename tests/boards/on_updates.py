@@ -12,9 +12,7 @@ pytestmark = pytest.mark.timeout(3600)
 
 def stage(board, script, flags=""):
     """Try the files that `script` makes."""
-    done = board.attempt(
-        board.as_root(f"cd $(mktemp -d); {script}; edgekube board try . --settle 1s {flags}")
-    )
+    done = board.attempt(f"cd $(mktemp -d); {script}; edgekube board try . --settle 1s {flags}", root=True)
     assert "tryboot.txt" in done.stdout, done.stderr  # A reboot may cut the connection.
 
 
