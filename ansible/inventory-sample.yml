@@ -10,6 +10,7 @@ k3s_cluster:
         192.168.1.22:
           extra_agent_args: --node-label room=garage
   vars:
+    # sudo on Raspberry Pi OS asks for this user's password, so run the playbooks with --ask-become-pass.
     ansible_user: pi
     ansible_pipelining: true
     # What `edgekube bundle --output` wrote.

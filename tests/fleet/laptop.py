@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from fleet.bundles import BIN, TOP
-from fleet.machines import Lan, Machine
+from fleet.machines import PASSWORD, Lan, Machine
 
 
 @dataclass(frozen=True)
@@ -58,6 +58,7 @@ class Laptop:
             "cluster_context": "shed",
         }
         inventory = {"k3s_cluster": {"children": children, "vars": common | variables}}
+        (self.home / "sudo-password").write_text(PASSWORD)
         (self.home / "inventory.yml").write_text(yaml.safe_dump(inventory))
 
     def play(self, playbook: str, *words: str, fails: bool = False, **variables: Any) -> "PlaybookRun":
@@ -67,6 +68,7 @@ class Laptop:
             "-i",
             "inventory.yml",
             f"edgekube.fleet.{playbook}",
+            "--become-password-file=sudo-password",
             "-e",
             extra,
             *words,

@@ -16,7 +16,7 @@ from edgekube.app import demo
 from fleet.bundles import bundle_of, current_package, previous_package
 from fleet.images import RUNTIME, Image
 from fleet.laptop import Laptop, invocation, version_of
-from fleet.machines import BOOT_ID, Lan, Machine
+from fleet.machines import BOOT_ID, PASSWORD, Lan, Machine
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -71,7 +71,9 @@ class History:
             if machine.directory.exists():
                 machine.destroy()
             host = 10 + MACHINES.index(machine)
-            LAN.create(machine.name, IMAGES[machine], host=host, gateway=False, repository=False).power_on()
+            LAN.create(machine.name, IMAGES[machine], host=host, gateway=False, repository=False)
+            machine.require_sudo_password()
+            machine.power_on()
         for machine in machines:
             machine.wait_until("systemctl is-system-running --wait | grep -E 'running|degraded'")
             self.bare[machine] = machine.state()
@@ -142,6 +144,7 @@ def test_site_makes_three_ready_nodes_and_logs_no_secret(laptop):
     ]
     admin = yaml.safe_load(SERVER.path("/var/lib/edgekube/server/admin.kubeconfig").read_text())
     secrets = [machine.path("/etc/edgekube/token").read_text().strip()[-16:] for machine in (PI1, PI2)]
+    secrets.append(PASSWORD)
     logs = (
         run.output
         + laptop.log.read_text()

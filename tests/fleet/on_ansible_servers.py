@@ -21,9 +21,9 @@ ALL_READY = {server.name: "Ready" for server in SERVERS}
 
 
 def flash(server):
-    LAN.create(
-        server.name, Image("trixie", RUNTIME), host=10 + SERVERS.index(server), repository=False
-    ).start()
+    LAN.create(server.name, Image("trixie", RUNTIME), host=10 + SERVERS.index(server), repository=False)
+    server.require_sudo_password()
+    server.start()
 
 
 @pytest.fixture(scope="module")
