@@ -297,8 +297,9 @@ def test_a_pi_without_memory_cgroup_says_so_and_is_not_told_to_reboot_twice(lan,
         binds={"/boot/firmware": tmp_path},
         read_only={"/mnt": bundle},
     )
-    # The package alone: an agent that waits for a server is started, and no failure.
     machine.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+    # An agent that waits for a server counts as started.
+    machine.run("edgekube install agent --insecure-join")
     assert show(machine, "agent", "StatusText") == "waiting to join a cluster"
     assert "FAIL NotJoined" in machine.attempt("edgekube status").stdout
     assert "line: rootwait quiet cgroup_enable=memory" in machine.run("edgekube install both --wait 120s")
@@ -314,15 +315,16 @@ def test_a_pi_without_memory_cgroup_says_so_and_is_not_told_to_reboot_twice(lan,
     assert (tmp_path / "cmdline.txt").read_text() == "rootwait  quiet\n"
 
 
-def test_a_board_with_only_the_package_shows_its_code_and_needs_one_approval(lan, bundle, tmp_path):
+def test_a_node_with_the_ca_hash_shows_its_code_and_needs_one_approval(lan, bundle, tmp_path):
     for name in ("config.txt", "start4.elf", "cmdline.txt"):
         (tmp_path / name).touch()
     image = Image("bookworm", RUNTIME)
     server = boot(lan, image, read_only={"/mnt": bundle})
     board = boot(lan, image, host=12, binds={"/boot/firmware": tmp_path}, read_only={"/mnt": bundle})
     board.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
-    server.run("EDGEKUBE_SKIP_INSTALL=1 apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+    server.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
     server.run("edgekube install server --wait 120s")
+    board.run("edgekube install agent --token-file /dev/stdin", stdin=server.run("edgekube token ca-hash"))
     line = board.wait_until(
         "grep -o 'edgekube board approve [-A-Z0-9]*' /boot/firmware/edgekube-join.txt"
     ).strip()
@@ -333,3 +335,80 @@ def test_a_board_with_only_the_package_shows_its_code_and_needs_one_approval(lan
     server.wait_until("edgekube board list | grep 'm12 *Ready'")
     assert not (tmp_path / "edgekube-join.txt").exists()
     assert line in screen and line not in board.run(SCREEN)
+
+
+class TestForeignServer:
+    """A LAN with a foreign server that approves every request. Each test continues where the last one ended."""
+
+    APPROVE_EVERYONE = """
+        while sleep 1; do
+            edgekube board list --waiting | grep -oE '[A-Z2-9]{4}-[A-Z2-9]{4}' | xargs -rn1 edgekube board approve
+        done
+    """
+    EDGEKUBE_ACTIVITY = "pgrep -a 'edgekube|python'; systemctl list-unit-files --no-legend 'edgekube*'"
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def machines(cls, bundle):
+        """Return the foreign server, and two machines with only the package. The first of those has rebooted."""
+        with Lan(f"foreign{os.getpid()}") as lan:
+            image = Image("bookworm", RUNTIME)
+            foreign, bystander, careless = (
+                boot(lan, image, host=host, read_only={"/mnt": bundle}) for host in (11, 12, 13)
+            )
+            foreign.run("sh /mnt/install.sh server --wait 120s")
+            foreign.path("/root/approve").write_text(cls.APPROVE_EVERYONE)
+            foreign.run("systemd-run sh /root/approve")
+            for machine in (bystander, careless):
+                machine.run("apt-get install -y --no-install-recommends /mnt/edgekube_*.deb")
+                assert machine.attempt(cls.EDGEKUBE_ACTIVITY).stdout == ""
+            bystander.reboot()
+            bystander.wait_until("systemctl is-system-running --wait | grep -E 'running|degraded'")
+            yield foreign, bystander, careless
+            print(careless.journal(lines=25))
+
+    def test_a_machine_with_only_the_package_joins_nothing(self, machines):
+        foreign, bystander, careless = machines
+        for command in (
+            "edgekube agent",
+            "edgekube agent --server auto",
+            "edgekube install agent",
+            f"edgekube install agent --server https://{foreign.address}:6443",
+            "sh /mnt/install.sh agent",
+        ):
+            refused = bystander.attempt(f"timeout 60 {command}")
+            assert (refused.returncode, "needs a join token" in refused.stderr) == (1, True), command
+        # The positive control: the foreign server does take over a machine that opts in.
+        careless.run("edgekube install agent --insecure-join --wait 120s")
+        foreign.wait_until("edgekube board list | grep 'm13 *Ready'")
+        assert "m12" not in foreign.run("edgekube board list; edgekube get csr -o yaml")
+        assert bystander.attempt(self.EDGEKUBE_ACTIVITY).stdout == ""
+        assert not bystander.path("/var/lib/edgekube/agent/membership.json").exists()
+
+    def test_the_owners_token_is_an_error_until_the_node_leaves_the_foreign_cluster(self, machines):
+        _, owner, node = machines
+        owner.run("edgekube install server --wait 120s")
+        node.path("/root/token").write_text(owner.run("edgekube token create"))
+        server = f"--server https://{owner.address}:6443"
+        for flags, problem in (
+            (f"{server} --token-file token", "the join token is for the cluster"),
+            (server, "is not a server of the cluster"),
+        ):
+            refused = node.attempt(f"edgekube install agent {flags}")
+            print(refused.stderr)
+            assert refused.returncode == 1
+            assert problem in refused.stderr
+            assert "edgekube uninstall" in refused.stderr
+        assert "AnotherCluster" not in node.run("edgekube status")
+
+        node.attempt("cp token /etc/edgekube/token && systemctl restart edgekube-agent")
+        node.wait_until("journalctl -u edgekube-agent | grep 'the join token is for.*`edgekube uninstall`'")
+        status = node.attempt("edgekube status")
+        print(status.stdout)
+        assert status.returncode == 3
+        assert "FAIL TokenForAnotherCluster" in status.stdout
+
+        node.run(
+            f"edgekube uninstall --yes && edgekube install agent {server} --token-file token --wait 120s"
+        )
+        owner.wait_until("edgekube board list | grep 'm13 *Ready'")

@@ -87,5 +87,5 @@ def server_mismatch(url: str, certificate: Path, *, data_dir: Path) -> Preflight
 def _how_to_leave(data_dir: Path) -> str:
     return (
         "To change clusters, run `sudo edgekube uninstall`, which deletes this machine's pods and data, "
-        f"and install again. If you run edgekube without `edgekube install`, stop it and delete {data_dir}."
+        f"and install again. If you started this process by hand, stop it and delete {data_dir} instead."
     )
