@@ -140,7 +140,7 @@ $(VENV)/docker/usr:
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day edge homelab network sites dashboards boards services release release-test hardware clients conformance bench SKIP=none ROUNDS=50
+	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day edge homelab network sites dashboards boards services install-guide release release-test hardware clients conformance bench SKIP=none ROUNDS=50
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .
@@ -217,6 +217,12 @@ SKIP ?= debian_12_to_13
 services: $(VENV)/test.stamp
 	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES) qemu-user-static
 	$(SUDO) $(BIN)/pytest --capture=no -k "not $(SKIP)" tests/fleet/on_services.py tests/fleet/on_arm_packages.py
+
+# Run the commands of docs/install.md, and hw_tests/, on booted machines whose sudo asks for a password.
+.PHONY: install-guide
+install-guide: $(VENV)/test.stamp
+	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES)
+	$(SUDO) $(BIN)/pytest --verbose --capture=no tests/fleet/on_install_guide.py
 
 # The server as a container image; BASE=… takes another Debian.
 image: dist

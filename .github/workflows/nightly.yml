@@ -33,6 +33,7 @@ jobs:
           - release-test
           - search
           - services SKIP=none
+          - install-guide
           - sites
     uses: ./.github/workflows/make.yml
     with:
