@@ -20,7 +20,7 @@ def program(*, sudo: bool = False) -> list[str]:
     """Return `edgekube` if the shell (with `sudo`: sudo) finds this very program by that name, else its full path."""
     called = Path(sys.argv[0])
     if called.suffix == ".py":
-        # A systemd service runs as a module, but whoever reads its log uses the installed command.
+        # A systemd service runs as a module, but its log should name the command that users type.
         is_service = os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
         if is_service and shutil.which("edgekube"):
             return ["edgekube"]

@@ -18,7 +18,7 @@ RELOAD = RunCommand(("systemctl", "daemon-reload"))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DesiredInstallation:
-    """What a machine is to run.
+    """The settings, services and program version that a machine should run.
 
     `arguments` maps each service to its command line. `token` is the new content of the token file.
     None keeps the file as it is, and empty bytes remove it.

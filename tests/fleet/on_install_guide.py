@@ -153,7 +153,8 @@ def test_laptop_without_apt(home, tmp_path):
 
 
 def test_hw_tests_use_the_sudo_password(home):
-    laptop, board = home.laptop, home.agent
+    laptop = home.laptop
+    board = home.agent
     clone = copy_clone(laptop)
     give_to_user(board, current_package(), HOME)
     board.run(f"apt-get install -y --no-install-recommends {HOME}/*.deb")

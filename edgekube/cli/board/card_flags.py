@@ -12,7 +12,19 @@ from edgekube.provision import bundle
 from edgekube.provision.firmware.card import CardSettings
 from edgekube.provision.firmware.wifi import Wifi
 
-FLAGS = ("name", "role", "server", "token_file", "insecure_join", "bundle", "arch", "ssh_key", "wifi", "wifi_country", "wifi_password_file")  # fmt: skip
+FLAGS = (
+    "name",
+    "role",
+    "server",
+    "token_file",
+    "insecure_join",
+    "bundle",
+    "arch",
+    "ssh_key",
+    "wifi",
+    "wifi_country",
+    "wifi_password_file",
+)
 PUBLIC_KEY = re.compile(r"(ssh|ecdsa|sk)-\S+ AAAA[A-Za-z0-9+/=]+( .*)?")
 SERVER = re.compile(r"auto|https://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?/?")
 
