@@ -147,12 +147,11 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
             service_cidr6=facts.service_cidr6, cluster_cidr6=facts.cluster_cidr6,
         )
     )  # fmt: skip
-    guard = PortGuard(name, servers=_servers(options, facts), reporter=link)
     usage = ServiceUsage(link.cache, link, node_name=name, file=paths.desired_state / "used-services.json")
     proxy = ServiceProxy(
         link.cache, rules, name, network=policies.open_network, own_addresses=own, health_port=proxy_health.PORT,
         status_port=proxy_health.STATUS_PORT,
-        guard=guard, usage=usage,
+        guard=PortGuard(name, servers=_servers(options, facts), reporter=link), usage=usage,
     )  # fmt: skip
     config = network.announce(_kubelet(options, facts, name, network.node_ips))
     kubelet = Kubelet(
@@ -197,6 +196,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         group.create_task(link.run(), name="link")
         group.create_task(nodecertificate.keep(link, paths), name="certificate")
         group.create_task(kubelet.run(), name="kubelet")
+        group.create_task(kubelet.image_commands.serve(options.data_dir), name="image-commands")
         group.create_task(_watch_hardware(options, kubelet), name="hardware")
         group.create_task(network.follow_address(kubelet, transport), name="address")
         await network.open()

@@ -41,7 +41,7 @@ COMMANDS = (
     Command(MACHINE, "server", "run the control plane in the foreground", "server", needs=NOTHING, linux=True),
     Command(MACHINE, "agent", "run a node in the foreground", "agent", needs=NOTHING, linux=True),
     Command(MACHINE, "ingress", "run the ingress controller in the foreground, with HAProxy", "ingress", needs=KUBECONFIG, linux=True),
-    Command(MACHINE, "image", "import images from archives into this machine's node", "image", needs=NOTHING, linux=True),
+    Command(MACHINE, "image", "import, list and remove the container images of this machine's node", "image", needs=NOTHING, linux=True),
     Command(MACHINE, "lab", "run a test cluster of several machines in network namespaces", "lab", needs=NOTHING, linux=True),
     Command(BUILT_IN, "get", "display one or many resources", "get"),
     Command(BUILT_IN, "apply", "create or update resources from manifests", "apply"),

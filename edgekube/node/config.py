@@ -126,5 +126,10 @@ class KubeletConfig:
 
     @property
     def images_dir(self) -> Path:
-        """Where image archives are dropped."""
+        """The folder with the archives of imported images."""
         return self.data_dir / "images"
+
+    @property
+    def imported_images(self) -> Path:
+        """The file that records which archives were loaded, and the IDs of their images."""
+        return self.data_dir / "imported-images.json"

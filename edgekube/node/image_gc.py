@@ -1,8 +1,8 @@
 """
 Image garbage collection: removes unused images when the disk fills up (kubelet's images/image_gc_manager.go).
 
-Only images pulled from a registry are removed, since only those can be pulled again; images loaded from
-archives stay.
+It removes images that were pulled from a registry, because those can be pulled again, and images without any name,
+such as the previous version of an imported image. Imported images stay until `edgekube image rm` removes them.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from edgekube.node.config import ImageGcSettings
 from edgekube.node.eviction.plan import Observation
 from edgekube.node.eviction.signals import observations
 from edgekube.node.kubelet_context import KubeletContext
-from edgekube.node.pod.spec import every_container
+from edgekube.node.pod.spec import image_references
 from edgekube.node.pulled_images import PulledImages
 from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, ImageNotFound
 from edgekube.runtime.registry.reference import parse_reference
@@ -67,7 +67,8 @@ def removable_images(
     """Return the images that may be removed, the least recently used first."""
     free = [
         image for image in images
-        if image.id not in used and pulled(image.id) and not _pinned(image, settings.pinned)
+        if image.id not in used and not _pinned(image, settings.pinned)
+        and (pulled(image.id) or not (image.names or image.digests))
         and now - seen.get(image.id, ImageRecord(now)).first >= settings.min_age
     ]  # fmt: skip
     return sorted(free, key=lambda image: (seen[image.id].used, seen[image.id].first, image.id))
@@ -147,9 +148,8 @@ class ImageGc:
         now = self._context.clock()
         images = await self._context.runtime.images.list()
         ids = {info.image_id.removeprefix("sha256:") for info in self._context.containers.all()}
-        names = {container.image for pod in self._pods() for container in every_container(pod)}
-        names |= {v.image.reference for pod in self._pods() for v in pod.spec.volumes if v.image is not None}
-        names |= self._context.images.preloaded
+        ids.update(self._context.images.imported.ids.values())
+        names = {image for pod in self._pods() for image in image_references(pod)}
         used = in_use(images, ids, names)
         before = self._seen
         self._seen = {}

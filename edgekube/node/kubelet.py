@@ -31,7 +31,9 @@ from edgekube.node.container_cache import ContainerCache
 from edgekube.node.container_gc import ContainerGc
 from edgekube.node.devices import DeviceManager
 from edgekube.node.eviction.manager import EvictionManager
+from edgekube.node.image_commands import ImageCommands
 from edgekube.node.image_gc import ImageGc
+from edgekube.node.imported_images import ImportedImages
 from edgekube.node.kubelet_context import HardwareStatus, KubeletContext
 from edgekube.node.log.files import Rotation
 from edgekube.node.node_images import NodeImages
@@ -84,6 +86,12 @@ class Kubelet:
             return await check(probe, target, runtime.sessions)
 
         pulled = PulledImages(config.pulled_images, clock)
+        imported = ImportedImages(
+            runtime.images,
+            config.images_dir,
+            catalog_file=config.imported_images,
+            on_loaded=self._images_loaded,
+        )
         self._reporter = MirrorReporter(reporter, cache)
         self.devices = DeviceManager(config, self._plugins_changed)
         plugins, facts = PluginManager(config, self.devices, changed=self._plugins_changed), board.facts()
@@ -91,7 +99,7 @@ class Kubelet:
             config=config, cache=cache, reporter=self._reporter, runtime=runtime, facts=facts, plugins=plugins, clock=clock,
             times=RecordedTimes(clock, asyncio.get_running_loop().time),
             containers=ContainerCache(runtime.containers, self._containers_changed, period=config.relist_period),
-            images=NodeImages(runtime.images, pulled),
+            images=NodeImages(runtime.images, pulled, imported=imported),
             volumes=VolumeManager(
                 config, cache, clock=clock, tmpfs=os.geteuid() == 0 if tmpfs is None else tmpfs, drivers=plugins.drivers,
                 boot_id=facts.boot_id, changed=lambda: self._node_status.look(),  # noqa: PLW0108 - made below
@@ -115,6 +123,13 @@ class Kubelet:
         self.system_pods = SystemPods(self._context, self._reporter, self._static)
         self._context.system_log = self.system_pods.log_of
         self._node_status = NodeStatusLoop(self._context, board, true=lambda: self._evictor.conditions)
+        self.image_commands = ImageCommands(
+            runtime.images,
+            imported,
+            pods=self._pods,
+            containers=self._context.containers.all,
+            on_removed=self._node_status.look,
+        )
         self._context.allocatable = self._node_status.allocatable
         self._gate = PodAdmission(self._context, self._node_status, self._workers, self._evictor.refuses)
         self.meter = BudgetMeter(self._context, self._images_loaded)
@@ -201,7 +216,7 @@ class Kubelet:
         host = self._context
         return {
             "containers": host.containers.run,
-            "images": partial(host.images.watch_archives, self._config.images_dir, self._images_loaded),
+            "images": host.images.imported.run,
             "logs": self._rotate_logs,
             "node-status": self._node_status.run,
             "stats": partial(self.system_pods.run, METRICS, self._stats.run),

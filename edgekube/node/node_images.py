@@ -1,19 +1,18 @@
-"""Images on the node: pull policies, serialized pulls with back-off, credentials, and archives to load."""
+"""Provides the images that pods need: imported images, pull policies, pulls with back-off, and credentials."""
 
 import asyncio
 import base64
 import contextlib
-import logging
-import math
 from collections.abc import Callable, Container, Iterable, Sequence
-from pathlib import Path
 
 from edgekube.api.types import core_v1
+from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.env.environment import secret_data
 from edgekube.node.image_reference import invalid_reference_reason
+from edgekube.node.imported_images import ImportedImages
 from edgekube.node.pull_turns import PullTurns
 from edgekube.node.pulled_images import PulledImages, PullLogin
 from edgekube.runtime.base import (
@@ -27,12 +26,7 @@ from edgekube.runtime.base import (
     RegistryUnavailable,
 )
 from edgekube.runtime.registry.reference import parse_reference
-from edgekube.runtime.saved_images import read_image_names
 
-log = logging.getLogger(__name__)
-
-ARCHIVES = ("*.tar", "*.tar.gz", "*.tar.xz", "*.tar.bz2")
-LOOK_PERIOD = 30.0
 INVALID_RETRY = 60.0
 WARM = 2.0
 """Seconds for which a look at an image is good enough."""
@@ -60,52 +54,63 @@ def pull_policy(container: core_v1.Container) -> str:
 
 
 class NodeImages:
-    """Pulls and loads images."""
+    """Provides images to the pod workers."""
 
-    def __init__(self, images: ImageManager, pulled: PulledImages) -> None:
-        self._images, self._pulled = images, pulled
+    def __init__(self, images: ImageManager, pulled: PulledImages, *, imported: ImportedImages) -> None:
+        self._images = images
+        self._pulled = pulled
+        self.imported = imported
         self._turns = PullTurns()
         self._pulls_wait = ""
         self._too_large: set[str] = set()
         self._seen: dict[str, tuple[float, ImageInfo]] = {}
         self._backoff = Backoff[str](first=10.0, limit=300.0)
-        self._tried: dict[Path, tuple[int, int]] = {}
-        self._archive_backoff = Backoff[Path](first=1.0, limit=300.0)
-        self._again: dict[Path, float] = {}
-        """When archives are tried again that may be fine, by the loop's clock."""
-        self._loading = asyncio.Lock()
-        self._folder: Path | None = None
-        self._tell_loaded: Callable[[], None] = lambda: None
-        self.archives_loaded = asyncio.Event()
-        self.preloaded: set[str] = set()
-        """Names that came from archives: they are there to stay."""
 
     async def ensure(
-        self, container: core_v1.Container, logins: Sequence[PullLogin], tell: Callable[[str, str], None],
-        *, before: Container[str] = (), namespace: str = "",
-    ) -> ImageInfo:  # fmt: skip
+        self,
+        container: core_v1.Container,
+        logins: Sequence[PullLogin],
+        tell: Callable[[str, str], None],
+        *,
+        before: Container[str] = (),
+        namespace: str = "",
+    ) -> ImageInfo:
         """
-        Return the image, pulled if its policy says so, or if others pulled it with credentials that are not here.
+        Return the container's image, and pull it first if necessary.
 
-        Raises ImageMissing, RuntimeUnavailable.
+        An imported image is used whatever the pull policy is. Any other image is pulled if the policy requires it, if it
+        is missing, or if another pod pulled it with credentials that this pod does not have.
 
-        `before` are the ids of images the container has run on here: those will do while the registry is
-        away, or a node that boots offline would not get its pods back.
+        Args:
+            container: Its `image` and `image_pull_policy` are used.
+            logins: The pod's credentials for the image's registry.
+            tell: Reports an event with a reason and a message.
+            before: The IDs of the images that this container has already run on this node. They are accepted while
+                the registry is unreachable, so that a node that boots offline gets its pods back.
+            namespace: The pod's namespace. Namespaces take turns at pulling.
+
+        Raises:
+            ImageUnavailable: The image cannot be provided now.
+            RuntimeUnavailable: The container runtime does not respond.
         """
-        image, policy = container.image, pull_policy(container)
+        image = container.image
+        policy = pull_policy(container)
         if wrong := invalid_reference_reason(image):
             message = (
                 f'Failed to apply default image tag "{image}": couldn\'t parse image name "{image}": {wrong}'
             )
             raise ImageUnavailable("InvalidImageName", message, retry_after=INVALID_RETRY)
+        if (found := await self._use_imported(image, tell)) is not None:
+            return found
         if policy != "Always" and (found := await self._usable(image, logins)) is not None:
             tell(
                 "Pulled",
                 f'Container image "{image}" already present on machine and can be accessed by the pod',
             )
             return found
-        # What a person just put on the disk need not wait for the next look, nor be sought in a registry.
-        if policy != "Always" and await self._load_fresh() and (found := await self._usable(image, logins)):
+        # An archive that was just copied into the folder must be found before the registry is contacted.
+        await self.imported.scan()
+        if (found := await self._use_imported(image, tell)) is not None:
             return found
         if policy == "Never":
             message = f'Container image "{image}" is not present with pull policy of Never'
@@ -115,7 +120,41 @@ class NodeImages:
                     "credentials to access the image"
                 )
             raise ImageUnavailable("ErrImageNeverPull", message, retry_after=10.0)
-        clock, asked = asyncio.get_running_loop().time, asyncio.get_running_loop().time()
+        # A pull from an unreachable registry can take minutes to fail, so an import cancels it.
+        return await race(
+            self._from_registry(container, logins, tell=tell, before=before, namespace=namespace),
+            self._wait_for_import(image, tell),
+        )
+
+    async def _use_imported(self, image: str, tell: Callable[[str, str], None]) -> ImageInfo | None:
+        try:
+            found = await self.imported.find(image)
+        except ImageNotFound as error:
+            message = "the container runtime has lost the imported image and cannot load its archive. Import it again."
+            raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from error
+        if found is not None:
+            tell("Pulled", f'Container image "{image}" was imported on this node, so it is not pulled')
+        return found
+
+    async def _wait_for_import(self, image: str, tell: Callable[[str, str], None]) -> ImageInfo:
+        while True:
+            await self.imported.wait_for(image)
+            if (found := await self._use_imported(image, tell)) is not None:
+                return found
+
+    async def _from_registry(
+        self,
+        container: core_v1.Container,
+        logins: Sequence[PullLogin],
+        *,
+        tell: Callable[[str, str], None],
+        before: Container[str],
+        namespace: str,
+    ) -> ImageInfo:
+        image = container.image
+        policy = pull_policy(container)
+        clock = asyncio.get_running_loop().time
+        asked = clock()
         async with self._turns.turn(namespace, parse_reference(image).repository):
             if policy != "Always" and (found := await self._usable(image, logins)) is not None:
                 return found
@@ -143,20 +182,23 @@ class NodeImages:
         self._too_large.clear()
 
     async def warm(self, container: core_v1.Container) -> None:
-        """Look at an image that will be wanted at once; raises nothing but cancellation."""
-        if pull_policy(container) == "Always" or invalid_reference_reason(container.image):
+        """Inspect an image ahead of `ensure` to shorten the pod's start. Errors are left for `ensure` to report."""
+        if invalid_reference_reason(container.image):
             return
         with contextlib.suppress(ContainerRuntimeError):
-            info = await self._images.inspect(container.image)
-            self._seen[container.image] = (asyncio.get_running_loop().time(), info)
+            if name := self.imported.name_for(container.image):
+                # The runtime caches the result.
+                await self._images.inspect(self.imported.ids[name])
+            elif pull_policy(container) != "Always":
+                info = await self._images.inspect(container.image)
+                self._seen[container.image] = (asyncio.get_running_loop().time(), info)
 
     async def _usable(self, image: str, logins: Sequence[PullLogin]) -> ImageInfo | None:
         """Return the image if it is there and was pulled by whoever has one of these logins, or by anybody."""
         found = await self._look(image)
         if found is None:
             return None
-        imported = self.preloaded.intersection(found.names)
-        return found if await self._pulled.may_use(image, found.id, logins, imported=imported) else None
+        return found if await self._pulled.may_use(image, found.id, logins) else None
 
     async def _look(self, image: str) -> ImageInfo | None:
         at, seen = self._seen.pop(image, (0.0, None))
@@ -202,75 +244,6 @@ class NodeImages:
         if image in self._too_large:
             raise PullTooLarge(image)
         return await self._images.pull(image, credentials, max_bytes=SMALL_PULL_BYTES)
-
-    async def watch_archives(self, folder: Path, loaded: Callable[[], None]) -> None:
-        """Load archives in `folder` now and when new ones appear; `loaded()` is called after any were loaded."""
-        self._folder, self._tell_loaded = folder, loaded
-        while True:
-            await self._load_fresh()
-            self.archives_loaded.set()
-            await asyncio.sleep(LOOK_PERIOD)
-
-    async def _load_fresh(self) -> int:
-        """Load what is new in the folder and return how many archives that were."""
-        if self._folder is None:
-            return 0
-        async with self._loading:
-            now = asyncio.get_running_loop().time()
-            paths = await asyncio.to_thread(self._fresh, self._folder, now)
-            loaded = sum([await self._load(path) for path in paths])
-        if loaded:
-            # Also when one pod had them looked for: others wait for the same images.
-            self._tell_loaded()
-        return loaded
-
-    def _fresh(self, folder: Path, now: float) -> list[Path]:
-        """Return archives that are new or changed since they were tried, or are to be tried again."""
-        found: list[Path] = []
-        for pattern in ARCHIVES:
-            for path in sorted(folder.glob(pattern)):
-                try:
-                    about = path.stat()
-                except OSError:
-                    continue
-                mark = (about.st_mtime_ns, about.st_size)
-                if self._tried.get(path) != mark:
-                    self._archive_backoff.forget(path)
-                elif now < self._again.get(path, math.inf):
-                    continue
-                self._tried[path] = mark
-                found.append(path)
-        return found
-
-    async def _load(self, path: Path) -> bool:
-        """Load an archive and tell whether that worked; what is wrong with it is logged once."""
-        self._again.pop(path, None)
-        try:
-            names = await self._images.load(path)
-            for name in names:
-                await self._pulled.forget(await self._images.inspect(name))
-        except ContainerRuntimeError as error:
-            again = await asyncio.to_thread(_is_whole, path)
-            if not self._archive_backoff.failures(path):
-                then = "it is tried again" if again else "it is tried again when the file changes"
-                log.warning("image archive %s: %s; %s", path, error, then)
-            pause = self._archive_backoff.next(path)
-            if again:
-                self._again[path] = asyncio.get_running_loop().time() + pause
-            return False
-        self._archive_backoff.forget(path)
-        self.preloaded.update(names)
-        log.info("image archive %s: %s", path, ", ".join(names))
-        return True
-
-
-def _is_whole(path: Path) -> bool:
-    """Tell whether an archive looks fine, so that the disk may be full, or the runtime at fault."""
-    try:
-        read_image_names(path)
-    except (OSError, ValueError):
-        return False
-    return True
 
 
 def _duration(seconds: float) -> str:

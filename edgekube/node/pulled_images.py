@@ -2,7 +2,7 @@
 Which images came from a registry, and with whose credentials (KEP-2535, KubeletEnsureSecretPulledImages).
 
 An image that is there is not everybody's: who names it must have been able to pull it, by a login that did, or by
-none. Images that nobody pulled here (archives, `podman pull` by hand) are for all pods, as the kubelet's default
+none. Images that the agent did not pull (`podman pull` by hand) are for all pods, as the kubelet's default
 NeverVerifyPreloadedImages has it. Kept on disk; logins as salted hashes. A pull that changes nothing writes nothing.
 """
 
@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import logging
 import secrets
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -83,15 +83,12 @@ class PulledImages:
         found = self._records.images.get(image)
         return found.time if found else None
 
-    async def may_use(
-        self, image: str, identity: str, logins: Sequence[PullLogin], *, imported: Container[str] = ()
-    ) -> bool:
-        """Tell whether a pod with these logins may use the image `identity`, which is there, by the name `image`."""
+    async def may_use(self, image: str, identity: str, logins: Sequence[PullLogin]) -> bool:
+        """Return whether a pod with these credentials may use the local image with this ID under the name `image`."""
         reference, record = parse_reference(image), self._records.images.get(identity)
         if self._records.preloaded.get(reference.exact) == identity:
             return True
-        # `imported` are names that archives gave it: they hold though somebody pulls the same image from elsewhere.
-        if record is None or (reference.exact in imported and reference.exact not in self._records.names):
+        if record is None:
             return not self._damaged and reference.exact not in self._records.names
         access = record.access.get(reference.repository)
         if access is None:
@@ -133,13 +130,6 @@ class PulledImages:
         fresh = PulledImage(record.time, record.access | {reference.repository: access})
         if self._records.images.get(identity) != fresh:
             self._records.images[identity] = fresh
-            await self._try_write()
-
-    async def forget(self, image: ImageInfo) -> None:
-        """Take an image as preloaded from now on: somebody put an archive of it on the disk."""
-        names = {parse_reference(name).exact for name in image.names}
-        if self._records.images.pop(image.id, None) or names & self._records.names:
-            self._records.names -= names
             await self._try_write()
 
     async def keep(self, images: Iterable[ImageInfo]) -> None:

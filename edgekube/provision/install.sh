@@ -65,5 +65,5 @@ fi
 [ $# -gt 0 ] || { echo $result; exit 0; }
 edgekube install "$@"
 [ "$1" = server ] || for image in "$bundle"/images/*; do
-    [ ! -e "$image" ] || edgekube image import "$image" >&2
+    [ ! -e "$image" ] || edgekube image import --other-architecture=skip "$image" >&2
 done

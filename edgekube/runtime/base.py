@@ -278,8 +278,20 @@ class ImageManager(Protocol):
         """Remove an unused image; no-op when it is gone."""
         ...
 
+    async def untag(self, name: str) -> None:
+        """
+        Remove a full name with a tag, even if containers use the image. Do nothing if no image has that name.
+
+        Containers keep running. The runtime may delete an image that has neither names nor containers left.
+        """
+        ...
+
     async def load(self, archive: Path) -> Sequence[str]:
-        """Load a docker or OCI archive; return the names in it."""
+        """
+        Load a Docker or OCI archive, and return the full names of its images.
+
+        A name without a registry belongs to Docker Hub, as in Kubernetes: `nginx` is `docker.io/library/nginx:latest`.
+        """
         ...
 
     async def remove_partial_downloads(self) -> None:

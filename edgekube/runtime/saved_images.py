@@ -1,5 +1,5 @@
 """
-What `podman save`, `docker save` and `skopeo copy` wrote: unpacking it, and the images' names.
+Reads the image archives that `podman save`, `docker save` and `skopeo copy` write.
 
 Either manifest.json lists images (docker-archive), or index.json does (oci-archive).
 (https://github.com/moby/docker-image-spec/blob/main/v1.2.md,
@@ -8,10 +8,12 @@ https://github.com/opencontainers/image-spec/blob/main/image-layout.md)
 
 import bz2
 import gzip
+import hashlib
 import lzma
 import tarfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from io import BufferedIOBase
 from pathlib import Path
 
@@ -64,6 +66,22 @@ class OciManifest(msgspec.Struct):
     layers: list[Blob] = []
 
 
+class ImageConfig(msgspec.Struct):
+    """The part of an image's configuration that is needed here."""
+
+    architecture: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SavedImage:
+    """An image in an archive. `id` and `architecture` are "" for an index of several architectures."""
+
+    names: tuple[str, ...]
+    """The names as the archive spells them, which may be without a registry."""
+    id: str = ""
+    architecture: str = ""
+
+
 def unpacked(path: Path) -> Iterator[bytes]:
     """Yield a file's content in pieces, decompressed if it is compressed; raises OSError, ValueError."""
     with path.open("rb") as file:
@@ -76,48 +94,62 @@ def unpacked(path: Path) -> Iterator[bytes]:
             while piece := file.read(PIECE):
                 yield piece
     except (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile) as error:
-        raise ValueError(f"{path} is damaged or cut off: {error}") from error
+        raise ValueError(f"{path} is damaged or incomplete: {error}") from error
 
 
 def read_image_names(path: Path) -> tuple[str, ...]:
-    """Return the names of the images in an archive, all of whose files are there; raises OSError, ValueError."""
+    """Return the names of all images in an archive. Raises as `read_images` does."""
+    return tuple(name for image in read_images(path) for name in image.names)
+
+
+def read_images(path: Path) -> list[SavedImage]:
+    """
+    Return the images in an archive.
+
+    Raises:
+        ValueError: The file is not an image archive, or it is incomplete.
+        OSError: The file cannot be read.
+    """
     try:
         with tarfile.open(path) as tar:
-            return tuple(_names(tar))
+            files = set(tar.getnames())
+            # Docker writes both lists, and manifest.json has all names of each image.
+            if "manifest.json" in files:
+                return list(_docker_images(tar, files))
+            if "index.json" in files:
+                return list(_oci_images(tar, files))
+            raise ValueError("it has neither manifest.json nor index.json")  # noqa: TRY301 - gets the same prefix
     except (tarfile.TarError, KeyError, ValueError, EOFError, zlib.error, lzma.LZMAError) as error:
         # What tarfile says of other files has a line for each compression it tried.
-        reason = "it is no tar file" if "\n" in str(error) else error
+        reason = "it is not a tar file" if "\n" in str(error) else error
         raise ValueError(f"{path} is not an image archive: {reason}") from error
 
 
-def _names(tar: tarfile.TarFile) -> list[str]:
-    there = set(tar.getnames())
-    read = next((read for name, read in FORMATS.items() if name in there), None)
-    if read is None:
-        raise ValueError("it has neither manifest.json nor index.json")
-    names, needed = read(tar)
-    if missing := needed - there:
-        raise ValueError(f"it is cut off: {min(missing)} is missing")
-    return names
+def _docker_images(tar: tarfile.TarFile, files: set[str]) -> Iterator[SavedImage]:
+    for image in decode_json(_read(tar, "manifest.json"), list[DockerImage]):
+        _require({image.config, *image.layers}, files)
+        yield _saved_image(tuple(image.names or ()), _read(tar, image.config))
 
 
-def _docker(tar: tarfile.TarFile) -> tuple[list[str], set[str]]:
-    """Return the images' names and the files they need."""
-    images = decode_json(_read(tar, "manifest.json"), list[DockerImage])
-    return (
-        [name for image in images for name in image.names or ()],
-        {path for image in images for path in (image.config, *image.layers)},
-    )
-
-
-def _oci(tar: tarfile.TarFile) -> tuple[list[str], set[str]]:
-    """Return the images' names and the files they need."""
-    names, needed = [], set()
+def _oci_images(tar: tarfile.TarFile, files: set[str]) -> Iterator[SavedImage]:
     for blob in decode_json(_read(tar, "index.json"), OciIndex).manifests:
-        names += [blob.annotations[key] for key in NAMES if key in blob.annotations][:1]
+        names = tuple(blob.annotations[key] for key in NAMES if key in blob.annotations)[:1]
         manifest = decode_json(_read(tar, blob.path), OciManifest)
-        needed |= {each.path for each in (manifest.config, *manifest.layers) if each is not None}
-    return names, needed
+        if manifest.config is None:
+            yield SavedImage(names=names)
+        else:
+            _require({each.path for each in (manifest.config, *manifest.layers)}, files)
+            yield _saved_image(names, _read(tar, manifest.config.path))
+
+
+def _require(needed: set[str], files: set[str]) -> None:
+    if missing := needed - files:
+        raise ValueError(f"it is incomplete: {min(missing)} is missing")
+
+
+def _saved_image(names: tuple[str, ...], config: bytes) -> SavedImage:
+    architecture = decode_json(config, ImageConfig).architecture
+    return SavedImage(names=names, id=hashlib.sha256(config).hexdigest(), architecture=architecture)
 
 
 def _read(tar: tarfile.TarFile, name: str) -> bytes:
@@ -128,9 +160,3 @@ def _read(tar: tarfile.TarFile, name: str) -> bytes:
     if len(data) > MANIFEST_LIMIT:
         raise ValueError(f"{name} has more than {MANIFEST_LIMIT} bytes")
     return data
-
-
-FORMATS: Mapping[str, Callable[[tarfile.TarFile], tuple[list[str], set[str]]]] = {
-    "manifest.json": _docker, "index.json": _oci,
-}  # fmt: skip
-"""How to read the file that lists the images; docker writes both, and the first has the full names."""

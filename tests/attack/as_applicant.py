@@ -248,7 +248,9 @@ def test_a_cloned_card_does_not_share_the_node(site, record_property, serials):
         return status["hostIP"], status["phase"], status["containerStatuses"][0].get("containerID")
 
     before, status = site.containers("node3"), reported()
-    shutil.copytree(first.root, site.card("node5").root, ignore=shutil.ignore_patterns("podman", "pods"))
+    shutil.copytree(
+        first.root, site.card("node5").root, ignore=shutil.ignore_patterns("podman", "pods", "*.sock")
+    )
     begun, copy = time.monotonic(), site.boot_agent("node5", *flags, serial=serials[1])
     said = shown(copy, "this card was moved or copied.*")
     record_property(f"clone got, {time.monotonic() - begun:.0f} s after its start", said)

@@ -1,6 +1,5 @@
 """The command line: what it takes, and what it says of mistakes."""
 
-import gzip
 import os
 import subprocess
 import sys
@@ -13,7 +12,6 @@ from edgekube.cli.commands import BY_NAME, parser_of
 from edgekube.cli.hints import pasteable
 from edgekube.cli.main import leaves, message_of, run
 from edgekube.cli.parsing import UsageError, split_verb
-from edgekube.runtime.image_archive import write_archive
 
 EDGEKUBE = Path(sys.executable).with_name("edgekube")
 
@@ -236,27 +234,3 @@ def test_a_lab_in_a_directory_of_somebody_is_ended_by_its_name_alone(tmp_path, m
     with pytest.raises(UsageError, match=f"there is a lab lab in {theirs}"):
         run(["lab", "up", "--directory", str(tmp_path / "mine")])
     assert (theirs / "lab.json").exists()
-
-
-def test_image_archives_come_whole_to_the_node(tmp_path, capsys):
-    write_archive(tmp_path / "app.tar", "localhost/app:1", files={"a": b"b"})
-    whole = (tmp_path / "app.tar").read_bytes()
-    images = tmp_path / "data/agent/images"
-
-    def imported(content):
-        (tmp_path / "given").write_bytes(content)
-        return run(["image", "import", str(tmp_path / "given"), "--data-dir", str(tmp_path / "data")])
-
-    with pytest.raises(UsageError, match="no node here"):
-        imported(whole)
-    images.parent.mkdir(parents=True)
-    packed = gzip.compress(whole)
-    for wrong in (b"# edgekube", whole[:3000], packed[:-20], packed[:-9] + b"damaged!!"):
-        with pytest.raises(UsageError, match="given is "):
-            imported(wrong)
-    assert list(images.iterdir()) == []
-    for right in (whole, packed):
-        assert imported(right) == 0
-        assert "given imported: localhost/app:1\n" in capsys.readouterr().out
-        (file,) = images.glob("*.tar")
-        assert file.read_bytes() == whole

@@ -660,6 +660,26 @@ async def test_images_are_loaded_inspected_listed_and_removed(world: World, tmp_
         await world.runtime.images.inspect(name)
 
 
+async def test_short_name_in_archive_belongs_to_docker_hub(world: World, tmp_path: Path) -> None:
+    name = "docker.io/library/short:1"
+    write_archive(tmp_path / "short.tar", "short:1", files={"file": b"short"}, command=("sh",))
+    assert await world.runtime.images.load(tmp_path / "short.tar") == (name,)
+    assert (await world.runtime.images.inspect(name)).names == (name,)
+    await world.runtime.images.remove(name)
+
+
+async def test_untag_removes_the_name_and_keeps_containers_running(world: World, tmp_path: Path) -> None:
+    container, _ = await world.running()
+    try:
+        for _ in range(2):
+            await world.runtime.images.untag(IMAGE)
+        with pytest.raises(ImageNotFound):
+            await world.runtime.images.inspect(IMAGE)
+        assert (await world.runtime.containers.inspect(container)).phase is ContainerPhase.RUNNING
+    finally:
+        await world.runtime.images.load(make_image(tmp_path))
+
+
 async def test_a_compressed_archive_is_loaded(world: World, tmp_path: Path) -> None:
     write_archive(tmp_path / "other.tar", "localhost/other:3", files={"file": b"x"}, command=("sh",))
     (tmp_path / "other.tar.gz").write_bytes(gzip.compress((tmp_path / "other.tar").read_bytes()))

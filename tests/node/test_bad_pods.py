@@ -15,7 +15,6 @@ from edgekube.node.env.environment import Sources, environment
 from edgekube.node.env.expand import TooLong
 from edgekube.node.pod.state import TerminationReason
 from edgekube.node.probes.check import ProbeTarget, ask
-from edgekube.node.pulled_images import PulledImages
 from edgekube.node.volumes.atomic import write_files
 from edgekube.node.volumes.base import VolumeFile
 from edgekube.runtime.base import InvalidContainerSpec
@@ -124,17 +123,6 @@ async def test_a_registry_that_never_ends_holds_up_its_own_namespace_only(rig, p
     rig.put(pod_of())
     await rig.until(lambda: "Started" in rig.notes.reasons(), seconds=70)
     assert len(begun) == 2
-
-
-async def test_a_copy_from_another_registry_takes_no_imported_image_away(tmp_path):
-    pulled = PulledImages(tmp_path / "pulled.json", lambda: 0.0)
-    for name in ("mallory.example/copy:1", "ann.example/private:1"):
-        await pulled.begin(name)
-    await pulled.add("mallory.example/copy:1", "same", None)
-    imported = ("localhost/app:1", "ann.example/private:1")
-    assert await pulled.may_use("localhost/app:1", "same", (), imported=imported)
-    assert not await pulled.may_use("ann.example/private:1", "same", (), imported=imported)
-    assert not await pulled.may_use("same", "same", (), imported=imported)
 
 
 @contextlib.asynccontextmanager

@@ -196,17 +196,6 @@ async def test_an_image_with_two_names_goes_whole(rig):
 
 
 @pytest.mark.looptime
-async def test_a_preloaded_image_stays_though_it_was_pulled_as_well(rig):
-    rig.start()
-    await asyncio.sleep(1)
-    await pull(rig, "example.org/both:1")
-    rig.kubelet._context.images.preloaded.add("example.org/both:1")
-    await asyncio.sleep(300)
-    await rig.kubelet._collector.delete_unused()
-    assert "example.org/both:1" in names(rig)
-
-
-@pytest.mark.looptime
 async def test_under_pressure_dead_containers_go_and_their_logs_stay(rig, pod_of):
     rig.start()
     spec = {"restartPolicy": "Never", "containers": [{"name": "main", "command": ["sh", "-c", "echo done"]}]}

@@ -321,7 +321,11 @@ async def test_an_image_as_a_volume(rig, pod_of):
     }
     await running(rig, pod_of(spec))
     (mount,) = [m for m in spec_of(rig).mounts if m.target == "/v"]
-    assert (mount.source, mount.image, mount.read_only) == ("fake/files:1", True, True)
+    assert (mount.source, mount.image, mount.read_only) == (
+        rig.machine.image("fake/files:1").info.id,
+        True,
+        True,
+    )
     assert "fake/files:1" in rig.machine.pulls
 
 

@@ -104,14 +104,12 @@ async def test_a_pull_that_tells_nothing_new_writes_nothing(tmp_path):
     assert (tmp_path / "deep" / "pulled.json").stat() == before
 
 
-async def test_images_that_are_gone_or_come_from_an_archive_are_forgotten(tmp_path):
+async def test_images_that_are_gone_are_forgotten(tmp_path):
     kept, other = images(tmp_path), "127.0.0.1:5/other:1"
     for name, identity in ((IMAGE, "i"), (other, "o")):
         await kept.begin(name)
         await kept.add(name, identity, ANN)
     assert ("i" in kept, kept.at("i"), kept.at("x")) == (True, 5.0, None)
-    await kept.forget(ImageInfo(id="i", names=(IMAGE,)))
-    assert await images(tmp_path).may_use(IMAGE, "i", ())
     await kept.keep(())
     assert "o" not in images(tmp_path)
 

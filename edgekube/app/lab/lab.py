@@ -1,5 +1,6 @@
 """The lab: start, break and stop it."""
 
+import filecmp
 import shutil
 import subprocess
 import sys
@@ -117,6 +118,8 @@ class Lab:
         wait_for(self.server_paths.kubeconfig.exists, "the master writes its kubeconfig")
         if joining:
             self._join_masters(joining)
+        for node in self.names:
+            self._place_images(self._machines.folder(node) / "agent" / "images")
         self.start(self.names)
         self.wait_ready(self.names)
 
@@ -148,7 +151,9 @@ class Lab:
     def start_node(self, node: str, *, plugged: bool = True) -> None:
         """Start a node's machine (again, after a power cut); without its cable if not `plugged`."""
         folder = self._machines.folder(node)
-        self._place_images(folder / "agent" / "images")
+        # Only a new disk gets the images here, so that a removed image does not come back after a power cut.
+        if not (folder / "agent" / "images").exists():
+            self._place_images(folder / "agent" / "images")
         master = self.masters[self.names.index(node) % len(self.masters) if self.options.cells else 0]
         agent = (
             *self.programs.get(node, PROGRAM), "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{in_url(self.places[master].address)}:6443",
@@ -265,7 +270,8 @@ class Lab:
             )
 
     def _place_images(self, folder: Path) -> None:
+        """Copy the lab's image archives to a node, unless it has the same files already."""
         for image in self.options.images:
             folder.mkdir(parents=True, exist_ok=True)
-            if not (folder / image.name).exists():
+            if not (folder / image.name).exists() or not filecmp.cmp(image, folder / image.name):
                 shutil.copyfile(image, folder / image.name)

@@ -63,6 +63,8 @@ class PodExecutor:
         self._context, self._memory = context, memory
         self._resizer = Resizer(context, memory)
         self._images: dict[str, ImageInfo] = {}
+        self._volume_image_ids: dict[str, dict[str, str]] = {}
+        """For each container, the IDs that the references of its image volumes were resolved to."""
         self._remake = Backoff[str](first=10.0, limit=300.0)
         self._endings = ContainerStopper(context, memory)
         self.sandbox = sandbox = PodSandbox(context, memory)
@@ -110,12 +112,14 @@ class PodExecutor:
         def tell(reason: str, message: str) -> None:
             self._context.event(pod, reason, message, container=container.name)
 
+        volume_image_ids = self._volume_image_ids.setdefault(container.name, {})
         try:
             for wanted in images_of(pod, container):
                 image = wanted.image
-                await self._context.images.ensure(
+                info = await self._context.images.ensure(
                     wanted, logins_for(image, secrets), tell, namespace=pod.metadata.namespace
                 )
+                volume_image_ids[image] = info.id
             image = container.image
             before = {
                 info.image_id for info in self._context.containers.of_pod(pod.metadata.uid)
@@ -126,7 +130,7 @@ class PodExecutor:
             )
         except ImageUnavailable as error:
             hint = (
-                "; import it on the node: edgekube image import FILE"
+                ". Import the image on the node with: sudo edgekube image import FILE"
                 if image.startswith("localhost/")
                 else ""
             )
@@ -164,6 +168,13 @@ class PodExecutor:
                 memory=memory,
                 pid_of=self._processes(pod, container.name),
             )
+            # The runtime's tag may point to another image than the one that this pod was given access to.
+            ids = self._volume_image_ids.get(container.name, {})
+            mounts = (
+                replace(mount, source=ids.get(mount.source, mount.source)) if mount.image else mount
+                for mount in spec.mounts
+            )
+            spec = replace(spec, mounts=tuple(mounts))
             if step.pod_restarts:
                 spec = replace(spec, labels={**spec.labels, POD_RESTARTS: str(step.pod_restarts)})
             self._resizer.fit(pod)

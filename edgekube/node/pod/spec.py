@@ -104,3 +104,9 @@ def port_number(container: core_v1.Container, port: int | str) -> int:
     if port.isdecimal():
         return int(port)
     return next((item.container_port for item in container.ports if item.name == port), 0)
+
+
+def image_references(pod: core_v1.Pod) -> set[str]:
+    """Return the images that a pod names in its containers of all kinds and in its image volumes."""
+    volumes = {volume.image.reference for volume in pod.spec.volumes if volume.image is not None}
+    return {container.image for container in every_container(pod)} | volumes

@@ -194,7 +194,7 @@ class PodWorker:
         self.wake()
 
     def retry_images(self) -> None:
-        """New images came from an archive: do not wait for a back-off."""
+        """End the back-off of containers that wait for an image, because an image may have become available."""
         for name, failure in tuple(self.memory.failures.items()):
             if failure.reason.startswith("ErrImage"):
                 del self.memory.failures[name]

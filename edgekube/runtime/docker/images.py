@@ -75,10 +75,19 @@ class DockerImages:
         return [image for image in images if (self._records / image.id).exists()]
 
     async def remove(self, image: str) -> None:
-        """Remove; Docker refuses one in use."""
+        """Remove an image. Docker refuses if a container uses it."""
+        await self._delete(image, force=False)
+
+    async def untag(self, name: str) -> None:
+        """Remove a name. Docker also deletes the image if it has no other name and no container runs it."""
+        await self._delete(name, force=True)
+
+    async def _delete(self, image: str, *, force: bool) -> None:
         with suppress(ImageNotFound):
             found = await self.inspect(image)
-            done = await self._docker.request("DELETE", f"/images/{quote(image, safe='')}")
+            done = await self._docker.request(
+                "DELETE", f"/images/{quote(image, safe='')}", params={"force": int(force)}
+            )
             if any("Deleted" in step for step in done):
                 (self._records / found.id).unlink(missing_ok=True)
 

@@ -154,10 +154,30 @@ class FakeMachine:
             self.images[identity] = FakeImage(info, command or default_command(name))
             return identity
 
+    def tag(self, image_id: str, name: str) -> None:
+        """Move a full name to the image with this ID, and create that image if it does not exist."""
+        self.untag(name)
+        image = self.images.get(image_id) or FakeImage(
+            ImageInfo(id=image_id, names=(), size=1 << 20), default_command(name)
+        )
+        self._set_names(image, (*image.info.names, name))
+
+    def untag(self, name: str) -> None:
+        """Remove a full name from the image that has it, if there is one."""
+        for image in tuple(self.images.values()):
+            if name in image.info.names:
+                self._set_names(image, tuple(each for each in image.info.names if each != name))
+
+    def _set_names(self, image: FakeImage, names: tuple[str, ...]) -> None:
+        digests = tuple(dict.fromkeys(f"{name.rpartition(':')[0]}@sha256:{image.info.id}" for name in names))
+        self.images[image.info.id] = FakeImage(
+            replace(image.info, names=names, digests=digests), image.command
+        )
+
     def start(self, container: FakeContainer) -> None:
         """Run the container's process."""
         spec = container.spec
-        image = self.image(spec.image)
+        image = self.image(spec.image_id or spec.image)
         argv = (spec.command + (spec.args or ())) if spec.command else (spec.args or image.command)
         process = FakeProcess(argv, process_context(spec, image.info), tty=spec.tty, stdin=spec.stdin)
         container.process = process

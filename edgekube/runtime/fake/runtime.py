@@ -29,7 +29,8 @@ from edgekube.runtime.exec_sync import exec_in_session
 from edgekube.runtime.fake.machine import FakeContainer, FakeMachine, process_context
 from edgekube.runtime.fake.process import FakeProcess
 from edgekube.runtime.fake.shell import run
-from edgekube.runtime.saved_images import read_image_names
+from edgekube.runtime.registry.reference import parse_reference
+from edgekube.runtime.saved_images import read_images
 from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
 BACKLOG = 65536
@@ -98,7 +99,7 @@ class FakeContainers:
         machine.check("create")
         if spec.handler not in HANDLERS:
             raise RuntimeHandlerNotFound(spec.handler)
-        image = machine.image(spec.image)
+        image = machine.image(spec.image_id or spec.image)
         self._replace_unstarted(spec.name)
         for mount in spec.mounts:
             if mount.image:
@@ -231,7 +232,7 @@ class FakeSessions:
         """Run a further process."""
         self._machine.check("exec")
         found = self._running(container)
-        image = self._machine.image(found.spec.image).info
+        image = self._machine.image(found.info.image_id).info
         process = FakeProcess(tuple(command), process_context(found.spec, image), tty=tty, stdin=stdin)
         session = FakeSession(process, stdin=stdin, owner=True)
         process.start(lambda started: run(started, self._machine.programs))
@@ -311,16 +312,22 @@ class FakeImages:
     async def remove_partial_downloads(self) -> None:
         """Do nothing: a simulated pull is one step."""
 
+    async def untag(self, name: str) -> None:
+        """Remove a name and keep the image."""
+        self._machine.check("remove_image")
+        self._machine.untag(name)
+
     async def load(self, archive: Path) -> Sequence[str]:
-        """Load; only the names are read."""
+        """Load the names and IDs of an archive's images. The layers are ignored."""
         self._machine.check("load")
         try:
-            names = await asyncio.to_thread(read_image_names, archive)
+            images = await asyncio.to_thread(read_images, archive)
         except (OSError, ValueError) as error:
             raise ContainerRuntimeError(str(error)) from error
-        for name in names:
-            self._machine.add_image(name)
-        return names
+        ids = {parse_reference(name).exact: image.id for image in images for name in image.names}
+        for name, image_id in ids.items():
+            self._machine.tag(image_id, name)
+        return tuple(ids)
 
 
 class FakeRuntime:

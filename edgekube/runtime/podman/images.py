@@ -13,7 +13,8 @@ from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.image_mounts import ImageMounts
 from edgekube.runtime.podman.translate import image as image_info
 from edgekube.runtime.registry.lan import Lan
-from edgekube.runtime.saved_images import unpacked
+from edgekube.runtime.registry.reference import local_names, parse_reference
+from edgekube.runtime.saved_images import read_image_names, unpacked
 
 if TYPE_CHECKING:
     from edgekube.runtime.podman.pull import ImagePuller
@@ -101,6 +102,19 @@ class PodmanImages:
                 raise ContainerRuntimeError(str(error)) from error
         await self._mounts.unmount_removed()
 
+    async def untag(self, name: str) -> None:
+        """Remove a name and keep the image."""
+        try:
+            await self._change_name("untag", name, name=name)
+        except EngineApiError as error:
+            if error.status != 404:
+                raise ContainerRuntimeError(str(error)) from error
+
+    async def _change_name(self, action: str, image: str, *, name: str) -> None:
+        reference = parse_reference(name)
+        query = {"repo": reference.repository, "tag": reference.tag}
+        await self._podman.request(ApiRequest("POST", f"/images/{quote(image, safe='')}/{action}", query))
+
     async def remove_partial_downloads(self) -> None:
         """Delete the partial blobs of interrupted pulls."""
         puller = await asyncio.to_thread(lambda: self._puller)
@@ -120,7 +134,7 @@ class PodmanImages:
         )
 
     async def load(self, archive: Path) -> Sequence[str]:
-        """Load an archive, sent piece by piece; podman-py's own method reads all of it into memory."""
+        """Stream an archive to podman. The method of podman-py is not used because it reads the file into memory."""
 
         def send(client: Any) -> Any:
             response = client.api.post(
@@ -136,6 +150,19 @@ class PodmanImages:
             raise ContainerRuntimeError(f"{archive}: no such file")
         try:
             answer = await self._podman.call(send)
+            # For an image without a name, podman returns the ID.
+            names = [name for name in answer["Names"] or () if not name.startswith("sha256:")]
+            return await self._restore_docker_hub_names(archive, names)
         except (EngineApiError, ValueError) as error:
             raise ContainerRuntimeError(f"{archive}: {error}") from error
-        return tuple(answer["Names"] or ())
+
+    async def _restore_docker_hub_names(self, archive: Path, loaded: Sequence[str]) -> tuple[str, ...]:
+        """Rename the images that podman loaded as `localhost/NAME` because `docker save` leaves out `docker.io`."""
+        if not any(name.startswith("localhost/") for name in loaded):
+            return tuple(loaded)
+        saved = map(local_names, await asyncio.to_thread(read_image_names, archive))
+        renamed = {names[1]: names[0] for names in saved if len(names) > 1 and names[1] in loaded}
+        for wrong, right in renamed.items():
+            await self._change_name("tag", wrong, name=right)
+            await self.untag(wrong)
+        return tuple(renamed.get(name, name) for name in loaded)

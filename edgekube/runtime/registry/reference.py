@@ -28,10 +28,26 @@ class ImageReference:
 def parse_reference(image: str) -> ImageReference:
     """Parse an image name: grafana/grafana is docker.io/grafana/grafana:latest, whatever registries.conf says."""
     name, _, digest = image.partition("@")
-    host, slash, path = name.partition("/")
-    if not slash or not ("." in host or ":" in host or host == "localhost"):
+    host, _, path = name.partition("/")
+    if not _names_registry(name):
         host, path = DOCKER_HUB, name
     if host in {DOCKER_HUB, f"index.{DOCKER_HUB}"}:
         host, path = DOCKER_HUB, path if "/" in path else f"library/{path}"
     path, _, tag = path.partition(":")
     return ImageReference(host, path, tag or ("" if digest else "latest"), digest)
+
+
+def local_names(image: str) -> tuple[str, ...]:
+    """
+    Return the full names that a reference can mean among the images on a node.
+
+    A reference without a registry means Docker Hub in Kubernetes, but `podman build` names its result `localhost/NAME`.
+    So `myapp` can mean `docker.io/library/myapp:latest` or `localhost/myapp:latest`.
+    """
+    name = parse_reference(image).exact
+    return (name,) if _names_registry(image) else (name, parse_reference(f"localhost/{image}").exact)
+
+
+def _names_registry(image: str) -> bool:
+    host, slash, _ = image.partition("/")
+    return bool(slash) and ("." in host or ":" in host or host == "localhost")

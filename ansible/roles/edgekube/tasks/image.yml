@@ -12,7 +12,8 @@
   ansible.builtin.shell:
     cmd: |
       set -e
-      edgekube image import {{ edgekube_archive.dest | quote }} --data-dir {{ ansible_facts.edgekube.data_dir | quote }}
+      edgekube image import {{ edgekube_archive.dest | quote }} --other-architecture=skip \
+        --data-dir {{ ansible_facts.edgekube.data_dir | quote }}
       rm {{ edgekube_archive.dest | quote }}
       touch {{ edgekube_image.key | quote }}
     chdir: "{{ edgekube_archive.dest | dirname }}"

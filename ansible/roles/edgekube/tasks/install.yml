@@ -39,6 +39,14 @@
       when: registries_config_yaml | default('', true) | length > 0
       diff: false
 
+    # Without this, a return to an earlier bundle would keep the later image of the same name.
+    - name: Forget the checksums of archives that are no longer in the bundle
+      ansible.builtin.file:
+        path: "{{ ansible_facts.edgekube.data_dir }}/agent/imported/{{ item }}"
+        state: absent
+      loop: "{{ ansible_facts.edgekube.images | reject('in', edgekube_files.images | default({})) }}"
+      when: edgekube_files.images | default({}) | length > 0
+
     - name: Import images
       ansible.builtin.include_tasks: image.yml
       loop: "{{ edgekube_files.images | default({}) | dict2items | rejectattr('key', 'in', ansible_facts.edgekube.images) }}"
