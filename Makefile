@@ -107,6 +107,16 @@ dashboards: $(VENV)/test.stamp
 	$(PIP_INSTALL) -r requirements/browser.txt
 	$(BIN)/pytest --capture no tests/dashboards/with_*.py
 
+# Regenerate the pictures in docs/images: the architecture diagram, and a screenshot of the dashboard of a running lab.
+.PHONY: pictures
+pictures: $(VENV)/test.stamp
+	tools/install-packages chromium graphviz
+	$(PIP_INSTALL) -r requirements/browser.txt
+	dot -Tsvg -o docs/images/architecture.svg docs/images/architecture.dot
+	mkdir -p build
+	$(SUDO) env PYTHONPATH=tests $(BIN)/python -B -m dashboards.screenshot > build/dashboard.png
+	mv build/dashboard.png docs/images/dashboard.png
+
 # An emulated arm64 board boots from a prepared card, joins, runs pods and is power-cut; prints the report of hw_tests/.
 .PHONY: boards boards-all
 boards: $(VENV)/test.stamp
