@@ -1,4 +1,4 @@
-"""README.md and CONTRIBUTING.md: what they tell people to type exists, and the table of libraries is complete."""
+"""The commands in the documents exist, and the table of libraries and the index of pages are complete."""
 
 import re
 import shlex
@@ -13,14 +13,20 @@ from edgekube.cli.parsing import split_verb
 
 TOP = Path(__file__).parents[2]
 DOCUMENTS = [name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md") if (TOP / name).exists()]
+DOCUMENTS += ["docs/container-images.md", "docs/networking.md", "docs/operations.md"]
 
 
 def command_lines(name):
     """Yield what the code blocks and the inline code of a document tell people to run."""
     text = (TOP / name).read_text()
-    blocks = re.findall(r"^```\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
-    inline = re.findall(r"`([^`\n]+)`", re.sub(r"^```\n.*?^```", "", text, flags=re.DOTALL | re.MULTILINE))
-    for line in [*"".join(blocks).splitlines(), *inline]:
+    fenced = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
+    lines = re.findall(r"`([^`\n]+)`", fenced.sub("", text))
+    for language, block in fenced.findall(text):
+        if language == "console":
+            lines += re.findall(r"^ *\$ (.*)", block, re.MULTILINE)
+        elif language in {"", "sh", "bash"}:
+            lines += block.splitlines()
+    for line in lines:
         words = shlex.split(re.sub(r"^\w+\$ +", "", line), comments=True)
         yield [word for word in words if word != "sudo"]
 
@@ -55,7 +61,12 @@ def test_the_readme_is_short_and_in_order():
 def test_each_library_has_its_reason():
     project = tomllib.loads((TOP / "pyproject.toml").read_text())["project"]
     needed = {Requirement(text).name.lower() for text in project["dependencies"]}
-    text = (TOP / "README.md").read_text().partition("| library |")[2].partition("\n\n")[0]
+    text = (TOP / "docs/architecture.md").read_text().partition("| Library |")[2].partition("\n\n")[0]
     table = re.findall(r"^\| ([\w.,\- ]+) \| \S", text, re.MULTILINE)
-    named = {name.lower() for cell in table for name in cell.split(", ") if name != "library"}
+    named = {name.lower() for cell in table for name in cell.split(", ")}
     assert named == needed
+
+
+def test_index_lists_every_page():
+    pages = {page.name for page in (TOP / "docs").glob("*.md")} - {"README.md"}
+    assert set(re.findall(r"\]\(([\w-]+\.md)\)", (TOP / "docs/README.md").read_text())) >= pages
