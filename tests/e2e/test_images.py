@@ -1,0 +1,37 @@
+"""`edgekube image` on the host reaches the agent in the sandbox of `edgekube up`."""
+
+from pathlib import Path
+
+import pytest
+
+from e2e.harness import eventually
+from edgekube.lib.architecture import goarch
+from edgekube.runtime.image_archive import write_archive
+
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
+
+
+def test_waiting_pod_starts_after_import(cluster, k, tmp_path):
+    def image(*words):
+        return cluster.edgekube("image", *words, "--data-dir", str(cluster.options.data_dir))
+
+    def waiting_reason():
+        return k("get", "pod", "app", "-o", "jsonpath={.status.containerStatuses[0].state.waiting.reason}")
+
+    name = "127.0.0.1:1/imported"
+    k("run", "app", f"--image={name}", '--overrides={"spec": {"terminationGracePeriodSeconds": 1}}')
+    eventually(lambda: "ImagePull" in waiting_reason(), "the pull fails")
+    write_archive(
+        tmp_path / "app.tar",
+        f"{name}:latest",
+        binary=Path("/bin/busybox"),
+        applets=("sleep",),
+        command=("sleep", "1000"),
+        architecture=goarch(),
+    )
+    assert image("import", str(tmp_path / "app.tar")).stdout.startswith(f"Imported {name}:latest")
+    k("wait", "--for=condition=Ready", "pod/app", "--timeout=60s")
+    assert "is in use by pod" in image("rm", name).stderr
+    k("delete", "pod", "app")
+    eventually(lambda: image("rm", name).returncode == 0, "the image is removed")
+    assert name not in image("ls").stdout
