@@ -160,7 +160,7 @@ async def test_import_and_private_pull_of_the_same_content_keep_their_own_access
     await rig.kubelet._collector._pulled.begin(private)
     rig.machine.tag(same, private)
     await rig.kubelet._collector._pulled.add(private, same, login)
-    assert await import_image(rig, "localhost/second:1") == same
+    assert await import_image(rig, "localhost/second:1", file="second.tar") == same
     assert await image_id_of(rig, put("localhost/first:1", "Never")) == same
     without_secret = put(private, "Never")
     await rig.until(lambda: waits_for(rig, without_secret) == "ErrImageNeverPull")
