@@ -1,5 +1,6 @@
 """The ARM packages under qemu-user, with nothing around them but the libraries that they depend on."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -27,6 +28,9 @@ test -e data/state.db
 
 @pytest.fixture(scope="module", params=EMULATORS)
 def package(request, tmp_path_factory):
+    """A package of this checkout, or of the release in the directory that EDGEKUBE_RELEASE names."""
+    if release := os.environ.get("EDGEKUBE_RELEASE"):
+        return next(Path(release).absolute().glob(f"*_{request.param}.deb"))
     words = ("--arch", request.param, "--fast", "--output", tmp_path_factory.mktemp("deb"))
     return run(sys.executable, "-m", "tools.deb", *words, cwd=Path(__file__).parents[2]).strip()
 

@@ -170,8 +170,8 @@ def test_installer_refuses_forgeries_and_installs_the_real_release(machine, serv
 def test_apt_keeps_a_service_that_was_enabled_before(machine):
     machine.run("apt-get install -y --no-install-recommends mosquitto")
     assert unwanted_units(machine) == {"mosquitto.service"}
-    machine.put(package_in(RELEASE), "/tmp/edgekube.deb")
-    machine.run("apt-get install -y /tmp/edgekube.deb && command -v haproxy")
+    machine.put(package_in(RELEASE), "/root/edgekube.deb")
+    machine.run("apt-get install -y /root/edgekube.deb && command -v haproxy")
     machine.run("apt-get install -y --reinstall mosquitto haproxy podman")
     assert unwanted_units(machine) == {"mosquitto.service"}
     machine.run("systemctl is-enabled mosquitto && systemctl is-active mosquitto")
