@@ -266,7 +266,6 @@ def _cross_compile(
             "CC": compiler,
             "LDSHARED": f"{compiler} -shared",
             "CFLAGS": "-O2 -DNDEBUG",
-            "SETUPTOOLS_EXT_SUFFIX": ".so",
             "LIBUV_CONFIGURE_HOST": triplet,
             # pkg-config would describe this machine's libffi.
             "PKG_CONFIG": "false",
@@ -275,5 +274,8 @@ def _cross_compile(
         }
         options = ("--no-binary=:all:", "--no-build-isolation", "--use-pep517", "--no-cache-dir")
         _install(pins, target, python=python, options=options, environment=environment)
+        # The file names contain this machine's architecture, and Python on a board would ignore such files.
+        for module in list(target.rglob("*.cpython-*.so")):
+            module.rename(module.with_name(f"{module.name.partition('.')[0]}.so"))
 
     return cached(f"compiled-{triplet}", (pins, tools, inspect.getsource(_cross_compile)), build)
