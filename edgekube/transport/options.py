@@ -20,8 +20,11 @@ class TransportOptions:
     """The same as text. Without either, the system's CAs count."""
     username: str = ""
     password: str = field(default="", repr=False)
-    max_reconnect_seconds: float = 30.0
-    """The longest wait between two tries, before jitter."""
+    max_reconnect_seconds: float = 20.0
+    """
+    The longest wait between two connection attempts. Jitter multiplies it by up to 1.5, and the result must stay below
+    the 40 seconds after which a restarted server marks a node and its pods as not ready.
+    """
     certificate: Path | None = None
     key: Path | None = None
     will: Message | None = None
