@@ -8,6 +8,10 @@ KUBELET_STOPPED, LINK_FLAPPING = "KubeletStopped", "LinkFlapping"
 """Reasons of the Ready condition."""
 SHUTTING_DOWN = "node is shutting down"
 """In its message."""
+AGENT_STOPPED = "the node's agent was stopped"
+"""The message of the Ready condition after the agent has exited while the machine keeps running."""
+NODE_NOT_READY = "NodeNotReady"
+"""The reason of a pod's Ready condition after the server has set it to False because the pod's node is NotReady."""
 
 
 def lacks_memory_cgroup(node: core_v1.Node) -> bool:

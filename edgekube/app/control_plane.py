@@ -128,8 +128,8 @@ class ControlPlane:
         return self.leader is not None and self.leader.hub.is_connected(node)
 
     def own_summary_of(self, node: str) -> bytes | None:
-        """Return the newest statistics of a node that this server's hub has."""
-        return self.leader.hub.stats.get(node) if self.leader else None
+        """Return the metrics summary that this server's hub has of a node, or None if the node is offline."""
+        return self.leader.hub.current_summary(node) if self.leader else None
 
     async def furnish(self) -> None:
         """Make the objects that a cluster always has; the API must be ready."""

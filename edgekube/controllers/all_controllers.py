@@ -31,7 +31,7 @@ from edgekube.controllers.endpoints import mirroring
 from edgekube.controllers.garbage_collector import controller as garbage
 from edgekube.controllers.job import controller as job
 from edgekube.controllers.job import orphan_pods
-from edgekube.controllers.nodes import ipam, lifecycle, taint_eviction
+from edgekube.controllers.nodes import ipam, lifecycle, pod_readiness, taint_eviction
 from edgekube.controllers.podautoscaler import controller as autoscale
 from edgekube.controllers.replicaset import controller as replicaset
 from edgekube.controllers.resource_quota import controller as quota
@@ -63,6 +63,7 @@ CONTROLLERS: Sequence[Callable[[ControllerContext], Runnable]] = (
     namespace_defaults.build_service_accounts,
     namespace_defaults.build_root_ca,
     lifecycle.build,
+    pod_readiness.build,
     taint_eviction.build,
     ipam.build,
     cloud_nodes.build,

@@ -35,6 +35,7 @@ from edgekube.hub.node_reports import RECONNECT_GRACE_SECONDS, NodeReportWriter
 from edgekube.hub.pod_certificates import PodCertificateHandler
 from edgekube.hub.pod_leases import PodLeases
 from edgekube.hub.pod_reports import PodReportWriter
+from edgekube.hub.pod_status_requests import PodStatusRequests
 from edgekube.hub.requests import NodeRequestRouter, RequestHandler
 from edgekube.hub.server_time import TimeHandler
 from edgekube.hub.sessions import NodeConnectivity, NodeSession, NodeSessions
@@ -111,6 +112,7 @@ class Hub:
         )
         self.uplink = Uplink(self.sessions, self._node_connected, self.downlink.controller.queue.add)
         self._pod_reports = PodReportWriter(clients, informers, self._mark_written)
+        self._pod_status_requests = PodStatusRequests(informers, self.sessions, send=self._send)
         self._node_reports = NodeReportWriter(
             client, informers, self.sessions, self._mark_written, clients=clients, clock=clock
         )
@@ -148,8 +150,15 @@ class Hub:
     def controllers(self) -> Sequence[Controller[Any]]:
         """The loops that work while the hub runs."""
         parts = (
-            self.downlink, self._pod_reports, self._node_reports, self._event_reports, self._volume_reports, self._mirror_pods, self._cron_pods,
-        )  # fmt: skip
+            self.downlink,
+            self._pod_reports,
+            self._node_reports,
+            self._event_reports,
+            self._volume_reports,
+            self._mirror_pods,
+            self._cron_pods,
+            self._pod_status_requests,
+        )
         return [part.controller for part in parts]
 
     def on_summary(self, handler: Callable[[str, bytes], None]) -> None:
@@ -160,6 +169,10 @@ class Hub:
         """Take a node's newest summary."""
         self.stats[node] = summary
         self._announce_summary(node, summary)
+
+    def current_summary(self, node: str) -> bytes | None:
+        """Return a node's newest metrics summary, or None if it has sent none or is offline, which makes it stale."""
+        return self.stats.get(node) if self.is_connected(node) else None
 
     def _announce_summary(self, node: str, summary: bytes) -> None:
         for handler in self._summary_handlers:
@@ -246,8 +259,12 @@ class Hub:
             self.notify(node, (MessageKind.STATS_WANTED, StatsWanted()))
 
     def notify(self, node: str, message: tuple[MessageKind, object]) -> None:
-        """Send a node a notice whose body is empty."""
+        """Send a message with an empty body to a node, which may be connected to the hub of another cell."""
         self.sessions.elsewhere.notify(node, message[0])
+        self._send(node, message)
+
+    def _send(self, node: str, message: tuple[MessageKind, object]) -> None:
+        """Queue a message for a node that has a session with this hub."""
         if (session := self.sessions.get(node)) is None:
             return
         replies = session.pending_replies
@@ -318,6 +335,7 @@ class Hub:
     def _node_connected(self, node: str) -> None:
         log.info("node %s connected", node)
         self._node_reports.trigger(node)
+        self._pod_status_requests.trigger(node)
         if self._group is not None:
             self._group.create_task(self._leases.renew_on_arrival(node), name=f"hub-lease-{node}")
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from edgekube.api.kinds import core_v1 as core
-from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, SHUTTING_DOWN
+from edgekube.api.node_conditions import AGENT_STOPPED, KUBELET_STOPPED, LINK_FLAPPING, SHUTTING_DOWN
 from edgekube.api.node_labels import HOSTNAME
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
@@ -33,7 +33,7 @@ COMPARE_SECONDS = 300.0
 """A Node is compared with its last report again after this time: agents hardly repeat what has not changed."""
 NODE_CONDITIONS = ("Ready", "MemoryPressure", "DiskPressure", "PIDPressure")
 UNKNOWN = ("Unknown", "NodeStatusUnknown", "Kubelet stopped posting node status.")
-STOPPED = ("False", KUBELET_STOPPED, "the node's agent was stopped")
+STOPPED = ("False", KUBELET_STOPPED, AGENT_STOPPED)
 SHUT_DOWN = ("False", KUBELET_STOPPED, "the node was shut down")
 FLAPPING = (
     "Unknown",

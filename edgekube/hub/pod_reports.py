@@ -10,6 +10,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.informer import Informers
+from edgekube.control.pod_readiness import status_on_node
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.hub.mark_written import MarkWritten, PendingLimit
@@ -51,6 +52,7 @@ class PodReportWriter:
     def __init__(self, clients: NodeClients, informers: Informers, mark_written: MarkWritten) -> None:
         self._clients, self._mark_written, self._refusals = clients, mark_written, RefusalLog()
         self._pods = informers.of(core.PODS)
+        self._nodes = informers.of(core.NODES)
         self._pending: dict[PodKey, _PendingReport] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[PodKey] = Controller("hub-pods", self, workers=WORKERS)
@@ -99,6 +101,8 @@ class PodReportWriter:
 
     async def _write_status(self, pod: core_v1.Pod, body: PodStatusReport) -> None:
         report = with_volume_mounts(decode_json(body.status, core_v1.PodStatus), pod.spec)
+        # A NotReady node can still send reports, for example while its connection is flapping.
+        report = status_on_node(report, self._nodes.get(Key("", pod.spec.node_name)))
         patch = status_patch(pod.status, report)
         if not patch:
             return

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 
 import msgspec
 
@@ -30,6 +31,8 @@ REPEAT_SECONDS = 6 * 3600.0
 """An unchanged Node is reported again after this time: that costs a kilobyte, and a write on the server."""
 RUNTIME_AWAY = 30.0
 """Seconds the runtime may be away before the node is not ready (kubelet's maxWaitForContainerRuntime)."""
+NETWORK_WAIT_SECONDS = 5.0
+"""How long a starting agent waits for its pod network before it reports the node as NotReady."""
 MAX_IMAGES, MAX_NAMES = 50, 5
 PRESSURES: Mapping[str, tuple[tuple[str, str], tuple[str, str]]] = {
     MEMORY: (
@@ -201,7 +204,8 @@ class NodeStatusLoop:
         return allocatable_resources(capacity, reserved, config.eviction.thresholds())
 
     async def run(self) -> None:
-        """Report until cancelled."""
+        """Report the node's status until canceled."""
+        await self._wait_for_network()
         while True:
             await self._look()
             try:
@@ -210,6 +214,14 @@ class NodeStatusLoop:
             except TimeoutError:
                 pass
             self._wake.clear()
+
+    async def _wait_for_network(self) -> None:
+        """Delay the first report briefly. Otherwise, each restart of the agent would make its running pods not Ready."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(NETWORK_WAIT_SECONDS):
+                while self._context.network is None and not self.trouble:
+                    await self._wake.wait()
+                    self._wake.clear()
 
     async def _look(self) -> None:
         now = asyncio.get_running_loop().time()

@@ -50,6 +50,8 @@ class MessageKind(IntEnum):
     """node → hub: how the summary differs from the one sent before."""
     STATS_WANTED = 21
     """hub → node: that one is not known here; send a whole one."""
+    POD_STATUS_WANTED = 22
+    """hub → node: send the status of these pods again, even if it has not changed."""
     DUPLICATE_AGENT = 30
     """hub → node: two agents run with this node's key; the one of that epoch is refused."""
     USED_SERVICES = 40
@@ -201,6 +203,12 @@ class StatsDelta(msgspec.Struct, array_like=True, frozen=True):
 
 class StatsWanted(msgspec.Struct, array_like=True, frozen=True):
     """Body of STATS_WANTED."""
+
+
+class PodStatusWanted(msgspec.Struct, array_like=True, frozen=True):
+    """The body of POD_STATUS_WANTED: the UIDs of the pods whose status the hub requests."""
+
+    uids: tuple[str, ...]
 
 
 class Ack(msgspec.Struct, array_like=True, frozen=True):

@@ -5,9 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from edgekube.api.kinds import core_v1 as core
 from edgekube.api.types import core_v1, discovery_v1
-from edgekube.control.informer import Informers
 from edgekube.control.mirror_pods import MIRROR_ANNOTATION
 from edgekube.controllers.endpoints.plan import (
     HEADLESS,
@@ -18,7 +16,6 @@ from edgekube.controllers.endpoints.plan import (
     plan,
 )
 from edgekube.controllers.endpoints.pod_endpoints import PodEndpoint, pod_endpoints
-from edgekube.controllers.endpoints.selected_pods import SelectedPods
 
 replace = msgspec.structs.replace
 GONE = "2026-01-01T00:00:00Z"
@@ -94,18 +91,6 @@ def test_named_ports_are_found_per_pod(make):
     decided = plan(named, pod_endpoints(named, [*pods, pod(make, "10.42.0.9")], {}, "IPv4"), [], "IPv4")
     ports = sorted(tuple(port.port for port in piece.ports) for piece in decided.create)
     assert ports == [(), (8001,), (8002,)]
-
-
-def test_a_lost_node_serves_not_unless_all_are_lost(make):
-    up, down = make.node("n1"), make.node("n2", conditions=(("Ready", "Unknown"),))
-    selected = SelectedPods(informers := Informers(None))
-    informers.of(core.SERVICES).set(web := service(make))
-    informers.of(core.PODS).set(pod(make, node="n2"))
-    for node, is_ready in ((down, True), (up, False)):
-        selected.node_changed(None, node)
-        assert selected.endpoints(web, "IPv4")[0].endpoint.conditions.ready is is_ready
-    (found,) = pod_endpoints(service(make), [pod(make, node="n2")], {}, "IPv4", unreachable={"n2"})
-    assert not found.endpoint.conditions.ready
 
 
 def many(addresses):

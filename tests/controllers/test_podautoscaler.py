@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.api.cut_off import CUT_OFF, REPLACEABLE
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import autoscaling_v2 as autoscaling
 from edgekube.api.kinds import core_v1 as core
@@ -247,6 +248,15 @@ async def test_the_loop_scales_a_deployment(world, summaries):
     await world.rolled_out("hot")
     (found,) = await world.list(core.PODS, namespace="default")
     await world.mirror_pod("n1", labels)  # Does not count.
+    # This pod has no requests and no metrics, so the autoscaler would fail if it counted the pod.
+    replaced = core_v1.Pod(
+        metadata=meta_v1.ObjectMeta(name="replaced", namespace="default"),
+        spec=core_v1.PodSpec(node_name="offline", containers=(core_v1.Container(name="web", image="web:1"),)),
+    )
+    await world.client.create(core.PODS, replaced)
+    cut_off = [{"type": CUT_OFF, "status": "True", "reason": REPLACEABLE}]
+    patch = {"metadata": {"labels": labels}, "status": {"conditions": cut_off}}
+    await world.client.patch(core.PODS, Key("default", "replaced"), patch, subresource="status")
     started = {"startTime": "2026-01-01T00:00:00Z"}
     conditions = [{"type": "Ready", "status": "True", "lastTransitionTime": "2026-01-01T00:00:10Z"}]
     patch = {"status": {**started, "conditions": conditions}}

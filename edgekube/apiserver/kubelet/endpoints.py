@@ -84,7 +84,7 @@ class KubeletEndpoints:
         if isinstance(summary, Awaitable):
             summary = await summary
         if summary is None:
-            raise ServiceUnavailable(f"node {node} has not reported what it uses yet")
+            raise ServiceUnavailable(f"node {node} is offline or has not reported its metrics yet")
         return summary
 
     async def _get(self, path: str, query: Mapping[str, str] | None = None) -> Response:

@@ -4,6 +4,7 @@ from datetime import datetime
 from types import GenericAlias
 from typing import Any, NamedTuple, TypedDict, cast
 
+from edgekube.api.node_conditions import NODE_NOT_READY
 from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.apiserver.printers.base import (
     AGE,
@@ -120,6 +121,9 @@ def _tally(pod: Tree) -> _Tally:
         tally, side = _init(pod, reason, sidecars)
     if not tally.initializing or _condition(pod, "Initialized"):
         tally = _main(pod, side)
+    if _condition(pod, "Ready", reason=NODE_NOT_READY):
+        # Kubernetes prints "1/1 Running" here, from container statuses that nothing updates any longer.
+        tally = tally._replace(reason=NODE_NOT_READY, ready=0)
     if "deletionTimestamp" in pod["metadata"]:
         if status(pod).get("reason") == "NodeLost":
             return tally._replace(reason="Unknown")

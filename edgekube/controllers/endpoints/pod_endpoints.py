@@ -1,6 +1,6 @@
 """Endpoints of a Service: the selected pods with their addresses, ports and conditions."""
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -25,9 +25,8 @@ class PodEndpoint:
 
 
 def pod_endpoints(
-    service: core_v1.Service, pods: Iterable[core_v1.Pod], nodes: Mapping[str, core_v1.Node], family: str,
-    *, unreachable: Container[str] = frozenset(),
-) -> Sequence[PodEndpoint]:  # fmt: skip
+    service: core_v1.Service, pods: Iterable[core_v1.Pod], nodes: Mapping[str, core_v1.Node], family: str
+) -> Sequence[PodEndpoint]:
     """Return the endpoints with an address of `family` (IPv4 or IPv6), sorted by address."""
     found = []
     for pod in pods:
@@ -44,7 +43,7 @@ def pod_endpoints(
         if pod.spec.host_network and special_address(address):
             continue
         node = nodes.get(pod.spec.node_name)
-        endpoint = _endpoint(service, pod, address, node, reachable=pod.spec.node_name not in unreachable)
+        endpoint = _endpoint(service, pod, address, node)
         found.append(PodEndpoint(endpoint, endpoint_ports(service, pod)))
     return sorted(found, key=lambda backend: backend.endpoint.addresses)
 
@@ -84,9 +83,9 @@ def _address(pod: core_v1.Pod, family: str) -> str:
 
 
 def _endpoint(
-    service: core_v1.Service, pod: core_v1.Pod, address: str, node: core_v1.Node | None, *, reachable: bool
+    service: core_v1.Service, pod: core_v1.Pod, address: str, node: core_v1.Node | None
 ) -> discovery_v1.Endpoint:
-    serving = ready_since(pod) is not None and reachable
+    serving = ready_since(pod) is not None
     going = bool(pod.metadata.deletion_timestamp)
     named = pod.spec.hostname and pod.spec.subdomain == service.metadata.name
     meta = pod.metadata

@@ -11,7 +11,6 @@ from edgekube.control.informer import Informers
 from edgekube.control.selectors import has_labels
 from edgekube.controllers.endpoints import topology_hints
 from edgekube.controllers.endpoints.pod_endpoints import ZONE, PodEndpoint, pod_endpoints
-from edgekube.controllers.nodes.health import is_node_silent
 
 Label = tuple[str, str, str]
 """Namespace, key and value."""
@@ -30,12 +29,12 @@ def _selector(service: core_v1.Service) -> list[Label]:
     return [(service.metadata.namespace, *pair) for pair in service.spec.selector.items()]
 
 
-def _node_state(node: core_v1.Node | None) -> tuple[bool, str, float] | None:
-    """Return what endpoints depend on: whether the node is unreachable, its zone, and its allocatable CPU."""
+def _node_state(node: core_v1.Node | None) -> tuple[str, float] | None:
+    """Return the properties of a node that endpoints depend on: its zone and its allocatable CPU in millicores."""
     if node is None:
         return None
     amount = topology_hints.allocatable_millicores(node) if topology_hints.is_worker(node) else 0
-    return is_node_silent(node), node.metadata.labels.get(ZONE, ""), amount
+    return node.metadata.labels.get(ZONE, ""), amount
 
 
 class SelectedPods:
@@ -52,7 +51,6 @@ class SelectedPods:
             self._services, lambda service: [""] * topology_hints.is_topology_aware(service)
         )
         self._nodes: dict[str, core_v1.Node] = {}
-        self._silent: set[str] = set()
         self._made: dict[Key, dict[str, _Made]] = {}
         """By Service, address family and pod's name."""
         self._services.subscribe(self._service_changed)
@@ -71,13 +69,13 @@ class SelectedPods:
 
     def endpoints(self, service: core_v1.Service, family: str) -> Sequence[PodEndpoint]:
         """Return the endpoints of a Service with a selector, sorted by address."""
-        key, unreachable = key_of(service), () if self._are_all_silent() else self._silent
+        key = key_of(service)
         families = self._made.setdefault(key, {}) if self._services.get(key) is service else {}
         before, made = families.get(family, {}), _Made()
         for pod in self._pods_with.of(min(_selector(service), key=self._pods_with.count)):
             known = before.get(pod.metadata.name)
             if known is None or known[0] is not pod:
-                known = (pod, pod_endpoints(service, (pod,), self._nodes, family, unreachable=unreachable))
+                known = (pod, pod_endpoints(service, (pod,), self._nodes, family))
             made[pod.metadata.name] = known
         families[family] = made
         return sorted(
@@ -86,30 +84,20 @@ class SelectedPods:
 
     def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> Iterable[Key]:
         """Return the keys of the Services whose endpoints a change of a Node may change."""
-        node, were_all_silent = new or old, self._are_all_silent()
+        node = new or old
         assert node is not None
         name = node.metadata.name
         self._nodes.pop(name, None)
-        self._silent.discard(name)
         if new is not None:
             self._nodes[name] = new
-            if is_node_silent(new):
-                self._silent.add(name)
-        if were_all_silent != self._are_all_silent():
-            keys = set(map(key_of, self._services))
-        elif _node_state(old) != _node_state(new):
-            keys = set(map(key_of, self._by_topology.of(""))).union(
-                *map(self.services_of, self._pods_on.of(name))
-            )
-        else:
+        if _node_state(old) == _node_state(new):
             return ()
+        keys = set(map(key_of, self._by_topology.of(""))).union(
+            *map(self.services_of, self._pods_on.of(name))
+        )
         for key in keys:
             self._made.pop(key, None)
         return keys
-
-    def _are_all_silent(self) -> bool:
-        """Then the server is cut off rather than the nodes dead: their endpoints stay as they are."""
-        return len(self._silent) == len(self._nodes)
 
     def _service_changed(self, old: core_v1.Service | None, _new: core_v1.Service | None) -> None:
         if old is not None:

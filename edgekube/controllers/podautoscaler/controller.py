@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from edgekube.api.cut_off import REPLACEABLE
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds import autoscaling_v2 as autoscaling
 from edgekube.api.kinds import core_v1 as core
@@ -14,6 +15,7 @@ from edgekube.api.selectors import parse_labels
 from edgekube.api.types import autoscaling_v1 as v1
 from edgekube.api.types import autoscaling_v2 as v2
 from edgekube.api.types import core_v1
+from edgekube.control.cut_off import cut_off_reason
 from edgekube.control.index import namespace_of
 from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.reconcile import Controller
@@ -136,13 +138,16 @@ class HorizontalPodAutoscalerReconciler:
         return after_rescale(decided, current, self._clock())
 
     def _matching(self, namespace: str, selector: str) -> Iterable[core_v1.Pod]:
+        """Return the pods that the selector matches, except pods of offline nodes that already have a replacement."""
         if not selector:
             return []
         wanted = parse_labels(selector)
         return [
             pod
             for pod in self._pods.of(namespace)
-            if wanted.matches(pod.metadata.labels) and not is_mirror_pod(pod)
+            if wanted.matches(pod.metadata.labels)
+            and not is_mirror_pod(pod)
+            and cut_off_reason(pod) != REPLACEABLE
         ]
 
     async def _write(

@@ -41,12 +41,14 @@ from edgekube.transport.wire import (
     Ack,
     Bundle,
     DuplicateAgent,
+    Envelope,
     MessageKind,
     MirrorPod,
     NodeStatusReport,
     PodCertificate,
     PodCertificateOrder,
     PodStatusReport,
+    PodStatusWanted,
     PodTerminated,
     Reply,
     Request,
@@ -111,6 +113,7 @@ class NodeLink:
         self.switch.register(
             MessageKind.STATS_WANTED, StatsWanted, lambda _e, _body: self._send_whole_stats()
         )
+        self.switch.register(MessageKind.POD_STATUS_WANTED, PodStatusWanted, self._repeat_pod_status)
         self._sent_summary, self._used = b"", UsedServices()
         self.refused = asyncio.Event()
         """Set when the hub says that another agent runs with this key, and was there first."""
@@ -306,6 +309,10 @@ class NodeLink:
         if item := self._outbox.get("stats"):
             self._sent_summary, item.done, item.due = b"", False, 0.0
             self._told.set()
+
+    def _repeat_pod_status(self, _envelope: Envelope, body: PodStatusWanted) -> None:
+        self._outbox.repeat(("pod", uid) for uid in body.uids)
+        self._told.set()
 
     def _confirmed(self, body: Written) -> None:
         if body.epoch == self._sender.epoch:

@@ -108,6 +108,15 @@ class Outbox:
             if everything or not item.done:
                 item.done, item.due, item.delay = False, 0.0, FIRST
 
+    def repeat(self, slots: Iterable[Hashable]) -> None:
+        """Make these slots due now, even if the hub has confirmed them. Empty slots are ignored."""
+        for item in filter(None, map(self._items.get, slots)):
+            item.done = False
+            item.due = 0.0
+            item.delay = FIRST
+            # A late confirmation of the previous message must not cancel the repetition.
+            item.seq = 0
+
     def _finish(self, slot: Hashable, item: Item) -> None:
         item.done = True
         if not item.kept:

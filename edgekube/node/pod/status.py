@@ -291,8 +291,10 @@ def _is_ready(row: ContainerView) -> bool:
 
 
 def _creating(seen: PodSnapshot) -> core_v1.ContainerStateWaiting:
+    """Return the state of a container that does not exist yet, with the error of the pod's volumes or network, if any."""
     return core_v1.ContainerStateWaiting(
-        reason="PodInitializing" if seen.pod.spec.init_containers else "ContainerCreating"
+        reason="PodInitializing" if seen.pod.spec.init_containers else "ContainerCreating",
+        message=seen.memory.sandbox.message if seen.memory.sandbox else "",
     )
 
 
