@@ -343,7 +343,23 @@ class Hub:
         node = node_of(message.topic)
         session = self.sessions.get(node)
         if session is not None and session.connectivity is NodeConnectivity.CONNECTED:
+            session.lost_at = asyncio.get_running_loop().time()
             self._connection_lost(node, session)
+
+    def _ignore_recent_wills(self) -> None:
+        """
+        Treat nodes whose will has just arrived as connected, which gives them RECONNECT_TIMEOUT_SECONDS to return.
+
+        Mosquitto publishes the wills of all clients when it shuts down. They do not mean that the nodes have failed.
+        """
+        now = asyncio.get_running_loop().time()
+        for _node, session in self.sessions:
+            if (
+                session.connectivity is NodeConnectivity.LOST
+                and now - session.lost_at < RECONNECT_GRACE_SECONDS
+            ):
+                session.connectivity = NodeConnectivity.CONNECTED
+                session.has_reported = False
 
     def _connection_lost(self, node: str, session: NodeSession) -> None:
         log.info("node %s disconnected", node)
@@ -351,6 +367,7 @@ class Hub:
         self._node_reports.trigger(node, after=RECONNECT_GRACE_SECONDS)
 
     def _connection_changed(self, transport: Transport, state: ConnectionState) -> None:
+        self._ignore_recent_wills()
         if state is ConnectionState.DISCONNECTED:
             self._disconnected.add(transport)
             self._connected.clear()

@@ -1,5 +1,6 @@
 """Sessions of nodes: connectivity and sequence numbers, in memory only."""
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
@@ -45,6 +46,8 @@ class NodeSession:
     required_ack: int = 0
     """The last number it has to acknowledge."""
     last_ack: int = 0
+    lost_at: float = -math.inf
+    """The monotonic time at which the broker last reported that the node's connection was lost."""
     sent_at: float = 0.0
     ack_timeout: float = 0.0
 

@@ -133,6 +133,30 @@ async def test_restarts_of_the_server_and_the_agent_leave_pods_ready(cluster):
     await until(lambda: not cluster.ready(), 60)
 
 
+async def test_orderly_restart_of_the_broker_leaves_pods_ready(cluster):
+    barn = await cluster.add_board("barn")
+    await deploy_web(cluster)
+    seen = record_readiness(cluster)
+
+    async def restart_broker():
+        # Like Mosquitto, publish the node's will before closing the hub's connection.
+        barn.cut_off()
+        await asyncio.sleep(0.01)
+        cluster.broker.refused_clients.add("hub")
+        cluster.broker.disconnect("hub")
+        await asyncio.sleep(10)
+        cluster.broker.refused_clients.discard("hub")
+
+    await restart_broker()
+    await asyncio.sleep(10)
+    barn.reconnect()
+    await asyncio.sleep(60)
+    assert set(seen) == {"True"}
+
+    await restart_broker()
+    await until(lambda: not cluster.ready(), 70)
+
+
 async def test_report_of_a_node_that_is_not_ready_does_not_make_a_pod_ready(cluster):
     barn = await cluster.add_board("barn")
     await deploy_web(cluster)
