@@ -32,7 +32,7 @@ class Command(NamedTuple):
 COMMANDS = (
     Command(MACHINE, "up", "start a cluster on this machine and wait until it is ready", "up", needs=NOTHING, linux=True),
     Command(MACHINE, "down", "stop the cluster on this machine; its data stays", "down", needs=NOTHING, linux=True),
-    Command(MACHINE, "status", "show what runs on this machine, what is wrong, and what to do", "status", needs=NOTHING, linux=True),
+    Command(MACHINE, "status", "check the nodes, the workloads and this machine, and explain how to fix each problem", "status", needs=NOTHING),
     Command(MACHINE, "install", "run server, agent or both as services that start at every boot", "install", needs=NOTHING, linux=True),
     Command(MACHINE, "uninstall", "remove pods, services, settings and data from this machine", "uninstall", needs=NOTHING, linux=True),
     Command(MACHINE, "doctor", "check this machine or all nodes, and fix their boot settings", "doctor"),

@@ -31,7 +31,7 @@ def run(options: argparse.Namespace) -> int:
     """Print what the nodes found; the exit code is 1 if something is fatal, or a node does not answer."""
     with open_server_session(options) as session:
         nodes = session.get("/api/v1/nodes", labelSelector=options.selector)["items"]
-        servers = _check_servers(session)
+        servers = check_servers(session)
     with ThreadPoolExecutor(PARALLEL) as pool:
         results = dict(
             zip(
@@ -74,8 +74,8 @@ def _one_line(text: str) -> str:
     return "".join(filter(str.isprintable, " ".join(text.split())))
 
 
-def _check_servers(session: Session) -> list[PreflightFailure]:
-    """Return what is wrong with one of several servers: the boards notice nothing until a second fails."""
+def check_servers(session: Session) -> list[PreflightFailure]:
+    """Return the problems of a control plane with several servers. The nodes are unaffected until a second one fails."""
     try:
         members = etcd.call(session)["members"]
     except EdgekubeError:

@@ -156,11 +156,11 @@ def add_kubeconfig_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--context", default="", metavar="NAME", help="the kubeconfig's context to use")
 
 
-def add_api_options(parser: argparse.ArgumentParser) -> None:
-    """Declare what every verb takes that talks to the API: kubectl's global options."""
+def add_api_options(parser: argparse.ArgumentParser, *, namespace_default: str = "the context's") -> None:
+    """Declare kubectl's global options for a command that uses the API. `namespace_default` is shown in the help."""
     group = parser.add_argument_group("connection")
     add_kubeconfig_options(group)  # type: ignore[arg-type] # groups take arguments as parsers do
-    group.add_argument("-n", "--namespace", default="", metavar="NAME", help="default: the context's")
+    group.add_argument("-n", "--namespace", default="", metavar="NAME", help=f"default: {namespace_default}")
     group.add_argument("--cluster", default="", metavar="NAME", help="the kubeconfig's cluster to use")
     group.add_argument("--user", default="", metavar="NAME", help="the kubeconfig's user to use")
     group.add_argument("-s", "--server", default="", metavar="URL", help="the address of the API server")

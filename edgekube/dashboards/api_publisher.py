@@ -1,4 +1,4 @@
-"""Copies a cache of derived objects to where the API serves them from. Keys are names."""
+"""Copies a cache of derived objects to the storage that the API serves them from."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -7,7 +7,7 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from edgekube.api.kinds.edgekube_v1 import Board
-from edgekube.api.resource import Key, Object
+from edgekube.api.resource import Key, Object, key_of
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.queue import WorkQueue
 from edgekube.control.reconcile import Controller
@@ -23,11 +23,11 @@ RETRY_SECONDS = 2.0
 class ObjectSink(Protocol):
     """The API's objects of a read-only kind; raises StoreError."""
 
-    async def names(self) -> Sequence[str]:
-        """Return the names of all objects."""
+    async def keys(self) -> Sequence[Key]:
+        """Return the keys of all objects."""
         ...
 
-    async def put(self, name: str, obj: Object | None) -> None:
+    async def put(self, key: Key, obj: Object | None) -> None:
         """Create or replace an object; None deletes it."""
         ...
 
@@ -45,36 +45,34 @@ class ApiPublisher(Generic[T]):
     ) -> None:  # fmt: skip
         self.name = name
         self._cache, self._sink, self._can_wait = cache, sink, can_wait
-        self._urgent: Controller[str] = Controller(name, self)
-        self._waiting = WorkQueue[str]()
+        self._urgent: Controller[Key] = Controller(name, self)
+        self._waiting = WorkQueue[Key]()
         cache.subscribe(self._changed)
 
     async def run(self) -> None:
         """Work until cancelled."""
         await self._cache.synced.wait()
         # What an earlier term as the leader left.
-        for name in await self._sink.names():
-            self._urgent.queue.add(name)
+        for key in await self._sink.keys():
+            self._urgent.queue.add(key)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._urgent.run(), name=self.name)
             while True:
-                name = await self._waiting.get()
-                self._waiting.done(name)
-                self._urgent.queue.add(name)
-                await asyncio.sleep(
-                    len(msgspec.json.encode(self._cache.get(Key("", name)))) / WATCH_BYTES_PER_SECOND
-                )
+                key = await self._waiting.get()
+                self._waiting.done(key)
+                self._urgent.queue.add(key)
+                await asyncio.sleep(len(msgspec.json.encode(self._cache.get(key))) / WATCH_BYTES_PER_SECOND)
 
-    async def reconcile(self, name: str) -> float | None:
+    async def reconcile(self, key: Key) -> float | None:
         """Write or delete one object."""
         try:
-            await self._sink.put(name, self._cache.get(Key("", name)))
+            await self._sink.put(key, self._cache.get(key))
         except StoreError:
             return RETRY_SECONDS
         return None
 
     def _changed(self, old: T | None, new: T | None) -> None:
         if old is not None and new is not None and self._can_wait(old, new):
-            self._waiting.add(new.metadata.name)
+            self._waiting.add(key_of(new))
         elif obj := new or old:
-            self._urgent.queue.add(obj.metadata.name)
+            self._urgent.queue.add(key_of(obj))

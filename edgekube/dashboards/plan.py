@@ -1,6 +1,5 @@
 """The Board of a Node, its pods and its statistics. Pure."""
 
-import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import get_args
@@ -12,27 +11,28 @@ from edgekube.api.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, LINK_KINDS
 from edgekube.api.budgets import read_budgets
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
 from edgekube.api.labels import BOARD_MODEL
-from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING
+from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, NODE_NOT_READY
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.clock import parse_time
+from edgekube.control.pod_readiness import is_marked_not_ready
+from edgekube.dashboards.pod_failures import MAX_MESSAGE, not_ready_since, printable, workload_of
 from edgekube.dashboards.remedies import CONDITIONS, OTHER_CONDITION, STATES, describe
 from edgekube.dashboards.usage import StatsSample, usage_of
 
 PLACE = "topology.kubernetes.io/zone"
 TOGETHER_SECONDS = 60
 """Boards that fall silent within this time do so for one reason."""
-MAX_PROBLEMS, MAX_WORKLOADS, MAX_WORD, MAX_MESSAGE = 8, 110, 64, 300
-"""Limits of what a board says of itself: every dashboard gets it."""
-_OWNER = re.compile(r"\w{1,63} [a-z0-9][a-z0-9.-]{0,252}", re.ASCII)
-"""Kind and name; an owner reference may hold any text."""
+MAX_PROBLEMS = 8
+MAX_WORKLOADS = 110
+"""The limits of a Board's lists. A node controls their content, and every dashboard receives them."""
 SILENCE = {
-    "Offline": "It went silent without a sign before.",
-    "NoLink": "Its link is known to come and go. It goes on by itself and reports when it is back.",
-    "CutOff": "All boards there went silent in the same minute: it is the link or the power there, not the boards.",
+    "Offline": "It stopped responding. It reported no problem before that.",
+    "NoLink": "Its connection is known to be intermittent. It keeps running its pods and reports when it reconnects.",
+    "CutOff": "All nodes in this zone went offline in the same minute, so the site has probably lost its network or power.",
     "Stopped": "It was shut down, or its agent was stopped.",
     "Joining": "It was admitted, but has not reached the broker yet.",
 }
-"""Messages for boards that say nothing themselves."""
+"""The messages for nodes that are not connected and therefore cannot report a cause."""
 
 
 def plan_board(
@@ -54,10 +54,10 @@ def plan_board(
         metadata=meta_v1.ObjectMeta(name=meta.name, uid=meta.uid, creation_timestamp=meta.creation_timestamp, labels=meta.labels),
         status=status, since=since, health=problems[0].severity if problems else "Healthy",
         unschedulable=bool(node.spec.unschedulable), place=meta.labels.get(PLACE, ""), model=_model(node),
-        serial=_text(meta.annotations.get(SERIAL_ANNOTATION, "")), firmware=_text(meta.annotations.get(FIRMWARE_ANNOTATION, "")),
-        address=_text(next((each.address for each in node.status.addresses if each.type == "InternalIP"), "")),
-        version=_text(info.kubelet_version if info else ""), kernel=_text(info.kernel_version if info else ""),
-        boot_id=_text(info.boot_id if info else ""), memory_bytes=memory, pods=len(active), workloads=_workloads(running),
+        serial=printable(meta.annotations.get(SERIAL_ANNOTATION, "")), firmware=printable(meta.annotations.get(FIRMWARE_ANNOTATION, "")),
+        address=printable(next((each.address for each in node.status.addresses if each.type == "InternalIP"), "")),
+        version=printable(info.kubelet_version if info else ""), kernel=printable(info.kernel_version if info else ""),
+        boot_id=printable(info.boot_id if info else ""), memory_bytes=memory, pods=len(active), workloads=_workloads(running),
         data_budget_bytes=budgets.data, flash_budget_bytes=budgets.flash,
         usage=usage_of(sample, cpus=cpus, memory=memory) if sample else None, problems=tuple(problems),
     )  # fmt: skip
@@ -96,7 +96,7 @@ def _problems(
 ) -> Iterator[BoardProblem]:
     problem = partial(describe, name=node.metadata.name, model=_model(node))
     true = {
-        _text(each.type): each
+        printable(each.type): each
         for each in node.status.conditions
         if each.status == "True" and each.type != "Ready"
     }
@@ -106,14 +106,14 @@ def _problems(
             status if status != "Offline" else "NoLink" if expected else "CutOff" if cut_off else status
         )
         starved = kind == "Offline" and "UnderVoltage" in true
-        message = "Its supply voltage was too low before it went silent." if starved else SILENCE[kind]
+        message = "Its supply voltage was too low before it went offline." if starved else SILENCE[kind]
         yield problem(kind, STATES[kind], since=since, message=message)
         return
     if status == "NotReady" and (ready := _ready(node)):
-        yield problem(status, STATES[status], since=since, message=_text(ready.message, MAX_MESSAGE))
+        yield problem(status, STATES[status], since=since, message=printable(ready.message, MAX_MESSAGE))
     for kind, each in true.items():
         if kind not in STATES:
-            remedy, message = CONDITIONS.get(kind, OTHER_CONDITION), _text(each.message, MAX_MESSAGE)
+            remedy, message = CONDITIONS.get(kind, OTHER_CONDITION), printable(each.message, MAX_MESSAGE)
             yield problem(kind, remedy, since=each.last_transition_time or since, message=message)
 
 
@@ -134,16 +134,10 @@ def _model(node: core_v1.Node) -> str:
     return node.metadata.labels.get(BOARD_MODEL, "").partition("-rev-")[0].replace("-", " ").title()
 
 
-def _text(text: str, limit: int = MAX_WORD) -> str:
-    """Return a board's text cut short and without control characters, which terminals would obey."""
-    text = text[:limit]
-    return text if text.isprintable() else "".join(each if each.isprintable() else " " for each in text)
-
-
 def _workloads(pods: Iterable[core_v1.Pod]) -> tuple[BoardWorkload, ...]:
     groups: dict[tuple[str, str, str], list[core_v1.Pod]] = {}
     for pod in pods:
-        groups.setdefault((pod.metadata.namespace, *_controller(pod)), []).append(pod)
+        groups.setdefault(workload_of(pod), []).append(pod)
     found = []
     for (namespace, kind, name), own in sorted(groups.items())[:MAX_WORKLOADS]:
         unready, reason, since = next(filter(None, map(_unready, own)), ("", "", ""))
@@ -162,31 +156,14 @@ def _workloads(pods: Iterable[core_v1.Pod]) -> tuple[BoardWorkload, ...]:
     return tuple(found)
 
 
-def _controller(pod: core_v1.Pod) -> tuple[str, str]:
-    """Return kind and name of the workload that people know a pod by."""
-    owner = next(
-        (each for each in pod.metadata.owner_references if each.controller and each.kind != "Node"), None
-    )
-    if owner is None or not _OWNER.fullmatch(f"{owner.kind} {owner.name}"):
-        return "Pod", pod.metadata.name
-    name, suffix = owner.name, "-" + pod.metadata.labels.get("pod-template-hash", "")
-    if owner.kind == "ReplicaSet" and name.endswith(suffix):
-        return "Deployment", name.removesuffix(suffix)
-    return owner.kind, name
-
-
 def _unready(pod: core_v1.Pod) -> tuple[str, str, str] | None:
-    """Return the name of a pod that is not ready, why, and since when."""
-    ready = next((each for each in pod.status.conditions if each.type == "Ready"), None)
-    if ready is not None and ready.status == "True":
+    """Return the name of a pod, the reason why it is not ready and the time since when, or None if it is ready."""
+    since = not_ready_since(pod)
+    if since is None:
         return None
     reasons = map(_reason, (*pod.status.init_container_statuses, *pod.status.container_statuses))
     reason = next(filter(None, reasons), "Unready" if pod.status.phase == "Running" else "ContainerCreating")
-    return (
-        pod.metadata.name,
-        _text(reason),
-        (ready.last_transition_time if ready else "") or pod.metadata.creation_timestamp,
-    )
+    return pod.metadata.name, NODE_NOT_READY if is_marked_not_ready(pod) else printable(reason), since
 
 
 def _reason(container: core_v1.ContainerStatus) -> str:

@@ -1,4 +1,4 @@
-"""The table of problems and their remedies: kubectl, Home Assistant and the web page all show these words."""
+"""The problems of nodes and workloads, and their remedies. `edgekube status` and all dashboards show this text."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -8,7 +8,7 @@ from edgekube.api.kinds.edgekube_v1 import BoardProblem, Health
 
 @dataclass(frozen=True, slots=True)
 class Remedy:
-    """The fields of a BoardProblem that its type decides; `{name}`, `{type}` and `{supply}` are filled in."""
+    """The text for one type of BoardProblem. `describe` fills in `{name}`, `{type}`, `{supply}` and `{rating}`."""
 
     severity: Health
     part: str
@@ -26,16 +26,16 @@ PODS = "kubectl get pods -A --field-selector spec.nodeName={name}"
 STATES: Mapping[str, Remedy] = {
     "Offline": Remedy(
         "Critical", "power", "Down", "is down", "boards are down",
-        "Check plug, cable and network: it needs {supply}. Then unplug it for ten seconds.",
+        "Check its network connection and its power supply{rating}. If both are fine, restart it.",
     ),
     "NoLink": Remedy("Autonomous", "net", "On its own", "has no link", "boards have no link"),
     "CutOff": Remedy(
         "Autonomous", "net", "Cut off", "is cut off", "boards are cut off",
-        "Have power and router there checked. Boards that have power go on by themselves.",
+        "Check the power and the router at the site. Nodes that have power keep running their pods.",
     ),
     "Stopped": Remedy(
         "Critical", "", "Stopped", "was stopped", "boards were stopped",
-        "Switch it on if it is off. Else start the agent, on the board:", "sudo systemctl start edgekube-agent",
+        "Turn it on if it is off. Otherwise, start the agent on the node:", "sudo systemctl start edgekube-agent",
     ),
     "NotReady": Remedy(
         "Critical", "", "Not ready", "cannot run pods", "boards cannot run pods", "Find the cause, on the board:", DOCTOR,
@@ -120,6 +120,101 @@ OTHER_CONDITION = Remedy(
 )  # fmt: skip
 """For conditions of other programs, e.g. node-problem-detector's."""
 
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkloadRemedy:
+    """
+    The text for one type of WorkloadProblem.
+
+    Attributes:
+        summary: The words that follow the workload's name.
+        remedy: What to do. The last sentence introduces the command.
+        arguments: The arguments of kubectl. `{target}` is the failing pod as pod/NAME, or the workload if there is no
+            such pod. `{container}` and `{claim}` are names.
+    """
+
+    summary: str
+    remedy: str
+    arguments: str = "describe {target}"
+
+
+WORKLOADS: Mapping[str, WorkloadRemedy] = {
+    "NodeNotReady": WorkloadRemedy(
+        summary="has pods on a node that is not ready",
+        remedy="Bring the node back online. List the pods and their nodes:",
+        arguments="get pods -o wide",
+    ),
+    "ImagePullFailed": WorkloadRemedy(
+        summary="cannot pull its image",
+        remedy="Check the image's name, its pull Secret and the node's access to the registry. Show the pod's events:",
+    ),
+    "CrashLoopBackOff": WorkloadRemedy(
+        summary="keeps restarting",
+        remedy="Read the log of the run that failed:",
+        arguments="logs {target} -c {container} --previous",
+    ),
+    "OOMKilled": WorkloadRemedy(
+        summary="runs out of memory",
+        remedy="Raise the container's memory limit, or reduce its memory use. Show its current limits:",
+    ),
+    "SecretMissing": WorkloadRemedy(
+        summary="needs a missing Secret",
+        remedy="Create the Secret, or correct its name in the pod's spec. List the existing Secrets:",
+        arguments="get secrets",
+    ),
+    "ConfigMapMissing": WorkloadRemedy(
+        summary="needs a missing ConfigMap",
+        remedy="Create the ConfigMap, or correct its name in the pod's spec. List the existing ConfigMaps:",
+        arguments="get configmaps",
+    ),
+    "StartFailed": WorkloadRemedy(
+        summary="cannot start a container",
+        remedy="Correct the container's command, environment or security context. Show the pod's events:",
+    ),
+    "ProbeFailed": WorkloadRemedy(
+        summary="fails a probe",
+        remedy="Check the application, and the probe's port, path and timing. Show the pod's probes and events:",
+    ),
+    "Unschedulable": WorkloadRemedy(
+        summary="fits on no node",
+        remedy="Lower the pod's requests, relax its node selection, or add a node. Show what the pod requires:",
+    ),
+    "ClaimMissing": WorkloadRemedy(
+        summary="needs a missing volume claim",
+        remedy="Create the claim, or correct its name in the pod's spec. List the existing claims:",
+        arguments="get persistentvolumeclaims",
+    ),
+    "ClaimUnbound": WorkloadRemedy(
+        summary="is waiting for a volume",
+        remedy="Check the claim's storage class, size and access modes. Show the claim's events:",
+        arguments="describe persistentvolumeclaim/{claim}",
+    ),
+    "QuotaExceeded": WorkloadRemedy(
+        summary="is blocked by a quota",
+        remedy="Raise the quota, or adjust the pod's requests and limits. Show how much of the quota is used:",
+        arguments="describe resourcequotas",
+    ),
+    "FailedCreate": WorkloadRemedy(
+        summary="cannot create its pods",
+        remedy="Correct the pod template, or create the object that it refers to. Show the details:",
+    ),
+    "RolloutStalled": WorkloadRemedy(
+        summary="has a stalled rollout",
+        remedy="Correct the new pod template, or go back to the previous one. Show what the rollout is waiting for:",
+    ),
+    "NotReady": WorkloadRemedy(summary="does not become ready", remedy="Show what the pod is waiting for:"),
+    "Failed": WorkloadRemedy(
+        summary="has failed",
+        remedy="Delete it after you have fixed the cause. Read the log of the container that failed:",
+        arguments="logs {target} -c {container}",
+    ),
+    "Terminated": WorkloadRemedy(
+        summary="has failed",
+        remedy="Delete it after you have fixed the cause. Show its events:",
+    ),
+}
+"""The remedies by the type of the WorkloadProblem."""
+
 SUPPLIES = {
     "Raspberry Pi 5": "5.1 V and 5 A",
     "Raspberry Pi 4": "5.1 V and 3 A",
@@ -129,14 +224,13 @@ SUPPLIES = {
 
 
 def describe(kind: str, remedy: Remedy, *, name: str, model: str, since: str, message: str) -> BoardProblem:
-    """Return a problem of the board `name`. Commands get nothing but that name: people paste them."""
-    supply = next(
-        (text for start, text in SUPPLIES.items() if model.startswith(start)),
-        "the supply that its maker names",
-    )
+    """Return a problem of the node `name`. People paste the command, so it contains no other text from the node."""
+    rating = next((text for start, text in SUPPLIES.items() if model.startswith(start)), "")
+    supply = rating or "the power supply that its manufacturer specifies"
+    advice = remedy.remedy.format(supply=supply, rating=f" ({rating})" if rating else "")
     return BoardProblem(
         type=kind, severity=remedy.severity, since=since, part=remedy.part, message=message,
         summary=remedy.summary.format(type=kind), singular=remedy.singular.format(type=kind),
-        plural=remedy.plural.format(type=kind), remedy=remedy.remedy.format(supply=supply),
+        plural=remedy.plural.format(type=kind), remedy=advice,
         command=remedy.command.format(name=name),
     )  # fmt: skip

@@ -4,7 +4,8 @@ import time
 
 import pytest
 
-from edgekube.app import sandbox
+from edgekube.app import cluster_name, sandbox, saved_options
+from edgekube.app.options import UpOptions
 from edgekube.app.supervisor import Child
 from edgekube.cli.main import run
 
@@ -21,9 +22,14 @@ def test_no_number_of_crashes_keeps_a_program_away():
 def test_status_says_why_the_server_is_away(tmp_path, capsys):
     crashing = ("sh", "-c", "echo no room on the disk; exit 7")
     machine = sandbox.Machine(
-        name="c1", run_dir=tmp_path / "run", log_dir=tmp_path / "logs", children=(("server", crashing),), isolated=False
-    )  # fmt: skip
-    words = ["status", "--data-dir", str(tmp_path), "--run-dir", str(tmp_path / "run"), "--name", "c1"]
+        name=cluster_name.default_name(tmp_path),
+        run_dir=tmp_path / "run",
+        log_dir=tmp_path / "logs",
+        children=(("server", crashing),),
+        isolated=False,
+    )
+    saved_options.save_options(UpOptions(data_dir=tmp_path, run_dir=tmp_path / "run", name=machine.name))
+    words = ["status", "--data-dir", str(tmp_path)]
     sandbox.start(machine)
     try:
         deadline = time.monotonic() + 20
@@ -31,5 +37,5 @@ def test_status_says_why_the_server_is_away(tmp_path, capsys):
             assert time.monotonic() < deadline, said
             time.sleep(0.02)
     finally:
-        sandbox.stop(tmp_path / "run", "c1")
+        sandbox.stop(tmp_path / "run", machine.name)
     assert "restarting; server ended 2 times in a row, last with exit code 7: no room on the disk" in said

@@ -81,8 +81,12 @@ async def test_a_board_without_power_is_named_with_time_and_remedy(cluster, brow
         await expect(page.locator("h1")).to_have_text("node2 is down.")
         mqtt("node/node2/availability", "offline")
         print(f"\npower cut: on the page and over MQTT after {time.monotonic() - cut:.1f} s")
-        await expect(page.locator(".task").first).to_contain_text(re.compile(r"since \d+:\d\d.*Check plug"))
-        assert re.search(r"node2 +Offline .*Check plug", cluster.kubectl("get", "boards", "-o", "wide"))
+        await expect(page.locator(".task").first).to_contain_text(
+            re.compile(r"since \d+:\d\d.*Check its network")
+        )
+        assert re.search(
+            r"node2 +Offline .*Check its network", cluster.kubectl("get", "boards", "-o", "wide")
+        )
         cluster.lab.power("node2", "on")
         cluster.lab.link("node2", "up")
         await expect(page.locator("h1")).to_have_text(RUNS)

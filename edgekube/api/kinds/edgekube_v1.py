@@ -1,7 +1,7 @@
 """
-Rows and types of the edgekube.io group: the state of boards, for people.
+The resources and types of the edgekube.io group, which describe the health of nodes and workloads.
 
-Both kinds are read-only and in memory: the server derives them from Nodes, Pods and statistics.
+All kinds are read-only and kept in memory. The server derives them from other objects and from metrics.
 """
 
 from typing import Literal
@@ -118,6 +118,28 @@ class Interruption(_Value, frozen=True, kw_only=True):
     end: str = ""
 
 
+class WorkloadProblem(_Value, frozen=True, kw_only=True):
+    """The most specific cause of a workload's failure, and its remedy. A healthy workload has no such object."""
+
+    metadata: meta_v1.ObjectMeta
+    workload_kind: str
+    workload_name: str
+    type: str
+    """The cause in CamelCase, for example ImagePullFailed."""
+    severity: Health
+    """Critical if no pod is ready, Autonomous if its nodes are expected to be offline, and otherwise Warning."""
+    since: str
+    ready: int
+    desired: int
+    nodes: tuple[str, ...] = ()
+    """Up to 100 of the nodes on which the problem occurs."""
+    summary: str
+    """The words that follow the workload's name, for example "keeps restarting"."""
+    message: str
+    remedy: str
+    command: str
+
+
 READ_VERBS = ("get", "list", "watch")
 BOARDS = Resource(
     "edgekube.io", "v1", "Board", "boards", Board, scope=Scope.CLUSTER, singular="board", verbs=READ_VERBS,
@@ -127,5 +149,15 @@ INTERRUPTIONS = Resource(
     "edgekube.io", "v1", "Interruption", "interruptions", Interruption, scope=Scope.CLUSTER, singular="interruption",
     verbs=READ_VERBS, durability=Durability.VOLATILE,
 )  # fmt: skip
+WORKLOAD_PROBLEMS = Resource(
+    "edgekube.io",
+    "v1",
+    "WorkloadProblem",
+    "workloadproblems",
+    WorkloadProblem,
+    singular="workloadproblem",
+    verbs=READ_VERBS,
+    durability=Durability.VOLATILE,
+)
 
-RESOURCES = (BOARDS, INTERRUPTIONS)
+RESOURCES = (BOARDS, INTERRUPTIONS, WORKLOAD_PROBLEMS)

@@ -1,4 +1,4 @@
-"""Printers of Boards and Interruptions."""
+"""The table printers of Boards, Interruptions and WorkloadProblems."""
 
 from datetime import datetime
 from typing import Any
@@ -39,6 +39,17 @@ def interruption_cells(found: Tree, now: datetime) -> list[Any]:
     ]
 
 
+def workload_problem_cells(problem: Tree, now: datetime) -> list[Any]:
+    """Return the cells of a WorkloadProblem."""
+    return [
+        name(problem),
+        problem.get("type", ""),
+        f"{problem.get('ready', 0)}/{problem.get('desired', 0)}",
+        age(problem, now),
+        problem.get("message", ""),
+    ]
+
+
 PRINTERS = {
     "boards.edgekube.io": Printer(
         columns(
@@ -48,4 +59,5 @@ PRINTERS = {
         board_cells,
     ),
     "interruptions.edgekube.io": Printer(columns("Board", "Type", "Duration", AGE), interruption_cells),
+    "workloadproblems.edgekube.io": Printer(columns("Type", "Ready", AGE, "Message"), workload_problem_cells),
 }  # fmt: skip

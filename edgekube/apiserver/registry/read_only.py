@@ -9,18 +9,19 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 
 
 class ReadOnlyObjects:
-    """The stored objects of one cluster-scoped resource, for their only writer. Raises StoreError."""
+    """Gives the only writer of a read-only resource access to its stored objects. Methods raise StoreError."""
 
     def __init__(self, storage: ObjectStorage, row: AnyResource) -> None:
         self._storage, self._row = storage, row
 
-    async def names(self) -> Sequence[str]:
-        """Return the names of all objects."""
-        return [tree["metadata"]["name"] for tree in await self._storage.all(self._row)]
+    async def keys(self) -> Sequence[Key]:
+        """Return the keys of all objects."""
+        found = (tree["metadata"] for tree in await self._storage.all(self._row))
+        return [Key(meta.get("namespace", ""), meta["name"]) for meta in found]
 
-    async def put(self, name: str, obj: Object | None) -> None:
+    async def put(self, key: Key, obj: Object | None) -> None:
         """Create or replace an object; None deletes it."""
-        row, key = self._row, Key("", name)
+        row = self._row
         stored = await self._storage.read(row, key)
         revision = stored.revision if stored else 0
         if obj is not None:

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Iterable
 
-from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS
+from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, WORKLOAD_PROBLEMS
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.registry.read_only import ReadOnlyObjects
 from edgekube.apiserver.server import ApiServer
@@ -18,6 +18,7 @@ from edgekube.dashboards.boards import BoardController
 from edgekube.dashboards.history import UsageHistory
 from edgekube.dashboards.interruptions import InterruptionLog
 from edgekube.dashboards.metrics import collect_metrics
+from edgekube.dashboards.workloads import WorkloadController
 from edgekube.lib.aio import keep_running
 from edgekube.lib.metrics import MetricFamily
 
@@ -25,7 +26,7 @@ MQTT_USER = "system:edgekube-mqtt"
 
 
 class Dashboards:
-    """Serves boards, interruptions, history, metrics and MQTT topics while it runs."""
+    """Serves boards, interruptions, workload problems, history, metrics and MQTT topics while it runs."""
 
     name = "dashboards"
 
@@ -35,6 +36,7 @@ class Dashboards:
         boards, storage = self.controller.boards, api.services.registry.storage
         self.history = UsageHistory(boards)
         interruptions = InterruptionLog(boards).interruptions
+        workloads = WorkloadController(informers)
         self._parts: tuple[Runnable, ...] = (
             self.controller,
             self.history,
@@ -52,6 +54,10 @@ class Dashboards:
                 boards, ReadOnlyObjects(storage, BOARDS), name="boards-api", can_wait=differs_in_figures_only
             ),
             ApiPublisher(interruptions, ReadOnlyObjects(storage, INTERRUPTIONS), name="interruptions-api"),
+            workloads,
+            ApiPublisher(
+                workloads.problems, ReadOnlyObjects(storage, WORKLOAD_PROBLEMS), name="workload-problems-api"
+            ),
         )
 
     async def run(self) -> None:

@@ -71,7 +71,7 @@ def run(options: argparse.Namespace) -> int:
     trial, notes = trials.load(boot), []
     if options.resume:
         own = [(str(each),) for each in files.glob(trial_gate.OWN_CHECKS) if os.access(each, os.X_OK)]
-        checks = [(*program(sudo=True), "status"), *own]
+        checks = [(*program(sudo=True), "status", "--local"), *own]
         steps = trial_gate.plan_resume(files, boot, health=lambda each: trial_gate.await_health(each, checks))
     elif options.cancel:
         steps = (

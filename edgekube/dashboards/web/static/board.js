@@ -63,7 +63,7 @@ class Plots extends Component {
 }
 
 const Pods = ({ board }) => html`<ul class="pods">${board.workloads.map((run) => {
-  const [level, says] = runState({ board, run }, state.now);
+  const [level, says] = runState({ board, run });
   return html`<li key=${run.id}><a href="#/workload/${run.id}/${board.name}"><${Lamp} level=${level} /><b>${run.name}</b></a>
     <small>${state.fleet.workloads.find((w) => w.id === run.id).image}</small><span>${says}</span></li>`;
 })}</ul>`;

@@ -1,6 +1,6 @@
 // From API objects to what the pages show.
 
-import { tasksOf, troubleOf } from "./tasks.js";
+import { tasksOf } from "./tasks.js";
 
 const LEVEL_OF = { Critical: "down", Warning: "watch", Autonomous: "alone", Healthy: "well" };
 export const ORDER = new Intl.Collator("en", { numeric: true });
@@ -15,12 +15,19 @@ export const boardOf = ({ metadata, usage = {}, problems = [], workloads = [], .
 
 export const interruptionOf = ({ board, place, type, summary, start, end }) => ({ board, place, type, summary, from: new Date(start), to: end && new Date(end) });
 
-export const workloadOf = (kind, { metadata: { name, namespace, uid, creationTimestamp }, spec, status = {} }) => ({
-  kind, name, namespace, uid, id: idOf({ kind, name, namespace }), created: new Date(creationTimestamp),
+export const workloadOf = (kind, { metadata: { name, namespace, uid }, spec, status = {} }) => ({
+  kind, name, namespace, uid, id: idOf({ kind, name, namespace }),
   image: spec.template.spec.containers[0].image.split("@")[0].split("/").pop().replace(":", " "),
   want: (kind === "DaemonSet" ? status.desiredNumberScheduled : spec.replicas) || 0, have: status.numberReady || status.readyReplicas || 0,
-  failure: status.conditions?.find((c) => c.type === "ReplicaFailure" && c.status === "True"),
 });
+
+/* Converts a WorkloadProblem. Its `id` is that of the workload. */
+export function troubleOf({ metadata: { namespace }, workloadKind: kind, workloadName: name, nodes = [], ...problem }) {
+  return {
+    namespace, kind, name, nodes, id: idOf({ namespace, kind, name }), type: problem.type, level: LEVEL_OF[problem.severity],
+    since: new Date(problem.since), what: problem.summary, why: problem.message, fix: problem.remedy, run: problem.command,
+  };
+}
 
 /* A board's request to join. Only the server's own count: anybody else could forge the annotations. */
 export function applicationOf(request) {
@@ -41,7 +48,7 @@ export function ownerOf({ metadata: { name, namespace, labels = {}, ownerReferen
 }
 
 /* Every workload with `runs` (where it is) and `pending` (pods without a board). Jobs and single pods are known by their pods alone. */
-function workloadsOf(sources, boards, now) {
+function workloadsOf(sources, boards) {
   const declared = [sources.deployments, sources.statefulSets, sources.daemonSets].flatMap((source) => source.all);
   const found = new Map(declared.map((w) => [w.id, { ...w, runs: [], pending: [] }]));
   const count = ({ namespace, kind, name, id = idOf({ namespace, kind, name }) }, isReady) => {
@@ -52,12 +59,14 @@ function workloadsOf(sources, boards, now) {
   };
   for (const board of boards) for (const run of board.workloads) count(run, !run.reason && !board.isSilent).runs.push({ board, run });
   for (const pod of sources.unscheduled.all) count(ownerOf(pod), false).pending.push(pod);
-  for (const w of found.values()) w.trouble = troubleOf(w, now);
+  // A node that is not ready has a task of its own, so its workloads get none.
+  for (const trouble of sources.troubles.all.filter(({ type }) => type !== "NodeNotReady")) (found.get(trouble.id) || count(trouble, false)).trouble = trouble;
+  for (const w of found.values()) for (const { run } of w.runs) run.trouble = w.trouble;
   return [...found.values()].sort((a, b) => !a.trouble - !b.trouble || (a.have >= a.want) - (b.have >= b.want) || ORDER.compare(a.name, b.name));
 }
 
-export function fleetOf(sources, now) {
-  const boards = sources.boards.all, workloads = workloadsOf(sources, boards, now), applications = sources.applications.all.filter(Boolean);
+export function fleetOf(sources) {
+  const boards = sources.boards.all, workloads = workloadsOf(sources, boards), applications = sources.applications.all.filter(Boolean);
   return {
     boards, workloads, applications, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads),
     waiting: applications.filter((a) => !a.decision).length, isLarge: boards.length > 24, board: (name) => boards.find((b) => b.name === name),

@@ -1,7 +1,7 @@
 // What the page knows, and when it is drawn: news are gathered and drawn once a frame.
 
 import { Source, Watch } from "./api.js";
-import { applicationOf, boardOf, fleetOf, interruptionOf, workloadOf } from "./model.js";
+import { applicationOf, boardOf, fleetOf, interruptionOf, troubleOf, workloadOf } from "./model.js";
 
 export const REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests", SIGNER = "edgekube.io/board";
 const workloads = (kind) => new Source(`/apis/apps/v1/${kind.toLowerCase()}s`, {}, (object) => workloadOf(kind, object));
@@ -9,6 +9,7 @@ const workloads = (kind) => new Source(`/apis/apps/v1/${kind.toLowerCase()}s`, {
 export const sources = {
   boards: new Source("/apis/edgekube.io/v1/boards", {}, boardOf),
   interruptions: new Source("/apis/edgekube.io/v1/interruptions", {}, interruptionOf),
+  troubles: new Source("/apis/edgekube.io/v1/workloadproblems", {}, troubleOf),
   deployments: workloads("Deployment"),
   statefulSets: workloads("StatefulSet"),
   daemonSets: workloads("DaemonSet"),
@@ -27,7 +28,7 @@ export function set(change = {}) {
   frame ||= requestAnimationFrame(() => {
     frame = 0;
     const start = performance.now();
-    if (hasNews && state.link === "live") { state.fleet = fleetOf(sources, state.now); hasNews = false; }
+    if (hasNews && state.link === "live") { state.fleet = fleetOf(sources); hasNews = false; }
     draw();
     performance.clearMeasures("draw");
     performance.measure("draw", { start });

@@ -8,7 +8,7 @@ import { groupBy, runState } from "./tasks.js";
 import { count, day, glue, since } from "./words.js";
 
 const LEGEND = { down: "does not run", gone: "not ready yet", alone: "runs, but has no link", well: "runs" };
-const byLevel = (w) => groupBy(w.runs, (place) => runState(place, state.now)[0]);
+const byLevel = (w) => groupBy(w.runs, (place) => runState(place)[0]);
 const isOff = (w) => w.want > 0 && (sources.boards.isDenied ? !w.have : !["well", "alone"].some((level) => byLevel(w).has(level)));
 
 function WorkloadName({ workload: w }) {
@@ -31,7 +31,7 @@ export const Workloads = ({ list }) => html`<ul class="workloads">${list.map((w)
 /* Few boards: workloads down, boards across. */
 const Matrix = ({ boards, list }) => html`<table class="matrix"><thead><tr><td></td>${boards.map((b) => html`<th scope="col"><a href="#/board/${b.name}">${b.name}</a></th>`)}</tr></thead>
   <tbody>${list.map((w) => html`<tr key=${w.id}><th scope="row"><${WorkloadName} workload=${w} /></th>${boards.map((b) => {
-    const place = w.runs.find(({ board }) => board === b), [level, says] = place ? runState(place, state.now) : [];
+    const place = w.runs.find(({ board }) => board === b), [level, says] = place ? runState(place) : [];
     return html`<td>${place && html`<a href="#/workload/${w.id}/${b.name}" aria-label="${w.name} on ${b.name}: ${says}"><${Lamp} level=${level} /></a>`}</td>`;
   })}</tr>`)}</tbody></table>`;
 

@@ -1,9 +1,8 @@
-"""`edgekube status`: what runs on this machine, what is wrong, and what to type."""
+"""Checks the edgekube services of this machine. This requires Linux and root."""
 
 import argparse
-import json
 import time
-from dataclasses import asdict, dataclass, field
+from pathlib import Path
 
 from edgekube import __version__
 from edgekube.app import installation, preflight, sandbox, supervisor
@@ -12,68 +11,61 @@ from edgekube.app.options import UpOptions
 from edgekube.app.paths import AgentPaths, ServerPaths
 from edgekube.board.base import PreflightFailure
 from edgekube.board.preflight import Depth
-from edgekube.cli import changes, service_flags
+from edgekube.cli import service_flags
 from edgekube.cli.cluster_flags import add_cluster, existing_cluster
-from edgekube.cli.hints import pasteable
 from edgekube.cli.machine import need_root
+from edgekube.cli.status.report import Problem, StatusReport
 from edgekube.lib.errors import EdgekubeError
 from edgekube.provision import fixed_settings, settings, systemd, units
 from edgekube.provision.install import ObservedServices, outdated_units
 from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
 
-NOT_RUNNING = 3
-"""The exit code, as systemctl's."""
 APPLY = "sudo edgekube install"
 
 
-@dataclass(slots=True)
-class StatusReport:
-    """Rows to print, and problems; the machine is healthy if none is fatal."""
+def check_machine(report: StatusReport, data_dir: Path | None) -> Path | None:
+    """
+    Add the state of this machine's services to a report.
 
-    rows: dict[str, str] = field(default_factory=dict)
-    problems: list[PreflightFailure] = field(default_factory=list)
+    Args:
+        report: The report to add to.
+        data_dir: The data directory that was passed to `edgekube up`, or None for the default.
 
-    def fail(self, reason: str, problem: str, *, fix: str, fatal: bool = True) -> None:
-        """Add a problem."""
-        self.problems.append(PreflightFailure(problem, fix, fatal=fatal, reason=reason))
+    Returns:
+        The administrator's kubeconfig if an API server is running on this machine, and None otherwise.
 
-
-def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the arguments: those of `up`, too."""
-    parser.epilog = (
-        "The exit code is 3 if something says FAIL. A node that cannot reach its server is healthy."
-    )
-    add_cluster(parser)
-    changes.add_output(parser)
-
-
-def run(options: argparse.Namespace) -> int:
-    """Print the status."""
+    Raises:
+        UsageError: If the caller is not root.
+    """
     need_root("status")
-    cluster, report = existing_cluster(options), StatusReport()
-    installed = (
-        settings.in_effect()
-        if systemd.is_booted() and cluster.data_dir == UpOptions().data_dir
-        else Settings()
-    )
+    parser = argparse.ArgumentParser()
+    add_cluster(parser)
+    cluster = existing_cluster(parser.parse_args([f"--data-dir={data_dir}"] if data_dir else []))
+    is_default = systemd.is_booted() and cluster.data_dir == UpOptions().data_dir
+    installed = settings.in_effect() if is_default else Settings()
     if installed.role:
         _add_services(report, installed)
-        report.problems += preflight.failures_of(installed, Depth.CLUSTER)
+        failures = preflight.failures_of(installed, Depth.CLUSTER)
     else:
-        report.problems += preflight.failures_of(Settings(SANDBOX), Depth.START)
+        failures = preflight.failures_of(Settings(SANDBOX), Depth.START)
+    report.problems += map(_problem_of, failures)
     if installed.role in {"", SANDBOX}:
         _add_supervised(report, cluster)
     else:
         _add_cluster(report, installed)
-    healthy = not any(problem.fatal for problem in report.problems)
-    if options.output:
-        print(json.dumps({"healthy": healthy, **asdict(report)}, indent=2))
-    else:
-        for name, value in report.rows.items():
-            print(f"{name + ':':<12} {value}")
-        text = "\n".join(problem.describe() for problem in report.problems) or "No problems found."
-        print("\n" + pasteable(text, ("up", "install", "doctor", "board")))
-    return 0 if healthy else NOT_RUNNING
+    has_server = installed.role in {"", SANDBOX} or SERVER in installed.services
+    if not has_server or any(
+        each.reason in {"Stopped", "Restarting", "ApiNotReady"} for each in report.problems
+    ):
+        return None
+    return ServerPaths((installed if installed.role else cluster).data_dir / SERVER).kubeconfig
+
+
+def _problem_of(failure: PreflightFailure) -> Problem:
+    cause = f"{failure.file} needs: {failure.line}" if failure.file and failure.line else ""
+    return Problem(
+        reason=failure.reason, problem=failure.problem, fatal=failure.fatal, cause=cause, fix=failure.fix
+    )
 
 
 def _add_supervised(report: StatusReport, cluster: UpOptions) -> None:
@@ -136,7 +128,9 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
 
 
 def _add_cluster(report: StatusReport, installed: Settings) -> None:
-    report.problems += installed_trust.conflicts(installed, installed_trust.stored_token(installed))
+    report.problems += map(
+        _problem_of, installed_trust.conflicts(installed, installed_trust.stored_token(installed))
+    )
     if SERVER in installed.services:
         ready = installation.is_api_ready(installed)
         report.rows["API server"] = f"{settings.local_url(installed)} ({'ready' if ready else 'not ready'})"

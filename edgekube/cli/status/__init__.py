@@ -1,0 +1,122 @@
+"""
+`edgekube status` answers the question "Is everything all right?".
+
+`cluster` queries the API server and works on any operating system. `connection` explains a failed query. `machine`
+checks the services of this machine, which requires Linux and root. All three add to the `report`.
+"""
+
+import argparse
+import os
+import shlex
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from edgekube.api.errors import StatusError
+from edgekube.cli.hints import pasteable
+from edgekube.cli.parsing import UsageError, add_api_options
+from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
+from edgekube.cli.status.cluster import check_cluster
+from edgekube.cli.status.connection import explain, is_loopback
+from edgekube.cli.status.report import Problem, StatusReport
+from edgekube.client.errors import Unreachable
+
+REQUEST_SECONDS = 15.0
+OWN_COMMANDS = ("up", "install", "doctor", "board", "status", "kubeconfig", "top", "etcd")
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    parser.epilog = (
+        "With a kubeconfig, this command checks the cluster's nodes and workloads. With sudo on a node or a server, it "
+        "also checks that machine's services. The exit code is 0 if nothing has failed, 3 if something has failed, and "
+        "4 if the server could not be queried."
+    )
+    parser.add_argument(
+        "--local", action="store_true", help="check only this machine's services (requires root)"
+    )
+    parser.add_argument(
+        "--data-dir",
+        type=Path,
+        metavar="DIR",
+        help="check the cluster that `edgekube up --data-dir DIR` started on this machine (requires root)",
+    )
+    parser.add_argument("-o", "--output", choices=("json",), help="print the result as JSON")
+    add_api_options(parser, namespace_default="all namespaces")
+    parser.set_defaults(request_timeout=REQUEST_SECONDS)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Print the status and return the exit code."""
+    report = StatusReport()
+    if _checks_machine(options):
+        from edgekube.cli.status.machine import check_machine  # noqa: PLC0415 - it can be imported only on Linux
+
+        admin_kubeconfig = check_machine(report, options.data_dir)
+        report.problems = [replace(each, fix=pasteable(each.fix, OWN_COMMANDS)) for each in report.problems]
+        if admin_kubeconfig is not None and admin_kubeconfig.exists() and not options.local:
+            local = argparse.Namespace(**vars(options) | {"kubeconfig": str(admin_kubeconfig)})
+            _check_cluster(report, local, sudo="SUDO_USER" in os.environ)
+    else:
+        _check_cluster(report, options, sudo=False)
+    print(report.as_json() if options.output else report.as_text())
+    return report.exit_code
+
+
+def _checks_machine(options: argparse.Namespace) -> bool:
+    """Return whether to check this machine and its own cluster instead of the cluster in the user's kubeconfig."""
+    is_linux = sys.platform.startswith("linux")
+    if options.local or options.data_dir:
+        if not is_linux:
+            raise UsageError(
+                "--local and --data-dir work only on Linux. Run this command on the node or the server."
+            )
+        return True
+    if (
+        not is_linux
+        or options.kubeconfig
+        or options.context
+        or options.server
+        or os.environ.get("KUBECONFIG")
+    ):
+        return False
+    from edgekube.provision.settings import CONFIG_FILE  # noqa: PLC0415 - it can be imported only on Linux
+
+    # os.path.exists returns False for a path that this user may not read, where Path.exists raises an error.
+    is_installed = any(map(os.path.exists, (CONFIG_FILE, local_data_dir())))
+    has_kubeconfig = any(
+        path != BOARD and os.access(path, os.R_OK) for path in kubeconfig_files("", os.environ)
+    )
+    return is_installed and (os.geteuid() == 0 or not has_kubeconfig)
+
+
+def _check_cluster(report: StatusReport, options: argparse.Namespace, *, sudo: bool) -> None:
+    first = len(report.problems)
+    with open_session(options) as session:
+        server = session.client.config.server
+        report.rows.setdefault("API server", server)
+        try:
+            check_cluster(report, session, namespace=options.namespace)
+        except (Unreachable, StatusError) as error:
+            problem = explain(error, server)
+            if is_loopback(server):
+                problem = replace(problem, command=pasteable(problem.command, OWN_COMMANDS))
+            report.problems.append(problem)
+            report.is_cluster_unknown = True
+    report.problems[first:] = [_with_connection(each, options, sudo=sudo) for each in report.problems[first:]]
+
+
+def _with_connection(problem: Problem, options: argparse.Namespace, *, sudo: bool) -> Problem:
+    """Return a problem whose command addresses the cluster that was checked, even if that is not the default one."""
+    program, _, arguments = problem.command.partition(" ")
+    if program not in {"kubectl", "edgekube"}:
+        return problem
+    flags = [
+        f"--{name}={value}"
+        for name in ("kubeconfig", "context", "server")
+        if (value := getattr(options, name))
+    ]
+    join = subprocess.list2cmdline if sys.platform == "win32" else shlex.join
+    words = ("sudo" if sudo else "", program, arguments, join(flags))
+    return replace(problem, command=pasteable(" ".join(filter(None, words)), OWN_COMMANDS))

@@ -1,0 +1,203 @@
+"""
+Reports the nodes and workloads of a cluster.
+
+The server finds the causes and the remedies (see `edgekube.dashboards`), and publishes them as Boards and
+WorkloadProblems. This module only reads and arranges them, as the web page does.
+"""
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from edgekube.api.errors import Forbidden
+from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, WorkloadProblem
+from edgekube.api.node_conditions import NODE_NOT_READY
+from edgekube.cli.doctor_fleet import check_servers
+from edgekube.cli.session import Session
+from edgekube.cli.status.report import Count, Problem, StatusReport
+from edgekube.control.clock import parse_time
+from edgekube.dashboards.remedies import STATES
+
+GROUPED_FROM = 3
+"""If at least this many nodes have the same problem, it is printed once."""
+NAMES_SHOWN = 8
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterState:
+    """
+    What the user may read of a cluster.
+
+    Attributes:
+        boards: One Board for each node, or None if the user may not list them.
+        namespace: The namespace of the workloads, or an empty string for all namespaces.
+        replicas: The ready and desired pods of each Deployment, StatefulSet and DaemonSet, by `_title`.
+    """
+
+    boards: Sequence[Board] | None
+    namespace: str
+    problems: Sequence[WorkloadProblem]
+    replicas: dict[str, Count]
+
+
+def check_cluster(report: StatusReport, session: Session, *, namespace: str) -> None:
+    """Add the cluster's state to a report. An empty `namespace` means all. Raises StatusError and Unreachable."""
+    state = _read(session, namespace)
+    add_state(report, state, now=time.time())
+    for each in check_servers(session):
+        report.fail(each.reason, each.problem, fix=each.fix, fatal=each.fatal)
+
+
+def _read(session: Session, namespace: str) -> ClusterState:
+    def items(group: str, plural: str, *, within: str = "") -> Any:
+        return session.get(f"/apis/{group}/v1/{f'namespaces/{within}/' if within else ''}{plural}")["items"]
+
+    boards = None
+    with suppress(Forbidden):
+        boards = msgspec.convert(items("edgekube.io", "boards"), list[Board])
+    try:
+        problems = items("edgekube.io", "workloadproblems", within=namespace)
+    except Forbidden:
+        # A user with a single namespace gets a report of that namespace.
+        namespace = session.namespace
+        problems = items("edgekube.io", "workloadproblems", within=namespace)
+    replicas = {
+        _title(kind, each["metadata"]["namespace"], name=each["metadata"]["name"]): _replicas(each)
+        for kind in ("Deployment", "StatefulSet", "DaemonSet")
+        for each in items("apps", f"{kind.lower()}s", within=namespace)
+    }
+    return ClusterState(
+        boards=boards,
+        namespace=namespace,
+        problems=msgspec.convert(problems, list[WorkloadProblem]),
+        replicas=replicas,
+    )
+
+
+def _replicas(workload: Any) -> Count:
+    status = workload.get("status", {})
+    desired = workload["spec"].get("replicas", status.get("desiredNumberScheduled", 0))
+    return Count(status.get("readyReplicas", status.get("numberReady", 0)), desired)
+
+
+def _title(kind: str, namespace: str, *, name: str) -> str:
+    return f"{kind} {namespace}/{name}"
+
+
+def _title_of(problem: WorkloadProblem) -> str:
+    return _title(problem.workload_kind, problem.metadata.namespace, name=problem.workload_name)
+
+
+def add_state(report: StatusReport, state: ClusterState, *, now: float) -> None:
+    """Add the counts and the problems of a cluster to a report. `now` is in Unix seconds."""
+    _add_counts(report, state)
+    if state.boards is not None and not state.boards:
+        report.fail(
+            "NoNodes",
+            "The cluster has no nodes.",
+            fix="Install the agent on a machine, and join it to this cluster.",
+            fatal=False,
+        )
+    waiting = [each for each in state.problems if each.type == NODE_NOT_READY]
+    explained: set[str] = set()
+    for names, problem in _node_problems(state.boards or ()):
+        affected = [each for each in waiting if problem.type in STATES and set(names) & set(each.nodes)]
+        explained.update(map(_title_of, affected))
+        report.problems.append(_describe_nodes(names, problem, affected=affected, now=now))
+    report.problems += [
+        _describe_workload(each, now)
+        for each in state.problems
+        if each.severity != "Autonomous" and _title_of(each) not in explained
+    ]
+
+
+def _add_counts(report: StatusReport, state: ClusterState) -> None:
+    if state.boards is None:
+        report.rows["Nodes"] = "not checked, because you may not list them"
+    else:
+        nodes = Count(sum(each.status == "Ready" for each in state.boards), len(state.boards))
+        expected = sum(problem.type == "NoLink" for each in state.boards for problem in each.problems)
+        cordoned = sum(each.unschedulable for each in state.boards)
+        notes = [
+            f", {count} {text}"
+            for count, text in ((expected, "offline as expected"), (cordoned, "cordoned"))
+            if count
+        ]
+        report.counts["nodes"] = nodes
+        report.rows["Nodes"] = f"{nodes.ready} of {nodes.total} ready{''.join(notes)}"
+    troubled = set(map(_title_of, state.problems))
+    starting = [
+        title for title, pods in state.replicas.items() if pods.ready < pods.total and title not in troubled
+    ]
+    total = len(troubled | state.replicas.keys())
+    workloads = Count(total - len(troubled) - len(starting), total)
+    report.counts["workloads"] = workloads
+    scope = f" in namespace {state.namespace}" if state.namespace else ""
+    report.rows["Workloads"] = f"{workloads.ready} of {total} ready{scope}" if total else f"none{scope}"
+    if starting:
+        report.rows["Starting"] = ", ".join(_shortened(starting))
+        report.is_settled = False
+
+
+def _node_problems(boards: Sequence[Board]) -> Iterator[tuple[list[str], BoardProblem]]:
+    """Yield the problems that need a person, each with the names of the nodes that have it."""
+    groups: dict[tuple[str, str], list[tuple[str, BoardProblem]]] = {}
+    for board in boards:
+        for problem in board.problems:
+            if problem.remedy:
+                groups.setdefault((problem.type, problem.remedy), []).append((board.metadata.name, problem))
+    for group in groups.values():
+        if len(group) >= GROUPED_FROM:
+            yield [name for name, _ in group], group[0][1]
+        else:
+            yield from (([name], problem) for name, problem in group)
+
+
+def _describe_nodes(
+    names: Sequence[str], problem: BoardProblem, *, affected: Sequence[WorkloadProblem], now: float
+) -> Problem:
+    if len(names) == 1:
+        text = f"Node {names[0]} {problem.singular}{_since(problem.since, now)}."
+        cause = problem.message
+    else:
+        text = f"{len(names)} {problem.plural}: {', '.join(_shortened(names))}."
+        cause = f"{names[0]}, for example: {problem.message}"
+    return Problem(
+        reason=problem.type,
+        problem=text,
+        fatal=problem.severity != "Warning",
+        cause=cause,
+        affects=_shortened([f"{_title_of(each)} ({each.ready}/{each.desired} ready)" for each in affected]),
+        fix=problem.remedy,
+        command=problem.command,
+    )
+
+
+def _describe_workload(problem: WorkloadProblem, now: float) -> Problem:
+    return Problem(
+        reason=problem.type,
+        problem=f"{_title_of(problem)} {problem.summary}{_since(problem.since, now)}.",
+        cause=problem.message,
+        fix=problem.remedy,
+        command=problem.command,
+    )
+
+
+def _shortened(names: Sequence[str]) -> tuple[str, ...]:
+    hidden = len(names) - NAMES_SHOWN
+    return (*names[:NAMES_SHOWN], f"and {hidden} more") if hidden > 0 else tuple(names)
+
+
+def _since(timestamp: str, now: float) -> str:
+    """Return " (since 21:42)" in local time. A time that is not from today includes the date."""
+    seconds = parse_time(timestamp)
+    # A node's clock can show any date, and Windows cannot format all of them.
+    if not 0 < seconds < 2 * now:
+        return ""
+    then = time.localtime(seconds)
+    pattern = "%H:%M" if then[:3] == time.localtime(now)[:3] else "%Y-%m-%d %H:%M"
+    return f" (since {time.strftime(pattern, then)})"

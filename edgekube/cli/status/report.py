@@ -1,0 +1,105 @@
+"""The result of `edgekube status`, and its two output formats."""
+
+import json
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field
+from typing import NamedTuple
+
+from edgekube.cli.terminal import escape_controls
+
+HEALTHY = 0
+UNHEALTHY = 3
+UNKNOWN = 4
+"""The exit codes. As with `systemctl status`, 3 means that something has failed and 4 that the state is unknown."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Problem:
+    """
+    One problem with its remedy.
+
+    Attributes:
+        reason: A stable name in CamelCase, for programs.
+        problem: What is wrong.
+        fatal: True if something does not work (FAIL), and False for a warning (WARN).
+        affects: The workloads that lack ready pods because of this problem.
+        command: A command that can be pasted into a shell.
+    """
+
+    reason: str
+    problem: str
+    fatal: bool = True
+    cause: str = ""
+    affects: tuple[str, ...] = ()
+    fix: str = ""
+    command: str = ""
+
+    def lines(self) -> Iterator[str]:
+        """Yield the lines to print."""
+        yield f"{'FAIL' if self.fatal else 'WARN'} {self.reason}: {self.problem}"
+        details = {
+            "Cause:": self.cause,
+            "Affects:": ", ".join(self.affects),
+            "Fix:": self.fix,
+            "": self.command,
+        }
+        yield from (f"     {label:<8} {text}" for label, text in details.items() if text)
+
+
+class Count(NamedTuple):
+    """How many nodes or workloads are ready."""
+
+    ready: int
+    total: int
+
+
+@dataclass(slots=True)
+class StatusReport:
+    """
+    The findings, which the checks of the machine and of the cluster add to.
+
+    Attributes:
+        rows: The summary at the top of the output, by label.
+        counts: The counts of "nodes" and "workloads", as far as the user may read them.
+        is_settled: False if some workloads are not ready but no problem is known, because they are still starting.
+        is_cluster_unknown: True if the cluster should have been checked but could not be.
+    """
+
+    rows: dict[str, str] = field(default_factory=dict)
+    counts: dict[str, Count] = field(default_factory=dict)
+    problems: list[Problem] = field(default_factory=list)
+    is_settled: bool = True
+    is_cluster_unknown: bool = False
+
+    def fail(self, reason: str, problem: str, *, fix: str, fatal: bool = True) -> None:
+        """Add a problem."""
+        self.problems.append(Problem(reason=reason, problem=problem, fix=fix, fatal=fatal))
+
+    @property
+    def exit_code(self) -> int:
+        """HEALTHY, UNHEALTHY or UNKNOWN. Warnings do not change the exit code."""
+        if self.is_cluster_unknown:
+            return UNKNOWN
+        return UNHEALTHY if any(each.fatal for each in self.problems) else HEALTHY
+
+    def as_json(self) -> str:
+        """Return the output of `-o json`."""
+        counts = {name: count._asdict() for name, count in self.counts.items()}
+        problems = [asdict(each) for each in self.problems]
+        return json.dumps(
+            {"healthy": self.exit_code == HEALTHY, **counts, "rows": self.rows, "problems": problems},
+            indent=2,
+        )
+
+    def as_text(self) -> str:
+        """Return the summary, followed by the failures and then the warnings."""
+        summary = "\n".join(f"{label + ':':<12} {value}" for label, value in self.rows.items())
+        problems = [
+            "\n".join(each.lines()) for each in sorted(self.problems, key=lambda each: not each.fatal)
+        ]
+        verdict = (
+            "Everything is all right."
+            if self.is_settled
+            else "No problems found, but some pods are not ready yet."
+        )
+        return escape_controls("\n\n".join(filter(None, (summary, *(problems or [verdict])))))

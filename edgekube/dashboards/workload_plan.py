@@ -1,0 +1,321 @@
+"""Decides whether a workload has a problem, and which cause to report if it has several. All functions are pure."""
+
+import uuid
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from edgekube.api.boards import LINK_ANNOTATION, LINK_KINDS
+from edgekube.api.kinds.edgekube_v1 import Health, WorkloadProblem
+from edgekube.api.node_conditions import NODE_NOT_READY
+from edgekube.api.resource import Key
+from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1
+from edgekube.control.clock import parse_time
+from edgekube.control.mirror_pods import is_mirror_pod
+from edgekube.control.object_cache import Lister
+from edgekube.control.persistent_volumes import pod_claims
+from edgekube.control.pod_readiness import outage_of
+from edgekube.dashboards.plan import status_of
+from edgekube.dashboards.pod_failures import (
+    MAX_MESSAGE,
+    Failure,
+    WorkloadKey,
+    not_ready_since,
+    printable,
+    running_failure,
+)
+from edgekube.dashboards.remedies import WORKLOADS
+
+Workload = apps_v1.Deployment | apps_v1.StatefulSet | apps_v1.DaemonSet | batch_v1.Job
+PATIENCE_SECONDS = 300.0
+"""A workload that is not ready for an unknown reason is reported after this time. Until then, it may be starting."""
+MAX_NODES = 100
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ObservedWorkload:
+    """
+    Everything that the diagnosis of one workload depends on.
+
+    Attributes:
+        owner: The workload's object. It is None for a single pod and for the kinds of other controllers.
+        warnings: Returns the Warning events of the object with a given UID, newest first.
+        now: The current time in Unix seconds.
+    """
+
+    key: WorkloadKey
+    owner: Workload | None
+    pods: Sequence[core_v1.Pod]
+    nodes: Lister[core_v1.Node]
+    claims: Lister[core_v1.PersistentVolumeClaim]
+    cron_jobs: Lister[batch_v1.CronJob]
+    warnings: Callable[[str], Sequence[core_v1.Event]]
+    now: float
+
+    @property
+    def active_pods(self) -> list[core_v1.Pod]:
+        """The pods that have not terminated and are not being deleted."""
+        return [pod for pod in self.pods if not _has_ended(pod) and not pod.metadata.deletion_timestamp]
+
+    def node_of(self, pod: core_v1.Pod) -> core_v1.Node | None:
+        """Return the node that a pod is bound to, if any."""
+        return self.nodes.get(Key("", pod.spec.node_name))
+
+    def counts(self) -> tuple[int, int]:
+        """Return the number of ready pods and the number of desired pods."""
+        owner = self.owner
+        active = self.active_pods
+        ready = sum(not_ready_since(pod) is None for pod in active)
+        if isinstance(owner, apps_v1.DaemonSet):
+            # As in Kubernetes, desiredNumberScheduled leaves out NotReady nodes. Their pods are still wanted.
+            return ready, max(owner.status.desired_number_scheduled if owner.status else 0, len(active))
+        if isinstance(owner, batch_v1.Job):
+            is_idle = owner.spec.suspend or owner.spec.parallelism == 0 or _job_condition(owner, "Complete")
+            return ready, 0 if is_idle else max(len(active), 1)
+        return ready, len(active) if owner is None else owner.spec.replicas or 0
+
+
+def problem_key(key: WorkloadKey) -> Key:
+    """Return the namespace and name of a workload's WorkloadProblem, for example default/deployment.web."""
+    return Key(key.namespace, f"{key.kind.lower()}.{key.name}")
+
+
+def plan_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
+    """Return the most specific problem of a workload, or None if it works or may still be starting."""
+    if seen.owner is not None and seen.owner.metadata.deletion_timestamp:
+        return None
+    if isinstance(seen.owner, batch_v1.Job) and (failed := _job_condition(seen.owner, "Failed")):
+        failure = _job_failure(seen, seen.owner, condition=failed)
+        return _problem(seen, failure, severity="Warning") if failure else None
+    if failure := _pod_failure(seen):
+        return _problem(seen, failure, severity="Warning")
+    return (
+        _container_problem(seen) or _creation_problem(seen) or _node_problem(seen) or _waiting_problem(seen)
+    )
+
+
+def _container_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
+    """Return a problem if pods fail on nodes that are Ready. The status of other pods may be stale."""
+    failing = [
+        (pod.spec.node_name, found)
+        for pod in seen.active_pods
+        if pod.spec.node_name
+        and not outage_of(seen.node_of(pod))
+        and (found := running_failure(pod, seen.warnings(pod.metadata.uid), now=seen.now))
+    ]
+    if not failing:
+        return None
+    return _problem(seen, _noting_stall(seen, failing[0][1]), nodes=[node for node, _ in failing])
+
+
+def _waiting_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
+    """Return a problem if pods cannot be scheduled, or if they take too long to become ready."""
+    if failure := _scheduling_failure(seen):
+        return _problem(seen, _noting_stall(seen, failure))
+    if failure := _stalled_rollout(seen) or _slow_start(seen):
+        nodes = [pod.spec.node_name for pod in seen.pods if pod.metadata.name == failure.pod]
+        return _problem(seen, failure, nodes=nodes)
+    return None
+
+
+def _problem(
+    seen: ObservedWorkload, failure: Failure, *, nodes: Sequence[str] = (), severity: Health | None = None
+) -> WorkloadProblem:
+    namespace, kind, name = seen.key
+    key = problem_key(seen.key)
+    remedy = WORKLOADS[failure.type]
+    ready, desired = seen.counts()
+    # People paste the command, so it contains only names that the API server has validated.
+    arguments = remedy.arguments.format(
+        target=f"pod/{failure.pod}" if failure.pod else f"{kind.lower()}/{name}",
+        container=failure.container,
+        claim=failure.claim,
+    )
+    return WorkloadProblem(
+        metadata=meta_v1.ObjectMeta(
+            name=key.name,
+            namespace=namespace,
+            uid=str(uuid.uuid5(uuid.NAMESPACE_URL, str(key))),
+            creation_timestamp=failure.since,
+        ),
+        workload_kind=kind,
+        workload_name=name,
+        type=failure.type,
+        severity=severity or ("Warning" if ready else "Critical"),
+        since=failure.since,
+        ready=ready,
+        desired=desired,
+        nodes=tuple(sorted(set(filter(None, nodes)))[:MAX_NODES]),
+        summary=remedy.summary,
+        message=printable(failure.message, MAX_MESSAGE).strip(),
+        remedy=remedy.remedy,
+        command=f"kubectl -n {namespace} {arguments}",
+    )
+
+
+def _has_ended(pod: core_v1.Pod) -> bool:
+    return pod.status.phase in {"Succeeded", "Failed"}
+
+
+def _job_condition(job: batch_v1.Job, kind: str) -> batch_v1.JobCondition | None:
+    return next((each for each in job.status.conditions if (each.type, each.status) == (kind, "True")), None)
+
+
+def _job_failure(
+    seen: ObservedWorkload, job: batch_v1.Job, *, condition: batch_v1.JobCondition
+) -> Failure | None:
+    """Return the failure of a Job, unless a later run of its CronJob has succeeded."""
+    since = condition.last_transition_time
+    for owner in job.metadata.owner_references:
+        cron_job = (
+            seen.cron_jobs.get(Key(seen.key.namespace, owner.name)) if owner.kind == "CronJob" else None
+        )
+        if cron_job is not None and cron_job.status.last_successful_time >= since:
+            return None
+    message = f"{condition.message.rstrip('.')}."
+    for pod in reversed(seen.pods):
+        if container := _container_with_log(seen, pod):
+            return Failure(
+                type="Failed", message=message, since=since, pod=pod.metadata.name, container=container
+            )
+    return Failure(type="Terminated", message=message, since=since)
+
+
+def _pod_failure(seen: ObservedWorkload) -> Failure | None:
+    """Return the failure of a pod that has no controller to replace it."""
+    pod = next(iter(seen.pods), None) if seen.key.kind == "Pod" else None
+    if pod is None or pod.status.phase != "Failed" or pod.metadata.deletion_timestamp:
+        return None
+    container = "" if pod.status.reason else _container_with_log(seen, pod)
+    return Failure(
+        type="Failed" if container else "Terminated",
+        message=pod.status.message or "A container exited with an error.",
+        since=not_ready_since(pod) or pod.metadata.creation_timestamp,
+        pod=pod.metadata.name,
+        container=container,
+    )
+
+
+def _container_with_log(seen: ObservedWorkload, pod: core_v1.Pod) -> str:
+    """Return the name of a container that exited with an error and whose log can be read, or an empty string."""
+    if pod.metadata.deletion_timestamp or outage_of(seen.node_of(pod)):
+        return ""
+    failed = {
+        each.name
+        for each in (*pod.status.init_container_statuses, *pod.status.container_statuses)
+        if each.state and each.state.terminated and each.state.terminated.exit_code and each.container_id
+    }
+    return next(
+        (each.name for each in (*pod.spec.init_containers, *pod.spec.containers) if each.name in failed), ""
+    )
+
+
+def _creation_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
+    """Return a problem if the API server rejects the workload's pods."""
+    owner = seen.owner
+    refusals = []
+    if isinstance(owner, apps_v1.Deployment):
+        refusals = [
+            (each.message, each.last_transition_time)
+            for each in owner.status.conditions
+            if (each.type, each.status) == ("ReplicaFailure", "True")
+        ]
+    elif owner is not None and sum(not _has_ended(pod) for pod in seen.pods) < seen.counts()[1]:
+        # The other controllers report the error only as an event.
+        events = seen.warnings(owner.metadata.uid)
+        refusals = [(each.message, each.first_timestamp) for each in events if each.reason == "FailedCreate"]
+    if not refusals:
+        return None
+    message, since = refusals[0]
+    is_quota = "exceeded quota" in message or "failed quota" in message
+    return _problem(
+        seen, Failure(type="QuotaExceeded" if is_quota else "FailedCreate", message=message, since=since)
+    )
+
+
+def _node_problem(seen: ObservedWorkload) -> WorkloadProblem | None:
+    """Return a problem if the workload lacks ready pods because their nodes are NotReady. Static pods are left out."""
+    ready, desired = seen.counts()
+    nodes = {
+        node.metadata.name: node
+        for pod in seen.pods
+        if not _has_ended(pod) and not is_mirror_pod(pod) and (node := seen.node_of(pod)) and outage_of(node)
+    }
+    if ready >= desired or not nodes:
+        return None
+    first = min(nodes)
+    message = (
+        f"Node {first} is not ready."
+        if len(nodes) == 1
+        else f"Node {first} and {len(nodes) - 1} more are not ready."
+    )
+    is_expected = all(
+        node.metadata.annotations.get(LINK_ANNOTATION) in LINK_KINDS and status_of(node)[0] == "Offline"
+        for node in nodes.values()
+    )
+    failure = Failure(type=NODE_NOT_READY, message=message, since=status_of(nodes[first])[1])
+    return _problem(seen, failure, nodes=list(nodes), severity="Autonomous" if is_expected else None)
+
+
+def _scheduling_failure(seen: ObservedWorkload) -> Failure | None:
+    for pod in seen.active_pods:
+        refusal = next((each for each in pod.status.conditions if each.reason == "Unschedulable"), None)
+        if refusal is not None and not pod.spec.node_name:
+            failure = Failure(
+                type="Unschedulable",
+                message=refusal.message.partition(" preemption:")[0],
+                since=pod.metadata.creation_timestamp,
+                pod=pod.metadata.name,
+            )
+            return _blaming_claim(seen, pod, failure=failure)
+    return None
+
+
+def _blaming_claim(seen: ObservedWorkload, pod: core_v1.Pod, *, failure: Failure) -> Failure:
+    """Return a more specific failure if the scheduler rejected the pod because of a volume claim."""
+    if "persistentvolume" not in failure.message.lower().replace(" ", ""):
+        return failure
+    for key, _is_ephemeral in pod_claims(pod):
+        claim = seen.claims.get(key)
+        if claim is None:
+            return replace(
+                failure,
+                type="ClaimMissing",
+                message=f'The PersistentVolumeClaim "{key.name}" does not exist.',
+            )
+        if claim.status.phase != "Bound":
+            reason = next((each.message for each in seen.warnings(claim.metadata.uid)), "")
+            message = f'The PersistentVolumeClaim "{key.name}" is not bound. {reason}'
+            return replace(failure, type="ClaimUnbound", message=message, claim=key.name)
+    return failure
+
+
+def _stalled_rollout(seen: ObservedWorkload) -> Failure | None:
+    conditions = seen.owner.status.conditions if isinstance(seen.owner, apps_v1.Deployment) else ()
+    stall = next((each for each in conditions if each.reason == "ProgressDeadlineExceeded"), None)
+    if stall is None:
+        return None
+    pod = next((each.metadata.name for each in seen.active_pods if not_ready_since(each)), "")
+    return Failure(type="RolloutStalled", message=stall.message, since=stall.last_transition_time, pod=pod)
+
+
+def _noting_stall(seen: ObservedWorkload, failure: Failure) -> Failure:
+    if _stalled_rollout(seen) is None:
+        return failure
+    return replace(failure, message=f"The rollout has stalled. {failure.message}")
+
+
+def _slow_start(seen: ObservedWorkload) -> Failure | None:
+    """Return a failure if the workload has lacked a ready pod for a long time without a known cause."""
+    active = seen.active_pods
+    for pod in active:
+        since = not_ready_since(pod)
+        if since and seen.now - parse_time(since) > PATIENCE_SECONDS and not outage_of(seen.node_of(pod)):
+            reason = next((each.message for each in seen.warnings(pod.metadata.uid)), "")
+            message = f"Pod {pod.metadata.name} has not been ready for more than five minutes. {reason}"
+            return Failure(type="NotReady", message=message, since=since, pod=pod.metadata.name)
+    if seen.owner is None or seen.pods or not seen.counts()[1]:
+        return None
+    since = seen.owner.metadata.creation_timestamp
+    if seen.now - parse_time(since) <= PATIENCE_SECONDS:
+        return None
+    return Failure(type="FailedCreate", message="No pod has been created.", since=since)

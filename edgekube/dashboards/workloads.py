@@ -1,0 +1,100 @@
+"""Keeps a WorkloadProblem in memory for each workload that has one. The web page and `edgekube status` show them."""
+
+import asyncio
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from edgekube.api.kinds.apps_v1 import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
+from edgekube.api.kinds.batch_v1 import CRON_JOBS, JOBS
+from edgekube.api.kinds.core_v1 import EVENTS, NODES, PERSISTENT_VOLUME_CLAIMS, PODS
+from edgekube.api.kinds.edgekube_v1 import WorkloadProblem
+from edgekube.api.resource import Key, Object
+from edgekube.api.types import core_v1
+from edgekube.control.clock import Clock
+from edgekube.control.index import Index
+from edgekube.control.informer import Informers
+from edgekube.control.object_cache import Lister, ObjectCache
+from edgekube.control.reconcile import Controller
+from edgekube.dashboards.pod_failures import WorkloadKey, workload_of
+from edgekube.dashboards.workload_plan import ObservedWorkload, plan_problem, problem_key
+
+GATHER_SECONDS = 1.0
+"""All changes of a workload within this time cause one diagnosis."""
+RECHECK_SECONDS = 10.0
+"""An unhealthy workload is diagnosed at this interval, because time, nodes, claims and events can change the result."""
+
+
+def _workloads_of(pod: core_v1.Pod) -> Iterable[WorkloadKey]:
+    return (workload_of(pod),)
+
+
+class WorkloadController:
+    """Fills the cache `problems`. Keys are WorkloadKeys."""
+
+    name = "workload-problems"
+
+    def __init__(self, informers: Informers, *, clock: Clock = time.time) -> None:
+        self.problems: ObjectCache[WorkloadProblem] = ObjectCache()
+        self._clock = clock
+        self._owners: Mapping[str, Lister[Any]] = {
+            "Deployment": informers.of(DEPLOYMENTS),
+            "StatefulSet": informers.of(STATEFUL_SETS),
+            "DaemonSet": informers.of(DAEMON_SETS),
+            "Job": informers.of(JOBS),
+        }
+        self._nodes = informers.of(NODES)
+        self._claims = informers.of(PERSISTENT_VOLUME_CLAIMS)
+        self._cron_jobs = informers.of(CRON_JOBS)
+        self._pods_of = informers.index(PODS, _workloads_of)
+        pods = informers.of(PODS)
+        warnings = informers.of(EVENTS, fields="type=Warning")
+        self._warnings_of = Index(warnings, lambda event: (event.involved_object.uid,))
+        self._controller: Controller[WorkloadKey] = Controller(self.name, self)
+        caches: list[Lister[Any]] = [pods, warnings, self._nodes, self._claims, self._cron_jobs]
+        for cache in (*caches, *self._owners.values()):
+            self._controller.wait_for(cache)
+        pods.subscribe(self._pod_changed)
+        for kind, cache in self._owners.items():
+            cache.subscribe(partial(self._owner_changed, kind))
+
+    async def run(self) -> None:
+        """Diagnose workloads until canceled."""
+        self.problems.synced.set()
+        await self._controller.run()
+
+    async def reconcile(self, key: WorkloadKey) -> float | None:
+        """Diagnose one workload, and return the seconds until the next diagnosis if it is unhealthy."""
+        # Nothing below waits, so other tasks get a chance to run here.
+        await asyncio.sleep(0)
+        owners = self._owners.get(key.kind)
+        seen = ObservedWorkload(
+            key=key,
+            owner=owners.get(Key(key.namespace, key.name)) if owners is not None else None,
+            pods=self._pods_of.of(key),
+            nodes=self._nodes,
+            claims=self._claims,
+            cron_jobs=self._cron_jobs,
+            warnings=self._warnings,
+            now=self._clock(),
+        )
+        problem = plan_problem(seen)
+        if problem is None:
+            self.problems.delete(problem_key(key))
+        elif problem != self.problems.get(problem_key(key)):
+            self.problems.set(problem)
+        ready, desired = seen.counts()
+        return RECHECK_SECONDS if problem or ready < max(desired, len(seen.active_pods)) else None
+
+    def _warnings(self, uid: str) -> Sequence[core_v1.Event]:
+        return sorted(self._warnings_of.of(uid), key=lambda event: event.last_timestamp, reverse=True)
+
+    def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
+        for pod in filter(None, (old, new)):
+            self._controller.queue.add_within(workload_of(pod), GATHER_SECONDS)
+
+    def _owner_changed(self, kind: str, old: Object | None, new: Object | None) -> None:
+        if owner := new or old:
+            key = WorkloadKey(owner.metadata.namespace, kind, owner.metadata.name)
+            self._controller.queue.add_within(key, GATHER_SECONDS)
