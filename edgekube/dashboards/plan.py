@@ -113,7 +113,8 @@ def _problems(
         yield problem(status, STATES[status], since=since, message=printable(ready.message, MAX_MESSAGE))
     for kind, each in true.items():
         if kind not in STATES:
-            remedy, message = CONDITIONS.get(kind, OTHER_CONDITION), printable(each.message, MAX_MESSAGE)
+            remedy = CONDITIONS.get(kind, OTHER_CONDITION)
+            message = printable(each.message, MAX_MESSAGE)
             yield problem(kind, remedy, since=each.last_transition_time or since, message=message)
 
 

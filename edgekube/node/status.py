@@ -32,7 +32,7 @@ REPEAT_SECONDS = 6 * 3600.0
 RUNTIME_AWAY = 30.0
 """Seconds the runtime may be away before the node is not ready (kubelet's maxWaitForContainerRuntime)."""
 NETWORK_WAIT_SECONDS = 5.0
-"""How long a starting agent waits for its pod network before it reports the node as NotReady."""
+"""A starting agent waits this long for its pod network before it reports the node as NotReady."""
 MAX_IMAGES, MAX_NAMES = 50, 5
 PRESSURES: Mapping[str, tuple[tuple[str, str], tuple[str, str]]] = {
     MEMORY: (

@@ -37,9 +37,9 @@ def problem_of(tmp_path, capsys):
 
 def test_refused_connection_is_distinguished_from_a_timeout(problem_of):
     port = free_port()
-    assert problem_of(f"https://127.0.0.1:{port}")["reason"] == "ConnectionRefused"
-    with socket.create_server(("127.0.0.1", port)):
-        problem = problem_of(f"https://127.0.0.1:{port}")
+    assert problem_of(f"https://127.0.0.2:{port}")["reason"] == "ConnectionRefused"
+    with socket.create_server(("127.0.0.2", port)):
+        problem = problem_of(f"https://127.0.0.2:{port}")
     assert problem["reason"] == "Timeout"
     assert f"TCP port {port}" in problem["fix"]
 

@@ -2,9 +2,11 @@
 
 import asyncio
 import json
+import subprocess
 
 import msgspec
 import pytest
+import yaml
 
 from cli.test_status import write_kubeconfig
 from edgekube.api.kinds.core_v1 import PODS, SERVICE_ACCOUNTS
@@ -236,3 +238,16 @@ async def test_status_explains_a_certificate_from_another_ca(
     flag = write_kubeconfig(tmp_path / "other", f"https://127.0.0.1:{options.port}")
     assert await asyncio.to_thread(main.run, ["status", flag]) == 4
     assert "Your kubeconfig has another CA." in capsys.readouterr().out
+
+
+async def test_status_explains_a_client_certificate_from_another_ca(fleet, status, served, tmp_path, capsys):
+    await status("Nodes:")
+    key = tmp_path / "key.pem"
+    certificate = tmp_path / "certificate.pem"
+    command = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=admin"]
+    await asyncio.to_thread(subprocess.run, [*command, "-keyout", key, "-out", certificate], check=True)
+    config = yaml.safe_load(served.paths.kubeconfig.read_text())
+    config["users"][0]["user"] = {"client-certificate": str(certificate), "client-key": str(key)}
+    (tmp_path / "other").write_text(json.dumps(config))
+    assert await asyncio.to_thread(main.run, ["status", f"--kubeconfig={tmp_path / 'other'}"]) == 4
+    assert "FAIL Unauthorized" in capsys.readouterr().out

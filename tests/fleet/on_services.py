@@ -142,7 +142,7 @@ class TestInstalled:
         assert not install(machine)["changed"]
         assert install(machine, "--max-pods 20")["restarted"] == ["edgekube-agent.service"]
         machine.run("echo 'external-ip-cidr: 203.0.113.0/24' >> /etc/edgekube/config.yaml")
-        assert "RestartPending: edgekube-server" in machine.run("edgekube status")
+        assert "RestartPending: edgekube-server" in machine.run("edgekube status --local")
         assert install(machine)["restarted"] == ["edgekube-server.service"]
         machine.wait_until("edgekube get node m11 -o yaml | grep 'pods: .20'")
         machine.run(life[1])

@@ -8,6 +8,7 @@ checks the services of this machine, which requires Linux and root. All three ad
 import argparse
 import os
 import shlex
+import ssl
 import subprocess
 import sys
 from dataclasses import replace
@@ -18,9 +19,11 @@ from edgekube.cli.hints import pasteable
 from edgekube.cli.parsing import UsageError, add_api_options
 from edgekube.cli.session import BOARD, kubeconfig_files, local_data_dir, open_session
 from edgekube.cli.status.cluster import check_cluster
-from edgekube.cli.status.connection import explain, is_loopback
+from edgekube.cli.status.connection import explain, is_loopback, unauthorized
 from edgekube.cli.status.report import Problem, StatusReport
 from edgekube.client.errors import Unreachable
+from edgekube.client.kubeconfig import ClientConfig
+from edgekube.client.rest import RestClient
 
 REQUEST_SECONDS = 15.0
 OWN_COMMANDS = ("up", "install", "doctor", "board", "status", "kubeconfig", "top", "etcd")
@@ -99,12 +102,28 @@ def _check_cluster(report: StatusReport, options: argparse.Namespace, *, sudo: b
         try:
             check_cluster(report, session, namespace=options.namespace)
         except (Unreachable, StatusError) as error:
-            problem = explain(error, server)
-            if is_loopback(server):
-                problem = replace(problem, command=pasteable(problem.command, OWN_COMMANDS))
-            report.problems.append(problem)
+            is_rejected = _rejects_certificate(session.client.config, error)
+            report.problems.append(unauthorized(server) if is_rejected else explain(error, server))
             report.is_cluster_unknown = True
     report.problems[first:] = [_with_connection(each, options, sudo=sudo) for each in report.problems[first:]]
+    if report.is_cluster_unknown and is_loopback(server):
+        # This command runs on this machine, where edgekube may not be on sudo's PATH.
+        last = report.problems[-1]
+        report.problems[-1] = replace(last, command=pasteable(last.command, OWN_COMMANDS))
+
+
+def _rejects_certificate(config: ClientConfig, error: Exception) -> bool:
+    """Return whether the server closed the connection because of the client certificate. It gives no reason for that."""
+    if not config.certificate or not isinstance(
+        error.__cause__, ConnectionResetError | BrokenPipeError | ssl.SSLEOFError
+    ):
+        return False
+    with RestClient(config._replace(certificate=b"", key=b""), seconds=REQUEST_SECONDS) as client:
+        try:
+            client.request("GET", "/version")
+        except (Unreachable, StatusError) as second:
+            return isinstance(second, StatusError)
+    return True
 
 
 def _with_connection(problem: Problem, options: argparse.Namespace, *, sudo: bool) -> Problem:

@@ -11,7 +11,7 @@ from edgekube.cli.status.report import Problem
 from edgekube.client.errors import Unreachable
 
 LOOPBACK = frozenset({"127.0.0.1", "::1", "localhost"})
-CHECK_SERVER = "sudo edgekube status"
+CHECK_SERVER = "sudo edgekube status --local"
 # The verification errors of OpenSSL, from its x509_vfy.h.
 NOT_YET_VALID = 9
 EXPIRED = 10
@@ -30,7 +30,7 @@ def _unreachable(error: Unreachable, server: str) -> Problem:
     if isinstance(cause, ssl.SSLCertVerificationError):
         return _untrusted(cause, server)
     if isinstance(cause, ssl.SSLError) and "ALERT" in (cause.reason or ""):
-        return _unauthorized(server)
+        return unauthorized(server)
     if isinstance(cause, socket.gaierror):
         return Problem(
             reason="NameLookupFailed",
@@ -41,12 +41,15 @@ def _unreachable(error: Unreachable, server: str) -> Problem:
         )
     is_unroutable = isinstance(cause, OSError) and cause.errno in {errno.EHOSTUNREACH, errno.ENETUNREACH}
     if isinstance(cause, TimeoutError) or is_unroutable:
+        network = (
+            f"Check that {host} is powered on, that this computer is on its network or VPN, and that no firewall "
+            f"blocks TCP port {urlsplit(server).port or 443}. Then check the services on {host}:"
+        )
         return Problem(
             reason="NoRoute" if is_unroutable else "Timeout",
             problem="The server does not answer.",
             cause="There is no route to its address." if is_unroutable else "The request timed out.",
-            fix=f"Check that {host} is powered on, that this computer is on its network or VPN, and that no firewall "
-            f"blocks TCP port {urlsplit(server).port or 443}. Then run this on {_place(server)}:",
+            fix="Check the services on this machine:" if is_loopback(server) else network,
             command=CHECK_SERVER,
         )
     if isinstance(cause, ConnectionRefusedError):
@@ -55,7 +58,7 @@ def _unreachable(error: Unreachable, server: str) -> Problem:
         reason="ConnectionFailed",
         problem="The connection to the server failed.",
         cause=str(error),
-        fix=f"The server may be restarting. If this persists, run this on {_place(server)}:",
+        fix=f"The server may be restarting. If this persists, check the services on {_place(server)}:",
         command=CHECK_SERVER,
     )
 
@@ -74,11 +77,12 @@ def _place(server: str) -> str:
 
 
 def _refused(server: str) -> Problem:
+    start = "If you stopped the cluster, start it with `sudo edgekube up`. " if is_loopback(server) else ""
     return Problem(
         reason="ConnectionRefused",
         problem="The server refused the connection.",
         cause=f"The API server is not running on {_place(server)}, or it uses another port.",
-        fix=f"Find out why it is not running. Run this on {_place(server)}:",
+        fix=f"{start}To find out why it is not running, check the services on {_place(server)}:",
         command=CHECK_SERVER,
     )
 
@@ -116,7 +120,8 @@ def _untrusted(error: ssl.SSLCertVerificationError, server: str) -> Problem:
     )
 
 
-def _unauthorized(server: str) -> Problem:
+def unauthorized(server: str) -> Problem:
+    """Return the problem for credentials that the server does not accept."""
     fix, command = _renewal(server)
     return Problem(
         reason="Unauthorized",
@@ -129,7 +134,7 @@ def _unauthorized(server: str) -> Problem:
 
 def _rejected(error: StatusError, server: str) -> Problem:
     if isinstance(error, Unauthorized):
-        return _unauthorized(server)
+        return unauthorized(server)
     if isinstance(error, Forbidden):
         return Problem(
             reason="Forbidden",
@@ -150,6 +155,6 @@ def _rejected(error: StatusError, server: str) -> Problem:
         reason="ServerError",
         problem="The server answered with an error.",
         cause=str(error),
-        fix=f"The server may be starting. If this persists, run this on {_place(server)}:",
+        fix=f"The server may be starting. If this persists, check the services on {_place(server)}:",
         command=CHECK_SERVER,
     )

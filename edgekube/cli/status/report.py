@@ -47,7 +47,7 @@ class Problem:
 
 
 class Count(NamedTuple):
-    """How many nodes or workloads are ready."""
+    """The number of ready nodes, workloads or pods, and their total number."""
 
     ready: int
     total: int
