@@ -70,7 +70,7 @@ class NodeImages:
         self,
         container: core_v1.Container,
         logins: Sequence[PullLogin],
-        tell: Callable[[str, str], None],
+        report_event: Callable[[str, str], None],
         *,
         before: Container[str] = (),
         namespace: str = "",
@@ -84,7 +84,7 @@ class NodeImages:
         Args:
             container: Its `image` and `image_pull_policy` are used.
             logins: The pod's credentials for the image's registry.
-            tell: Reports an event with a reason and a message.
+            report_event: Reports an event with a reason and a message.
             before: The IDs of the images that this container has already run on this node. They are accepted while
                 the registry is unreachable, so that a node that boots offline gets its pods back.
             namespace: The pod's namespace. Namespaces take turns at pulling.
@@ -100,17 +100,17 @@ class NodeImages:
                 f'Failed to apply default image tag "{image}": couldn\'t parse image name "{image}": {wrong}'
             )
             raise ImageUnavailable("InvalidImageName", message, retry_after=INVALID_RETRY)
-        if (found := await self._use_imported(image, tell)) is not None:
+        if (found := await self._use_imported(image, report_event)) is not None:
             return found
         if policy != "Always" and (found := await self._usable(image, logins)) is not None:
-            tell(
+            report_event(
                 "Pulled",
                 f'Container image "{image}" already present on machine and can be accessed by the pod',
             )
             return found
         # An archive that was just copied into the folder must be found before the registry is contacted.
         await self.imported.scan()
-        if (found := await self._use_imported(image, tell)) is not None:
+        if (found := await self._use_imported(image, report_event)) is not None:
             return found
         if policy == "Never":
             message = f'Container image "{image}" is not present with pull policy of Never'
@@ -122,24 +122,28 @@ class NodeImages:
             raise ImageUnavailable("ErrImageNeverPull", message, retry_after=10.0)
         # A pull from an unreachable registry can take minutes to fail, so an import cancels it.
         return await race(
-            self._from_registry(container, logins, tell=tell, before=before, namespace=namespace),
-            self._wait_for_import(image, tell),
+            self._from_registry(
+                container, logins, report_event=report_event, before=before, namespace=namespace
+            ),
+            self._wait_for_import(image, report_event),
         )
 
-    async def _use_imported(self, image: str, tell: Callable[[str, str], None]) -> ImageInfo | None:
+    async def _use_imported(self, image: str, report_event: Callable[[str, str], None]) -> ImageInfo | None:
         try:
             found = await self.imported.find(image)
         except ImageNotFound as error:
             message = "the container runtime has lost the imported image and cannot load its archive. Import it again."
             raise ImageUnavailable("ErrImagePull", message, retry_after=self._backoff.next(image)) from error
         if found is not None:
-            tell("Pulled", f'Container image "{image}" was imported on this node, so it is not pulled')
+            report_event(
+                "Pulled", f'Container image "{image}" was imported on this node, so it is not pulled'
+            )
         return found
 
-    async def _wait_for_import(self, image: str, tell: Callable[[str, str], None]) -> ImageInfo:
+    async def _wait_for_import(self, image: str, report_event: Callable[[str, str], None]) -> ImageInfo:
         while True:
             await self.imported.wait_for(image)
-            if (found := await self._use_imported(image, tell)) is not None:
+            if (found := await self._use_imported(image, report_event)) is not None:
                 return found
 
     async def _from_registry(
@@ -147,7 +151,7 @@ class NodeImages:
         container: core_v1.Container,
         logins: Sequence[PullLogin],
         *,
-        tell: Callable[[str, str], None],
+        report_event: Callable[[str, str], None],
         before: Container[str],
         namespace: str,
     ) -> ImageInfo:
@@ -159,21 +163,21 @@ class NodeImages:
             if policy != "Always" and (found := await self._usable(image, logins)) is not None:
                 return found
             begun = clock()
-            tell("Pulling", f'Pulling image "{image}"')
+            report_event("Pulling", f'Pulling image "{image}"')
             try:
                 await self._pull(image, logins)
             except ImageUnavailable as error:
                 found = await self._look(image) if isinstance(error.__cause__, RegistryUnavailable) else None
                 if found is None or found.id not in before:
                     raise
-                tell(
+                report_event(
                     "Pulled",
                     f'Container image "{image}" cannot be looked for: {error}; using the one it ran on before',
                 )
                 return found
         info, took, all_in_all = await self._images.inspect(image), clock() - begun, clock() - asked
         spent = f"in {_duration(took)} ({_duration(all_in_all)} including waiting)"
-        tell("Pulled", f'Successfully pulled image "{image}" {spent}. Image size: {info.size} bytes.')
+        report_event("Pulled", f'Successfully pulled image "{image}" {spent}. Image size: {info.size} bytes.')
         return info
 
     def defer_large_pulls(self, why: str) -> None:
