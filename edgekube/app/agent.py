@@ -226,7 +226,11 @@ def _runtime(
         from edgekube.runtime import docker  # noqa: PLC0415 - few boards need it
 
         return docker.open_runtime(url, state=paths.root / "docker"), docker.data_root(url)
-    return open_runtime(url, registries=options.node.private_registry, lan=lan), paths.podman
+    node = options.node
+    runtime = open_runtime(
+        url, registries=node.private_registry, lan=lan, localhost_fallback=node.localhost_registry_fallback
+    )
+    return runtime, paths.podman
 
 
 def _server_search(options: AgentOptions, transport: MqttTransport, brokers: BrokerList) -> ServerSearch:

@@ -43,6 +43,8 @@ class NodeOptions:
     shutdown_grace_critical: float = 0.0
     """The part of it that is kept for critical pods."""
     private_registry: Path = Path("/etc/edgekube/registries.yaml")
+    localhost_registry_fallback: str = ""
+    """An IP address to try when a registry on localhost refuses the connection. A sandbox names its host here."""
     kubelet: Mapping[str, Any] = field(default_factory=lambda: dict(KUBELET_DEFAULTS))
     """Further fields of KubeletConfig, by name."""
 

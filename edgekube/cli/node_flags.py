@@ -7,7 +7,7 @@ from typing import Any
 
 from edgekube.app import node_options
 from edgekube.app.node_options import NodeOptions
-from edgekube.cli.parsing import UsageError, port_number, told
+from edgekube.cli.parsing import UsageError, ip_address_text, port_number, told
 from edgekube.lib.duration import parse_duration
 from edgekube.node.config import ImageGcSettings
 from edgekube.node.eviction.settings import BadThreshold, EvictionSettings
@@ -29,6 +29,7 @@ FLAGS: tuple[tuple[str, Parse, str, str], ...] = (
     ("--image-maximum-gc-age", parse_duration, "0", "an unused image is kept at most; 0: no limit"),
     ("--oom-score-adj", int, "NUMBER", "of the agent, -1000 to 1000; default -999"),
     ("--private-registry", Path, "FILE", f"mirrors and logins, as k3s has them; default: {DEFAULT.private_registry}"),
+    ("--localhost-registry-fallback", ip_address_text, "ADDRESS", "pull from this address when a registry on localhost refuses the connection; `edgekube up` sets it to the host"),
     ("--max-pods", int, "NUMBER", "on this node"),
     ("--pod-manifest-path", Path, "FOLDER", "of static pods; default: manifests below --data-dir"),
     ("--shutdown-timeout", parse_duration, "30s", "for containers to stop when the machine is shut down; their pods come back with it"),
@@ -104,6 +105,7 @@ def take(values: dict[str, Any]) -> NodeOptions:
         system_reserved=of("--system-reserved", {}), eviction=eviction, image_gc=collection,
         manifests=given["--pod-manifest-path"], kubelet={**DEFAULT.kubelet, **_kubelet_fields(values)},
         private_registry=of("--private-registry", DEFAULT.private_registry),
+        localhost_registry_fallback=of("--localhost-registry-fallback", ""),
         shutdown_timeout=of("--shutdown-timeout", DEFAULT.shutdown_timeout),
         shutdown_grace=of("--shutdown-grace-period", DEFAULT.shutdown_grace),
         shutdown_grace_critical=of("--shutdown-grace-period-critical-pods", DEFAULT.shutdown_grace_critical),

@@ -186,6 +186,19 @@ LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 NODE_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]{0,61}[a-z0-9])?")
 
 
+def ip_address_text(text: str) -> str:
+    """Return an IP address in its standard form. This is an argparse type, and it rejects 0.0.0.0 and ::."""
+    from ipaddress import ip_address  # noqa: PLC0415 - most commands do not need this module
+
+    try:
+        address = ip_address(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{text!r} is not an IP address") from error
+    if address.is_unspecified:
+        raise argparse.ArgumentTypeError(f"clients cannot connect to {text}. Specify one address.")
+    return str(address)
+
+
 def port_number(text: str) -> int:
     """Return a TCP port; an argument's type."""
     if not (text.isascii() and text.isdecimal() and 0 < int(text) < 1 << 16):

@@ -9,12 +9,12 @@ too, while a program listens there, which covers sshd wherever it is (see `netwo
 import logging
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from ipaddress import ip_address
 
 from edgekube.api.machine_ports import DASHBOARD, DASHBOARD_BROKER, MACHINE_PORTS, SSH
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.control.reporter import NodeEvent, Reporter
+from edgekube.lib.hosts import is_loopback
 from edgekube.network.base import ForwardingRule, Frontend, Transport
 
 log = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ def plan_reserved_ports(node: core_v1.Node | None, servers: Collection[ServerPor
     """Return what is reserved on a node; `servers` are the API servers and brokers of the cluster."""
     own = node_addresses(node) if node is not None else frozenset()
     # A node that does not know itself yet may be any of the servers.
-    here = {port for host, port in servers if not own or host in own or _is_loopback(host)}
+    here = {port for host, port in servers if not own or host in own or is_loopback(host)}
     here |= {DASHBOARD, DASHBOARD_BROKER} if here else set()
     return ReservedPorts(MACHINE_PORTS | here, own, frozenset(host for host, _port in servers))
 
@@ -83,13 +83,6 @@ def withhold_reserved(
         else:
             allowed[frontend] = rule
     return allowed, refused
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 class PortGuard:

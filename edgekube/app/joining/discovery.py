@@ -10,9 +10,10 @@ import msgspec
 from edgekube.api.errors import StatusError
 from edgekube.app.joining.join_handler import JoinHandler
 from edgekube.app.joining.join_messages import JoinAnswer, JoinPending
-from edgekube.app.options import ServerOptions, in_url, is_loopback
+from edgekube.app.options import ServerOptions, in_url
 from edgekube.lib import pki
 from edgekube.lib.aio import keep_running
+from edgekube.lib.hosts import is_loopback
 
 SCAN_SECONDS, UNPLUGGED_SCAN_SECONDS = 30.0, 2.0
 """Between two looks for new interfaces; the second while there is none."""

@@ -16,11 +16,12 @@ from edgekube.app.child_process import die_with_parent
 from edgekube.app.joining import trust
 from edgekube.app.joining.tokens import InvalidToken, JoinToken
 from edgekube.app.membership import ClusterFacts, Membership, NotJoined
-from edgekube.app.options import AUTO, AgentOptions, is_loopback
+from edgekube.app.options import AUTO, AgentOptions
 from edgekube.app.paths import AgentPaths
 from edgekube.board.facts import serial_number
 from edgekube.board.system_files import SystemFiles
 from edgekube.lib.aio import unless
+from edgekube.lib.hosts import is_loopback
 from edgekube.transport.base import ConnectionState, Transport
 
 log = logging.getLogger(__name__)

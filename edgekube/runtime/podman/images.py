@@ -42,7 +42,9 @@ class PodmanImages:
         downloads: Path | None = None,
         registries: Path | None = None,
         storage: Path | None = None,
+        localhost_fallback: str = "",
     ) -> None:
+        self._localhost_fallback = localhost_fallback
         self._storage = storage
         self._inspected: dict[str, tuple[tuple[int, ...], ImageInfo]] = {}
         """By what was asked for: the index's version before the question, and the answer."""
@@ -131,6 +133,7 @@ class PodmanImages:
             downloads=self._downloads,
             registries=self._registries,
             lan=self.lan,
+            localhost_fallback=self._localhost_fallback,
         )
 
     async def load(self, archive: Path) -> Sequence[str]:

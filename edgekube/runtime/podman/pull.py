@@ -30,7 +30,7 @@ from edgekube.runtime.registry.configuration import (
 from edgekube.runtime.registry.lan import Lan
 from edgekube.runtime.registry.layer_exchange import LayerExchange
 from edgekube.runtime.registry.pull_through import PullThroughRegistry
-from edgekube.runtime.registry.reference import ImageReference, parse_reference
+from edgekube.runtime.registry.reference import ImageReference, is_local_registry, parse_reference
 from edgekube.runtime.registry.registries_yaml import configured_endpoints
 
 log = logging.getLogger(__name__)
@@ -51,7 +51,9 @@ class ImagePuller:
         downloads: Path | None,
         registries: Path | None = None,
         lan: Lan | None = None,
+        localhost_fallback: str = "",
     ) -> None:
+        self._localhost_fallback = localhost_fallback
         self._lan = lan
         self._exchange = LayerExchange(lan, downloads) if lan and downloads else None
         self._registries = registries
@@ -77,11 +79,13 @@ class ImagePuller:
             else []
         )
         relay = await asyncio.to_thread(self._relay, reference, login, configured=places)
+        # Podman knows neither registries.yaml nor the fallback address, so it cannot repeat such a pull.
+        needs_relay = bool(places or (self._localhost_fallback and is_local_registry(reference.host)))
         if relay is not None:
             relay.blobs.bytes_left = math.inf if max_bytes is None else max_bytes
             async with relay:
                 if identity := await self._by_relay(relay, reference):
-                    if places and reference.digest:
+                    if needs_relay and reference.digest:
                         # Podman itself may not reach the registry. It finds an image by digest in any repository that it has a tag in.
                         reference = replace(
                             reference, tag=reference.digest.replace(":", "-")[:128], digest=""
@@ -89,7 +93,7 @@ class ImagePuller:
                     identity = await self._name(relay, reference, login) or identity
                     relay.blobs.remove()
                     return identity
-        if relay is not None and relay.refusals and (places or max_bytes is not None):
+        if relay is not None and relay.refusals and (needs_relay or max_bytes is not None):
             raise ImagePullError(f"{reference.exact}: {'; '.join(relay.refusals)}")
         if max_bytes is not None:
             raise PullTooLarge(f"{reference.exact}: its size is not known")
@@ -133,10 +137,14 @@ class ImagePuller:
 
     def _upstream(self, place: RegistryEndpoint, login: RegistryCredentials | None) -> RegistryClient:
         """Return a registry's client; a mirror never gets the credentials of the registry it mirrors."""
-        insecure = place.insecure or place.host in self._insecure
-        return RegistryClient(
-            replace(place, insecure=insecure), login or place.login or stored_credentials(place)
+        has_tls_settings = bool(place.url or place.ca_file or place.cert_file)
+        is_local = is_local_registry(place.host)
+        endpoint = replace(
+            place,
+            insecure=place.insecure or place.host in self._insecure or (is_local and not has_tls_settings),
+            fallback_address=self._localhost_fallback if is_local else "",
         )
+        return RegistryClient(endpoint, login or place.login or stored_credentials(place))
 
     async def _by_relay(self, relay: PullThroughRegistry, reference: ImageReference) -> str:
         """Return the image's id; "" when podman should pull directly."""
@@ -176,7 +184,7 @@ class ImagePuller:
         return identity
 
     async def _directly(self, reference: ImageReference, login: RegistryCredentials | None) -> str:
-        secure = reference.host not in self._insecure
+        secure = reference.host not in self._insecure and not is_local_registry(reference.host)
         return await self._stream(reference.exact, login, secure=secure, stall=PULL_STALL)
 
     async def _stream(

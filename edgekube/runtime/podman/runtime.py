@@ -36,6 +36,7 @@ class PodmanRuntime:
         storage: Path | None = None,
         registries: Path | None = None,
         oci_runtime: tuple[str, ...] = (),
+        localhost_fallback: str = "",
     ) -> None:
         self._podman = PodmanClientPool(socket, timeout=timeout)
         self._cgroups = Cgroups()
@@ -54,6 +55,7 @@ class PodmanRuntime:
             downloads=downloads,
             registries=registries,
             storage=storage,
+            localhost_fallback=localhost_fallback,
         )
 
     async def info(self) -> RuntimeInfo:
@@ -68,7 +70,9 @@ class PodmanRuntime:
         self._podman.close()
 
 
-def open_runtime(url: str, *, registries: Path | None = None, lan: Lan | None = None) -> PodmanRuntime:
+def open_runtime(
+    url: str, *, registries: Path | None = None, lan: Lan | None = None, localhost_fallback: str = ""
+) -> PodmanRuntime:
     """Open `podman:///path/to/podman.sock[?state=/folder&timeout=30&insecure=host:port&downloads=/folder&storage=/folder&oci-runtime=crun]`."""
     parts = urlsplit(url)
     query = parse_qs(parts.query)
@@ -82,6 +86,7 @@ def open_runtime(url: str, *, registries: Path | None = None, lan: Lan | None = 
         downloads=Path(downloads[0]) if downloads else None,
         storage=Path(storage[0]) if storage else None,
         oci_runtime=tuple(query.get("oci-runtime", ())),
+        localhost_fallback=localhost_fallback,
     )
     runtime.images.lan = lan
     return runtime

@@ -13,6 +13,7 @@ from urllib.parse import urlencode, urljoin, urlsplit
 from edgekube.lib.aio import abort
 from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.hosts import is_loopback
 from edgekube.lib.http1 import ClientConnection, HttpError
 from edgekube.runtime.base import RegistryCredentials
 from edgekube.runtime.registry.configuration import RegistryEndpoint
@@ -162,18 +163,30 @@ class RegistryClient:
                 context = await asyncio.to_thread(self._tls, parts.netloc) if secure else None
                 port = parts.port or (443 if secure else 80)
                 try:
-                    return ClientConnection(*await asyncio.open_connection(host, port, ssl=context))
+                    return await self._open(host, port, context=context)
                 except (ssl.SSLError, ConnectionError):
                     if not (secure and own and self._endpoint.insecure):
                         raise
                 # Like podman: a registry that need not be secure may speak plain HTTP.
-                found = ClientConnection(*await asyncio.open_connection(host, parts.port or 80))
+                found = await self._open(host, parts.port or 80, context=None)
         except ssl.SSLError as error:
             raise RegistryRefusal(f"{parts.netloc}: {error}") from error
         except (OSError, ValueError, TimeoutError) as error:
             raise RegistryConnectionError(f"{parts.netloc}: {_why(error, CONNECT)}") from error
         self._base = self._base.replace("https://", "http://", 1)
         return found
+
+    async def _open(self, host: str, port: int, *, context: ssl.SSLContext | None) -> ClientConnection:
+        try:
+            return ClientConnection(*await asyncio.open_connection(host, port, ssl=context))
+        except OSError as error:
+            fallback = self._endpoint.fallback_address
+            if isinstance(error, ssl.SSLError) or not (fallback and is_loopback(host)):
+                raise
+        name = host if context else None
+        return ClientConnection(
+            *await asyncio.open_connection(fallback, port, ssl=context, server_hostname=name)
+        )
 
     def _tls(self, netloc: str) -> ssl.SSLContext:
         context = ssl.create_default_context()

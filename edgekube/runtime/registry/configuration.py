@@ -36,6 +36,8 @@ class RegistryEndpoint:
     ca_file: str | None = None
     cert_file: str | None = None
     key_file: str | None = None
+    fallback_address: str = ""
+    """An IP address to try when a loopback address refuses the connection. In a sandbox, this is the host."""
 
 
 def registry_endpoints(

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from edgekube.lib.hosts import is_loopback
+
 DOCKER_HUB = "docker.io"
 
 
@@ -51,3 +53,14 @@ def local_names(image: str) -> tuple[str, ...]:
 def _names_registry(image: str) -> bool:
     host, slash, _ = image.partition("/")
     return bool(slash) and ("." in host or ":" in host or host == "localhost")
+
+
+def is_local_registry(host: str) -> bool:
+    """
+    Return whether a registry, given as HOST:PORT, runs on this machine's loopback interface.
+
+    Such a registry may use plain HTTP, as with Docker and containerd. `localhost` without a port
+    does not count, because podman uses that name for images that come from no registry.
+    """
+    name, _, port = host.rpartition(":")
+    return port.isdecimal() and is_loopback(name.strip("[]"))
