@@ -145,8 +145,12 @@ class ControlPlane:
         renewal = CertificateRenewal(options, self.paths, context, self.broker.reload)
         group.create_task(renewal.run(), name="renewal")
         group.create_task(serve_discovery(self.joining, lambda: renewal.options), name="discovery")
-        group.create_task(self._addons.run(lambda: renewal.options.advertise), name="addons")
-        page = DashboardPage(self.api, options, secret=self.secret, address=lambda: renewal.options.advertise)
+
+        def address_for_users() -> str:
+            return options.published_address or renewal.options.advertise
+
+        group.create_task(self._addons.run(address_for_users), name="addons")
+        page = DashboardPage(self.api, options, secret=self.secret, address=address_for_users)
         self.routes[f"POST {DASHBOARD_LINK_PATH}"] = page.answer_link
         group.create_task(page.run(), name=page.name)
         if not options.settled:

@@ -198,8 +198,11 @@ def _api_hosts(options: ServerOptions) -> tuple[str, ...]:
     names = ("kubernetes", "kubernetes.default", "kubernetes.default.svc")
     full = f"kubernetes.default.svc.{options.cluster_domain}"
     addresses = ("127.0.0.1", "::1", options.advertise, options.external, options.kubernetes_address)
+    published = (options.published_address,) if options.published_address else ()
     return tuple(
-        dict.fromkeys(("localhost", socket.gethostname(), *names, full, *addresses, *_shared_hosts(options)))
+        dict.fromkeys(
+            ("localhost", socket.gethostname(), *names, full, *addresses, *published, *_shared_hosts(options))
+        )
     )
 
 

@@ -1,10 +1,13 @@
 """Demo for `edgekube up --demo` and `edgekube lab up --demo`: a Deployment of two web servers and a Service."""
 
 import shutil
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +25,8 @@ IMAGE = "localhost/edgekube-demo:1"
 NAME = "demo"
 PORT = 8080
 NODE_PORT = 30080
-"""The port of a lab's nodes that leads to the Service."""
+"""The Service's node port, unless that port is in use."""
+NODE_PORT_CHOICES = 100
 SCRIPT = """
 mkdir -p /www && echo "Hello from ${POD_NAME:-$(hostname)}${NODE_NAME:+ on $NODE_NAME}" > /www/index.html
 [ -e /proc/net/if_inet6 ] && all='[::]:'
@@ -32,34 +36,96 @@ APPLETS = (
     "sh httpd wget nc nslookup cat echo ls mkdir rm touch tar env hostname ps kill id sleep date tail head grep seq "
     "tty stty true false test dd"
 )
-READY = 60.0
+READY = 180.0
 """Seconds the demo may take to become ready."""
+_FETCH = """
+import sys, urllib.request
+without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+print(without_proxy.open(sys.argv[1], timeout=5).read().decode(), end="")
+"""
+
+Enter = Callable[[Sequence[str]], Sequence[str]]
+"""Wraps a command so that it runs on a particular machine."""
 
 
-def run(options: UpOptions, say: Say) -> str:
-    """Make the image, apply the manifests, wait for 2/2 and return the Service's answer."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DemoEndpoint:
+    """Where the demo's Service can be reached."""
+
+    address: str
+    port: int
+
+    @property
+    def url(self) -> str:
+        """The URL of the demo's page."""
+        return f"http://{in_url(self.address)}:{self.port}/"
+
+
+def run(options: UpOptions, say: Say) -> DemoEndpoint:
+    """Deploy the demo on a cluster of one machine, and wait until it responds. Raises UpError."""
     api = Api(kubeconfig.load((ServerPaths(options.data_dir / "server").kubeconfig,)))
     place_image(agent_paths(options).root / "images")
-    apply(api, "/apis/apps/v1/namespaces/default/deployments", deployment())
-    apply(api, "/api/v1/namespaces/default/services", service())
-    wait(api, say)
-    address = api.json("GET", f"/api/v1/namespaces/default/services/{NAME}")["spec"]["clusterIP"]
-    answer = ask(options, address)
-    say(f"Service {NAME} ({address}) answers: {answer}")
-    return answer
+    address = options.publish_address if options.sandbox else options.address
+    endpoint = _deploy(api, say, host_address=address, node_address=options.node_addresses[0])
+    enter: Enter = list
+    if not address:
+        machine = sandbox.find(options.run_dir, options.name)
+        if machine is None:
+            raise UpError("the cluster has stopped")
+        enter = partial(sandbox.enter, machine)
+    say(f"Service {NAME} responds: {_fetch(endpoint.url, enter)}")
+    return endpoint
 
 
-def run_in_lab(lab: "Lab", say: Say) -> None:
-    """Apply the manifests, wait for 2/2 and call the Service from a client; the image is on every node."""
-    api = lab.api()
+def run_in_lab(lab: "Lab", say: Say) -> DemoEndpoint:
+    """Deploy the demo on a lab whose nodes have the image, and wait until it responds. Raises UpError."""
+    address = lab.options.publish_address
+    endpoint = _deploy(lab.api(), say, host_address=address, node_address=lab.address(lab.names[0]))
+    enter: Enter = list if address else partial(lab.command, lab.node_lan_client)
+    say(f"Service {NAME} responds: {_fetch(endpoint.url, enter)}")
+    return endpoint
+
+
+def _deploy(api: Api, say: Say, *, host_address: str, node_address: str) -> DemoEndpoint:
+    """Apply the manifests. `host_address` is where the host reaches node ports, or empty if it cannot."""
+    services = api.json("GET", "/api/v1/services")["items"]
+    port = _choose_node_port(services, host_address)
     exposed = service()
     exposed["spec"]["type"] = "NodePort"
-    exposed["spec"]["ports"][0]["nodePort"] = NODE_PORT
-    apply(api, "/apis/apps/v1/namespaces/default/deployments", deployment())
+    exposed["spec"]["ports"][0]["nodePort"] = port
+    workload = deployment()
+    # A pod with a memory limit cannot run on Raspberry Pi OS until the memory cgroup is enabled.
+    del workload["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]
+    apply(api, "/apis/apps/v1/namespaces/default/deployments", workload)
     apply(api, "/api/v1/namespaces/default/services", exposed)
     wait(api, say)
-    client, url = lab.clients[0], f"http://{in_url(lab.address(lab.names[0]))}:{NODE_PORT}/"
-    say(f"{url} answers {client}: {_answer(url, lambda command: lab.command(client, command))}")
+    return DemoEndpoint(address=host_address or node_address, port=port)
+
+
+def _choose_node_port(services: Sequence[dict[str, Any]], host_address: str) -> int:
+    """Return the demo's current node port, or else the first one that neither a Service nor the host uses."""
+    taken = set()
+    for each in services:
+        ports = [port["nodePort"] for port in each["spec"].get("ports", ()) if port.get("nodePort")]
+        if ports and (each["metadata"]["namespace"], each["metadata"]["name"]) == ("default", NAME):
+            return int(ports[0])
+        taken.update(ports)
+    for port in range(NODE_PORT, NODE_PORT + NODE_PORT_CHOICES):
+        if port not in taken and not (host_address and _is_in_use(host_address, port)):
+            return port
+    raise UpError(
+        f"the demo needs a free port, but the {NODE_PORT_CHOICES} ports from {NODE_PORT} are in use"
+    )
+
+
+def _is_in_use(address: str, port: int) -> bool:
+    try:
+        socket.create_server(
+            (address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET
+        ).close()
+    except OSError:
+        return True
+    return False
 
 
 def place_image(folder: Path) -> None:
@@ -82,16 +148,9 @@ def place_image(folder: Path) -> None:
 
 
 def apply(api: Api, collection: str, manifest: dict[str, Any]) -> None:
-    """Create, or patch what is there."""
-    name = manifest["metadata"]["name"]
-    try:
-        api.call("GET", f"{collection}/{name}")
-    except UpError:
-        api.json("POST", collection, manifest)
-    else:
-        api.json(
-            "PATCH", f"{collection}/{name}", manifest, content_type="application/strategic-merge-patch+json"
-        )
+    """Create or update an object with server-side apply. `collection` is the URL path of its resource."""
+    path = f"{collection}/{manifest['metadata']['name']}?fieldManager=edgekube-demo&force=true"
+    api.json("PATCH", path, manifest, content_type="application/apply-patch+yaml")
 
 
 def wait(api: Api, say: Say) -> None:
@@ -109,32 +168,25 @@ def wait(api: Api, say: Say) -> None:
         if ready == 2:
             return
         time.sleep(0.1)
-    pods = api.json("GET", f"/api/v1/namespaces/default/pods?labelSelector=app%3D{NAME}")["items"]
-    states = "; ".join(f"{pod['metadata']['name']}: {pod.get('status', {})}" for pod in pods)
-    raise UpError(f"Deployment {NAME} is not ready after {READY:.0f} s: {states}")
+    raise UpError(
+        f"Deployment {NAME} is not ready after {READY:.0f} seconds. To see why, run: edgekube status"
+    )
 
 
-def ask(options: UpOptions, address: str) -> str:
-    """Call the Service from the node, as a pod would; endpoints may need a moment to arrive there."""
-    handle = sandbox.find(options.run_dir, options.name)
-    if not options.sandbox:
-        return _answer(f"http://{in_url(address)}/", list)
-    if handle is None:
-        raise UpError("the cluster is gone")
-    return _answer(f"http://{in_url(address)}/", lambda command: sandbox.enter(handle, command))
-
-
-def _answer(url: str, enter: Callable[[Sequence[str]], Sequence[str]]) -> str:
-    """Return what a URL answers in the machine that `enter` leads a command into."""
-    code = f"import urllib.request as u; print(u.urlopen('{url}', timeout=5).read().decode(), end='')"
-    command = enter([sys.executable, "-c", code])
-    result = subprocess.CompletedProcess[str](command, 1, "", "")
-    for _ in range(50):
-        result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - our own command
+def _fetch(url: str, enter: Enter) -> str:
+    """Return the page at a URL, retrying while the Service's endpoints reach the node. Raises UpError."""
+    command = enter([sys.executable, "-I", "-c", _FETCH, url])
+    deadline = time.monotonic() + READY
+    while True:
+        result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command
         if result.returncode == 0:
             return result.stdout.strip()
+        if time.monotonic() > deadline:
+            reason = result.stderr.strip().rpartition("\n")[2]
+            raise UpError(
+                f"{url} does not respond: {reason}\nTo see why, run: kubectl describe service {NAME}"
+            )
         time.sleep(0.1)
-    raise UpError(f"{url} does not answer: {result.stderr.strip().splitlines()[-1:]}")
 
 
 def deployment() -> dict[str, Any]:

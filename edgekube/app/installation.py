@@ -21,6 +21,9 @@ from edgekube.provision.steps import ProvisionError, content_of
 
 ROOT = Path("/")
 FINGERPRINTS = RUN / "services"
+SOURCE_INSTALL = Path("/opt/edgekube")
+"""Where `make up` installs edgekube and kubectl. See tools/install."""
+SOURCE_INSTALL_LINKS = Path("/usr/local/bin")
 START_OVER = "to start over, without data and volumes: sudo edgekube uninstall"
 
 
@@ -34,6 +37,17 @@ def package_version() -> str:
     return (content_of(Path(sys.executable).parent.parent / "BUILD") or b"").decode().strip()
 
 
+def is_source_install() -> bool:
+    """Return whether this program is the copy that `make up` installed."""
+    return Path(sys.prefix).parent == SOURCE_INSTALL
+
+
+def _build() -> str:
+    """Return a text that changes whenever this program is replaced, so that its services are restarted."""
+    source_digest = content_of(Path(sys.prefix, "SOURCE_DIGEST")) or b""
+    return package_version() or source_digest.decode().strip() or __version__
+
+
 def desired(
     settings: Settings, arguments: Mapping[str, Sequence[str]], *, token: bytes | None = None
 ) -> DesiredInstallation:
@@ -41,7 +55,7 @@ def desired(
     packaged = package_version()
     program = ("/usr/bin/edgekube",) if packaged else (sys.executable, "-m", "edgekube.cli.main")
     return DesiredInstallation(
-        settings=settings, arguments=arguments, program=program, build=packaged or __version__, token=token
+        settings=settings, arguments=arguments, program=program, build=_build(), token=token
     )
 
 
@@ -55,9 +69,7 @@ def note_start(service: str, arguments: Sequence[str]) -> None:
     """Note what a service starts with. Without the note it is only restarted once too often."""
     name = units.unit_name(service)
     with contextlib.suppress(OSError):
-        noted = fingerprint(
-            arguments, unit=(units.FOLDER / name).read_text(), build=package_version() or __version__
-        )
+        noted = fingerprint(arguments, unit=(units.FOLDER / name).read_text(), build=_build())
         write_unsynced(FINGERPRINTS / name, noted.encode())
 
 

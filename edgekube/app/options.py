@@ -48,6 +48,8 @@ class ServerOptions:
     external: str = "127.0.0.1"
     """The address the administrator's kubeconfig names."""
     external_port: int = API_PORT
+    published_address: str = ""
+    """The IP address of a proxy that forwards ports to the nodes. It is reported in place of the nodes' addresses."""
     broker: str = ""
     """An MQTT broker to use instead of starting one: `mqtts://host:port`, trusting this cluster's CA."""
     broker_port: int = BROKER_PORT
@@ -103,6 +105,13 @@ class ServerOptions:
     """Whether this server serves Ingresses, on ports 80 and 443."""
     cloud: str = "edge://"
     """The cloud provider's URL; "" for none."""
+
+    @property
+    def cloud_url(self) -> str:
+        """The cloud provider's URL, including the published address if the built-in provider is used."""
+        if self.published_address and self.cloud == "edge://":
+            return f"{self.cloud}?published-address={self.published_address}"
+        return self.cloud
 
     @property
     def peer_port(self) -> int:
@@ -170,11 +179,6 @@ class ServerOptions:
 def in_url(host: str) -> str:
     """Return an address as URLs have it (RFC 3986)."""
     return f"[{host}]" if ":" in host else host
-
-
-def is_loopback(host: str) -> bool:
-    """Tell whether an address or name leads to this machine only."""
-    return host in {"localhost", "::1"} or host.startswith("127.")
 
 
 def _by_family(cidrs: str) -> tuple[ipaddress.IPv4Network | None, ipaddress.IPv6Network | None]:
@@ -246,7 +250,10 @@ class UpOptions:
     """Which ways lead to other nodes' pods: `auto`, `routes` or `vxlan`."""
     ingress: bool = True
     """Whether an ingress controller runs, too."""
-    demo: bool = False
+    offline: bool = True
+    """Whether the sandbox has no route to the outside. `edgekube up` sets this only for `--offline`."""
+    publish_address: str = ""
+    """The host's IP address on which the sandbox's ports are published. If it is empty, none are published."""
     patience: float = 120.0
     """Seconds the cluster may take to become ready."""
 

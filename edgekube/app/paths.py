@@ -96,6 +96,11 @@ class ServerPaths:
         return self.root / "admin.kubeconfig"
 
     @property
+    def merged_contexts(self) -> Path:
+        """The list of users' kubeconfigs into which the administrator's kubeconfig was merged."""
+        return self.root / "merged-contexts.json"
+
+    @property
     def node_token(self) -> Path:
         """The join token for nodes that the first start makes."""
         return self.root / "node-token"

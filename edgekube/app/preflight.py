@@ -23,17 +23,27 @@ class PreflightError(EdgekubeError):
 
 
 def check(say: Callable[[str], None]) -> None:
-    """Print warnings; raises PreflightError with the fatal problems and their fixes."""
+    """Check the machine before `up` or `lab up`, and print warnings. Raises PreflightError for fatal problems."""
     failures = run_checks(LinuxBoard().check_inputs(), Depth.START)
     for failure in failures:
-        if not failure.fatal:
-            say(failure.describe())
-    refuse([failure for failure in failures if failure.fatal])
+        if not prevents_start(failure):
+            say(replace(failure, fatal=False).describe())
+    refuse(failures)
+
+
+def prevents_start(failure: PreflightFailure) -> bool:
+    """
+    Return whether a failed check must keep the node from starting.
+
+    A node does start with a problem that it reports as a condition. For example, Raspberry Pi OS
+    disables the memory cgroup by default, and only pods with a memory limit need it.
+    """
+    return failure.fatal and not failure.condition
 
 
 def refuse(failures: Sequence[PreflightFailure]) -> None:
-    """Raise PreflightError if there are any."""
-    if failures:
+    """Raise PreflightError if any of these failures must keep the node from starting."""
+    if failures := list(filter(prevents_start, failures)):
         raise PreflightError("this machine is not ready:\n" + "\n".join(each.describe() for each in failures))
 
 

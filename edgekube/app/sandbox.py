@@ -14,11 +14,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import msgspec
 
+from edgekube.app import host_network
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import private_folder, write_atomic
 
@@ -46,6 +47,10 @@ class Machine:
     isolated: bool = True
     hostname: str = ""
     """Of the machine; "": this machine's."""
+    online: bool = False
+    """Whether the sandbox can open connections to everything that the host can reach."""
+    host_children: Sequence[tuple[str, Sequence[str]]] = ()
+    """Programs that are supervised like `children`, but run in the host's network namespace."""
 
 
 class MachineRef(msgspec.Struct, frozen=True):
@@ -70,9 +75,26 @@ def start(machine: Machine, descriptors: Sequence[int] = ()) -> MachineRef:
 
 
 def launch(machine: Machine, descriptors: Sequence[int] = ()) -> MachineRef:
-    """Start the supervisor as `start` does; remembering the handle is the caller's business."""
+    """Start the supervisor like `start`, but do not record it in the run directory."""
+    host_children = list(machine.host_children)
+    if machine.online:
+        host_children.append((host_network.PROGRAM, host_network.slirp_command()))
+    if not host_children:
+        return _launch(machine, descriptors)
+    # The supervisor is PID 1 of the sandbox. It keeps the host's network namespace open for these programs.
+    with Path("/proc/thread-self/ns/net").open("rb") as namespace:
+        enter_host = ("nsenter", f"--net=/proc/1/fd/{namespace.fileno()}")
+        wrapped = [(name, (*enter_host, *command)) for name, command in host_children]
+        machine = replace(machine, children=(*machine.children, *wrapped))
+        return _launch(machine, descriptors, supervisor_only=(namespace.fileno(),))
+
+
+def _launch(
+    machine: Machine, descriptors: Sequence[int], *, supervisor_only: Sequence[int] = ()
+) -> MachineRef:
     plan = {
         "isolated": machine.isolated,
+        "online": machine.online,
         "addresses": machine.addresses,
         "log_dir": str(machine.log_dir),
         "children": [[name, list(command)] for name, command in machine.children],
@@ -89,7 +111,7 @@ def launch(machine: Machine, descriptors: Sequence[int] = ()) -> MachineRef:
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            pass_fds=tuple(descriptors),
+            pass_fds=(*descriptors, *supervisor_only),
             start_new_session=True,
             cwd="/",
         )

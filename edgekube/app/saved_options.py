@@ -14,6 +14,7 @@ FIXED = {"node_name": "--node-name", "families": "--ip-families", "network": "--
 """Options that the cluster's nodes and Services were made with."""
 PER_START = {
     "run_dir": "--run-dir", "port": "--port", "sandbox": "--sandbox", "ingress": "--ingress", "agent_flags": "--agent-flag",
+    "offline": "--offline", "publish_address": "--publish-address",
 }  # fmt: skip
 """Options that the next start can change."""
 
@@ -33,6 +34,8 @@ class SavedOptions(msgspec.Struct, frozen=True, kw_only=True):
     network: str = UpOptions().network
     ingress: bool = True
     agent_flags: tuple[str, ...] = ()
+    offline: bool = False
+    publish_address: str = "127.0.0.1"
 
 
 def save_options(options: UpOptions) -> None:
@@ -71,7 +74,7 @@ def check_options(wanted: UpOptions, saved: SavedOptions, *, is_running: bool) -
             continue
         if (str(given) if field == "run_dir" else given) != kept:
             raise OptionRefused(
-                f"{_as_typed(option, given)}: the cluster runs without it; run `edgekube down{_where(wanted)}` first"
+                f"{_as_typed(option, given)}: the cluster runs without it; run `sudo edgekube down{_where(wanted)}` first"
             )
 
 

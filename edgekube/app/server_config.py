@@ -84,7 +84,7 @@ def controller_options(options: ServerOptions, secret: Credentials, scheme: Sche
     return ControllerOptions(
         cluster_cidr=options.cluster_cidr, root_ca=secret.authorities.server.certificate.decode(), scheme=scheme,
         sign=signer(secret.authorities.client), sign_board=board_signer(secret.authorities),
-        cloud=open_cloud(options.cloud) if options.cloud else None, server_ports=options.server_ports,
+        cloud=open_cloud(options.cloud_url) if options.cloud else None, server_ports=options.server_ports,
     )  # fmt: skip
 
 

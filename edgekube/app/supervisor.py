@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
 
+from edgekube.app import host_network
 from edgekube.lib.backoff import MAX_RESTART_SECONDS
 
 FIRST_DELAY = 0.2
@@ -221,8 +222,21 @@ def add_node_interface(addresses: Sequence[str]) -> None:
     _run("ip", "link", "set", "eth0", "up")
 
 
-def _run(*command: str) -> None:
-    subprocess.run(command, check=True, stdin=subprocess.DEVNULL)  # noqa: S603 - fixed commands
+def add_host_interface() -> None:
+    """Create the interface through which slirp4netns connects the sandbox to the host's network."""
+    commands = host_network.setup_commands(ipv6=_is_ipv6_enabled())
+    _run("ip", "-batch", "-", stdin="".join(f"{line}\n" for line in commands))
+    for setting in host_network.SYSCTLS:
+        Path(setting).write_text("1", encoding="ascii")
+
+
+def _is_ipv6_enabled() -> bool:
+    setting = Path("/proc/sys/net/ipv6/conf/default/disable_ipv6")
+    return setting.exists() and setting.read_text(encoding="ascii").strip() == "0"
+
+
+def _run(*command: str, stdin: str = "") -> None:
+    subprocess.run(command, check=True, input=stdin, text=True)  # noqa: S603 - fixed commands
 
 
 def main() -> None:
@@ -235,6 +249,8 @@ def main() -> None:
             Path("/proc/sys/kernel/hostname").write_text(plan["hostname"])
         if plan["addresses"]:
             add_node_interface(plan["addresses"])
+        if plan["online"]:
+            add_host_interface()
     log_dir = Path(plan["log_dir"])
     log_dir.mkdir(parents=True, exist_ok=True)
     children = [Child(name, command) for name, command in plan["children"]]

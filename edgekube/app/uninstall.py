@@ -6,10 +6,10 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-from edgekube.app import installation, sandbox, saved_options
+from edgekube.app import installation, sandbox, saved_options, user_kubeconfig
 from edgekube.app.joining import join_status
-from edgekube.app.options import AgentOptions
-from edgekube.app.paths import NODE_RUN, RUN, AgentPaths
+from edgekube.app.options import AgentOptions, UpOptions
+from edgekube.app.paths import NODE_RUN, RUN, AgentPaths, ServerPaths
 from edgekube.board.checks.inputs import REBOOT_NOTE
 from edgekube.lib.mounts import unmount_below
 from edgekube.node.shutdown import MARKER
@@ -26,6 +26,8 @@ SHARED_FOLDERS = (
     str(PODMAN),
     "/run/containers/networks",
     "/run/containers",
+    "/run/cdi",
+    "/run/wireguard",
     "/run/crun",
     "/run/runc",
     "/var/lib/cni/networks",
@@ -63,9 +65,20 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
         and _run_dir(settings).is_dir()
     ):
         steps.insert(0, Action("tell the agent to stop its pods", (_run_dir(settings) / MARKER).touch))
+    started_by_up = (settings.data_dir / saved_options.FILE).exists()
+    if started_by_up and not steps:
+        steps += _plan_stop_without_systemd(settings.data_dir)
     paths = [installation.FINGERPRINTS]
-    # Without settings, what is in the data directory is not of an installation, and may be in use.
-    if not keep_data and (settings.role or steps):
+    # Otherwise the data directory belongs to a server or an agent that the user runs by hand.
+    if not keep_data and (settings.role or steps or started_by_up):
+        server = ServerPaths(settings.data_dir / SERVER)
+        steps += [
+            Action(
+                f'remove the context "{each.name}" from {each.path}',
+                partial(user_kubeconfig.remove, server, each),
+            )
+            for each in user_kubeconfig.recorded(server)
+        ]
         if settings.role != SERVER:
             steps.append(
                 Action("remove the node's mounts, links and packet rules", partial(_clear_node, settings))
@@ -80,6 +93,42 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
         # Last: an uninstall that was interrupted finds the data directory again.
         paths.append(FOLDER)
     return [*steps, *(Action(f"remove {path}", partial(_remove, path)) for path in paths if path.exists())]
+
+
+def plan_program_removal() -> list[Step]:
+    """Return the steps that remove the copies of edgekube and kubectl that `make up` installed, if this is one."""
+    if not installation.is_source_install():
+        return []
+    links = [
+        link
+        for link in sorted(installation.SOURCE_INSTALL_LINKS.iterdir())
+        if link.is_symlink() and link.readlink().is_relative_to(installation.SOURCE_INSTALL)
+    ]
+    return [
+        Action(f"remove {path}", partial(_remove_program, path))
+        for path in (*links, installation.SOURCE_INSTALL)
+    ]
+
+
+def _remove_program(path: Path) -> None:
+    if path.is_symlink():
+        path.unlink()
+    else:
+        shutil.rmtree(path)
+
+
+def _plan_stop_without_systemd(data_dir: Path) -> list[Step]:
+    """Return the step that stops a cluster that `edgekube up` started under its own supervisor, if there is one."""
+    from edgekube.app import cluster_name, up  # noqa: PLC0415 - the pods service does not need these modules
+
+    saved = saved_options.load_options(data_dir)
+    name = cluster_name.stored_name(ServerPaths(data_dir / SERVER)) or cluster_name.default_name(data_dir)
+    options = UpOptions(
+        data_dir=data_dir, run_dir=Path(saved.run_dir), name=name, sandbox=bool(saved.sandbox)
+    )
+    if not sandbox.was_started(options.run_dir, name):
+        return []
+    return [Action(f"stop the cluster {name}", partial(up.down, options, lambda _: None))]
 
 
 def _clear_node(settings: Settings) -> None:

@@ -2,7 +2,8 @@
 Starts and stops a whole cluster on this machine (`edgekube up`, `edgekube down`).
 
 In a sandbox (the default where the machine is not a board) server, broker, agent, podman, pods and Services
-all live in namespaces of their own; the host gets one listening socket on 127.0.0.1.
+all live in namespaces of their own. The API server listens on the host's 127.0.0.1. See `host_network`
+for outgoing connections, and `port_publisher` for incoming ones.
 """
 
 import socket
@@ -19,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from edgekube.app import own_node, sandbox, saved_options
+from edgekube.app import host_network, own_node, sandbox, saved_options
 from edgekube.app.cluster_name import check_name, stored_name
 from edgekube.app.node_options import SHARED_DISK
 from edgekube.app.options import UpOptions, family_flags
@@ -60,6 +61,8 @@ def check_start(options: UpOptions) -> sandbox.MachineRef | None:
     """Return the supervisor if it runs already; raises EdgekubeError for options that the cluster cannot get."""
     paths = ServerPaths(options.data_dir / "server")
     check_name(options.name, paths)
+    if options.sandbox:
+        host_network.check_host(online=not options.offline, publish_address=options.publish_address)
     handle = sandbox.find(options.run_dir, options.name)
     logs = sandbox.log_dir_of(handle.pid) if handle else None
     if logs is not None and logs.resolve() != (options.data_dir / "logs").resolve():
@@ -122,6 +125,8 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
     program = [sys.executable, "-m", "edgekube.cli.main"]
     addresses = options.node_addresses if options.sandbox else (options.address,)
     token = ServerPaths(options.data_dir / "server").node_token
+    is_online = options.sandbox and not options.offline
+    is_published = options.sandbox and bool(options.publish_address)
     server = [
         *program, "server", "--data-dir", str(options.data_dir / "server"), "--cluster", options.name,
         "--listen-fd", str(listen_fd), "--advertise", addresses[0], "--external-port", str(options.port),
@@ -133,7 +138,18 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
         "--await-token-file", "--token-file", str(token), "--node-name", options.node_name, *(["--node-ip", addresses[0]] if options.sandbox else []),
         "--cgroup-root", cgroup_of(options), *(SHARED_DISK if options.sandbox else ()), *options.agent_flags,
     ]  # fmt: skip
+    if is_online:
+        agent.append(host_network.AGENT_FLAG)
+    host_children = []
+    if is_published:
+        server.append(f"--published-address={options.publish_address}")
+        admin = ServerPaths(options.data_dir / "server").kubeconfig
+        host_children.append(
+            host_network.port_publisher(admin, options.publish_address, server_address=addresses[0])
+        )
     return sandbox.Machine(
+        online=is_online,
+        host_children=host_children,
         name=options.name,
         run_dir=options.run_dir,
         log_dir=options.data_dir / "logs",
@@ -200,7 +216,10 @@ class Api:
 
     def __init__(self, access: kubeconfig.ClientConfig) -> None:
         self.access = access
-        self._context = access.ssl_context()
+        # The server is on this machine, so the proxy in $https_proxy must not be used.
+        self._opener = urllib.request.build_opener(
+            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=access.ssl_context())
+        )
 
     def ready(self) -> bool:
         """Tell whether /readyz says ok."""
@@ -244,7 +263,7 @@ class Api:
         if self.access.token:
             request.add_header("Authorization", f"Bearer {self.access.token}")
         try:
-            with urllib.request.urlopen(request, timeout=10, context=self._context) as answer:  # noqa: S310
+            with self._opener.open(request, timeout=10) as answer:
                 data: bytes = answer.read()
         except urllib.error.HTTPError as error:
             kind = NotFoundError if error.code == HTTPStatus.NOT_FOUND else UpError

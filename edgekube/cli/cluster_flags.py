@@ -6,7 +6,7 @@ from pathlib import Path
 from edgekube.app.options import UpOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.cli.machine import add_network
-from edgekube.cli.parsing import UsageError, dns_label, node_name, port_number
+from edgekube.cli.parsing import UsageError, dns_label, ip_address_text, node_name, port_number
 
 BOARD = Path("/proc/device-tree/model")
 """There on boards, not on PCs and virtual machines."""
@@ -35,6 +35,18 @@ def add_cluster(parser: argparse.ArgumentParser) -> None:
         "--sandbox", action=argparse.BooleanOptionalAction,
         help="keep node, pods and Services in network namespaces; the default where this is not a board",
     )  # fmt: skip
+    parser.add_argument(
+        "--offline",
+        action=argparse.BooleanOptionalAction,
+        help="give the sandbox no route to the outside, so that nodes cannot pull images",
+    )
+    parser.add_argument(
+        "--publish-address",
+        type=ip_address_text,
+        metavar="ADDRESS",
+        help="the address of this machine on which the sandbox's node ports, load balancers and "
+        "Ingresses are published (default: 127.0.0.1)",
+    )
     add_network(parser, remembered=True)
 
 
@@ -48,18 +60,17 @@ def up_options(options: argparse.Namespace) -> UpOptions:
     owner = cluster_name.stored_name(paths)
     name = options.name or owner or cluster_name.default_name(data_dir)
     cluster_name.check_name(name, paths)
-    given = {
-        field: getattr(options, field)
-        for field in ("port", "node_name", "families", "network")
-        if getattr(options, field)
-    }
+    remembered = {}
+    for field in ("port", "node_name", "families", "network", "offline", "publish_address"):
+        given = getattr(options, field)
+        remembered[field] = getattr(saved, field) if given in {None, ""} else given
     sandbox = next(
         (each for each in (options.sandbox, saved.sandbox) if each is not None), not BOARD.exists()
     )
-    kept = {field: getattr(saved, field) for field in ("port", "node_name", "families", "network")}
-    return UpOptions(
-        data_dir=data_dir, run_dir=(options.run_dir or Path(saved.run_dir)).absolute(), name=name, sandbox=sandbox, **kept | given
-    )  # fmt: skip
+    if not sandbox and (options.offline or options.publish_address):
+        raise UsageError("--offline and --publish-address apply only to a sandbox. Add --sandbox.")
+    run_dir = (options.run_dir or Path(saved.run_dir)).absolute()
+    return UpOptions(data_dir=data_dir, run_dir=run_dir, name=name, sandbox=sandbox, **remembered)
 
 
 def existing_cluster(options: argparse.Namespace) -> UpOptions:

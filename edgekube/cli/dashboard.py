@@ -7,8 +7,10 @@ import sys
 from urllib.parse import urlsplit
 
 from edgekube.app.paths import DASHBOARD_LINK_PATH
+from edgekube.cli.hints import ssh_tunnel_advice
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import Session, open_server_session
+from edgekube.lib.hosts import is_loopback
 
 PORT = 8446
 
@@ -40,9 +42,15 @@ def run(options: argparse.Namespace) -> int:
 def _print_link(session: Session) -> None:
     link = session.client.send("POST", DASHBOARD_LINK_PATH, {})
     host = urlsplit(session.client.config.server).hostname or ""
-    host = link["address"] if host in {"127.0.0.1", "::1", "localhost"} else host
+    host = link["address"] if is_loopback(host) else host
     url = f"https://{f'[{host}]' if ':' in host else host}:{link['port']}/#code={link['code']}"
-    if sys.stdout.isatty():
+    if is_loopback(host):
+        print(
+            "This link works only on this computer, because the server has no other address. If the cluster "
+            "runs in a sandbox, restart it with `--publish-address ADDRESS`, using this computer's LAN address.",
+            file=sys.stderr,
+        )
+    elif sys.stdout.isatty():
         import segno  # noqa: PLC0415 - only here
 
         segno.make(url, error="L").terminal(compact=True, border=2)
@@ -71,8 +79,11 @@ def _serve(session: Session, options: argparse.Namespace) -> None:
         url = f"http://127.0.0.1:{sock.getsockname()[1]}/#code={code}"
         print(f"Open {url}" if is_first else f"A browser signed in. For another: {url}", flush=True)
         if is_first:
+            if advice := ssh_tunnel_advice("127.0.0.1", sock.getsockname()[1]):
+                print(advice, file=sys.stderr)
             print(
-                "Ctrl+C ends it. For a phone or another computer: edgekube dashboard --phone", file=sys.stderr
+                "Press Ctrl-C to stop. For a phone or another computer, run: edgekube dashboard --phone",
+                file=sys.stderr,
             )
             if has_screen and not options.no_browser:
                 threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()

@@ -2,12 +2,13 @@
 
 import argparse
 import shlex
+from pathlib import Path
 
 from edgekube.app import installation
 from edgekube.app.options import UpOptions
 from edgekube.app.uninstall import plan_uninstall
 from edgekube.cli.cluster_flags import add_cluster, existing_cluster
-from edgekube.cli.hints import command_line
+from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine import need_root
 from edgekube.provision import settings
 
@@ -28,9 +29,17 @@ def run(options: argparse.Namespace) -> int:
         for step in plan_uninstall(installed, keep_data=True):
             print(step.summary, flush=True)
             step.apply()
-        print(f"its data stays in {installed.data_dir}; to delete it: sudo {command_line('uninstall')}")
+        print(_uninstall_advice(installed.data_dir))
         return 0
     up.down(wanted, print)
-    if wanted.data_dir.exists():
-        print(f"its data stays in {wanted.data_dir}; to delete it: rm -r {shlex.quote(str(wanted.data_dir))}")
+    if wanted.data_dir == UpOptions().data_dir and wanted.data_dir.exists():
+        print(_uninstall_advice(wanted.data_dir))
+    elif wanted.data_dir.exists():
+        print(
+            f"The cluster's data is kept. To delete it, run: sudo rm -r {shlex.quote(str(wanted.data_dir))}"
+        )
     return 0
+
+
+def _uninstall_advice(data_dir: Path) -> str:
+    return f"The cluster's data is kept in {data_dir}. To delete it, run: {sudo_command_line('uninstall')}"

@@ -16,6 +16,41 @@ def command_line(*words: str) -> str:
     return shlex.join([*program(), *words])
 
 
+def sudo_command_line(*words: str) -> str:
+    """Return a command line that runs edgekube with `words` as root. It starts with sudo unless the user is root."""
+    if _is_root_shell():
+        return command_line(*words)
+    return shlex.join(["sudo", *program(sudo=True), *words])
+
+
+def repeat_with_sudo() -> str:
+    """Return the current command line with sudo in front. It keeps $KUBECONFIG, which sudo would remove."""
+    keep = ["--preserve-env=KUBECONFIG"] if os.environ.get("KUBECONFIG") else []
+    return shlex.join(["sudo", *keep, *program(sudo=True), *sys.argv[1:]])
+
+
+def ssh_tunnel_advice(address: str, port: int) -> str:
+    """Return how a user who is logged in over SSH opens a loopback port in a browser, or else an empty string."""
+    from edgekube.lib.hosts import is_loopback  # noqa: PLC0415 - most commands do not need this module
+
+    # The variable holds the client's address and port, then the server's (ssh(1)).
+    connection = os.environ.get("SSH_CONNECTION", "").split()
+    if len(connection) != 4 or not is_loopback(address):
+        return ""
+    user = os.environ.get("SUDO_USER") or os.environ.get("USER")
+    destination = f"{user}@{connection[2]}" if user else connection[2]
+    ssh_port = [] if connection[3] == "22" else ["-p", connection[3]]
+    host = f"[{address}]" if ":" in address else address
+    command = shlex.join(["ssh", "-N", "-L", f"{host}:{port}:{host}:{port}", *ssh_port, destination])
+    return f"You are logged in over SSH. To open the URL on your own computer, first run this there:\n  {command}"
+
+
+def _is_root_shell() -> bool:
+    """Return whether the user's shell runs as root. A command that was started by sudo does not count."""
+    is_root = getattr(os, "geteuid", lambda: -1)() == 0
+    return is_root and os.environ.get("SUDO_UID", "0") == "0"
+
+
 def program(*, sudo: bool = False) -> list[str]:
     """Return `edgekube` if the shell (with `sudo`: sudo) finds this very program by that name, else its full path."""
     called = Path(sys.argv[0])
@@ -34,7 +69,7 @@ def program(*, sudo: bool = False) -> list[str]:
 
 def pasteable(text: str, verbs: tuple[str, ...]) -> str:
     """Return a message whose command lines, `[sudo] edgekube VERB …`, begin with what the shell finds; root needs no sudo."""
-    root = getattr(os, "geteuid", lambda: -1)() == 0
+    root = _is_root_shell()
 
     def call(match: re.Match[str]) -> str:
         sudo = match[1] and not root

@@ -12,7 +12,7 @@ from edgekube.app.joining.tokens import InvalidToken, JoinToken
 from edgekube.app.options import UpOptions
 from edgekube.board.base import PreflightFailure
 from edgekube.cli import changes, server_ha_flags, service_flags
-from edgekube.cli.hints import command_line
+from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine import need_root
 from edgekube.cli.parsing import UsageError, timeout
 from edgekube.provision import settings, systemd, units
@@ -72,8 +72,7 @@ def run(options: argparse.Namespace) -> int:
     if live:
         problems += preflight.failures_of(wanted, remember=not options.dry_run)
     if not options.dry_run:
-        # The agent runs with a node condition, and reports it.
-        preflight.refuse([problem for problem in problems if problem.fatal and not problem.condition])
+        preflight.refuse(problems)
     token_file = f"{new_token}\n".encode() if new_token else None
     desired = installation.desired(wanted, arguments, token=b"" if removes_token else token_file)
     steps = plan_install(desired, installation.observe() if live else None, root=root)
@@ -89,7 +88,7 @@ def run(options: argparse.Namespace) -> int:
     for problem in problems:
         print(problem.describe())
     if started and steps:
-        print(f"next: sudo {command_line('status')}")
+        print(f"To check the services, run: {sudo_command_line('status')}")
     return 0
 
 
@@ -167,7 +166,7 @@ def _check_cluster(wanted: Settings, token: JoinToken | None, *, root: Path) -> 
 def _check_machine(wanted: Settings) -> None:
     if not systemd.is_booted():
         raise UsageError(
-            "systemd does not run this machine; use `edgekube up`, or start `edgekube server` or `edgekube agent` from its init system"
+            "systemd does not run this machine; use `sudo edgekube up`, or start `edgekube server` or `edgekube agent` from its init system"
         )
     if not installation.is_installed() and sandbox.find(UpOptions().run_dir, UpOptions().name):
         raise UsageError("a cluster runs here without systemd; stop it first: sudo edgekube down")

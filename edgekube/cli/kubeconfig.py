@@ -1,15 +1,14 @@
 """`edgekube kubeconfig`: print this machine's admin kubeconfig, or merge it into a person's own."""
 
 import argparse
-import contextlib
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from edgekube.app.paths import ServerPaths
-from edgekube.cli.hints import command_line
+from edgekube.cli.hints import repeat_with_sudo
 from edgekube.cli.output import as_yaml
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import local_data_dir
@@ -55,7 +54,7 @@ def run(options: argparse.Namespace) -> int:
     cluster["name"] = options.name or cluster["name"]
     cluster["cluster"]["server"] = options.server or cluster["cluster"]["server"]
     if merging:
-        _merge(new, options, source=source)
+        _merge(new, options, source=source, server=None if options.source else paths)
     else:
         sys.stdout.write(as_yaml(kubeconfig.merge_into({}, new)[0]))
     return 0
@@ -65,60 +64,25 @@ def _read(source: Path) -> str:
     try:
         return sys.stdin.read() if str(source) == "-" else source.read_text(encoding="utf-8")
     except PermissionError as error:
-        raise UsageError(
-            f"{source}: only root may read it; run: sudo {command_line('kubeconfig')}"
-        ) from error
+        raise UsageError(f"only root can read {source}. Run: {repeat_with_sudo()}") from error
     except OSError as error:
         raise UsageError(
-            f"{source}: {error.strerror}; run this on a server, or start a cluster by: {command_line('up')}"
+            f"{source}: {error.strerror}. Run this command on a server, or start a cluster: sudo edgekube up"
         ) from error
 
 
-def _merge(new: Mapping[str, Any], options: argparse.Namespace, *, source: Path) -> None:
-    from edgekube.lib.files import write_atomic  # noqa: PLC0415 - only here
+def _merge(
+    new: Mapping[str, Any], options: argparse.Namespace, *, source: Path, server: ServerPaths | None
+) -> None:
+    from edgekube.app import user_kubeconfig  # noqa: PLC0415 - printing does not need it
 
-    ours = source.stat() if source.exists() else None
-    # The caller may read neither the cluster's folder nor, maybe, this program: as them, only their files are touched.
-    with _as_caller() as home:
-        path = options.into or kubeconfig.files("", os.environ, home)[0]
-        if ours and path.exists() and os.path.samestat(path.stat(), ours):
-            raise UsageError(f"KUBECONFIG is {source} itself: nothing to merge")
-        theirs = path.read_text(encoding="utf-8") if path.exists() else ""
-    existing = kubeconfig.parse(theirs, path) if theirs else {}
-    merged, name = kubeconfig.merge_into(existing, new)
-    data = as_yaml(merged).encode()
-    if merged != existing and not options.dry_run:
-        with _as_caller():
-            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            if theirs:
-                write_atomic(path.with_name(f"{path.name}.bak"), theirs.encode(), mode=0o600)
-            # Wherever a link leads.
-            write_atomic(path.resolve(), data, mode=0o600)
-    outcome = "unchanged in" if merged == existing else "written to"
-    print(f'context "{name}" {outcome} {path}{" (dry run)" if options.dry_run else ""}')
-    if merged["current-context"] != name:
+    context = user_kubeconfig.merge(new, options.into, source=source, backup=True, dry_run=options.dry_run)
+    if server is not None and not options.dry_run:
+        user_kubeconfig.record(server, context)
+    outcome = "written to" if context.is_changed else "unchanged in"
+    print(f'context "{context.name}" {outcome} {context.path}{" (dry run)" if options.dry_run else ""}')
+    if not context.is_current:
         print(
-            f'the current context stays "{merged["current-context"]}"; try: kubectl --context {name} get nodes'
+            f'The current context is still "{context.previous_context}". '
+            f"To use the new one, run: kubectl --context {context.name} get nodes"
         )
-
-
-@contextlib.contextmanager
-def _as_caller() -> Iterator[Path]:
-    """Under sudo, be the user who called it while their files are touched; lend their home directory."""
-    user = os.environ.get("SUDO_UID", "")
-    if sys.platform == "win32" or not user or os.geteuid() != 0:
-        yield kubeconfig.home_directory(os.environ)
-        return
-    import pwd  # noqa: PLC0415 - Unix only
-
-    entry = pwd.getpwuid(int(user))
-    groups = os.getgroups()
-    os.setgroups([])
-    os.setegid(entry.pw_gid)
-    os.seteuid(entry.pw_uid)
-    try:
-        yield Path(entry.pw_dir)
-    finally:
-        os.seteuid(0)
-        os.setegid(0)
-        os.setgroups(groups)

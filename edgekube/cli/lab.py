@@ -7,9 +7,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.machine import add_network, need_root
 from edgekube.cli.output import print_table
-from edgekube.cli.parsing import UsageError, dns_label, port_number
+from edgekube.cli.parsing import UsageError, dns_label, ip_address_text, port_number
 
 if TYPE_CHECKING:
     from edgekube.app.lab import Lab
@@ -45,11 +46,21 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_network(up)
     up.add_argument(
         "--image", type=Path, action="append", default=[], metavar="FILE",
-        help="an archive (podman save) for every node's disk; a node of the lab can pull nothing",
+        help="an image archive (podman save) to import on every node",
     )  # fmt: skip
     up.add_argument(
-        "--demo", action="store_true", help="run a demo Deployment, and call its Service from a client"
+        "--online",
+        action="store_true",
+        help="let nodes and pods reach whatever this machine can reach, and publish the lab's ports here",
     )
+    up.add_argument(
+        "--publish-address",
+        type=ip_address_text,
+        metavar="ADDRESS",
+        help="the address of this machine on which node ports, load balancers and Ingresses are "
+        "published (default: 127.0.0.1 with --online, otherwise none)",
+    )
+    up.add_argument("--demo", action="store_true", help="deploy a small web server and print its URL")
     down = _action(actions, "down", "end it and leave nothing")
     down.add_argument("--keep", action="store_true", help="the machines' files, for the next up")
     _action(actions, "status", "what runs and how it is connected")
@@ -57,7 +68,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     _on_machine(actions, "link", "take a machine's cable out, or put it in", "state", choices=("down", "up"))
     _on_machine(actions, "loss", "lose frames on a machine's cable, each way", "percent", type=float)
     _on_machine(actions, "latency", "delay frames on a machine's cable, each way", "milliseconds", type=float)
-    execute = _action(actions, "exec", "run a command on a machine: edgekube lab exec node1 -- ip address")
+    execute = _action(
+        actions, "exec", "run a command on a machine: sudo edgekube lab exec node1 -- ip address"
+    )
     execute.add_argument("machine", metavar="MACHINE")
 
 
@@ -143,15 +156,18 @@ def _forget(directory: Path) -> None:
 
 
 def _up(options: argparse.Namespace, directory: Path) -> int:
-    from edgekube.app import demo  # noqa: PLC0415 - each verb loads its own
+    from edgekube.app import demo, host_network  # noqa: PLC0415 - each verb loads its own
     from edgekube.app.lab import Lab, LabOptions  # noqa: PLC0415
     from edgekube.app.preflight import check  # noqa: PLC0415
+    from edgekube.cli.up import connect_kubectl, print_demo_url, report_interruption  # noqa: PLC0415
 
     _check_name(directory, options.name or NAME)
     for image in options.image:
         if not image.is_file():
             raise UsageError(f"{image}: no such file")
     Lab.check_port(directory, options.port)
+    publish_address = options.publish_address or ("127.0.0.1" if options.online else "")
+    host_network.check_host(online=options.online, publish_address=publish_address)
     check(print)
     if options.masters > 1:
         from edgekube.app.ha.etcd_process import find_program  # noqa: PLC0415
@@ -162,39 +178,56 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
     lab = Lab(
         LabOptions(
             directory=directory, name=options.name or NAME, nodes=options.nodes, masters=options.masters, cells=options.cells, lans=options.lan, sites=options.sites, port=options.port,
-            network=options.network, families=options.families, images=images,
+            network=options.network, families=options.families, images=images, online=options.online, publish_address=publish_address,
         )
     )  # fmt: skip
     _register(directory, lab.options.name)
     began = time.monotonic()
-    lab.up()
-    print(f"{len(lab.names)} nodes Ready after {time.monotonic() - began:.1f} s")
-    if options.demo:
-        demo.run_in_lab(lab, print)
-    print(f"next: export KUBECONFIG={lab.server_paths.kubeconfig}; kubectl get nodes -o wide")
-    print(f"image on every node: {demo.IMAGE}")
+    name = () if lab.options.name == NAME and not options.directory else ("--name", lab.options.name)
+    with report_interruption(sudo_command_line("lab", "down", *name)):
+        lab.up()
+        print(f"{len(lab.names)} nodes Ready after {time.monotonic() - began:.1f} s")
+        connect_kubectl(lab.server_paths.root.parent, automatically=not options.directory)
+        endpoint = demo.run_in_lab(lab, print) if options.demo else None
+    print(f"Every node has the image {demo.IMAGE}.")
+    if endpoint is not None and publish_address:
+        print_demo_url(endpoint)
+    elif endpoint is not None:
+        command = sudo_command_line("lab", "exec", *name, lab.node_lan_client, "--", "curl", endpoint.url)
+        print(
+            f"The lab's addresses are reachable only from its machines. To request the demo, run: {command}"
+        )
     return 0
 
 
 def _down(options: argparse.Namespace, directory: Path) -> int:
-    import shutil  # noqa: PLC0415 - only here
+    stop_lab(directory, options.name or NAME, keep=options.keep)
+    return 0
 
-    from edgekube.app.lab import Lab, LabError  # noqa: PLC0415 - each verb loads its own
+
+def stop_lab(directory: Path, name: str, *, keep: bool) -> None:
+    """Stop a lab. Unless `keep` is set, also delete its machines' files and its kubeconfig contexts."""
+    import shutil  # noqa: PLC0415 - each command loads only its own modules
+
+    from edgekube.app import user_kubeconfig  # noqa: PLC0415
+    from edgekube.app.lab import Lab, LabError  # noqa: PLC0415
 
     try:
         lab = Lab.find(directory)
     except LabError:
-        # Nothing says what there was; what still runs is known by its command line.
-        lab = Lab.remains(directory, options.name or NAME)
-    print(f"ending the lab {lab.options.name} in {directory}: {', '.join(lab.places)}", flush=True)
-    lab.down(keep=options.keep)
+        # The state file is missing or damaged, so the lab's processes are found by their command lines.
+        lab = Lab.remains(directory, name)
+    print(f"stopping the lab {lab.options.name} in {directory}: {', '.join(lab.places)}", flush=True)
+    if not keep:
+        for context in user_kubeconfig.recorded(lab.server_paths):
+            user_kubeconfig.remove(lab.server_paths, context)
+    lab.down(keep=keep)
     _forget(directory)
-    if not options.keep and (directory / "images").is_dir():
+    if not keep and (directory / "images").is_dir():
         shutil.rmtree(directory / "images")
         if not any(directory.iterdir()):
             directory.rmdir()
     print(f"the lab {lab.options.name} is down")
-    return 0
 
 
 def _status(_options: argparse.Namespace, directory: Path) -> int:
@@ -208,13 +241,14 @@ def _status(_options: argparse.Namespace, directory: Path) -> int:
              "on" if running else "off", state.link, f"{state.loss:g}%", f"{state.latency:g}ms", ready]
         )  # fmt: skip
     print_table(["MACHINE", "ROLE", "LAN", "ADDRESS", "POWER", "LINK", "LOSS", "LATENCY", "READY"], rows)
-    print(f"KUBECONFIG={lab.server_paths.kubeconfig}")
+    merge = sudo_command_line("kubeconfig", "--merge", "--data-dir", str(lab.server_paths.root.parent))
+    print(f"\nThese addresses are reachable only from the lab's machines. To use kubectl, run: {merge}")
     return 0
 
 
 def _exec(options: argparse.Namespace, directory: Path) -> int:
     if not options.command:
-        raise UsageError(f"name the command behind a --: edgekube lab exec {options.machine} -- COMMAND")
+        raise UsageError(f"name the command behind a --: sudo edgekube lab exec {options.machine} -- COMMAND")
     line = _find(directory).command(options.machine, options.command)
     os.chdir("/")
     os.execvp(line[0], line)  # noqa: S606 - it takes our place, so that a terminal works

@@ -3,11 +3,10 @@
 import argparse
 import logging
 import os
-import shlex
 import sys
 
 from edgekube.app.options import FAMILIES
-from edgekube.cli.hints import program
+from edgekube.cli.hints import repeat_with_sudo
 from edgekube.cli.parsing import UsageError
 
 NETWORKS = ("auto", "routes", "vxlan")
@@ -46,9 +45,7 @@ def own_address(*, ipv6: bool = False) -> str:
 def need_root(*words: str) -> None:
     """Raise UsageError with the line that works if this is not root."""
     if os.geteuid() != 0:
-        raise UsageError(
-            f"{' '.join(words)} needs root: sudo {shlex.join([*program(sudo=True), *sys.argv[1:]])}"
-        )
+        raise UsageError(f"{' '.join(words)} needs root: {repeat_with_sudo()}")
 
 
 def start_logging(*, verbose: bool) -> None:

@@ -8,7 +8,7 @@ from edgekube.app.options import BROKER_PORT, ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.cli import server_ha_flags
 from edgekube.cli.machine import NETWORKS, own_address, start_logging
-from edgekube.cli.parsing import UsageError, dns_label, port_number
+from edgekube.cli.parsing import UsageError, dns_label, ip_address_text, port_number
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -29,6 +29,13 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--external", default=default.external, metavar="ADDRESS", help="the address in the kubeconfig"
+    )
+    parser.add_argument(
+        "--published-address",
+        type=ip_address_text,
+        metavar="ADDRESS",
+        help="the address of a proxy that forwards ports to the nodes. It is reported as the external "
+        "address of nodes, load balancers and Ingresses",
     )
     parser.add_argument(
         "--external-port", type=port_number, default=default.external_port, help=argparse.SUPPRESS
@@ -144,6 +151,7 @@ def options_of(options: argparse.Namespace) -> ServerOptions:
     values = {k: v for k, v in vars(options).items() if k not in {"command", "verbose", "bind"}}
     values["bind"] = tuple(options.bind) or ServerOptions().bind
     values["advertise"] = options.advertise or own_address(ipv6=":" in options.cluster_cidr.partition(",")[0])
+    values["published_address"] = options.published_address or ""
     values["settled"] = bool(options.advertise)
     values["tls_san"] = tuple(options.tls_san)
     settings = ServerOptions(**values)

@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from edgekube.app.paths import RUN, SCHEDULED_SNAPSHOTS_PATH, SNAPSHOT_KEY_PATH, SNAPSHOT_PATH
-from edgekube.cli.hints import command_line
+from edgekube.cli.hints import sudo_command_line
 from edgekube.cli.lab import LABS
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError
@@ -125,7 +125,7 @@ def _restore(options: argparse.Namespace) -> int:
         print("restore on no other server: the others take their state from this one")
     if restore.kept_file(paths).exists():
         print(
-            f"to bring the old state back: {command_line('snapshot', 'undo', '--data-dir', str(paths.root))}"
+            f"to bring the old state back: {sudo_command_line('snapshot', 'undo', '--data-dir', str(paths.root))}"
         )
     return 0
 

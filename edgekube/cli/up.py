@@ -2,21 +2,23 @@
 
 import argparse
 import contextlib
-import os
-from collections.abc import Sequence
+import shlex
+import sys
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from edgekube.app.options import UpOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.cli import agent, up_services
 from edgekube.cli.cluster_flags import add_cluster, up_options
-from edgekube.cli.hints import command_line
+from edgekube.cli.hints import command_line, ssh_tunnel_advice, sudo_command_line
 from edgekube.cli.machine import need_root, own_address
 from edgekube.cli.parsing import Parser, UsageError, timeout
-from edgekube.cli.session import kubeconfig_files
-from edgekube.client import kubeconfig
-from edgekube.client.errors import KubeconfigError
+
+if TYPE_CHECKING:
+    from edgekube.app.demo import DemoEndpoint
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -32,7 +34,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=True,
         help="serve Ingresses on ports 80 and 443 of the node",
     )
-    parser.add_argument("--demo", action="store_true", help="run a demo Deployment and call its Service")
+    parser.add_argument("--demo", action="store_true", help="deploy a small web server and print its URL")
     parser.add_argument(
         "--timeout", dest="patience", type=timeout, default=UpOptions().patience, metavar="DURATION",
         help="how long to wait until the node is Ready",
@@ -40,8 +42,8 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Start the cluster."""
-    from edgekube.app import demo, up  # noqa: PLC0415 - each verb loads its own
+    """Start the cluster, point the user's kubectl at it, and print what to do next."""
+    from edgekube.app import demo, up  # noqa: PLC0415 - each command loads only its own modules
     from edgekube.app.preflight import check  # noqa: PLC0415
 
     need_root("up")
@@ -50,27 +52,69 @@ def run(options: argparse.Namespace) -> int:
     if not wanted.sandbox:
         wanted = replace(wanted, address=own_address(ipv6=wanted.families.startswith("IPv6")))
     wanted = replace(
-        wanted, demo=options.demo, patience=options.patience, agent_flags=tuple(options.agent_flag), ingress=options.ingress
-    )  # fmt: skip
+        wanted,
+        patience=options.patience,
+        agent_flags=tuple(options.agent_flag),
+        ingress=options.ingress,
+    )
     check(print)
-    if up_services.is_managed(wanted):
-        wanted = up_services.start(wanted)
+    is_default = wanted.data_dir == UpOptions().data_dir
+    where = () if is_default else ("--data-dir", str(wanted.data_dir))
+    with report_interruption(sudo_command_line("down", *where)):
+        if up_services.is_managed(wanted):
+            wanted = up_services.start(wanted)
+        else:
+            up.up(wanted, print)
+        connect_kubectl(wanted.data_dir, automatically=is_default)
+        endpoint = demo.run(wanted, print) if options.demo else None
+    if is_default:
+        print("\nThe cluster is ready. Try these commands:")
+        print("  kubectl get pods")
+        print(f"  {command_line('status')}")
+        print(f"  {command_line('dashboard')}")
+        print(f"To remove the cluster and its data, run: {sudo_command_line('uninstall')}")
     else:
-        up.up(wanted, print)
-    if wanted.demo:
-        demo.run(wanted, print)
-    file = ServerPaths(wanted.data_dir / "server").kubeconfig
-    if wanted.demo:
-        forward = command_line("port-forward", f"service/{demo.NAME}", "8080:80", *kubeconfig_option(file))
-        print(f"to see the demo at http://127.0.0.1:8080: {forward}")
-    where = () if wanted.data_dir == UpOptions().data_dir else ("--data-dir", str(wanted.data_dir))
-    if wanted.sandbox:
-        print(
-            f"a sandbox cannot pull images; give it archives: {command_line('image', 'import', 'FILE', *where)}"
-        )
-    print(f"next: {command_line('get', 'pods', '-A', *kubeconfig_option(file))}")
-    print(f"for kubectl: {command_line('kubeconfig', '--merge', *where)}")
+        print(f"\nThe cluster is ready. To stop it, run: {sudo_command_line('down', *where)}")
+    if wanted.sandbox and wanted.offline:
+        command = sudo_command_line("image", "import", "FILE", *where)
+        print(f"The cluster is offline and cannot pull images. To import one, run: {command}")
+    if endpoint is not None and (wanted.publish_address or not wanted.sandbox):
+        print_demo_url(endpoint)
     return 0
+
+
+@contextlib.contextmanager
+def report_interruption(stop_command: str) -> Iterator[None]:
+    """Report that the cluster keeps running in the background if the user presses Ctrl-C."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        print(
+            f"\nInterrupted. The cluster may still be running. To stop it, run: {stop_command}",
+            file=sys.stderr,
+        )
+        raise
+
+
+def connect_kubectl(data_dir: Path, *, automatically: bool) -> None:
+    """Make the cluster in a data directory the user's current context, or print the command that adds it."""
+    from edgekube.app import user_kubeconfig  # noqa: PLC0415 - each command loads only its own modules
+
+    if not automatically:
+        command = sudo_command_line("kubeconfig", "--merge", "--data-dir", str(data_dir))
+        print(f"To add this cluster to your kubeconfig, run: {command}")
+        return
+    context = user_kubeconfig.use_cluster(ServerPaths(data_dir / "server"))
+    print(f'kubectl now uses the context "{context.name}" in {context.path}.')
+    if context.previous_context not in {"", context.name}:
+        print(f"To switch back, run: kubectl config use-context {shlex.quote(context.previous_context)}")
+
+
+def print_demo_url(endpoint: "DemoEndpoint") -> None:
+    """Print where the user's browser reaches the demo."""
+    if advice := ssh_tunnel_advice(endpoint.address, endpoint.port):
+        print(f"\n{advice}")
+    print(f"\nThe demo is running at {endpoint.url}")
 
 
 def _check_agent_flags(flags: Sequence[str]) -> None:
@@ -81,13 +125,3 @@ def _check_agent_flags(flags: Sequence[str]) -> None:
         parser.parse(flags)
     except UsageError as error:
         raise UsageError(f"--agent-flag: {error}") from error
-
-
-def kubeconfig_option(file: Path) -> tuple[str, ...]:
-    """Return the option that leads to a cluster's kubeconfig, nothing if that cluster is in use already."""
-    used = kubeconfig_files("", os.environ)
-    with contextlib.suppress(KubeconfigError):
-        current, wanted = kubeconfig.load(used), kubeconfig.load((file,))
-        if (current.server, current.authority) == (wanted.server, wanted.authority):
-            return ()
-    return ("--kubeconfig", str(file))

@@ -7,6 +7,7 @@ from typing import Any
 from edgekube.app import installation, preflight, sandbox, saved_options, up
 from edgekube.app.options import UpOptions, family_flags
 from edgekube.cli import service_flags
+from edgekube.cli.machine import own_address
 from edgekube.cli.parsing import Parser, UsageError
 from edgekube.provision import settings, systemd
 from edgekube.provision.install import plan_install
@@ -31,12 +32,13 @@ def start(cluster: UpOptions) -> UpOptions:
     if before.role == BOTH and not (cluster.data_dir / saved_options.FILE).exists():
         # Made by `install`: its settings hold.
         name = str(before.values.get("node-name") or socket.gethostname().lower())
-        cluster = replace(cluster, sandbox=False, node_name=name)
+        address = own_address(ipv6=cluster.families.startswith("IPv6"))
+        cluster = replace(cluster, sandbox=False, node_name=name, address=address)
         wanted = Settings(BOTH, {**before.values, **_agent_settings(cluster)})
     else:
         wanted = _settings_for(cluster, before)
     arguments = service_flags.checked_arguments(wanted, has_token=settings.TOKEN_FILE.exists())
-    preflight.refuse([failure for failure in preflight.failures_of(wanted) if failure.fatal])
+    preflight.refuse(preflight.failures_of(wanted))
     for step in plan_install(
         installation.desired(wanted, arguments), installation.observe(), root=installation.ROOT
     ):

@@ -261,3 +261,33 @@ def merge_into(existing: Mapping[str, Any], new: Mapping[str, Any]) -> tuple[dic
         merged[section] = list((by_name | {entry["name"]: entry}).values())
     merged["current-context"] = existing.get("current-context") or chosen
     return merged, chosen
+
+
+def without_cluster(existing: Mapping[str, Any], authority: str, *, fallback_context: str) -> dict[str, Any]:
+    """
+    Return a kubeconfig without one cluster, its contexts, and the users that only those contexts name.
+
+    Args:
+        existing: A parsed kubeconfig.
+        authority: The cluster's `certificate-authority-data`. It identifies the cluster even if it was renamed.
+        fallback_context: Becomes the current context if the current one is removed and this one exists.
+    """
+    clusters = {
+        entry.get("name")
+        for entry in existing.get("clusters") or ()
+        if (entry.get("cluster") or {}).get("certificate-authority-data") == authority
+    }
+    if not clusters:
+        return dict(existing)
+    contexts = {entry.get("name"): entry.get("context") or {} for entry in existing.get("contexts") or ()}
+    removed = {name for name, context in contexts.items() if context.get("cluster") in clusters}
+    kept = contexts.keys() - removed
+    users = {contexts[name].get("user") for name in removed} - {contexts[name].get("user") for name in kept}
+    remaining = dict(existing)
+    for section, names in (("clusters", clusters), ("contexts", removed), ("users", users)):
+        remaining[section] = [
+            entry for entry in existing.get(section) or () if entry.get("name") not in names
+        ]
+    if existing.get("current-context") in removed:
+        remaining["current-context"] = fallback_context if fallback_context in kept else ""
+    return remaining

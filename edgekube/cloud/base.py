@@ -84,6 +84,8 @@ class LoadBalancerStatus:
     addresses: tuple[str, ...]
     announced: bool = False
     hostname: str = ""
+    proxied: bool = False
+    """Whether the addresses belong to a proxy. Nodes then do not intercept traffic to them (ipMode: Proxy)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,9 +15,10 @@ addresses are in a zone.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from itertools import chain
+from urllib.parse import parse_qs, urlsplit
 
 from edgekube.api.labels import BOARD_MODEL
 from edgekube.cloud.base import (
@@ -42,9 +43,9 @@ MAX_RANGE = 1 << 16
 Address = IPv4Address | IPv6Address
 
 
-def open_cloud(_url: str) -> CloudProvider:
-    """Open the provider; the URL says nothing more."""
-    return EdgeCloud()
+def open_cloud(url: str) -> CloudProvider:
+    """Open the provider for `edge://` or `edge://?published-address=IP`."""
+    return EdgeCloud(published_address=parse_qs(urlsplit(url).query).get("published-address", [""])[0])
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,12 +232,19 @@ def _first(node: CloudNode, version: int) -> Address | None:
 
 
 class EdgeCloud:
-    """The provider; assignments are in memory, restored by `adopt` after a restart."""
+    """
+    The provider. Assignments are kept in memory, and `adopt` restores them after a restart.
+
+    Args:
+        published_address: The IP address of a proxy that forwards ports to the nodes, such as the host of a
+            sandbox. It becomes the external address of each node, and of load balancers if there is no pool.
+    """
 
     name = "edge"
     volumes = None
 
-    def __init__(self) -> None:
+    def __init__(self, *, published_address: str = "") -> None:
+        self._published_address = published_address
         self._config = AddressPools()
         self._holdings: dict[str, AddressAssignment] = {}
 
@@ -256,10 +264,15 @@ class EdgeCloud:
 
     async def instance(self, node: CloudNode) -> InstanceMetadata | None:
         """Return a board's zone and model. A board never ends by itself: it is off, lost or broken, nobody knows."""
+        metadata = InstanceMetadata(type=node.labels.get(BOARD_MODEL, ""))
+        if self._published_address:
+            metadata = replace(
+                metadata, provider_id=f"edge://{node.name}", external_addresses=(self._published_address,)
+            )
         for name, ranges in self._config.zones.items():
             if any(ip_address(a) in part for a in node.addresses for part in ranges):
-                return InstanceMetadata(zone=name, type=node.labels.get(BOARD_MODEL, ""))
-        return InstanceMetadata(type=node.labels.get(BOARD_MODEL, ""))
+                return replace(metadata, zone=name)
+        return metadata
 
     def adopt(self, known: Iterable[LoadBalancer]) -> None:
         """Take what the Services' statuses say; of two with one address the first has it."""
@@ -277,6 +290,11 @@ class EdgeCloud:
 
     async def ensure(self, balancer: LoadBalancer, nodes: Sequence[CloudNode]) -> LoadBalancerStatus:
         """Give addresses, or say why not; one that can have none keeps none."""
+        is_proxied = bool(self._published_address) and not self._config.pools
+        if is_proxied:
+            family = f"IPv{ip_address(self._published_address).version}"
+            balancer = replace(balancer, ip_families=(family,))
+            nodes = [replace(node, addresses=(self._published_address,)) for node in nodes]
         try:
             assigned = assign_addresses(balancer, nodes, self._config, self._holdings)
         except AddressUnavailable:
@@ -286,7 +304,7 @@ class EdgeCloud:
         self._holdings[balancer.uid] = AddressAssignment(
             balancer.name, assigned.addresses, balancer.ports, key
         )
-        return assigned
+        return replace(assigned, proxied=is_proxied)
 
     async def delete(self, uid: str) -> None:
         """Release a load balancer's addresses."""

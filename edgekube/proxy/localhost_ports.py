@@ -6,19 +6,19 @@ reach all that listens on 127.0.0.1 whenever another program flushes the rules (
 """
 
 import asyncio
-import contextlib
 import logging
-from collections import Counter
+import socket
 from functools import partial
 
 from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.reconcile import Controller
+from edgekube.lib.aio import drop
+from edgekube.proxy.port_relay import connect_socket, relay_tcp
 
 log = logging.getLogger(__name__)
 
 CONNECTIONS_PER_PORT = 64
-PIECE_BYTES = 32 << 10
 CONNECT_SECONDS = 10.0
 RETRY_SECONDS = 30.0
 
@@ -39,8 +39,7 @@ class LocalhostNodePorts:
         self._cache = cache
         self._targets: dict[int, dict[str, tuple[str, int]]] = {}
         """By port and Service uid: a port's new Service may be heard of before its old one is gone."""
-        self._servers: dict[int, asyncio.Server] = {}
-        self._connections = Counter[int]()
+        self._relays: dict[int, tuple[socket.socket, asyncio.Task[None]]] = {}
         self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
@@ -52,23 +51,24 @@ class LocalhostNodePorts:
             async with self._group:
                 await controller.run()
         finally:
-            for server in self._servers.values():
-                server.close()
+            for listener, _ in self._relays.values():
+                listener.close()
 
     async def reconcile(self, port: int) -> float | None:
         """Open or close one port."""
         if not self._targets.get(port):
-            if server := self._servers.pop(port, None):
-                server.close()
-        elif port not in self._servers:
+            if port in self._relays:
+                listener, task = self._relays.pop(port)
+                with listener:
+                    await drop(task)
+        elif port not in self._relays:
             try:
-                accepted = partial(self._accepted, port)
-                self._servers[port] = await asyncio.start_server(
-                    accepted, "127.0.0.1", port, limit=PIECE_BYTES
-                )
+                listener = socket.create_server(("127.0.0.1", port))
             except OSError as error:
                 log.debug("node port %d is not served on 127.0.0.1: %s", port, error)
                 return RETRY_SECONDS
+            relay = relay_tcp(listener, partial(self._connect, port), max_clients=CONNECTIONS_PER_PORT)
+            self._relays[port] = (listener, self._group.create_task(relay))
         return None
 
     def _service_changed(self, old: core_v1.Service | None, new: core_v1.Service | None) -> None:
@@ -79,31 +79,9 @@ class LocalhostNodePorts:
             for port, target in plan_localhost_ports(new).items():
                 self._targets.setdefault(port, {})[new.metadata.uid] = target
 
-    def _accepted(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._connections[port] >= CONNECTIONS_PER_PORT:
-            writer.close()
-            return
-        self._connections[port] += 1
-        self._group.create_task(self._relay(port, reader, writer))
-
-    async def _relay(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            for target in tuple(self._targets[port].values())[-1:]:
-                async with asyncio.timeout(CONNECT_SECONDS):
-                    answers, requests = await asyncio.open_connection(*target, limit=PIECE_BYTES)
-                with contextlib.closing(requests):
-                    async with asyncio.TaskGroup() as group:
-                        group.create_task(_copy(reader, requests))
-                        group.create_task(_copy(answers, writer))
-        except* OSError as errors:
-            log.debug("127.0.0.1:%d: %s", port, errors.exceptions[0])
-        finally:
-            self._connections[port] -= 1
-            writer.close()
-
-
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    while data := await reader.read(PIECE_BYTES):
-        writer.write(data)
-        await writer.drain()
-    writer.write_eof()
+    async def _connect(self, port: int) -> socket.socket:
+        if not self._targets[port]:
+            raise ConnectionError(f"node port {port} has no Service")
+        *_, target = self._targets[port].values()
+        upstream = socket.socket(socket.AF_INET6 if ":" in target[0] else socket.AF_INET)
+        return await connect_socket(upstream, target, timeout_seconds=CONNECT_SECONDS)

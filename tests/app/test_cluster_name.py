@@ -9,7 +9,7 @@ from edgekube.app.cluster_name import ClusterNameError
 from edgekube.app.options import UpOptions
 from edgekube.app.paths import DEFAULT, ServerPaths
 from edgekube.app.up import up
-from edgekube.cli import down, status
+from edgekube.cli import down
 from edgekube.cli.cluster_flags import up_options
 from edgekube.cli.commands import BY_NAME, parser_of
 from edgekube.cli.parsing import UsageError
@@ -40,7 +40,7 @@ def test_each_directory_has_a_name_of_its_own(tmp_path):
     assert cluster_name.default_name(DEFAULT) == "edgekube"
 
 
-def test_down_and_status_know_what_up_was_told(tmp_path):
+def test_down_and_up_remember_the_options_of_the_last_start(tmp_path):
     told = UpOptions(
         data_dir=tmp_path,
         run_dir=tmp_path / "run",
@@ -51,18 +51,17 @@ def test_down_and_status_know_what_up_was_told(tmp_path):
         families="IPv6",
     )
     saved_options.save_options(told)
-    for verb in ("down", "status", "up"):
+    for verb in ("down", "up"):
         found = up_options(options(verb, "--data-dir", tmp_path, "--name", "x"))
-        assert found == replace(told, demo=found.demo)
+        assert found == told
     assert up_options(options("up", "--data-dir", tmp_path, "--port", "1")).port == 1
 
 
-@pytest.mark.parametrize(("verb", "run"), [("down", down.run), ("status", status.run)])
-def test_another_clusters_port_is_refused(tmp_path, verb, run, monkeypatch):
+def test_another_clusters_port_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr("os.geteuid", lambda: 0)
     saved_options.save_options(UpOptions(data_dir=tmp_path, port=7443))
     with pytest.raises(UsageError, match="has port 7443, not 6543"):
-        run(options(verb, "--data-dir", tmp_path, "--port", "6543"))
+        down.run(options("down", "--data-dir", tmp_path, "--port", "6543"))
 
 
 @pytest.mark.parametrize(
@@ -95,6 +94,8 @@ def test_up_takes_no_cluster_of_another_directory_for_its_own(tmp_path):
         ({"ingress": False}, "--no-ingress"),
         ({"sandbox": False}, "--no-sandbox"),
         ({"run_dir": DEFAULT}, f"--run-dir={DEFAULT}"),
+        ({"offline": False}, "--no-offline"),
+        ({"publish_address": "127.0.0.2"}, "--publish-address=127.0.0.2"),
         ({"agent_flags": ("--max-pods=3",)}, "--agent-flag=--max-pods=3"),
     ],
 )
@@ -102,7 +103,9 @@ def test_up_refuses_what_a_running_cluster_would_not_get(tmp_path, change, said)
     first = UpOptions(data_dir=tmp_path, run_dir=tmp_path)
     saved_options.save_options(first)
     wanted, saved = replace(first, **change), saved_options.load_options(tmp_path)
-    with pytest.raises(EdgekubeError, match=f"^{said}: .*run `edgekube down --data-dir {tmp_path}` first"):
+    with pytest.raises(
+        EdgekubeError, match=f"^{said}: .*run `sudo edgekube down --data-dir {tmp_path}` first"
+    ):
         saved_options.check_options(wanted, saved, is_running=True)
     saved_options.check_options(wanted, saved, is_running=False)
     saved_options.save_options(wanted)

@@ -67,7 +67,7 @@ def test_what_cannot_be_read_is_not_replaced(data_dir, tmp_path):
 
 
 def test_a_missing_cluster_is_named(tmp_path):
-    with pytest.raises(UsageError, match=r"No such file or directory; .* start a cluster by: .* up"):
+    with pytest.raises(UsageError, match=r"No such file or directory. .* start a cluster: sudo edgekube up"):
         run(["kubeconfig", "--data-dir", str(tmp_path)])
 
 

@@ -21,6 +21,7 @@ from edgekube.cloud.edge import (
     AddressAssignment,
     EdgeCloud,
     assign_addresses,
+    open_cloud,
     parse_config,
 )
 
@@ -221,3 +222,12 @@ async def test_no_address_and_port_twice(steps):
         for address in {address for address, _, _ in now.values()}:
             keys = [key for there, _, key in now.values() if there == address]
             assert len(keys) == 1 or set(keys) == {"k"}
+
+
+async def test_a_published_address_replaces_the_nodes_addresses_and_is_not_intercepted():
+    cloud = open_cloud("edge://?published-address=127.0.0.1")
+    status = await cloud.load_balancers.ensure(wish(families=("IPv6",)), NODES)
+    assert status == LoadBalancerStatus(("127.0.0.1",), proxied=True)
+    with pytest.raises(AddressUnavailable, match="port 80/TCP of the nodes is taken by default/u"):
+        await cloud.load_balancers.ensure(wish("other"), NODES)
+    assert (await cloud.instances.instance(NODES[0])).external_addresses == ("127.0.0.1",)

@@ -116,6 +116,12 @@ class Cluster(Tools):
     def log_files(self) -> Sequence[Path]:
         return sorted((self.options.data_dir / "logs").glob("*.log"))
 
+    def run_demo(self) -> str:
+        """Deploy the demo and return what it printed."""
+        lines: list[str] = []
+        demo.run(self.options, lines.append)
+        return "\n".join(lines)
+
     def inside(self, *command: str, timeout: float = 60) -> "subprocess.CompletedProcess[str]":
         """Run a command on the node: in the sandbox's namespaces."""
         handle = sandbox.find(self.options.run_dir, self.options.name)

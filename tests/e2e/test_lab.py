@@ -173,5 +173,5 @@ def test_a_node_boots_without_the_master_and_runs_its_pods(lab):
 
 def test_the_demo_answers_clients_outside_the_cluster(lab):
     said = []
-    demo.run_in_lab(lab, said.append)
-    assert said[-1].startswith("http://10.50.0.10:30080/ answers client1: Hello from demo-")
+    assert demo.run_in_lab(lab, said.append).url == "http://10.50.0.10:30080/"
+    assert said[-1].startswith("Service demo responds: Hello from demo-")

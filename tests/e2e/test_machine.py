@@ -14,7 +14,7 @@ import pytest
 
 from e2e.harness import BIN, eventually, free_port, running_cluster
 from edgekube.api.boards import KEY_ANNOTATION
-from edgekube.app import demo, sandbox
+from edgekube.app import sandbox
 from edgekube.app.up import UpError, down, listen, up
 from edgekube.lib import pki
 
@@ -64,7 +64,7 @@ def test_up_demo_up_again_and_down_without_a_trace(tmp_path):
     before = footprint(name)
     with running_cluster(tmp_path, name="ek-trace") as cluster:
         assert cluster.options.name == name
-        assert "Hello from demo-" in demo.run(cluster.options, print)
+        assert "Hello from demo-" in cluster.run_demo()
         pids = cluster.pid_of("edgekube.cli.main server"), cluster.pid_of("edgekube.cli.main agent")
         up(cluster.options, print)
         assert (cluster.pid_of("edgekube.cli.main server"), cluster.pid_of("edgekube.cli.main agent")) == pids
@@ -78,7 +78,7 @@ def test_up_demo_up_again_and_down_without_a_trace(tmp_path):
     up(cluster.options, print)
     try:
         assert "demo" in cluster.kubectl("get", "deployments", "-o", "name")
-        assert "Hello from demo-" in demo.run(cluster.options, print)
+        assert "Hello from demo-" in cluster.run_demo()
     finally:
         down(cluster.options, print)
     assert footprint(name) == before

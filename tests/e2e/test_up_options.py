@@ -5,7 +5,6 @@ import json
 import pytest
 
 from e2e.harness import eventually, running_cluster
-from edgekube.app import demo
 from edgekube.client import kubeconfig
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
@@ -31,7 +30,7 @@ def cluster(tmp_path_factory):
 
 
 def test_an_ingress_leads_to_pods_of_ipv6(cluster):
-    assert "Hello from demo-" in demo.run(cluster.options, print)
+    assert "Hello from demo-" in cluster.run_demo()
     cluster.kubectl("apply", "-f", "-", stdin=json.dumps(SITE))
     address = cluster.options.node_addresses[0]
     ask = (

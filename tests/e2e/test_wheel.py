@@ -77,7 +77,7 @@ def test_it_starts_a_cluster_and_asks_it(program, tmp_path):
         f"wheel-{os.getpid()}",
     )
     try:
-        program("up", *options, "--port", free_port())
+        program("up", *options, "--offline", "--port", free_port())
         kubeconfig = tmp_path / "data/server/admin.kubeconfig"
         assert "Ready" in program("get", "nodes", "--kubeconfig", kubeconfig)
     finally:

@@ -151,7 +151,7 @@ def _export(paths: ServerPaths, state: MemberState) -> None:
         return
     if not has_etcd_data(paths):
         raise MembershipError(
-            f"{paths.etcd} has no data; use another server, or: edgekube snapshot restore FILE"
+            f"{paths.etcd} has no data; use another server, or: sudo edgekube snapshot restore FILE"
         )
     folder = paths.root / "etcd.export"
     with locked(paths.store):

@@ -105,7 +105,7 @@ async def _serve_member(options: ServerOptions, state: MemberState) -> None:
     if state.phase is Phase.FOUNDING:
         state = await migration.found(paths, state, member=etcd_options(options, state))
     elif not has_etcd_data(paths) and not state.peers:
-        raise MembershipError(f"{paths.etcd} has no data; restore them: edgekube snapshot restore FILE")
+        raise MembershipError(f"{paths.etcd} has no data; restore them: sudo edgekube snapshot restore FILE")
     elif not (is_new or has_etcd_data(paths)) or await joining.is_superseded(paths, state):
         log.warning("the cluster was reset or restored, or this member has no data: joining it empty")
         state = await joining.join(options, state)

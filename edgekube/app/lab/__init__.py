@@ -3,7 +3,8 @@ Lab: a cluster of sandboxes on simulated LANs on this machine, for tests and for
 
 One sandbox is the switch (a bridge for each LAN and nothing else), one the master, the others nodes
 and clients; each is a machine of its own, nodes with a podman of their own. Several LANs are joined
-by a router. None has a route to the outside. Killing a machine's first process is a power cut.
+by a router. No machine has a route to the outside unless the lab is online.
+Killing a machine's first process is a power cut.
 """
 
 from edgekube.app.lab.lab import Lab

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from edgekube.app import sandbox
+from edgekube.app import host_network, sandbox
 from edgekube.app.lab import link_setup
 from edgekube.app.lab.machine_links import SWITCH, MachineLinks
 from edgekube.app.lab.machines import AT_ONCE, Machines
@@ -43,7 +43,7 @@ class Lab:
         """Return the lab that is in `directory`; raises LabError."""
         state = StateFile(directory).read()
         if state is None:
-            raise LabError(f"no lab in {directory}; start one: edgekube lab up")
+            raise LabError(f"no lab in {directory}; start one: sudo edgekube lab up")
         return cls(state.options(directory))
 
     @classmethod
@@ -90,6 +90,11 @@ class Lab:
     def clients(self) -> tuple[str, ...]:
         """The machines outside the cluster, one on each LAN."""
         return tuple(place.name for place in self.places.values() if place.role is Role.CLIENT)
+
+    @property
+    def node_lan_client(self) -> str:
+        """The client machine on the LAN of the first node."""
+        return self.clients[self.places[self.names[0]].cables[0].lan]
 
     @property
     def server_paths(self) -> ServerPaths:
@@ -139,13 +144,16 @@ class Lab:
         """Start the master's machine; raises UpError when the port is taken."""
         master = self.places[name].address
         with listen(self.options.port, is_shared=self.options.masters > 1) as listener:
-            server = (
+            server: tuple[str, ...] = (
                 *self.programs.get(name, PROGRAM), "server", "--data-dir", str(self.paths_of(name).root), "--cluster", self.options.name,
                 "--listen-fd", str(listener.fileno()), "--advertise", master, "--external-port", str(self.options.port),
                 "--bind", "127.0.0.1", "--bind", master, "--network", self.options.network,
                 *family_flags(self.options.families), *self._member_flags(name), *self.options.server_flags,
             )  # fmt: skip
-            self._machines.start(name, (("server", server),), listener.fileno())
+            if self.options.publish_address:
+                # A server of the lab is not a node and cannot reach pods, so the first node serves Ingresses.
+                server += (f"--published-address={self.options.publish_address}", "--no-ingress")
+            self._machines.start(name, (("server", server),), descriptor=listener.fileno())
         self.plug(name)
 
     def start_node(self, node: str, *, plugged: bool = True) -> None:
@@ -155,12 +163,24 @@ class Lab:
         if not (folder / "agent" / "images").exists():
             self._place_images(folder / "agent" / "images")
         master = self.masters[self.names.index(node) % len(self.masters) if self.options.cells else 0]
-        agent = (
+        agent: tuple[str, ...] = (
             *self.programs.get(node, PROGRAM), "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{in_url(self.places[master].address)}:6443",
             "--await-token-file", "--token-file", str(self.server_paths.node_token), "--node-name", node, "--node-interface", NODE_INTERFACE,
             "--cgroup-root", self._machines.cgroup(node), *SHARED_DISK, *self.options.agent_flags,
         )  # fmt: skip
-        self._machines.start(node, (("agent", agent),))
+        if self.options.online:
+            agent += (host_network.AGENT_FLAG,)
+        children = [("agent", agent)]
+        if self.options.publish_address and node == self.names[0]:
+            ingress = (
+                *PROGRAM,
+                "ingress",
+                f"--kubeconfig={self.server_paths.kubeconfig}",
+                f"--server=https://{in_url(self.places[master].address)}:6443",
+                f"--address={self.options.publish_address}",
+            )
+            children.append(("ingress", ingress))
+        self._machines.start(node, children)
         if plugged:
             self.plug(node)
 
@@ -241,12 +261,22 @@ class Lab:
                 self._machines.pid(machine), link_setup.bridges(self.options.lans + self.options.sites)
             )
         else:
-            self._machines.start(machine, IDLE)
+            self._machines.start(machine, IDLE, host_children=self._host_children(machine))
             self.plug(machine)
             if role is Role.ROUTER:
                 link_setup.forward(self._machines.pid(machine))
             elif role is Role.NAT:
                 link_setup.masquerade(self._machines.pid(machine))
+
+    def _host_children(self, machine: str) -> Sequence[tuple[str, Sequence[str]]]:
+        """Return the port publisher for the client on the first node's LAN, which connects to the nodes from there."""
+        if machine != self.node_lan_client or not self.options.publish_address:
+            return ()
+        server = virtual_ip(self.options) if self.options.masters > 1 else self.address("master")
+        publisher = host_network.port_publisher(
+            self.server_paths.kubeconfig, self.options.publish_address, server_address=server
+        )
+        return (publisher,)
 
     def _member_flags(self, master: str) -> tuple[str, ...]:
         if self.options.masters == 1:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from edgekube.app import sandbox
 from edgekube.app.lab.state import LabState, StateFile, fresh
-from edgekube.app.lab.topology import LabError, LabMachine, LabOptions, lab_machines
+from edgekube.app.lab.topology import LabError, LabMachine, LabOptions, Role, lab_machines
 
 AT_ONCE = 8
 """Machines started or ended at the same time."""
@@ -30,17 +30,34 @@ class Machines:
         elif state.options(self.options.directory) != self.options:
             raise LabError(
                 f"{self.options.directory} has a lab with other options; "
-                f"end it: edgekube lab down --directory {shlex.quote(str(self.options.directory))}"
+                f"end it: sudo edgekube lab down --directory {shlex.quote(str(self.options.directory))}"
             )
 
-    def start(self, name: str, children: Sequence[tuple[str, Sequence[str]]], descriptor: int = -1) -> None:
-        """Start a machine that runs `children`; a `descriptor` from 0 up is inherited."""
+    def start(
+        self,
+        name: str,
+        children: Sequence[tuple[str, Sequence[str]]],
+        *,
+        descriptor: int = -1,
+        host_children: Sequence[tuple[str, Sequence[str]]] = (),
+    ) -> None:
+        """
+        Start a machine.
+
+        Args:
+            name: The name of the machine.
+            children: The names and commands of the programs that run on it.
+            descriptor: A file descriptor that the first program inherits, or -1 for none.
+            host_children: Programs that run in the host's network namespace as long as the machine runs.
+        """
         machine = sandbox.Machine(
             name=name,
             hostname=name,
             run_dir=self.options.directory,
             log_dir=self.options.directory / name / "logs",
             children=children,
+            online=self.options.online and self.place(name).role in {Role.MASTER, Role.NODE},
+            host_children=host_children,
         )
         handle = sandbox.launch(machine, (descriptor,) if descriptor >= 0 else ())
         with self.file.edit(name) as state:
@@ -79,7 +96,7 @@ class Machines:
         """Return what is known; raises LabError when the lab is not up."""
         state = self.file.read()
         if state is None:
-            raise LabError(f"no lab in {self.options.directory}; start one: edgekube lab up")
+            raise LabError(f"no lab in {self.options.directory}; start one: sudo edgekube lab up")
         return state
 
     def place(self, name: str) -> LabMachine:
@@ -97,7 +114,7 @@ class Machines:
         """Return a running machine's handle; raises LabError when it does not run."""
         handle = self.state().machines[self.place(name).name].handle
         if handle is None or not sandbox.alive(handle):
-            raise LabError(f"{name} has no power; edgekube lab power {name} on")
+            raise LabError(f"{name} has no power; sudo edgekube lab power {name} on")
         return handle
 
     def pid(self, name: str) -> int:

@@ -45,13 +45,15 @@ class LabState(msgspec.Struct):
     sites: int = 0
     server_flags: tuple[str, ...] = ()
     agent_flags: tuple[str, ...] = ()
+    online: bool = False
+    publish_address: str = ""
 
     def options(self, directory: Path) -> LabOptions:
         """Return the options again."""
         return LabOptions(
             directory=directory, name=self.name, nodes=self.nodes, masters=self.masters, cells=self.cells, lans=self.lans, port=self.port,
             sites=self.sites, network=self.network, families=self.families, images=tuple(Path(image) for image in self.images),
-            server_flags=self.server_flags, agent_flags=self.agent_flags,
+            server_flags=self.server_flags, agent_flags=self.agent_flags, online=self.online, publish_address=self.publish_address,
         )  # fmt: skip
 
 
@@ -60,7 +62,7 @@ def fresh(options: LabOptions, names: list[str]) -> LabState:
     return LabState(
         name=options.name, nodes=options.nodes, masters=options.masters, cells=options.cells, lans=options.lans, port=options.port, network=options.network,
         sites=options.sites, families=options.families, images=[str(image) for image in options.images], machines={name: MachineState() for name in names},
-        server_flags=options.server_flags, agent_flags=options.agent_flags,
+        server_flags=options.server_flags, agent_flags=options.agent_flags, online=options.online, publish_address=options.publish_address,
     )  # fmt: skip
 
 
@@ -90,7 +92,7 @@ class StateFile:
         with self._turn():
             state = self.read()
             if state is None:
-                raise LabError(f"no lab in {self.path.parent}; start one: edgekube lab up")
+                raise LabError(f"no lab in {self.path.parent}; start one: sudo edgekube lab up")
             if machine not in state.machines:
                 raise LabError(f"no machine {machine!r}; there are {', '.join(state.machines)}")
             yield state.machines[machine]

@@ -61,6 +61,10 @@ class LabOptions:
     """Further flags of `edgekube server` and `edgekube agent`."""
     images: tuple[Path, ...] = ()
     """Image archives every node has on its disk."""
+    online: bool = False
+    """Whether servers and nodes can reach everything that the host can reach."""
+    publish_address: str = ""
+    """The host's IP address on which the lab's ports are published. If it is empty, none are published."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,8 +178,13 @@ def _node(number: int, options: LabOptions) -> LabMachine:
 def _host(name: str, role: Role, lan: int, host: int, options: LabOptions) -> LabMachine:
     if lan >= options.lans:
         router = _cable("", "", lan, ROUTER_HOST, options)
-        default = tuple(("default", address) for address in (router.address, router.address6) if address)
-        return LabMachine(name, role, (_cable(NODE_INTERFACE, f"p-{name}", lan, host, options),), default)
+        # In an online lab, the default route leads to the host, so only the servers' LAN is behind the router.
+        destinations = (
+            (f"{NETWORKS[0]}.0/24", f"{NETWORKS6[0]}::/64") if options.online else ("default", "default")
+        )
+        pairs = zip(destinations, (router.address, router.address6), strict=True)
+        via_nat = tuple((destination, address) for destination, address in pairs if address)
+        return LabMachine(name, role, (_cable(NODE_INTERFACE, f"p-{name}", lan, host, options),), via_nat)
     others = [other for other in range(options.lans) if other != lan]
     routes = []
     if "IPv4" in options.families:

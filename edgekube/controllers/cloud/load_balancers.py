@@ -135,7 +135,7 @@ class LoadBalancerReconciler:
         if meta.annotations.get(ANNOUNCER, "") != speaker:
             patch = metadata_patch(meta.uid, annotations={ANNOUNCER: speaker or None})
             service = await self._writer.patch(key_of(service), patch)
-        desired = load_balancer_status(assigned.addresses, assigned.hostname)
+        desired = load_balancer_status(assigned)
         if (service.status.load_balancer or core_v1.LoadBalancerStatus()) != desired:
             tree = msgspec.to_builtins(desired.ingress)
             patch = {**metadata_patch(meta.uid), "status": {"loadBalancer": {"ingress": tree or None}}}

@@ -9,7 +9,7 @@ from typing import Any
 from edgekube.api.machine_ports import MACHINE_PORTS
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.api.validation.service_traffic import SOURCE_RANGES
-from edgekube.cloud.base import CloudNode, LoadBalancer
+from edgekube.cloud.base import CloudNode, LoadBalancer, LoadBalancerStatus
 from edgekube.control.writer import metadata_patch
 from edgekube.controllers.nodes.health import is_node_ready
 
@@ -135,10 +135,11 @@ def _is_on_same_lan(node: CloudNode, addresses: Sequence[str]) -> bool:
     return False
 
 
-def load_balancer_status(addresses: Sequence[str], hostname: str = "") -> core_v1.LoadBalancerStatus:
-    """Return the Service's status.loadBalancer."""
-    if hostname:
-        return core_v1.LoadBalancerStatus(ingress=(core_v1.LoadBalancerIngress(hostname=hostname),))
+def load_balancer_status(assigned: LoadBalancerStatus) -> core_v1.LoadBalancerStatus:
+    """Return the Service's status.loadBalancer for what the provider assigned."""
+    if assigned.hostname:
+        return core_v1.LoadBalancerStatus(ingress=(core_v1.LoadBalancerIngress(hostname=assigned.hostname),))
+    mode = "Proxy" if assigned.proxied else "VIP"
     return core_v1.LoadBalancerStatus(
-        ingress=tuple(core_v1.LoadBalancerIngress(ip=address, ip_mode="VIP") for address in addresses)
+        ingress=tuple(core_v1.LoadBalancerIngress(ip=address, ip_mode=mode) for address in assigned.addresses)
     )

@@ -1,0 +1,127 @@
+"""Relays that accept TCP connections or UDP datagrams on one socket and pass them on through another."""
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+log = logging.getLogger(__name__)
+
+BUFFER_BYTES = 32 << 10
+MAX_DATAGRAM_BYTES = 65535
+UDP_IDLE_SECONDS = 60.0
+"""A UDP client is forgotten when its upstream has sent nothing for this long."""
+ACCEPT_RETRY_SECONDS = 1.0
+
+Connect = Callable[[], Awaitable[socket.socket]]
+"""Returns a connected, non-blocking socket to the upstream server. Raises OSError."""
+
+
+async def connect_socket(
+    upstream: socket.socket, address: tuple[str, int], *, timeout_seconds: float
+) -> socket.socket:
+    """
+    Connect a new socket to an IP address and port, and return it.
+
+    Raises:
+        OSError: The connection failed or timed out. The socket is closed.
+    """
+    with contextlib.ExitStack() as cleanup:
+        cleanup.enter_context(upstream)
+        upstream.setblocking(False)  # noqa: FBT003 - the parameter is positional-only
+        async with asyncio.timeout(timeout_seconds):
+            await asyncio.get_running_loop().sock_connect(upstream, address)
+        cleanup.pop_all()
+    return upstream
+
+
+async def relay_tcp(listener: socket.socket, connect: Connect, *, max_clients: int) -> None:
+    """
+    Relay the connections of a listening socket until the task is canceled.
+
+    Args:
+        listener: A listening TCP socket. The caller closes it.
+        connect: Opens the upstream connection for one client.
+        max_clients: Further clients wait in the listener's backlog while this many are connected.
+    """
+    loop = asyncio.get_running_loop()
+    listener.setblocking(False)  # noqa: FBT003 - the parameter is positional-only
+    free_slots = asyncio.Semaphore(max_clients)
+
+    async def serve(client: socket.socket) -> None:
+        try:
+            with client, await connect() as upstream:
+                async with asyncio.TaskGroup() as directions:
+                    directions.create_task(_copy(client, upstream))
+                    directions.create_task(_copy(upstream, client))
+        except* OSError as errors:
+            log.debug("a relayed connection failed: %s", errors.exceptions[0])
+        finally:
+            free_slots.release()
+
+    async with asyncio.TaskGroup() as group:
+        while True:
+            await free_slots.acquire()
+            try:
+                client, _ = await loop.sock_accept(listener)
+            except OSError as error:
+                log.warning("cannot accept a connection: %s", error)
+                free_slots.release()
+                await asyncio.sleep(ACCEPT_RETRY_SECONDS)
+            else:
+                group.create_task(serve(client))
+
+
+async def _copy(source: socket.socket, target: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    while data := await loop.sock_recv(source, BUFFER_BYTES):
+        await loop.sock_sendall(target, data)
+        # Neither call suspends while data keeps flowing, so let other tasks run.
+        await asyncio.sleep(0)
+    target.shutdown(socket.SHUT_WR)
+
+
+async def relay_udp(listener: socket.socket, connect: Connect, *, max_clients: int) -> None:
+    """
+    Relay the datagrams of a bound socket, and the replies to them, until the task is canceled.
+
+    Args:
+        listener: A bound UDP socket. The caller closes it.
+        connect: Opens the upstream socket for one client address.
+        max_clients: When this many client addresses are known, a new one replaces the least recently active.
+    """
+    loop = asyncio.get_running_loop()
+    listener.setblocking(False)  # noqa: FBT003 - the parameter is positional-only
+    clients: dict[Any, tuple[socket.socket, asyncio.Task[None]]] = {}
+
+    async def return_replies(client: Any, upstream: socket.socket) -> None:
+        try:
+            with contextlib.suppress(OSError):
+                while True:
+                    async with asyncio.timeout(UDP_IDLE_SECONDS):
+                        reply = await loop.sock_recv(upstream, MAX_DATAGRAM_BYTES)
+                    listener.sendto(reply, client)
+        finally:
+            if client in clients and clients[client][0] is upstream:
+                del clients[client]
+
+    async def add_client(client: Any) -> tuple[socket.socket, asyncio.Task[None]]:
+        upstream = await connect()
+        if len(clients) >= max_clients:
+            _, oldest = clients.pop(next(iter(clients)))
+            oldest.cancel()
+        task = group.create_task(return_replies(client, upstream))
+        task.add_done_callback(lambda _: upstream.close())
+        return upstream, task
+
+    async with asyncio.TaskGroup() as group:
+        while True:
+            # A datagram that cannot be delivered is dropped, as a router would drop it.
+            with contextlib.suppress(OSError):
+                datagram, client = await loop.sock_recvfrom(listener, MAX_DATAGRAM_BYTES)
+                clients[client] = clients.pop(client) if client in clients else await add_client(client)
+                clients[client][0].send(datagram)
+            await asyncio.sleep(0)

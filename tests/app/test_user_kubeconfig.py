@@ -1,0 +1,72 @@
+"""Tests of edgekube.app.user_kubeconfig."""
+
+import pytest
+import yaml
+
+from edgekube.app import user_kubeconfig
+from edgekube.app.paths import ServerPaths
+from edgekube.client import kubeconfig
+
+WORK = kubeconfig.render(
+    kubeconfig.ClientConfig(server="https://work", authority=b"work", token="w"), name="work"
+)
+
+
+@pytest.fixture
+def server(tmp_path):
+    paths = ServerPaths(tmp_path / "server")
+    paths.root.mkdir()
+    access = kubeconfig.ClientConfig(server="https://127.0.0.1:6443", authority=b"own", token="admin-secret")
+    paths.kubeconfig.write_text(kubeconfig.render(access, name="edgekube"))
+    return paths
+
+
+@pytest.fixture
+def config(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("KUBECONFIG", raising=False)
+    monkeypatch.delenv("SUDO_UID", raising=False)
+    (tmp_path / ".kube/cache/discovery/127.0.0.1_6443").mkdir(parents=True)
+    return tmp_path / ".kube/config"
+
+
+def remove_all(server):
+    for context in user_kubeconfig.recorded(server):
+        user_kubeconfig.remove(server, context)
+
+
+def test_removing_the_only_cluster_leaves_no_files(server, config):
+    user_kubeconfig.use_cluster(server)
+    assert kubeconfig.load((config,)).token == "admin-secret"
+    remove_all(server)
+    assert not config.parent.exists()
+
+
+def test_the_previous_context_is_restored_even_after_a_repeated_merge(server, config):
+    config.write_text(WORK)
+    for _ in range(2):
+        user_kubeconfig.use_cluster(server)
+    assert kubeconfig.load((config,)).server == "https://127.0.0.1:6443"
+    remove_all(server)
+    assert yaml.safe_load(config.read_text()) == yaml.safe_load(WORK)
+    assert list(config.parent.glob("cache/discovery/*")) == []
+
+
+def test_the_credentials_are_removed_from_a_renamed_context_and_from_the_backup(server, config):
+    config.write_text(WORK)
+    user_kubeconfig.use_cluster(server)
+    config.write_text(config.read_text().replace("edgekube", "renamed"))
+    backup = config.with_name("config.bak")
+    backup.write_text(config.read_text())
+    remove_all(server)
+    for file in (config, backup):
+        assert "admin-secret" not in file.read_text()
+        assert kubeconfig.load((file,)).server == "https://work"
+
+
+def test_a_damaged_kubeconfig_causes_a_warning_and_is_kept(server, config, capsys):
+    user_kubeconfig.use_cluster(server)
+    config.write_text("clusters: [")
+    remove_all(server)
+    assert config.read_text() == "clusters: ["
+    assert f'the context "edgekube" remains in {config}' in capsys.readouterr().err

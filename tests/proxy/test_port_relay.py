@@ -1,0 +1,93 @@
+"""Tests of edgekube.proxy.port_relay, with real sockets on the loopback interface."""
+
+import asyncio
+import contextlib
+import socket
+
+import pytest
+
+from edgekube.lib.aio import drop
+from edgekube.proxy.port_relay import connect_socket, relay_tcp, relay_udp
+
+
+def bound(kind):
+    made = socket.socket(type=kind)
+    made.bind(("127.0.0.1", 0))
+    made.setblocking(False)
+    return made
+
+
+@contextlib.asynccontextmanager
+async def running_relay(kind, upstream, *, max_clients):
+    """Provide the address of a relay to `upstream`, and the list of the upstream sockets that it opens."""
+    opened = []
+
+    async def connect():
+        opened.append(socket.socket(type=kind))
+        return await connect_socket(opened[-1], upstream, timeout_seconds=60)
+
+    with bound(kind) as listener:
+        if kind == socket.SOCK_STREAM:
+            listener.listen()
+        relay = relay_tcp if kind == socket.SOCK_STREAM else relay_udp
+        task = asyncio.create_task(relay(listener, connect, max_clients=max_clients))
+        try:
+            yield listener.getsockname(), opened
+        finally:
+            await drop(task)
+    assert all(each.fileno() == -1 for each in opened)
+
+
+async def send_and_read_reply(address, data):
+    reader, writer = await asyncio.open_connection(*address)
+    with contextlib.closing(writer):
+        writer.write(data)
+        writer.write_eof()
+        return await reader.read()
+
+
+async def test_tcp_relays_the_reply_after_a_half_close_and_serves_waiting_clients():
+    async def reverse(reader, writer):
+        with contextlib.closing(writer):
+            writer.write((await reader.read())[::-1])
+            await writer.drain()
+
+    requests = [b"abc", bytes(range(256)) * 4096, b"xyz"]
+    async with (
+        await asyncio.start_server(reverse, "127.0.0.1", 0) as server,
+        running_relay(socket.SOCK_STREAM, server.sockets[0].getsockname(), max_clients=1) as (address, _),
+    ):
+        replies = await asyncio.gather(*(send_and_read_reply(address, data) for data in requests))
+    assert replies == [data[::-1] for data in requests]
+
+
+async def test_tcp_closes_each_client_when_the_upstream_refuses():
+    with bound(socket.SOCK_STREAM) as not_listening:
+        async with running_relay(socket.SOCK_STREAM, not_listening.getsockname(), max_clients=1) as (
+            address,
+            _,
+        ):
+            for _ in range(2):
+                reader, writer = await asyncio.open_connection(*address)
+                with contextlib.closing(writer):
+                    assert await reader.read() == b""
+
+
+@pytest.mark.parametrize(("max_clients", "expected_sockets"), [(2, 2), (1, 3)])
+async def test_udp_returns_each_reply_to_its_client_and_limits_the_clients(max_clients, expected_sockets):
+    loop = asyncio.get_running_loop()
+    with (
+        bound(socket.SOCK_DGRAM) as server,
+        bound(socket.SOCK_DGRAM) as first,
+        bound(socket.SOCK_DGRAM) as second,
+    ):
+        async with running_relay(socket.SOCK_DGRAM, server.getsockname(), max_clients=max_clients) as (
+            address,
+            opened,
+        ):
+            for client, data in ((first, b"a"), (second, b"b"), (first, b"c")):
+                client.sendto(data, address)
+                request, source = await loop.sock_recvfrom(server, 10)
+                server.sendto(request.upper(), source)
+                assert await loop.sock_recvfrom(client, 10) == (data.upper(), address)
+            assert len(opened) == expected_sockets
