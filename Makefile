@@ -4,6 +4,12 @@ BIN     := $(VENV)/bin
 # The system's own, which python3-venv brings: it is what boards run.
 PYTHON  ?= /usr/bin/python3
 SUDO    := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
+# sudo removes these variables. edgekube needs them to find the user's kubeconfig and to print a usable URL.
+EDGEKUBE = env KUBECONFIG="$$KUBECONFIG" SSH_CONNECTION="$$SSH_CONNECTION" /usr/local/bin/edgekube
+# Suites that need root keep their caches outside the clone, so that its owner can still delete it.
+ROOT_CACHE := /var/cache/edgekube-tests
+AS_ROOT := $(if $(SUDO),sudo env PYTHONPYCACHEPREFIX=$(ROOT_CACHE)/bytecode HYPOTHESIS_STORAGE_DIRECTORY=$(ROOT_CACHE)/hypothesis \
+           PYTEST_ADDOPTS="-o cache_dir=$(ROOT_CACHE)/pytest")
 # Tests mostly wait: two for each processor keep it busy.
 JOBS    ?= $(shell echo $$((2 * $$(nproc))))
 
@@ -13,18 +19,23 @@ unexport PYTHONDONTWRITEBYTECODE
 # Every Python library comes from a lock file in requirements/.
 PIP_INSTALL := $(BIN)/pip install --quiet --require-hashes --no-deps
 
-RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv
-TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go nftables procps e2fsprogs mount haproxy docker-registry etcd-server git gpg gpg-agent gpgv
+RUN_PACKAGES  := podman crun conmon netavark mosquitto iproute2 util-linux busybox-static python3-venv \
+                 slirp4netns haproxy nftables curl ca-certificates
+TEST_PACKAGES := $(RUN_PACKAGES) mosquitto-clients wireguard-go procps e2fsprogs mount docker-registry etcd-server \
+                 git gpg gpg-agent gpgv
 # For the booted machines of tests/fleet.
 FLEET_PACKAGES := mmdebstrap systemd-container openssh-client dpkg-dev
 
 .PHONY: up down test test-all unit e2e search lint format generate dist image conformance bench clean
 
-up: $(VENV)/run.stamp
-	$(SUDO) $(BIN)/edgekube up --demo
+# Install edgekube on this machine and start a cluster. FLAGS are passed to `edgekube up`: make up FLAGS=--offline
+up:
+	@PYTHON=$(PYTHON) tools/install $(RUN_PACKAGES)
+	@$(SUDO) $(EDGEKUBE) up --demo $(FLAGS)
 
+# Stop the cluster and keep its data. `sudo edgekube uninstall` removes everything.
 down:
-	@[ ! -x $(BIN)/edgekube ] || $(SUDO) $(BIN)/edgekube down
+	@[ ! -x /usr/local/bin/edgekube ] || $(SUDO) $(EDGEKUBE) down
 
 # One test, without the others: .venv/bin/pytest tests/api/test_cron.py -k twice
 test: lint unit e2e
@@ -67,7 +78,7 @@ fleet: tests/fleet/on_ansible.py tests/fleet/on_card.py
 fleet-servers: tests/fleet/on_ansible_servers.py
 fleet fleet-servers: ansible-lint
 	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES)
-	$(SUDO) env PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no $(filter %.py,$^)
+	$(AS_ROOT) env PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no $(filter %.py,$^)
 
 ansible-lint: export PATH := $(abspath $(BIN)):$(PATH)
 ansible-lint: export ANSIBLE_COLLECTIONS_PATH := $(abspath $(VENV))/collections
@@ -121,7 +132,7 @@ pictures: $(VENV)/test.stamp
 .PHONY: boards boards-all
 boards: $(VENV)/test.stamp
 	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES) qemu-system-arm kmod mtools dosfstools
-	$(SUDO) env ALLOW=$(ALLOW) $(BIN)/pytest --exitfirst --verbose --capture=no tests/boards/on_board.py $(BOARD_TESTS)
+	$(AS_ROOT) env ALLOW=$(ALLOW) $(BIN)/pytest --exitfirst --verbose --capture=no tests/boards/on_board.py $(BOARD_TESTS)
 
 # Also load, a crashed kernel, and updates that fail.
 boards-all:
@@ -150,7 +161,7 @@ $(VENV)/docker/usr:
 
 # Everything there is, for a night: each part runs whatever the others came to.
 test-all:
-	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day edge homelab network sites dashboards boards services install-guide release release-test hardware clients conformance bench SKIP=none ROUNDS=50
+	$(MAKE) --keep-going test search attack masters adapters fleet fleet-servers day edge homelab network sites dashboards boards quick-start services install-guide release release-test hardware clients conformance bench SKIP=none ROUNDS=50
 
 lint: $(VENV)/test.stamp
 	$(BIN)/ruff format --check .
@@ -219,20 +230,26 @@ release-test: $(VENV)/test.stamp
 	tools/install-packages $(FLEET_PACKAGES) lintian gpg gpg-agent gpgv
 	[ -d dist/release ] || $(MAKE) release
 	lintian --fail-on error dist/release/*.deb
-	$(SUDO) env PYTHONDONTWRITEBYTECODE=1 $(BIN)/pytest -p no:cacheprovider --verbose tests/fleet/on_release.py
+	$(AS_ROOT) env PYTHONDONTWRITEBYTECODE=1 $(BIN)/pytest -p no:cacheprovider --verbose tests/fleet/on_release.py
 
 # Packages, units and `make up` on booted machines; the ARM packages under qemu-user. SKIP=none adds an upgrade of Debian.
 SKIP ?= debian_12_to_13
 .PHONY: services
 services: $(VENV)/test.stamp
 	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES) qemu-user-static
-	$(SUDO) $(BIN)/pytest --capture=no -k "not $(SKIP)" tests/fleet/on_services.py tests/fleet/on_arm_packages.py
+	$(AS_ROOT) $(BIN)/pytest --capture=no -k "not $(SKIP)" tests/fleet/on_services.py tests/fleet/on_arm_packages.py
+
+# Run the README's quick start on booted Debian 12 and 13 machines, as a user whose sudo asks for a password.
+.PHONY: quick-start
+quick-start: $(VENV)/test.stamp
+	tools/install-packages $(FLEET_PACKAGES) debian-archive-keyring
+	$(AS_ROOT) $(BIN)/pytest --verbose --capture=no tests/fleet/on_quick_start.py
 
 # Run the commands of docs/install.md, and hw_tests/, on booted machines whose sudo asks for a password.
 .PHONY: install-guide
 install-guide: $(VENV)/test.stamp
 	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES)
-	$(SUDO) $(BIN)/pytest --verbose --capture=no tests/fleet/on_install_guide.py
+	$(AS_ROOT) $(BIN)/pytest --verbose --capture=no tests/fleet/on_install_guide.py
 
 # The server as a container image; BASE=… takes another Debian.
 image: dist
