@@ -58,7 +58,7 @@ def unpacked() -> Path:
             f"--include={','.join(PACKAGES)}",
             "trixie",
             root,
-            Image("trixie")._source(),
+            Image("trixie").source(),
         )
         run("bash", "-c", f"rm -rf {UNUSED}", cwd=root)
         run("depmod", "-b", root, next((root / "usr/lib/modules").iterdir()).name)

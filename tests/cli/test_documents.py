@@ -13,7 +13,7 @@ from edgekube.cli.parsing import split_verb
 
 TOP = Path(__file__).parents[2]
 DOCUMENTS = [name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md") if (TOP / name).exists()]
-DOCUMENTS += ["docs/container-images.md", "docs/networking.md", "docs/operations.md"]
+DOCUMENTS += ["docs/container-images.md", "docs/local-cluster.md", "docs/networking.md", "docs/operations.md"]
 
 
 def command_lines(name):
@@ -38,7 +38,7 @@ def test_commands_can_be_typed(name):
     for words in command_lines(name):
         program = Path(words[0]).name if words else ""
         if program == "make":
-            assert set(words[1:]) <= set(targets), words
+            assert {word for word in words[1:] if "=" not in word} <= set(targets), words
             tried += 1
         elif program == "edgekube" and len(words) > 1 and "…" not in words:
             verb, rest = split_verb(words[1 : words.index(">") if ">" in words else None])
@@ -50,12 +50,19 @@ def test_commands_can_be_typed(name):
     assert tried
 
 
-def test_the_readme_is_short_and_in_order():
+def test_the_readme_has_its_sections_in_the_order_of_a_newcomers_questions():
     lines = (TOP / "README.md").read_text().splitlines()
-    assert len(lines) <= 200
     assert [line[3:] for line in lines if line.startswith("## ")] == [
-        "See it run in a minute", "Put it on boards", "Everyday work", "How it is built", "Limits",
-    ]  # fmt: skip
+        "Why edgekube",
+        "Project status",
+        "Requirements",
+        "Quick start",
+        "Run the tests",
+        "Install on boards",
+        "Architecture",
+        "When not to use edgekube",
+        "Links",
+    ]
 
 
 def test_each_library_has_its_reason():

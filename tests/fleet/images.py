@@ -28,7 +28,9 @@ OFFERED = (
     "haproxy",
     "make",
     "nfs-common",
+    "slirp4netns",
 )
+KUBECTL_PACKAGE = {"bookworm": "kubernetes-client", "trixie": "kubectl"}
 
 FILES = {
     "etc/apt/sources.list": "deb [trusted=yes] file:/srv/repository ./\n",
@@ -75,9 +77,10 @@ class Image:
 
     def repository(self) -> Path:
         """Return a flat apt repository with `OFFERED` and all it needs beyond the base system."""
-        return cached(f"{self.suite}-repository", (Image(self.suite).root().name, OFFERED), self._download)
+        recipe = (Image(self.suite).root().name, OFFERED, KUBECTL_PACKAGE)
+        return cached(f"{self.suite}-repository", recipe, self._download)
 
-    def _source(self) -> str:
+    def source(self) -> str:
         """Return the line for sources.list that leads to the Debian mirror of this machine."""
         targets = run("apt-get", "indextargets", "--format", "$(LABEL) $(REPO_URI)", "Created-By: Packages")
         mirror = next(line.split()[1] for line in targets.splitlines() if line.startswith("Debian "))
@@ -86,7 +89,7 @@ class Image:
     def _bootstrap(self, root: Path) -> None:
         unwanted = (f"--dpkgopt=path-exclude=/usr/share/{each}/*" for each in ("locale", "doc", "info"))
         options = ("--variant=minbase", f"--include={','.join(BASE)}", "--dpkgopt=force-unsafe-io", *unwanted)
-        run("mmdebstrap", *options, self.suite, root, self._source())
+        run("mmdebstrap", *options, self.suite, root, self.source())
         for name, text in FILES.items():
             (root / name).write_text(text)
         run("chroot", root, "sh", "-ec", SETUP)
@@ -94,7 +97,7 @@ class Image:
     def _download(self, repository: Path) -> None:
         base, state = Image(self.suite).root(), repository / "apt"
         (state / "lists/partial").mkdir(parents=True)
-        (state / "sources.list").write_text(self._source())
+        (state / "sources.list").write_text(self.source())
         settings = {
             "Dir::State": state,
             "Dir::State::status": base / "var/lib/dpkg/status",
@@ -107,7 +110,14 @@ class Image:
         }
         apt = ("apt-get", "-qq", *(f"-o{key}={value}" for key, value in settings.items()))
         run(*apt, "update")
-        run(*apt, "install", "--download-only", "--no-install-recommends", *OFFERED)
+        run(
+            *apt,
+            "install",
+            "--download-only",
+            "--no-install-recommends",
+            *OFFERED,
+            KUBECTL_PACKAGE[self.suite],
+        )
         shutil.rmtree(state)
         # apt writes an epoch's colon as %3a, and would decode it when it reads the file.
         for package in repository.glob("*%3a*"):

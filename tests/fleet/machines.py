@@ -11,7 +11,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -214,10 +214,21 @@ class Machine:
         self.path("/etc/sudoers.d/pi").write_text(f"{USER} ALL=(ALL) ALL\n")
         run("chroot", self.path("/"), "chpasswd", stdin=f"{USER}:{PASSWORD}\n")
 
-    def attempt_in_terminal(self, script: str, *, timeout: int = 900) -> "subprocess.CompletedProcess[str]":
+    def copy_clone(self) -> str:
+        """Copy this checkout into USER's home directory, and return its path on the machine."""
+        clone = f"/home/{USER}/edgekube"
+        self.path(clone).mkdir()
+        copy = f"git ls-files -zco --exclude-standard | tar --null -T - -c | tar -x -C {self.path(clone)}"
+        run("sh", "-c", copy, cwd=Path(__file__).parents[2])
+        return clone
+
+    def attempt_in_terminal(
+        self, script: str, *, timeout: int = 900, respond: Callable[[str], str] = lambda _screen: ""
+    ) -> "subprocess.CompletedProcess[str]":
         """Run a Bash script as USER in a terminal, and type PASSWORD at each password prompt.
 
         The script stops at the first command that fails. The result's `stdout` is all that the terminal showed.
+        After each piece of output, `respond` receives everything shown so far and returns the keys to type.
         """
         ssh = ["ssh", "-tt", "-F", self.lan.ssh_config, "-l", USER, self.address]
         command = self.lan.command(["timeout", timeout, *ssh, f"TERM=dumb bash -lec {shlex.quote(script)}"])
@@ -229,6 +240,8 @@ class Machine:
                 screen += chunk
                 if PASSWORD_PROMPT.search(screen[-100:]):
                     process.stdin.write(f"{PASSWORD}\n".encode())
+                elif keys := respond(screen.decode(errors="replace").replace("\r", "")):
+                    process.stdin.write(keys.encode())
         text = screen.decode(errors="replace").replace("\r", "")
         return subprocess.CompletedProcess([script], process.returncode, text, "")
 

@@ -97,20 +97,13 @@ def give_to_user(machine: Machine, file: Path, folder: str) -> None:
     machine.run(f"chown -R {USER}: {HOME}")
 
 
-def copy_clone(machine: Machine) -> str:
-    clone = machine.path(f"{HOME}/edgekube")
-    clone.mkdir()
-    run("sh", "-c", f"git ls-files -zco --exclude-standard | tar --null -T - -c | tar -x -C {clone}", cwd=TOP)
-    return f"{HOME}/edgekube"
-
-
 def assert_is_removed(machine: Machine) -> None:
     machine.run("test ! -e /usr/bin/edgekube && test ! -e /var/lib/edgekube && test ! -e /etc/edgekube")
 
 
 def test_linux_laptop(home):
     _, tools, inventory, install, get_nodes, remove = blocks("Several Pis and a Linux laptop")
-    clone = copy_clone(home.laptop)
+    clone = home.laptop.copy_clone()
     give_to_user(home.laptop, current_package(), f"{clone}/dist")
     home.laptop.run_in_terminal(f"cd {clone}\n{tools}{inventory}")
     shell = f"export LC_ALL=C.UTF-8; cd {clone}; . ~/edgekube-venv/bin/activate\n"
@@ -155,7 +148,7 @@ def test_laptop_without_apt(home, tmp_path):
 def test_hw_tests_use_the_sudo_password(home):
     laptop = home.laptop
     board = home.agent
-    clone = copy_clone(laptop)
+    clone = laptop.copy_clone()
     give_to_user(board, current_package(), HOME)
     board.run(f"apt-get install -y --no-install-recommends {HOME}/*.deb")
     laptop.run("python3 -m venv /opt/pytest && /opt/pytest/bin/pip install pytest")

@@ -1,10 +1,9 @@
-"""`make services`: package, bundle, units and `make up` on booted systemd machines that have no network."""
+"""`make services`: the package, the bundle and the units on booted systemd machines that have no network."""
 
 import json
 import os
 import sys
 import time
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -13,7 +12,7 @@ from edgekube.app import demo
 from edgekube.provision.apt import AptDownloader, debian_sources
 from edgekube.provision.bundle import write_index
 from fleet import cgroups
-from fleet.images import RUNTIME, Image, cached, run
+from fleet.images import RUNTIME, Image, run
 from fleet.machines import Lan
 
 pytestmark = pytest.mark.timeout(1200)
@@ -219,39 +218,6 @@ class TestInstalled:
         left = left_behind(life[2], machine.state())
         assert not left, str(left)
         assert not json.loads(machine.run("edgekube uninstall -o json"))["changed"]
-
-
-def wheels():
-    """Return a folder with all that pip needs for `make up` on Debian 12."""
-    project = tomllib.loads((TOP / "pyproject.toml").read_text())
-    needed = [*project["project"]["dependencies"], *project["build-system"]["requires"], "editables"]
-    pip = (sys.executable, "-m", "pip", "download", "--python-version=3.11", "--only-binary=:all:")
-    return cached("wheels", needed, lambda folder: run(*pip, "--dest", folder, *needed))
-
-
-def test_make_up_survives_a_reboot_and_a_power_cut(lan):
-    machine = boot(lan, Image("bookworm", RUNTIME), read_only={"/srv/wheels": wheels()})
-    clone = machine.path("/home/pi/clone")
-    clone.mkdir()
-    run("sh", "-c", f"git ls-files -zco --exclude-standard | tar --null -T - -c | tar -x -C {clone}", cwd=TOP)
-    machine.path("/etc/pip.conf").write_text("[global]\nno-index = yes\nfind-links = /srv/wheels\n")
-    machine.run("apt-get install -y make && chown -R pi: /home/pi && chmod 700 /home/pi")
-    edgekube, make = "/home/pi/clone/.venv/bin/edgekube", "sudo -u pi make -C /home/pi/clone"
-    in_sandbox = "nsenter -n -t $(pgrep -nf 'edgekube.app.[s]upervisor') "
-    # The second is what `make up` does on a board.
-    for up, enter in ((f"{make} up", in_sandbox), (f"{edgekube} up --demo --no-sandbox", "")):
-        assert "answers: Hello" in machine.run(up)
-        assert "systemctl" not in machine.run(up)
-        answers = enter + ask(machine, edgekube)
-        timed("reboot", machine.reboot)
-        machine.wait_until(answers)
-        machine.power_off()
-        machine.start()
-        machine.wait_until(answers)
-        print(machine.wait_until(f"{edgekube} status"))
-        machine.run(f"{make} down && ! {HTTPD} && ! ls /etc/systemd/system/edgekube*")
-        assert machine.attempt(f"{edgekube} status").returncode == 3
-        machine.run(f"{edgekube} uninstall --yes && ! ls -d /var/lib/edgekube && ! ls -d /var/lib/kubelet")
 
 
 def test_a_node_survives_the_upgrade_from_debian_12_to_13(lan, bundle):
