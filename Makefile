@@ -6,10 +6,8 @@ PYTHON  ?= /usr/bin/python3
 SUDO    := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
 # sudo removes these variables. edgekube needs them to find the user's kubeconfig and to print a usable URL.
 EDGEKUBE = env KUBECONFIG="$$KUBECONFIG" SSH_CONNECTION="$$SSH_CONNECTION" /usr/local/bin/edgekube
-# Suites that need root keep their caches outside the clone, so that its owner can still delete it.
-ROOT_CACHE := /var/cache/edgekube-tests
-AS_ROOT := $(if $(SUDO),sudo env PYTHONPYCACHEPREFIX=$(ROOT_CACHE)/bytecode HYPOTHESIS_STORAGE_DIRECTORY=$(ROOT_CACHE)/hypothesis \
-           PYTEST_ADDOPTS="-o cache_dir=$(ROOT_CACHE)/pytest")
+# The tests create namespaces and run containers, so they need root.
+AS_ROOT := tools/as-root
 # Tests mostly wait: two for each processor keep it busy.
 JOBS    ?= $(shell echo $$((2 * $$(nproc))))
 
@@ -37,40 +35,40 @@ up:
 down:
 	@[ ! -x /usr/local/bin/edgekube ] || $(SUDO) $(EDGEKUBE) down
 
-# One test, without the others: .venv/bin/pytest tests/api/test_cron.py -k twice
+# To run one test: tools/as-root .venv/bin/pytest tests/api/test_cron.py -k twice
 test: lint unit e2e
 
 # kubectl, helm and podman are started thousands of times, and spend half of each start collecting garbage.
-unit e2e: export GOGC := 1000
+GO_TUNING := GOGC=1000
 
 unit: $(VENV)/test.stamp
-	$(BIN)/pytest -m "not e2e" --numprocesses $(JOBS) --dist worksteal
+	$(AS_ROOT) $(GO_TUNING) $(BIN)/pytest -m "not e2e" --numprocesses $(JOBS) --dist worksteal
 
 e2e: $(VENV)/test.stamp
-	$(BIN)/pytest -m e2e --numprocesses $(JOBS) --dist loadgroup --no-loadscope-reorder
+	$(AS_ROOT) $(GO_TUNING) $(BIN)/pytest -m e2e --numprocesses $(JOBS) --dist loadgroup --no-loadscope-reorder
 
 search: $(VENV)/test.stamp
-	HYPOTHESIS_PROFILE=search $(BIN)/pytest -m "not e2e" -k "hypothesis or fuzz" --timeout 900 --numprocesses auto --dist worksteal
+	$(AS_ROOT) HYPOTHESIS_PROFILE=search $(BIN)/pytest -m "not e2e" -k "hypothesis or fuzz" --timeout 900 --numprocesses auto --dist worksteal
 
 # Attacks on a lab and on its parts, by a stolen board, a pod, a user and a stranger; prints what got through.
 attack: $(VENV)/test.stamp
-	$(BIN)/pytest $$($(BIN)/python tests/attack/kinds.py)
+	$(AS_ROOT) $(BIN)/pytest $$($(BIN)/python tests/attack/kinds.py)
 
 # A bad day of a small fleet: power cuts, kills, full disks and wrong clocks; prints which promises were kept.
 .PHONY: day attack
 day: $(VENV)/test.stamp
 	tools/install-packages gcc libc6-dev
-	PYTHONPATH=tests unshare --mount $(BIN)/python -m day $(DAY)
+	$(AS_ROOT) PYTHONPATH=tests unshare --mount $(BIN)/python -m day $(DAY)
 
 # Boards on bad links: a day away in virtual time, a boot without network, a partition, 50 power cuts; then an idle hour.
 .PHONY: edge
 edge: $(VENV)/test.stamp
 	tools/install-packages gcc libc6-dev $(FLEET_PACKAGES) $(DEB_PACKAGES)
-	$(BIN)/pytest --capture=no tests/edge/in_virtual_time.py tests/edge/on_*.py
-	PYTHONPATH=tests unshare --mount $(BIN)/python -m day --edge --boards 2 $(DAY)
-	$(BIN)/python tests/bench/comeback.py
-	$(BIN)/python tests/bench/idle.py 10 600 metered
-	$(BIN)/python tests/bench/idle.py 10 3600
+	$(AS_ROOT) $(BIN)/pytest --capture=no tests/edge/in_virtual_time.py tests/edge/on_*.py
+	$(AS_ROOT) PYTHONPATH=tests unshare --mount $(BIN)/python -m day --edge --boards 2 $(DAY)
+	$(AS_ROOT) $(BIN)/python tests/bench/comeback.py
+	$(AS_ROOT) $(BIN)/python tests/bench/idle.py 10 600 metered
+	$(AS_ROOT) $(BIN)/python tests/bench/idle.py 10 3600
 
 # The Ansible collection on three booted machines, from bare to bare. PREVIOUS=REV: the commit to upgrade from.
 .PHONY: fleet fleet-servers ansible-lint
@@ -78,7 +76,7 @@ fleet: tests/fleet/on_ansible.py tests/fleet/on_card.py
 fleet-servers: tests/fleet/on_ansible_servers.py
 fleet fleet-servers: ansible-lint
 	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES)
-	$(AS_ROOT) env PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no $(filter %.py,$^)
+	$(AS_ROOT) PREVIOUS=$(PREVIOUS) $(BIN)/pytest --exitfirst --verbose --capture=no $(filter %.py,$^)
 
 ansible-lint: export PATH := $(abspath $(BIN)):$(PATH)
 ansible-lint: export ANSIBLE_COLLECTIONS_PATH := $(abspath $(VENV))/collections
@@ -90,33 +88,33 @@ ansible-lint: $(VENV)/test.stamp
 # Health and devices of boards as a real kernel shows them, in a virtual machine with a failing drive.
 .PHONY: hardware
 hardware: $(VENV)/test.stamp
-	VM_MEMORY=1024 $(BIN)/python tests/board/on_kernel.py
+	$(AS_ROOT) VM_MEMORY=1024 $(BIN)/python tests/board/on_kernel.py
 
 # Connections that live on while 1,000 Services come and go.
 .PHONY: network
 network: $(VENV)/test.stamp
-	OTHER_SERVICES=1000 $(BIN)/pytest tests/e2e/test_network.py -k lives_on
+	$(AS_ROOT) OTHER_SERVICES=1000 $(BIN)/pytest tests/e2e/test_network.py -k lives_on
 
 # Two sites with the same addresses behind NAT, a Service over both: by wireguard-go, then by a kernel's WireGuard.
 .PHONY: sites
 sites: $(VENV)/test.stamp
-	$(BIN)/pytest --capture=no --verbose tests/e2e/test_sites.py tests/e2e/sites_under_faults.py
-	VM_MEMORY=1024 tools/vm '$(BIN)/pytest --noconftest tests/network/on_wireguard.py'
+	$(AS_ROOT) $(BIN)/pytest --capture=no --verbose tests/e2e/test_sites.py tests/e2e/sites_under_faults.py
+	$(AS_ROOT) VM_MEMORY=1024 tools/vm '$(BIN)/pytest --noconftest tests/network/on_wireguard.py'
 
 # Ten applications as they are written for k3s; then a NAS (NFS, SMB, iSCSI) in a virtual machine.
 .PHONY: homelab
 homelab: $(VENV)/test.stamp
 	tools/install-packages curl openssl
-	$(BIN)/pytest tests/homelab/applications.py
-	$(BIN)/python -m compileall -q edgekube && $(BIN)/pytest --collect-only --quiet tests/homelab/nas.py
-	VM_MEMORY=2048 VM_PACKAGES="nfs-kernel-server samba open-iscsi tgt" tools/vm '$(BIN)/pytest tests/homelab/nas.py'
+	$(AS_ROOT) $(BIN)/pytest tests/homelab/applications.py
+	$(BIN)/python -m compileall -q edgekube && $(AS_ROOT) $(BIN)/pytest --collect-only --quiet tests/homelab/nas.py
+	$(AS_ROOT) VM_MEMORY=2048 VM_PACKAGES="nfs-kernel-server samba open-iscsi tgt" tools/vm '$(BIN)/pytest tests/homelab/nas.py'
 
 # The web page in Chromium, Grafana's queries in Prometheus; leaves pictures in build/screens.
 .PHONY: dashboards
 dashboards: $(VENV)/test.stamp
 	tools/install-packages chromium prometheus
 	$(PIP_INSTALL) -r requirements/browser.txt
-	$(BIN)/pytest --capture no tests/dashboards/with_*.py
+	$(AS_ROOT) $(BIN)/pytest --capture no tests/dashboards/with_*.py
 
 # Regenerate the pictures in docs/images: the architecture diagram, and a screenshot of the dashboard of a running lab.
 .PHONY: pictures
@@ -125,14 +123,14 @@ pictures: $(VENV)/test.stamp
 	$(PIP_INSTALL) -r requirements/browser.txt
 	dot -Tsvg -o docs/images/architecture.svg docs/images/architecture.dot
 	mkdir -p build
-	$(SUDO) env PYTHONPATH=tests $(BIN)/python -B -m dashboards.screenshot > build/dashboard.png
+	$(AS_ROOT) PYTHONPATH=tests $(BIN)/python -m dashboards.screenshot > build/dashboard.png
 	mv build/dashboard.png docs/images/dashboard.png
 
 # An emulated arm64 board boots from a prepared card, joins, runs pods and is power-cut; prints the report of hw_tests/.
 .PHONY: boards boards-all
 boards: $(VENV)/test.stamp
 	tools/install-packages $(FLEET_PACKAGES) $(DEB_PACKAGES) qemu-system-arm kmod mtools dosfstools
-	$(AS_ROOT) env ALLOW=$(ALLOW) $(BIN)/pytest --exitfirst --verbose --capture=no tests/boards/on_board.py $(BOARD_TESTS)
+	$(AS_ROOT) ALLOW=$(ALLOW) $(BIN)/pytest --exitfirst --verbose --capture=no tests/boards/on_board.py $(BOARD_TESTS)
 
 # Also load, a crashed kernel, and updates that fail.
 boards-all:
@@ -143,16 +141,16 @@ boards-all:
 ROUNDS ?= 10
 .PHONY: masters
 masters: $(VENV)/test.stamp
-	ETCD_MEMBERS=3 $(BIN)/pytest tests/contract/test_store.py -k etcd
-	ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/masters/on_*.py tests/masters/through_life.py tests/masters/under_faults.py
-	PREVIOUS=$(PREVIOUS) $(BIN)/pytest -s tests/masters/across_versions.py
-	PYTHONPATH=tests $(BIN)/python -m masters.figures
+	$(AS_ROOT) ETCD_MEMBERS=3 $(BIN)/pytest tests/contract/test_store.py -k etcd
+	$(AS_ROOT) ROUNDS=$(ROUNDS) $(BIN)/pytest -s tests/masters/on_*.py tests/masters/through_life.py tests/masters/under_faults.py
+	$(AS_ROOT) PREVIOUS=$(PREVIOUS) $(BIN)/pytest -s tests/masters/across_versions.py
+	$(AS_ROOT) PYTHONPATH=tests $(BIN)/python -m masters.figures
 
 # Second adapters: Docker under the runtime's contract suite, libcloud against moto's server.
 .PHONY: adapters
 adapters: $(VENV)/test.stamp $(VENV)/docker/usr
 	$(PIP_INSTALL) -r requirements/cloud-test.txt
-	$(BIN)/pytest tests/adapters/on_*.py
+	$(AS_ROOT) $(BIN)/pytest tests/adapters/on_*.py
 
 # Unpacked only: an installed Docker would start at the next boot and change the machine's firewall.
 $(VENV)/docker/usr:
@@ -230,9 +228,9 @@ release-test: $(VENV)/test.stamp
 	tools/install-packages $(FLEET_PACKAGES) lintian gpg gpg-agent gpgv
 	[ -d dist/release ] || $(MAKE) release
 	lintian --fail-on error dist/release/*.deb
-	$(AS_ROOT) env PYTHONDONTWRITEBYTECODE=1 $(BIN)/pytest -p no:cacheprovider --verbose tests/fleet/on_release.py
+	$(AS_ROOT) $(BIN)/pytest --verbose tests/fleet/on_release.py
 
-# Packages, units and `make up` on booted machines; the ARM packages under qemu-user. SKIP=none adds an upgrade of Debian.
+# Packages and units on booted machines; the ARM packages under qemu-user. SKIP=none adds an upgrade of Debian.
 SKIP ?= debian_12_to_13
 .PHONY: services
 services: $(VENV)/test.stamp
@@ -257,7 +255,7 @@ image: dist
 
 # Kubernetes' own end-to-end tests against a lab. SUITE=DIR: a release's e2e.test and ginkgo. FOCUS=REGEX, or all.
 conformance: $(VENV)/test.stamp
-	$(BIN)/python tests/upstream/suite.py $(if $(SUITE),--suite '$(SUITE)') $(if $(FOCUS),--focus '$(FOCUS)')
+	$(AS_ROOT) $(BIN)/python tests/upstream/suite.py $(if $(SUITE),--suite '$(SUITE)') $(if $(FOCUS),--focus '$(FOCUS)')
 
 # Large clients: Ansible's kubernetes.core, those for JavaScript and for asyncio. `make test` has the others.
 CLIENTS := $(VENV)/share/clients
@@ -267,10 +265,10 @@ clients: $(VENV)/test.stamp
 	npm install --silent --no-audit --ignore-scripts --prefix $(CLIENTS) @kubernetes/client-node@1
 	$(PIP_INSTALL) --no-compile -r requirements/clients.txt
 	$(BIN)/pip download --quiet --no-deps --dest $(CLIENTS) 'ansible==12.*'
-	$(BIN)/pytest tests/clients/with_*.py
+	$(AS_ROOT) $(BIN)/pytest tests/clients/with_*.py
 
 bench: $(VENV)/test.stamp
-	for program in tests/bench/*.py; do $(BIN)/python $$program; done
+	for program in tests/bench/*.py; do $(AS_ROOT) $(BIN)/python $$program; done
 
 clean:
 	rm -rf $(VENV) build dist

@@ -34,6 +34,7 @@ jobs:
           - search
           - services SKIP=none
           - install-guide
+          - quick-start
           - sites
     uses: ./.github/workflows/make.yml
     with:

@@ -21,7 +21,10 @@ from edgekube.provision.steps import Action, ProvisionError, Step, output_of
 DATA = (SERVER, AGENT, "logs", saved_options.FILE, Path(REBOOT_NOTE).name)
 """What is ours in the data directory: it may be a disk with other things on it."""
 NAMESPACES, PODMAN = Path("/run/netns"), Path("/var/lib/containers")
+SHORT_NAME_LOCK = Path("/var/cache/containers/short-name-aliases.conf.lock")
+"""podman creates this file when it looks up an image name that has no registry."""
 SHARED_FOLDERS = (
+    str(SHORT_NAME_LOCK.parent),
     str(NAMESPACES),
     str(PODMAN),
     "/run/containers/networks",
@@ -150,6 +153,7 @@ def _clear_node(settings: Settings) -> None:
             (PODMAN / empty).rmdir()
     if not (PODMAN / "storage").exists():
         shutil.rmtree(PODMAN / "cache", ignore_errors=True)
+        SHORT_NAME_LOCK.unlink(missing_ok=True)
     for folder in SHARED_FOLDERS:
         with contextlib.suppress(OSError):
             Path(folder).rmdir()
