@@ -27,7 +27,7 @@ RECOMMENDED = ("haproxy",)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BundleContents:
-    """What goes into a bundle.
+    """The contents of a bundle.
 
     Attributes:
         packages: edgekube's packages, one for each architecture.

@@ -48,7 +48,7 @@ UNUSED_IN_LIBRARIES = ("bin", "*/tests", "**/*.c", "**/*.pyx", "**/*.pxd", "**/*
 
 @dataclass(frozen=True, kw_only=True)
 class Architecture:
-    """What differs between the packages.
+    """The build settings for one Debian architecture.
 
     Attributes:
         machine: The output of `uname -m`.

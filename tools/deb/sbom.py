@@ -101,7 +101,7 @@ def _licenses(fields: metadata.PackageMetadata) -> list[dict[str, Any]]:
 
 
 def _published_components(folder: Path) -> list[Component]:
-    """Return what a wheel's own SBOMs list (PEP 770), such as OpenSSL and Rust crates."""
+    """Return the components in a wheel's own SBOMs (PEP 770), such as OpenSSL and Rust crates."""
     found = {}
     for file in sorted(folder.glob("sboms/*.json")):
         for each in json.loads(file.read_text()).get("components", ()):
