@@ -10,7 +10,7 @@ from edgekube.provision.apt import AptDownloader, debian_sources
 from fleet.images import cached, run
 
 pytestmark = pytest.mark.timeout(1200)
-EMULATORS = {"arm64": "qemu-aarch64-static", "armhf": "qemu-arm-static"}
+EMULATORS = {"arm64": "/usr/bin/qemu-aarch64-static", "armhf": "/usr/bin/qemu-arm-static"}
 # An emulated server with this machine's mosquitto, and an emulated client: TLS, uvloop, SQLite, msgspec, YAML, CEL.
 SCRIPT = """
 ip link set lo up
@@ -20,7 +20,9 @@ $edgekube server --data-dir data --advertise 127.0.0.1 --no-ingress 2> log &
 trap 'cat log >&2' EXIT
 until grep -q serving log; do kill -0 $!; sleep 1; done
 export KUBECONFIG=data/admin.kubeconfig
-echo '{apiVersion: v1, kind: Secret, metadata: {name: a}, stringData: {b: hello}}' | $edgekube apply -f -
+# Without this, edgekube would run this machine's kubectl instead of its own emulated client.
+edgekube="env PATH=/nonexistent $edgekube"
+printf '%s\\n' 'apiVersion: v1' 'kind: Secret' 'metadata: {name: a}' 'stringData: {b: hello}' | $edgekube apply -f -
 $edgekube get secret a -o yaml
 test -e data/state.db
 """

@@ -253,10 +253,13 @@ def _cross_compile(
 ) -> Path:
     """Return a cached directory with these libraries, compiled against Debian 12's headers in `sysroot`."""
     triplet = architecture.triplet
-    includes = (f"usr/include/{PYTHON}", f"usr/include/{triplet}", "usr/include")
+    builtin_headers = output_of((f"{triplet}-gcc", "-print-file-name=include")).strip()
+    headers = (builtin_headers, sysroot / "usr/include" / triplet, sysroot / "usr/include")
     # Debian 13's compiler defaults to a 64-bit time_t, but the bundled interpreter has a 32-bit one.
     compiler = f"{triplet}-gcc --sysroot={sysroot} -B{sysroot}/usr/lib/{triplet} -U_TIME_BITS"
-    compiler += "".join(f" -I{sysroot}/{folder}" for folder in includes)
+    # Even with --sysroot, the compiler prefers its own glibc's headers, which may use symbols that Debian 12 lacks.
+    compiler += f" -nostdinc -I{sysroot}/usr/include/{PYTHON}"
+    compiler += "".join(f" -isystem {folder}" for folder in headers)
     compiler += f" -L{sysroot}/usr/lib/{triplet} -L{sysroot}/lib/{triplet}"
 
     def build(target: Path) -> None:
