@@ -50,7 +50,7 @@ Enter = Callable[[Sequence[str]], Sequence[str]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DemoEndpoint:
-    """Where the demo's Service can be reached."""
+    """The IP address and the port at which the demo's Service responds."""
 
     address: str
     port: int

@@ -22,7 +22,7 @@ from edgekube.provision.steps import ProvisionError, content_of
 ROOT = Path("/")
 FINGERPRINTS = RUN / "services"
 SOURCE_INSTALL = Path("/opt/edgekube")
-"""Where `make up` installs edgekube and kubectl. See tools/install."""
+"""The directory into which `make up` installs edgekube and kubectl. See tools/install."""
 SOURCE_INSTALL_LINKS = Path("/usr/local/bin")
 START_OVER = "to start over, without data and volumes: sudo edgekube uninstall"
 

@@ -41,7 +41,7 @@ class HostPort(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PortTarget:
-    """Where the connections to a host port go."""
+    """The destination of the connections to a host port."""
 
     upstreams: tuple[tuple[str, int], ...]
     """IP addresses and ports inside the sandbox, in the order in which they are tried."""

@@ -201,7 +201,8 @@ class TestOnlineCluster:
         eventually(lambda: not host.run("ss", "-Htl", "sport = :8081"), "the port is closed")
 
     def test_a_udp_load_balancer_relays_datagrams_and_replies(self, host):
-        run_dir, name = host.folder / "run", f"ek-online-{os.getpid()}"
+        run_dir = host.folder / "run"
+        name = f"ek-online-{os.getpid()}"
         supervisor = json.loads((run_dir / f"{name}.json").read_text())["pid"]
         server = (
             "nsenter",

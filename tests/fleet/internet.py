@@ -89,7 +89,8 @@ def running_internet(lan: Lan, *, downloads: Path | None) -> Iterator[None]:
     now = datetime.now(UTC)
     authority = pki.new_authority("the Internet of the tests", now)
     authority.save(folder / "ca.crt", folder / "ca.key")
-    certificate, key = folder / "site.crt", folder / "site.key"
+    certificate = folder / "site.crt"
+    key = folder / "site.key"
     pki.issue(authority, pki.Subject(name="site", hosts=tuple(ADDRESSES)), now).save(certificate, key)
     ip(lan.namespace, *(f"address add {address}/32 dev lo" for address in ADDRESSES.values()))
     http = {"addr": f"{ADDRESSES[REGISTRY]}:443", "tls": {"certificate": str(certificate), "key": str(key)}}

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from fleet import cgroups, internet
+from e2e.harness import BIN
+from fleet import internet
 from fleet.images import Image, cached, run
 from fleet.machines import USER, Lan, Machine
 
@@ -220,15 +221,11 @@ def test_ctrl_c_reports_how_to_stop_the_cluster_and_a_changed_kubectl_is_refused
         assert machine.attempt("pgrep -x mosquitto").returncode == 1
 
 
-def test_a_pi_without_the_memory_cgroup_starts_with_a_warning(lan, tmp_path):
-    if cgroups.is_unified():
-        pytest.skip("a machine lacks the controllers only if the host keeps them in cgroup v1")
-    for name, text in {"config.txt": "", "start4.elf": "", "cmdline.txt": "rootwait\n"}.items():
-        (tmp_path / name).write_text(text)
-    with internet.running_internet(lan, downloads=None):
-        machine = boot_with_clone(lan, "trixie", binds={"/boot/firmware": tmp_path})
-        machine.run("apt-get install -y make && umount /sys/fs/cgroup/memory")
-        output = in_clone(machine, "make up FLAGS=--no-sandbox")
-        assert "WARN MemoryCgroupDisabled" in output
-        assert "sudo edgekube doctor --fix" in output
-        assert "Service demo responds: Hello from demo-" in output
+def test_the_demo_runs_on_cgroup_v2_without_the_memory_controller():
+    """Raspberry Pi OS boots like this by default. A container cannot, so this test uses a virtual machine."""
+    up = f"{BIN / 'edgekube'} up --sandbox --demo --data-dir /tmp/cluster --timeout 10m"
+    output = run("env", "VM_KERNEL_FLAGS=cgroup_disable=memory", "VM_MEMORY=1024", TOP / "tools/vm", up)
+    print(output)
+    assert "WARN MemoryCgroupDisabled" in output
+    assert "Service demo responds: Hello from demo-" in output
+    assert output.endswith("The demo is running at http://127.0.0.1:30080/\n")
