@@ -33,7 +33,7 @@ up:
 
 # Stop the cluster and keep its data. `sudo edgekube uninstall` removes everything.
 down:
-	@[ ! -x /usr/local/bin/edgekube ] || $(SUDO) $(EDGEKUBE) down
+	@if command -v edgekube >/dev/null; then $(SUDO) "$$(command -v edgekube)" down; else echo "edgekube is not installed."; fi
 
 # To run one test: tools/as-root .venv/bin/pytest tests/api/test_cron.py -k twice
 test: lint unit e2e

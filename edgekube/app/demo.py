@@ -26,7 +26,7 @@ NAME = "demo"
 PORT = 8080
 NODE_PORT = 30080
 """The Service's node port, unless that port is in use."""
-NODE_PORT_CHOICES = 100
+FALLBACK_NODE_PORTS = range(30180, 30280)
 SCRIPT = """
 mkdir -p /www && echo "Hello from ${POD_NAME:-$(hostname)}${NODE_NAME:+ on $NODE_NAME}" > /www/index.html
 [ -e /proc/net/if_inet6 ] && all='[::]:'
@@ -110,12 +110,10 @@ def _choose_node_port(services: Sequence[dict[str, Any]], host_address: str) -> 
         if ports and (each["metadata"]["namespace"], each["metadata"]["name"]) == ("default", NAME):
             return int(ports[0])
         taken.update(ports)
-    for port in range(NODE_PORT, NODE_PORT + NODE_PORT_CHOICES):
+    for port in (NODE_PORT, *FALLBACK_NODE_PORTS):
         if port not in taken and not (host_address and _is_in_use(host_address, port)):
             return port
-    raise UpError(
-        f"the demo needs a free port, but the {NODE_PORT_CHOICES} ports from {NODE_PORT} are in use"
-    )
+    raise UpError(f"the demo needs a free port, but {NODE_PORT} and all of its alternatives are in use")
 
 
 def _is_in_use(address: str, port: int) -> bool:

@@ -39,7 +39,7 @@ def package_version() -> str:
 
 def is_source_install() -> bool:
     """Return whether this program is the copy that `make up` installed."""
-    return Path(sys.prefix).parent == SOURCE_INSTALL
+    return Path(sys.prefix) == SOURCE_INSTALL / "venv" and Path(sys.prefix, "SOURCE_DIGEST").exists()
 
 
 def _build() -> str:

@@ -227,6 +227,11 @@ def _supervisors(logs: Path) -> Iterable[int]:
             yield int(folder.name)
 
 
+def running_log_dirs() -> set[Path]:
+    """Return the log directories of all running supervisors."""
+    return set(filter(None, map(log_dir_of, _supervisors(Path("/")))))
+
+
 def log_dir_of(pid: int) -> Path | None:
     """Return where the supervisor with this pid logs; None if the process is no supervisor."""
     try:

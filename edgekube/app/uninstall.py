@@ -2,7 +2,9 @@
 
 import contextlib
 import os
+import shlex
 import shutil
+from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
@@ -13,12 +15,14 @@ from edgekube.app.paths import NODE_RUN, RUN, AgentPaths, ServerPaths
 from edgekube.board.checks.inputs import REBOOT_NOTE
 from edgekube.lib.mounts import unmount_below
 from edgekube.node.shutdown import MARKER
-from edgekube.provision import systemd, units
+from edgekube.provision import fixes, systemd, units
 from edgekube.provision.install import plan_removal
 from edgekube.provision.settings import AGENT, FOLDER, SERVER, Settings
 from edgekube.provision.steps import Action, ProvisionError, Step, output_of
 
-DATA = (SERVER, AGENT, "logs", saved_options.FILE, Path(REBOOT_NOTE).name)
+PURGED = ".purged"
+"""The package's postrm script creates this file in the data directory when it deletes the settings."""
+DATA = (SERVER, AGENT, "logs", PURGED, saved_options.FILE, Path(REBOOT_NOTE).name)
 """What is ours in the data directory: it may be a disk with other things on it."""
 NAMESPACES, PODMAN = Path("/run/netns"), Path("/var/lib/containers")
 SHORT_NAME_LOCK = Path("/var/cache/containers/short-name-aliases.conf.lock")
@@ -73,7 +77,7 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
         steps += _plan_stop_without_systemd(settings.data_dir)
     paths = [installation.FINGERPRINTS]
     # Otherwise the data directory belongs to a server or an agent that the user runs by hand.
-    if not keep_data and (settings.role or steps or started_by_up):
+    if not keep_data and (settings.role or steps or started_by_up or (settings.data_dir / PURGED).exists()):
         server = ServerPaths(settings.data_dir / SERVER)
         steps += [
             Action(
@@ -98,26 +102,46 @@ def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
     return [*steps, *(Action(f"remove {path}", partial(_remove, path)) for path in paths if path.exists())]
 
 
-def plan_program_removal() -> list[Step]:
-    """Return the steps that remove the copies of edgekube and kubectl that `make up` installed, if this is one."""
+def plan_program_removal(data_dirs: Collection[Path]) -> list[Step]:
+    """
+    Return the steps that remove the copies of edgekube and kubectl that `make up` installed, if this is one.
+
+    The changes of `edgekube doctor --fix` are undone first, because nothing could undo them afterward.
+
+    Args:
+        data_dirs: The directories of the clusters and labs that the same uninstall stops.
+
+    Raises:
+        ProvisionError: Another cluster still needs this program, or a fixed boot file was edited since.
+    """
     if not installation.is_source_install():
         return []
+    for logs in sandbox.running_log_dirs():
+        if not any(logs.resolve().is_relative_to(folder.resolve()) for folder in data_dirs):
+            stop = f"sudo edgekube down --data-dir {shlex.quote(str(logs.parent))}"
+            raise ProvisionError(f"the cluster in {logs.parent} is still running. Stop it first: {stop}")
+    prefix = installation.SOURCE_INSTALL
     links = [
         link
         for link in sorted(installation.SOURCE_INSTALL_LINKS.iterdir())
-        if link.is_symlink() and link.readlink().is_relative_to(installation.SOURCE_INSTALL)
+        if link.is_symlink() and link.readlink().is_relative_to(prefix)
     ]
+    paths = [path for path in (*links, prefix / "kubectl", prefix / "venv") if os.path.lexists(path)]
     return [
-        Action(f"remove {path}", partial(_remove_program, path))
-        for path in (*links, installation.SOURCE_INSTALL)
+        *fixes.plan_undo(installation.ROOT),
+        *(Action(f"remove {path}", partial(_remove_program, path)) for path in paths),
     ]
 
 
 def _remove_program(path: Path) -> None:
-    if path.is_symlink():
+    if path.is_symlink() or not path.is_dir():
         path.unlink()
     else:
         shutil.rmtree(path)
+    # These directories are kept if they contain anything else.
+    for folder in (installation.SOURCE_INSTALL, fixes.UNDO_FILE.parent):
+        with contextlib.suppress(OSError):
+            folder.rmdir()
 
 
 def _plan_stop_without_systemd(data_dir: Path) -> list[Step]:

@@ -22,6 +22,7 @@ from edgekube.client import kubeconfig
 from edgekube.client.errors import KubeconfigError
 from edgekube.lib import yaml
 from edgekube.lib.files import write_atomic
+from edgekube.lib.sudo import invoking_uid
 
 
 class MergedContext(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,12 +65,25 @@ def merge(
     uid = _sudo_uid()
     source_status = source.stat() if source.exists() else None
     with _as_user(uid) as home:
-        path = (into or kubeconfig.files("", os.environ, home)[0]).absolute()
+        path, *other_paths = (into,) if into else kubeconfig.files("", os.environ, home)
+        path = path.absolute()
         if source_status and path.exists() and os.path.samestat(path.stat(), source_status):
             raise KubeconfigError(f"KUBECONFIG is {source} itself, so there is nothing to merge")
         text = path.read_text(encoding="utf-8") if path.exists() else ""
+        other_texts = {other: other.read_text(encoding="utf-8") for other in other_paths if other.exists()}
     existing = kubeconfig.parse(text, path)
-    merged, name = kubeconfig.merge_into(existing, new)
+    others = [kubeconfig.parse(other_text, other) for other, other_text in other_texts.items()]
+    # kubectl uses the first file that has a name or a current context, so the new entries could hide these.
+    reserved = {
+        str(entry.get("name"))
+        for other in others
+        for section in kubeconfig.SECTIONS
+        for entry in other.get(section) or ()
+    }
+    previous = next(filter(None, (each.get("current-context") for each in (existing, *others))), "")
+    merged, name = kubeconfig.merge_into(existing, new, reserved=reserved)
+    if previous and not existing.get("current-context"):
+        merged["current-context"] = ""
     if switch:
         merged["current-context"] = name
     if merged != existing and not dry_run:
@@ -84,7 +98,7 @@ def merge(
         path=str(path),
         uid=uid,
         name=name,
-        previous_context=str(existing.get("current-context") or ""),
+        previous_context=str(previous),
         is_current=merged["current-context"] == name,
         is_changed=merged != existing,
     )
@@ -162,8 +176,7 @@ def _backup_of(path: Path) -> Path:
 
 
 def _sudo_uid() -> int | None:
-    uid = os.environ.get("SUDO_UID", "")
-    return int(uid) if sys.platform != "win32" and uid and os.geteuid() == 0 else None
+    return invoking_uid() if sys.platform != "win32" and os.geteuid() == 0 else None
 
 
 @contextlib.contextmanager

@@ -7,6 +7,8 @@ import shutil
 import sys
 from pathlib import Path
 
+from edgekube.lib.sudo import invoking_uid
+
 SUDO_PATH = frozenset({"/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"})
 """Where sudo looks for programs on Debian, whatever the caller's PATH is (secure_path in sudoers)."""
 
@@ -48,7 +50,7 @@ def ssh_tunnel_advice(address: str, port: int) -> str:
 def _is_root_shell() -> bool:
     """Return whether the user's shell runs as root. A command that was started by sudo does not count."""
     is_root = getattr(os, "geteuid", lambda: -1)() == 0
-    return is_root and os.environ.get("SUDO_UID", "0") == "0"
+    return is_root and invoking_uid() is None
 
 
 def program(*, sudo: bool = False) -> list[str]:

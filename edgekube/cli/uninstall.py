@@ -34,7 +34,7 @@ def run(options: argparse.Namespace) -> int:
     for path in labs:
         steps.append(Action(f"remove the lab {path.name}", partial(_remove_lab, path)))
     if not options.keep_data:
-        steps += plan_program_removal()
+        steps += plan_program_removal([current.data_dir, *labs])
     deletes = bool(steps) and not options.keep_data and not options.dry_run
     if deletes and not options.yes and not _confirm(current.data_dir, labs):
         return 1

@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import os
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
@@ -16,6 +17,7 @@ from edgekube.cli.cluster_flags import add_cluster, up_options
 from edgekube.cli.hints import command_line, ssh_tunnel_advice, sudo_command_line
 from edgekube.cli.machine import need_root, own_address
 from edgekube.cli.parsing import Parser, UsageError, timeout
+from edgekube.client.errors import KubeconfigError
 
 if TYPE_CHECKING:
     from edgekube.app.demo import DemoEndpoint
@@ -65,9 +67,9 @@ def run(options: argparse.Namespace) -> int:
             wanted = up_services.start(wanted)
         else:
             up.up(wanted, print)
-        connect_kubectl(wanted.data_dir, automatically=is_default)
+        is_current = connect_kubectl(wanted.data_dir, automatically=is_default)
         endpoint = demo.run(wanted, print) if options.demo else None
-    if is_default:
+    if is_current:
         print("\nThe cluster is ready. Try these commands:")
         print("  kubectl get pods")
         print(f"  {command_line('status')}")
@@ -96,18 +98,38 @@ def report_interruption(stop_command: str) -> Iterator[None]:
         raise
 
 
-def connect_kubectl(data_dir: Path, *, automatically: bool) -> None:
-    """Make the cluster in a data directory the user's current context, or print the command that adds it."""
+def connect_kubectl(data_dir: Path, *, automatically: bool) -> bool:
+    """
+    Make the cluster in a data directory the user's current context, or print the command that adds it.
+
+    Returns:
+        Whether the cluster is now the current context.
+    """
     from edgekube.app import user_kubeconfig  # noqa: PLC0415 - each command loads only its own modules
 
+    merge = ("kubeconfig", "--merge", "--data-dir", str(data_dir))
     if not automatically:
-        command = sudo_command_line("kubeconfig", "--merge", "--data-dir", str(data_dir))
-        print(f"To add this cluster to your kubeconfig, run: {command}")
-        return
-    context = user_kubeconfig.use_cluster(ServerPaths(data_dir / "server"))
+        print(f"To add this cluster to your kubeconfig, run: {sudo_command_line(*merge)}")
+        return False
+    try:
+        context = user_kubeconfig.use_cluster(ServerPaths(data_dir / "server"))
+    except (OSError, UnicodeError, KubeconfigError) as error:
+        print(
+            f"warning: your kubeconfig could not be changed: {error}\n"
+            "To use this cluster, write its kubeconfig to a new file:\n"
+            f"  {sudo_command_line(*merge)} --into ~/edgekube.yaml\n"
+            "  export KUBECONFIG=~/edgekube.yaml",
+            file=sys.stderr,
+        )
+        return False
     print(f'kubectl now uses the context "{context.name}" in {context.path}.')
     if context.previous_context not in {"", context.name}:
         print(f"To switch back, run: kubectl config use-context {shlex.quote(context.previous_context)}")
+    if context.uid is not None and "KUBECONFIG" not in os.environ:
+        print(
+            "If you have set KUBECONFIG, sudo removed it. In that case, repeat this command with `sudo --preserve-env=KUBECONFIG`."
+        )
+    return True
 
 
 def print_demo_url(endpoint: "DemoEndpoint") -> None:

@@ -8,7 +8,7 @@ import base64
 import os
 import ssl
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -225,12 +225,15 @@ def render(config: ClientConfig, *, name: str) -> str:
     return yaml.dump(tree)
 
 
-def merge_into(existing: Mapping[str, Any], new: Mapping[str, Any]) -> tuple[dict[str, Any], str]:
+def merge_into(
+    existing: Mapping[str, Any], new: Mapping[str, Any], *, reserved: Collection[str] = ()
+) -> tuple[dict[str, Any], str]:
     """
     Add the one cluster, user and context of `new` to a person's kubeconfig; return it and the context's name.
 
     What is there stays: entries of the same name give way only when they are about the same server or the same
     CA; else the new ones get a number. The current context changes only where none was set.
+    The names in `reserved` are never used for new entries.
     """
     cluster = new["clusters"][0]["cluster"]
     name = str(new["clusters"][0]["name"])
@@ -239,7 +242,7 @@ def merge_into(existing: Mapping[str, Any], new: Mapping[str, Any]) -> tuple[dic
 
     def is_free(candidate: str) -> bool:
         if candidate not in taken:
-            return candidate not in contexts
+            return candidate not in contexts and not {candidate, f"{candidate}-admin"} & set(reserved)
         same = ("server", "certificate-authority-data")
         return any(field in cluster and taken[candidate].get(field) == cluster[field] for field in same)
 

@@ -5,6 +5,7 @@ import yaml
 
 from edgekube.app import user_kubeconfig
 from edgekube.app.paths import ServerPaths
+from edgekube.cli.up import connect_kubectl
 from edgekube.client import kubeconfig
 
 WORK = kubeconfig.render(
@@ -70,3 +71,23 @@ def test_a_damaged_kubeconfig_causes_a_warning_and_is_kept(server, config, capsy
     remove_all(server)
     assert config.read_text() == "clusters: ["
     assert f'the context "edgekube" remains in {config}' in capsys.readouterr().err
+
+
+def test_entries_in_a_later_file_of_kubeconfig_are_not_hidden(server, config, monkeypatch):
+    fleet = config.with_name("fleet")
+    fleet.write_text(WORK.replace("work", "edgekube"))
+    monkeypatch.setenv("KUBECONFIG", f"{config}:{fleet}")
+    context = user_kubeconfig.use_cluster(server)
+    assert (context.name, context.previous_context) == ("edgekube-2", "edgekube")
+    assert kubeconfig.load((config, fleet)).token == "admin-secret"
+    assert kubeconfig.load((config, fleet), context="edgekube").token == "w"
+    remove_all(server)
+    assert kubeconfig.load((config, fleet)).token == "w"
+
+
+def test_up_continues_with_advice_if_the_kubeconfig_cannot_be_changed(server, config, capsys):
+    config.write_text("clusters: [")
+    assert not connect_kubectl(server.root.parent, automatically=True)
+    assert "--into ~/edgekube.yaml" in capsys.readouterr().err
+    config.unlink()
+    assert connect_kubectl(server.root.parent, automatically=True)

@@ -12,7 +12,7 @@ from edgekube.cli.parsing import UsageError
 @pytest.fixture(autouse=True)
 def installed_program(monkeypatch):
     monkeypatch.setattr(hints, "program", lambda **_: ["edgekube"])
-    for name in ("SUDO_UID", "SUDO_USER", "KUBECONFIG", "SSH_CONNECTION"):
+    for name in ("SUDO_UID", "SUDO_USER", "SUDO_COMMAND", "KUBECONFIG", "SSH_CONNECTION"):
         monkeypatch.delenv(name, raising=False)
 
 
@@ -27,6 +27,13 @@ def test_advice_keeps_sudo_unless_the_shell_runs_as_root(monkeypatch, effective_
         monkeypatch.setenv("SUDO_UID", sudo_uid)
     assert hints.sudo_command_line("down") == expected
     assert hints.pasteable("sudo edgekube down", ("down",)) == expected
+
+
+def test_a_root_shell_that_sudo_started_needs_no_sudo(monkeypatch):
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setenv("SUDO_UID", "1000")
+    monkeypatch.setenv("SUDO_COMMAND", "/bin/bash")
+    assert hints.sudo_command_line("down") == "edgekube down"
 
 
 def test_the_advice_for_an_unreadable_kubeconfig_keeps_every_flag(monkeypatch, tmp_path):

@@ -24,6 +24,7 @@ DEBIAN_SERVICES = "mosquitto|haproxy|etcd|docker-registry|rpcbind|podman|netavar
 LOGIN_TRACES = re.compile(
     r"^/run/(sudo|user|motd|sshd|log/journal)|^/var/lib/sudo|^(session-|user[-@])|^/run/user"
 )
+OWN_HAPROXY_UNIT = "[Service]\nExecStart=/bin/sleep 1h\n[Install]\nWantedBy=multi-user.target\n"
 OPEN_DASHBOARD = """
 import http.cookiejar, json, sys, urllib.request
 url, _, code = sys.argv[1].partition("#code=")
@@ -174,11 +175,12 @@ def test_the_cluster_survives_reboots_and_keeps_the_users_own_setup(lan, flags):
     own_kubeconfig = "{current-context: work, contexts: [{name: work, context: {cluster: work}}], clusters: [{name: work, cluster: {server: 'https://work.example.com'}}]}"
     with internet.running_internet(lan, downloads=internet.kubectl_downloads()):
         machine = boot_with_clone(lan, "trixie")
-        machine.run("apt-get install -y make mosquitto")
+        machine.path("/etc/systemd/system/haproxy.service").write_text(OWN_HAPROXY_UNIT)
+        machine.run("apt-get install -y make mosquitto && systemctl enable --now haproxy")
         in_clone(machine, f"mkdir ~/.kube && echo {shlex.quote(own_kubeconfig)} > ~/.kube/config")
         output = in_clone(machine, f"umask 077 && make up FLAGS={flags}")
         assert "To switch back, run: kubectl config use-context work" in output
-        assert enabled_debian_services(machine) == {"mosquitto.service"}
+        assert enabled_debian_services(machine) == {"haproxy.service", "mosquitto.service"}
         url = output.split("The demo is running at ")[1].split()[0]
         if flags == "--no-sandbox":
             assert "Hello from demo-" in lan.run(("curl", "--silent", url))
@@ -193,11 +195,15 @@ def test_the_cluster_survives_reboots_and_keeps_the_users_own_setup(lan, flags):
         machine.start()
         machine.wait_until(f"curl --fail --max-time 3 {url}")
         machine.wait_until(f"sudo -iu {USER} edgekube status")
-        machine.run_in_terminal("sudo edgekube uninstall --yes")
+        other = "--data-dir /srv/other"
+        machine.run(f"edgekube up --sandbox --offline --port 7443 {other} && touch /opt/edgekube/notes")
+        assert f"down {other}" in machine.attempt_in_terminal("sudo edgekube uninstall --yes").stdout
+        machine.run_in_terminal(f"sudo edgekube down {other} && sudo edgekube uninstall --yes")
+        assert machine.run("ls /opt/edgekube") == "notes\n"
         kubeconfig = machine.path(f"/home/{USER}/.kube/config").read_text()
         assert "current-context: work" in kubeconfig
         assert "edgekube" not in kubeconfig
-        assert enabled_debian_services(machine) == {"mosquitto.service"}
+        assert enabled_debian_services(machine) == {"haproxy.service", "mosquitto.service"}
 
 
 def test_ctrl_c_reports_how_to_stop_the_cluster_and_a_changed_kubectl_is_refused(lan, tmp_path):
@@ -207,7 +213,9 @@ def test_ctrl_c_reports_how_to_stop_the_cluster_and_a_changed_kubectl_is_refused
         changed.write_bytes(genuine.read_bytes() + b"\0")
     with internet.running_internet(lan, downloads=tmp_path):
         machine = boot_with_clone(lan, "bookworm")
-        machine.run("apt-get install -y make")
+        machine.run(f"apt-get install -y make && cp -r {CLONE} /opt/edgekube")
+        assert "holds other files" in machine.attempt("make -C /opt/edgekube up").stderr
+        machine.run("rm -r /opt/edgekube")
 
         def interrupt(screen: str) -> str:
             return CTRL_C if re.search(r"API server ready at \S+\n$", screen) else ""

@@ -211,6 +211,14 @@ class TestInstalled:
         machine.run("dpkg --install /mnt/*/edgekube_*.deb")
         machine.wait_until(life[1])
 
+    def test_uninstall_finds_the_data_of_a_purged_package(self, machine, life):
+        machine.run(
+            "cp -a /etc/edgekube /tmp/settings && dpkg --purge edgekube && dpkg --install /mnt/*/edgekube_*.deb"
+        )
+        assert "remove /var/lib/edgekube/server" in machine.run("edgekube uninstall --dry-run")
+        machine.run("cp -a /tmp/settings /etc/edgekube && edgekube install --wait 180s")
+        machine.wait_until(life[1])
+
     def test_uninstall_leaves_nothing(self, machine, life):
         assert "--yes" in machine.attempt("edgekube uninstall").stderr
         machine.run("edgekube uninstall --yes && rm -rf /root/.kube /root/.cache")
