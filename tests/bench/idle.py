@@ -45,6 +45,13 @@ def written(pid):
     return int(re.search(r"^write_bytes: (\d+)", Path(f"/proc/{pid}/io").read_text(), re.MULTILINE)[1])
 
 
+def proportional_mib(pid):
+    """Return the proportional set size (PSS) of a process in MiB, which divides shared pages among their users."""
+    return (
+        int(re.search(r"^Pss: +(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.MULTILINE)[1]) / 1024
+    )
+
+
 def changed_files(folder, since):
     files = (each for each in folder.rglob("*") if each.is_file() and each.lstat().st_mtime > since)
     return sorted(each.relative_to(folder) for each in files) or ["no file"]
@@ -89,6 +96,9 @@ async def measure(options, pods, seconds, *, metered):
             print(
                 f"{part:7} {used:6.2f} CPU s ({used / seconds:6.2%})  {sum(map(resident, group)):6.1f} MiB  {sum(written(pid) - disk[pid] for pid in group)} bytes written"
             )
+        memory = {part: sum(map(proportional_mib, group)) for part, group in found.items()}
+        memory["conmon"] = sum(map(proportional_mib, pids("conmon --", folder)))
+        print("PSS    ", ", ".join(f"{part} {mib:.1f} MiB" for part, mib in memory.items()))
         print("changed", *changed_files(options.data_dir, begun))
         print(
             f"link    {payload:.1f} B/s of TCP payload, {payload + HEADER_BYTES * segments:.1f} B/s with headers"

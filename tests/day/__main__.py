@@ -1,8 +1,8 @@
 """
 A bad day of a small fleet, in some ten minutes: power cuts, kills, full disks, wrong clocks, a drain; then a report.
 
-    sudo make day
-    sudo make day DAY="--only power_cut --seed 7"
+    make day
+    make day DAY="--only power_cut --seed 7"
 
 It fails when the fleet does not recover from a fault by itself, or when a promise of checker.py is broken.
 """

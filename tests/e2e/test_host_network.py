@@ -123,7 +123,7 @@ def host(tmp_path_factory):
         podman = (
             "podman",
             f"--root={folder / 'podman'}",
-            f"--runroot={folder / 'podman-run'}",
+            "--runroot=/run/edgekube-node/podman",
             "--storage-driver=vfs",
         )
         host.run(*podman, "load", "--input", folder / "edgekube-demo.tar")

@@ -1,10 +1,10 @@
 """
 Run Kubernetes' own end-to-end tests against a lab of two nodes, as any certified cluster does.
 
-    sudo make conformance                          # v1.20's Conformance tests: about an hour on two cores
-    sudo make conformance SUITE=DIR                # those of a release: its kubernetes-test-linux-amd64.tar.gz, unpacked
-    sudo make conformance SUITE=DIR FOCUS=all      # and all others that need no cloud, storage driver or alpha feature
-    sudo .venv/bin/python tests/upstream/suite.py --focus NetworkPolicy --skip API
+    make conformance                          # v1.20's Conformance tests: about an hour on two cores
+    make conformance SUITE=DIR                # those of a release: its kubernetes-test-linux-amd64.tar.gz, unpacked
+    make conformance SUITE=DIR FOCUS=all      # and all others that need no cloud, storage driver or alpha feature
+    tools/as-root .venv/bin/python tests/upstream/suite.py --focus NetworkPolicy --skip API
 
 Nothing is pulled from outside the lab: the tests' images are stand-ins, whose programs the first run builds from Debian 12's sources in
 --directory (10 minutes, 4 GB). Programs in DIR (agnhost, sample-apiserver, kubectl) and archives in DIR/images
