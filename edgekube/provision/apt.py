@@ -11,8 +11,8 @@ KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 SUITES = {"Debian": "{}", "Debian-Security": "{}-security"}
 """Label of an archive → its suite for a release."""
 OFFICIAL_MIRRORS = {
-    "Debian": "http://deb.debian.org/debian",
-    "Debian-Security": "http://deb.debian.org/debian-security",
+    "Debian": "http://ftp.debian.org/debian",
+    "Debian-Security": "http://security.debian.org/debian-security",
 }
 _CONFIGURATION = """\
 #clear APT::Update;

@@ -303,7 +303,7 @@ KINDS = (
         POD,
         "keeps others from their images",
         f"{BAD_POD}a_registry_that_never_ends_holds_up_its_own_namespace_only",
-        f"{BAD_POD}a_copy_from_another_registry_takes_no_imported_image_away",
+        "node/test_imported_images.py::test_import_and_private_pull_of_the_same_content_keep_their_own_access_rules",
     ),
     (
         POD,
