@@ -123,7 +123,7 @@ def test_linux_laptop(home):
 def test_laptop_without_apt(home, tmp_path):
     fetch, package, server, join, get_nodes, wheel, remove = blocks("Several Pis and a Mac or Windows laptop")
     give_to_user(home.server, current_package(), f"{HOME}/edgekube/dist")
-    run(sys.executable, "-m", "build", "--wheel", "--outdir", tmp_path, TOP)
+    run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", tmp_path, cwd=TOP)
     give_to_user(home.laptop, next(tmp_path.glob("*.whl")), HOME)
     without_terminal = home.laptop.attempt_in_terminal(f"ssh {home.server.address} sudo true")
     assert "a terminal is required" in without_terminal.stdout

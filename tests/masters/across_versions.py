@@ -26,7 +26,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
 TOP = Path(__file__).parents[2]
 MACHINES = ("master", "master2", "master3", "node1", "node2")
 CURRENT = BIN / "edgekube"
-MANIFESTS = """
+# Without the first separator, kubectl would parse the stream as JSON.
+MANIFESTS = """---
 {apiVersion: v1, kind: Secret, metadata: {name: NAME}, stringData: {index.html: NAME}}
 ---
 {apiVersion: v1, kind: Service, metadata: {name: NAME}, spec: {selector: {app: NAME}, ports: [{port: 8080}]}}
