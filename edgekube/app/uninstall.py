@@ -29,6 +29,7 @@ SHORT_NAME_LOCK = Path("/var/cache/containers/short-name-aliases.conf.lock")
 """podman creates this file when it looks up an image name that has no registry."""
 SHARED_FOLDERS = (
     str(SHORT_NAME_LOCK.parent),
+    str(RUN),
     str(NAMESPACES),
     str(PODMAN),
     "/run/containers/networks",

@@ -229,6 +229,27 @@ def test_ctrl_c_reports_how_to_stop_the_cluster_and_a_changed_kubectl_is_refused
         assert machine.attempt("pgrep -x mosquitto").returncode == 1
 
 
+def test_uninstall_removes_the_cluster_and_a_lab_on_a_machine_without_systemd(lan):
+    with internet.running_internet(lan, downloads=internet.kubectl_downloads()):
+        machine = boot_with_clone(lan, "trixie")
+        # Programs detect systemd by this directory (sd_booted(3)).
+        machine.run("apt-get install -y make && mv /run/systemd/system /run/systemd/hidden")
+        output = machine.run_in_terminal(f"mv {CLONE} 'a clone' && make -C 'a clone' up")
+        assert "starting server and agent in a sandbox" in output
+        lab = "sudo edgekube lab up --nodes 1 --online --publish-address 127.0.0.2"
+        app = "kubectl create deployment web --image=nginx && kubectl create service loadbalancer web --tcp=8080:80"
+        assert (
+            "node1" in machine.run_in_terminal(f"{lab} && {app} && kubectl get nodes -o name").split("/")[-1]
+        )
+        assert "Welcome to nginx!" in machine.wait_until("curl --fail --max-time 3 http://127.0.0.2:8080/")
+        machine.run_in_terminal("sudo edgekube uninstall --yes")
+        assert machine.attempt("pgrep -a 'nginx|httpd|conmon|mosquitto|python|slirp4netns'").stdout == ""
+        leftovers = (
+            f"ls -d /var/lib/edgekube* /opt/edgekube /run/edgekube* /usr/local/bin/* /home/{USER}/.kube"
+        )
+        assert machine.attempt(leftovers).stdout == ""
+
+
 def test_the_demo_runs_on_cgroup_v2_without_the_memory_controller():
     """Raspberry Pi OS boots like this by default. A container cannot, so this test uses a virtual machine."""
     up = f"{BIN / 'edgekube'} up --sandbox --demo --data-dir /tmp/cluster --timeout 10m"
