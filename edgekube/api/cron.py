@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from edgekube.lib.duration import parse_duration
 from edgekube.lib.errors import EdgekubeError
 
 SEARCH_YEARS = 5
@@ -26,10 +27,8 @@ MACROS = {
     "@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *", "@monthly": "0 0 1 * *", "@weekly": "0 0 * * 0",
     "@daily": "0 0 * * *", "@midnight": "0 0 * * *", "@hourly": "0 * * * *",
 }  # fmt: skip
-UNITS = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
 STARS = frozenset({"*", "?", "*/1", "?/1"})
 _ZONE = re.compile(r"[A-Za-z0-9_+-]{1,32}(?:/[A-Za-z0-9_+-]{1,32}){0,2}")
-_DURATION = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,20})?)(h|ms|us|µs|ns|m|s)")
 
 
 class CronError(EdgekubeError, ValueError):
@@ -128,11 +127,12 @@ def _zone(name: str) -> tzinfo:
 
 
 def _duration(text: str) -> float:
-    """Return the seconds of a Go duration, whole ones and at least one."""
-    if not text or _DURATION.sub("", text):
-        raise CronError(f"failed to parse duration @every {text}")
-    amount = sum(float(number) * UNITS[unit] for number, unit in _DURATION.findall(text))
-    return max(1.0, float(int(amount)))
+    """Return the interval of an `@every` schedule, rounded down to whole seconds and at least one second."""
+    try:
+        seconds = parse_duration(text)
+    except ValueError as error:
+        raise CronError(f"failed to parse duration @every {text}") from error
+    return max(1.0, float(int(seconds)))
 
 
 def _values(text: str, field: _Field) -> frozenset[int]:

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from edgekube.lib.clock import parse_time
+
 NAMESPACE, SECRET_PREFIX = "kube-system", "bootstrap-token-"
 SECRET_TYPE = "bootstrap.kubernetes.io/token"  # noqa: S105 - the type's name
 LABEL = "edgekube.io/join-token"
@@ -48,10 +50,7 @@ class TokenTerms:
     def end(self) -> float | None:
         """When it expires, Unix seconds; None for never, 0 if the time is invalid."""
         text = self.fields.get("expiration", "")
-        try:
-            return datetime.fromisoformat(text).timestamp() if text else None
-        except ValueError:
-            return 0.0
+        return parse_time(text) if text else None
 
     def listed(self, key: str) -> tuple[str, ...]:
         """Return the items of USED_BY (IDs of requests), NODE_NAMES or SERIALS."""

@@ -9,10 +9,10 @@ from edgekube.api.validation.metadata import ANNOTATIONS_LIMIT
 from edgekube.apiserver.codec import check_kind, from_json, from_yaml
 from edgekube.apiserver.field_manager import decode_managers, reset_fields, set_managed_fields
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.registry.metadata import timestamp
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
 from edgekube.apiserver.request import Response, Tree, truthy
 from edgekube.apiserver.request_context import RequestContext, answer
+from edgekube.lib.clock import format_time
 
 APPLY_PATCH = "application/apply-patch+yaml"
 
@@ -108,7 +108,7 @@ class _ApplyPatch:
     ) -> managed_fields.ApplyResult:
         registry, target = self._context.services.registry, self._context.target
         who = managed_fields.manager(managed_fields.APPLY, self._manager, row.api_version, target.subresource)
-        now, untouched = timestamp(registry.now()), reset_fields(row, target.subresource)
+        now, untouched = format_time(registry.now()), reset_fields(row, target.subresource)
         try:
             if any(owned.api_version != row.api_version for owned in before.values()) and (
                 forms := registry.fields.forms(target.row)

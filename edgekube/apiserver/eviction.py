@@ -15,12 +15,12 @@ from edgekube.api.validation.label_selector import matches
 from edgekube.apiserver.node.report_limits import is_mirror
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
-from edgekube.apiserver.registry.metadata import timestamp
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext, check_body, success
 from edgekube.apiserver.request_info import RequestTarget
+from edgekube.lib.clock import format_time
 
 POLICY, BUDGET = "policy/v1", "PodDisruptionBudget"
 DISRUPTED_PODS_LIMIT = 2000
@@ -112,7 +112,7 @@ def take_disruption(budget: Tree, pod_name: str, now: datetime) -> None:
     if allowed == 0:
         raise _too_many(_why_none(name, state))
     state["disruptionsAllowed"] = allowed - 1
-    state["disruptedPods"] = {**(state.get("disruptedPods") or {}), pod_name: timestamp(now)}
+    state["disruptedPods"] = {**(state.get("disruptedPods") or {}), pod_name: format_time(now)}
     if allowed == 1:
         _exhausted(budget, now)
 
@@ -185,7 +185,9 @@ def _condition(obj: Tree, condition: Tree, now: datetime) -> None:
             others.append(one)
     same = before is not None and before.get("status") == condition["status"]
     since = (
-        before["lastTransitionTime"] if same and before and "lastTransitionTime" in before else timestamp(now)
+        before["lastTransitionTime"]
+        if same and before and "lastTransitionTime" in before
+        else format_time(now)
     )
     state["conditions"] = [*others, {**condition, "lastTransitionTime": since}]
 

@@ -48,7 +48,6 @@ from edgekube.apiserver.openapi import OpenApiHandler
 from edgekube.apiserver.proxy.service_dialer import ServiceDialer
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
 from edgekube.apiserver.registry.leases import renew_held_leases
-from edgekube.apiserver.registry.metadata import utcnow
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.representation import ResponseTransformer
@@ -60,6 +59,7 @@ from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.apiserver.webhook_client import WebhookClient
 from edgekube.client.base import ApiTransport
 from edgekube.lib.aio import keep_running
+from edgekube.lib.clock import utcnow
 from edgekube.lib.metrics import Collector, MetricFamily, Sample
 from edgekube.lib.turns import TurnLimit
 from edgekube.store.base import Store, StoreError

@@ -11,7 +11,6 @@ from edgekube.apiserver.admission.pod_node import topology_labels
 from edgekube.apiserver.authn.service_accounts import BOUND_OBJECTS
 from edgekube.apiserver.node.token_requests import DEFAULT_TOKEN_SECONDS, check_token
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.registry.subresource_strategy import (
     APPROVAL,
     CSR_STATUS,
@@ -23,6 +22,7 @@ from edgekube.apiserver.registry.subresource_strategy import (
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext, VerbHandler, check_body, success
 from edgekube.apiserver.request_info import RequestTarget
+from edgekube.lib.clock import format_time, utcnow
 
 MIN_TOKEN_SECONDS, MAX_TOKEN_SECONDS = 600, 1 << 32
 
@@ -67,7 +67,7 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Tree
         status = pod.setdefault("status", {})
         status.pop("nominatedNodeName", None)
         others = [c for c in status.get("conditions") or () if c["type"] != "PodScheduled"]
-        condition = {"type": "PodScheduled", "status": "True", "lastTransitionTime": timestamp(utcnow())}
+        condition = {"type": "PodScheduled", "status": "True", "lastTransitionTime": format_time(utcnow())}
         status["conditions"] = [
             *others,
             {**condition, "observedGeneration": pod["metadata"].get("generation", 1)},
@@ -120,11 +120,11 @@ async def request_token(context: RequestContext) -> Response:
         audiences=audiences,
         bound=await _bound(context, bound),
     )
-    expires = timestamp(parts.tokens.expiry(seconds))
+    expires = format_time(parts.tokens.expiry(seconds))
     wanted["metadata"] = {
         "name": target.name,
         "namespace": target.namespace,
-        "creationTimestamp": timestamp(utcnow()),
+        "creationTimestamp": format_time(utcnow()),
     }
     wanted["spec"] = {**spec, "audiences": audiences, "expirationSeconds": seconds}
     wanted["status"] = {"token": token, "expirationTimestamp": expires}

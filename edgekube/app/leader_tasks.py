@@ -3,9 +3,9 @@
 import time
 from collections.abc import Iterable
 
-from edgekube.control.clock import Clock
 from edgekube.control.informer import Informers
 from edgekube.control.queue_metrics import QueueMetrics
+from edgekube.lib.clock import Clock
 
 STUCK_SECONDS = 600.0
 """Time after which a reconcile that has not returned counts as stuck."""

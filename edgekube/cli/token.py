@@ -4,13 +4,14 @@ import argparse
 import hashlib
 import json
 import ssl
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 from edgekube.api.join_tokens import NODE_NAMES, SERIALS, USED_BY, USES, TokenTerms
 from edgekube.cli import etcd
 from edgekube.cli.output import print_table
 from edgekube.cli.parsing import UsageError, duration
 from edgekube.cli.session import Session, open_server_session
+from edgekube.lib.clock import format_time, utcnow
 
 SECRETS = "/api/v1/namespaces/kube-system/secrets"
 
@@ -84,11 +85,7 @@ def _create(session: Session, options: argparse.Namespace) -> object:
     from edgekube.app.joining.tokens import JoinToken, secret_of  # noqa: PLC0415 - only here
 
     token = JoinToken.new(authority_hash(session))
-    expires = (
-        (datetime.now(UTC) + timedelta(seconds=options.ttl)).strftime("%Y-%m-%dT%H:%M:%SZ")
-        if options.ttl
-        else ""
-    )
+    expires = format_time(utcnow() + timedelta(seconds=options.ttl)) if options.ttl else ""
     secret = secret_of(token, description=options.description, expiration=expires, terms=_terms(options))
     session.client.send("POST", SECRETS, json.loads(msgspec.json.encode(secret)))
     return token
@@ -117,7 +114,7 @@ def _terms(options: argparse.Namespace) -> dict[str, str]:
 
 
 def _row(terms: TokenTerms) -> list[str]:
-    reason, _ = terms.exhaustion(datetime.now(UTC).timestamp()) or ("Active", "")
+    reason, _ = terms.exhaustion(utcnow().timestamp()) or ("Active", "")
     return [
         terms.id,
         reason.removeprefix("Token"),

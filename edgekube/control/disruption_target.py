@@ -3,7 +3,7 @@
 from typing import Any
 
 from edgekube.api.types import core_v1
-from edgekube.control.clock import format_time
+from edgekube.lib.clock import format_time
 
 
 def disruption_status(pod: core_v1.Pod, reason: str, *, message: str, now: float) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from edgekube.api.resource import Key, Object
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.base import Unreachable
 from edgekube.client.typed import Client
-from edgekube.control.clock import Clock, format_time
+from edgekube.lib.clock import Clock, format_time
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -7,7 +7,7 @@ then seems a day old. So each step of the wall clock is remembered, told by the 
 
 from dataclasses import dataclass
 
-from edgekube.control.clock import Clock, parse_time
+from edgekube.lib.clock import Clock, parse_time
 
 STEP_SECONDS = 1.0
 """Less is drift, which NTP corrects without a step."""

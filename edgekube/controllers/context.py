@@ -9,10 +9,10 @@ from typing import Protocol
 from edgekube.api.scheme import Scheme
 from edgekube.client.typed import Client
 from edgekube.cloud.base import CloudProvider
-from edgekube.control.clock import Clock
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.control.recorded_times import RecordedTimes
+from edgekube.lib.clock import Clock
 from edgekube.lib.time_zone import local_time_zone
 
 SignCertificate = Callable[[str, Sequence[str], float], bytes]

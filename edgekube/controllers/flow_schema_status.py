@@ -9,10 +9,10 @@ import msgspec
 from edgekube.api.kinds.flowcontrol_v1 import FLOW_SCHEMAS, PRIORITY_LEVELS
 from edgekube.api.resource import AnyResource, Key, Resource, key_of
 from edgekube.api.types import meta_v1
-from edgekube.control.clock import format_time
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
+from edgekube.lib.clock import format_time
 
 Tree = dict[str, Any]
 DANGLING = "Dangling"

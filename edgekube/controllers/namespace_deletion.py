@@ -11,12 +11,12 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import AnyResource, Key, Resource, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
-from edgekube.control.clock import format_time
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.job.pods import TRACKING_FINALIZER
 from edgekube.controllers.partial_object import PartialObject
+from edgekube.lib.clock import format_time
 
 FINALIZER = "kubernetes"
 RETRY_SECONDS = 1.0

@@ -1,7 +1,7 @@
 """Pod status helpers shared by controllers: active, ready and available pods."""
 
 from edgekube.api.types import core_v1
-from edgekube.control.clock import ParseTime, parse_time
+from edgekube.lib.clock import ParseTime, parse_time
 
 TERMINATED_PHASES = ("Succeeded", "Failed")
 

@@ -3,10 +3,10 @@
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import batch_v1
-from edgekube.control.clock import ParseTime, parse_time
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
+from edgekube.lib.clock import ParseTime, parse_time
 
 ENDED = frozenset({"Complete", "Failed"})
 

@@ -9,13 +9,13 @@ from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.control.clock import Clock
 from edgekube.control.index import node_of
 from edgekube.control.informer import Informers
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.reconcile import Controller
 from edgekube.dashboards.plan import PLACE, is_cut_off, plan_board, with_usage
 from edgekube.dashboards.usage import StatsSample, read_sample
+from edgekube.lib.clock import Clock
 from edgekube.lib.decoding import MalformedData
 
 GATHER_SECONDS = 1.0

@@ -9,8 +9,8 @@ import msgspec
 
 from edgekube.api.kinds.edgekube_v1 import BOARDS, Board, BoardUsage
 from edgekube.api.resource import Key
-from edgekube.control.clock import Clock, format_time
 from edgekube.control.object_cache import Lister
+from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.decoding import decode_msgpack
 from edgekube.transport.wire import PastUsage
 

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, Interruption
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import meta_v1
-from edgekube.control.clock import Clock, format_time
 from edgekube.control.index import Index
 from edgekube.control.object_cache import Lister, ObjectCache
+from edgekube.lib.clock import Clock, format_time
 
 MAX_INTERRUPTIONS, MAX_PER_BOARD = 1000, 50
 """The second keeps a board that flaps, or lies, from pushing out those of others."""

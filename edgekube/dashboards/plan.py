@@ -13,11 +13,11 @@ from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, Boa
 from edgekube.api.labels import BOARD_MODEL
 from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, NODE_NOT_READY
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.control.clock import parse_time
 from edgekube.control.pod_readiness import is_marked_not_ready
 from edgekube.dashboards.pod_failures import MAX_MESSAGE, not_ready_since, printable, workload_of
 from edgekube.dashboards.remedies import CONDITIONS, OTHER_CONDITION, STATES, describe
 from edgekube.dashboards.usage import StatsSample, usage_of
+from edgekube.lib.clock import parse_time
 
 PLACE = "topology.kubernetes.io/zone"
 TOGETHER_SECONDS = 60

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from edgekube.api.types import core_v1
-from edgekube.control.clock import parse_time
+from edgekube.lib.clock import parse_time
 
 MAX_WORD = 64
 MAX_MESSAGE = 300

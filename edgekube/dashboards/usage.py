@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 
 from edgekube.api.kinds.edgekube_v1 import BoardUsage
-from edgekube.control.clock import format_time
+from edgekube.lib.clock import format_time
 from edgekube.lib.decoding import decode_json
 
 Amount = Annotated[float, msgspec.Meta(ge=0, le=1e20)]

@@ -9,7 +9,6 @@ from edgekube.api.kinds.edgekube_v1 import Health, WorkloadProblem
 from edgekube.api.node_conditions import NODE_NOT_READY
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1
-from edgekube.control.clock import parse_time
 from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.object_cache import Lister
 from edgekube.control.persistent_volumes import pod_claims
@@ -24,6 +23,7 @@ from edgekube.dashboards.pod_failures import (
     running_failure,
 )
 from edgekube.dashboards.remedies import WORKLOADS
+from edgekube.lib.clock import parse_time
 
 Workload = apps_v1.Deployment | apps_v1.StatefulSet | apps_v1.DaemonSet | batch_v1.Job
 PATIENCE_SECONDS = 300.0

@@ -12,13 +12,13 @@ from edgekube.api.kinds.core_v1 import EVENTS, NODES, PERSISTENT_VOLUME_CLAIMS, 
 from edgekube.api.kinds.edgekube_v1 import WorkloadProblem
 from edgekube.api.resource import Key, Object
 from edgekube.api.types import core_v1
-from edgekube.control.clock import Clock
 from edgekube.control.index import Index
 from edgekube.control.informer import Informers
 from edgekube.control.object_cache import Lister, ObjectCache
 from edgekube.control.reconcile import Controller
 from edgekube.dashboards.pod_failures import WorkloadKey, workload_of
 from edgekube.dashboards.workload_plan import ObservedWorkload, plan_problem, problem_key
+from edgekube.lib.clock import Clock
 
 GATHER_SECONDS = 1.0
 """All changes of a workload within this time cause one diagnosis."""

@@ -19,7 +19,6 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.board.clock import SystemClock
 from edgekube.client.typed import Client
-from edgekube.control.clock import Clock
 from edgekube.control.cut_off import reconnect_allowance
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
@@ -44,6 +43,7 @@ from edgekube.hub.tokens import TokenHandler
 from edgekube.hub.tunnels import TunnelDirectory, TunnelRelay
 from edgekube.hub.uplink import Uplink
 from edgekube.hub.volume_reports import VolumeReportWriter
+from edgekube.lib.clock import Clock
 from edgekube.lib.decoding import MalformedData
 from edgekube.transport.base import ConnectionState, Disconnected, Message, Transport
 from edgekube.transport.topics import Topics, node_of

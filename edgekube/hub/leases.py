@@ -12,9 +12,9 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import coordination_v1, core_v1, meta_v1
 from edgekube.client.base import Unreachable
-from edgekube.control.clock import Clock, format_micro_time
 from edgekube.control.informer import Informers
 from edgekube.hub.node_clients import NodeClients
+from edgekube.lib.clock import Clock, format_micro_time
 from edgekube.lib.rate_limit import TokenBucket
 
 log = logging.getLogger(__name__)

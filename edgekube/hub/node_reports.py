@@ -13,7 +13,6 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.api.validation.resources import is_extended
 from edgekube.client.typed import Client
-from edgekube.control.clock import Clock, format_time
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
@@ -22,6 +21,7 @@ from edgekube.hub.mark_written import MarkWritten
 from edgekube.hub.node_clients import REFUSALS, NodeClients, RefusalLog
 from edgekube.hub.node_view import to_json_tree
 from edgekube.hub.sessions import NodeConnectivity, NodeSessions
+from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.decoding import MalformedData, decode_json
 
 AGENT_LABELS = "edgekube.io/agent-labels"

@@ -17,10 +17,10 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.api.types.certificates_v1 import PodCertificateRequest, PodCertificateRequestSpec
 from edgekube.client.typed import Client
-from edgekube.control.clock import Clock, parse_time
 from edgekube.control.informer import Informers
 from edgekube.control.writer import ObjectWriter
 from edgekube.hub.node_view import FINAL_PHASES
+from edgekube.lib.clock import Clock, parse_time
 from edgekube.lib.decoding import decode_msgpack
 from edgekube.lib.pod_pki import read_certificates
 from edgekube.lib.rate_limit import SourceBuckets, TokenBucket

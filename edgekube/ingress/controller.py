@@ -17,7 +17,6 @@ from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import discovery_v1, meta_v1, networking_v1
 from edgekube.client.typed import Client
-from edgekube.control.clock import Clock
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.index import Index
 from edgekube.control.informer import Informer, Informers
@@ -36,6 +35,7 @@ from edgekube.ingress.plan import (
     is_for_this_controller,
 )
 from edgekube.ingress.refusals import RefusedIngresses
+from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
 
 CLASS = "edgekube"

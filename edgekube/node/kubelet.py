@@ -21,11 +21,11 @@ from edgekube.control.recorded_times import RecordedTimes
 from edgekube.control.reporter import Reporter
 from edgekube.control.trust_bundles import bundle_projections
 from edgekube.lib.aio import Loop, keep_running
+from edgekube.lib.clock import Clock
 from edgekube.network.base import NetworkError, PodNetwork
 from edgekube.node import shutdown
 from edgekube.node.budget import BudgetMeter
 from edgekube.node.check_conditions import memory_cgroup_problem
-from edgekube.node.clock import Clock
 from edgekube.node.config import KubeletConfig
 from edgekube.node.container_cache import ContainerCache
 from edgekube.node.container_gc import ContainerGc

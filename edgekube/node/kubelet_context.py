@@ -11,8 +11,8 @@ from edgekube.board.base import BoardFacts
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.recorded_times import RecordedTimes
 from edgekube.control.reporter import MAX_MESSAGE, NodeEvent, Reporter
+from edgekube.lib.clock import Clock
 from edgekube.network.base import Attachment, PodNetwork
-from edgekube.node.clock import Clock
 from edgekube.node.config import KubeletConfig
 from edgekube.node.container_cache import ContainerCache
 from edgekube.node.devices import DeviceManager

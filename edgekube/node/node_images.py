@@ -9,6 +9,7 @@ from edgekube.api.types import core_v1
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.duration import format_duration
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.env.environment import secret_data
 from edgekube.node.image_reference import invalid_reference_reason
@@ -176,7 +177,7 @@ class NodeImages:
                 )
                 return found
         info, took, all_in_all = await self._images.inspect(image), clock() - begun, clock() - asked
-        spent = f"in {_duration(took)} ({_duration(all_in_all)} including waiting)"
+        spent = f"in {format_duration(took)} ({format_duration(all_in_all)} including waiting)"
         report_event("Pulled", f'Successfully pulled image "{image}" {spent}. Image size: {info.size} bytes.')
         return info
 
@@ -248,14 +249,6 @@ class NodeImages:
         if image in self._too_large:
             raise PullTooLarge(image)
         return await self._images.pull(image, credentials, max_bytes=SMALL_PULL_BYTES)
-
-
-def _duration(seconds: float) -> str:
-    """Return a time as Go writes it, to the millisecond."""
-    if seconds < 1:
-        return f"{round(seconds * 1000)}ms"
-    minutes, rest = divmod(round(seconds, 3), 60)
-    return f"{int(minutes)}m{rest:g}s" if minutes else f"{rest:g}s"
 
 
 def logins_for(image: str, secrets: Iterable[core_v1.Secret]) -> list[PullLogin]:

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.lib.clock import Clock
 from edgekube.lib.files import write_atomic
-from edgekube.node.clock import Clock
 from edgekube.runtime.base import ImageInfo, RegistryCredentials
 from edgekube.runtime.registry.reference import parse_reference
 

@@ -7,8 +7,8 @@ import msgspec
 
 from edgekube.api.types import core_v1
 from edgekube.lib import yaml
+from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
-from edgekube.node.clock import format_time
 from edgekube.node.pod.references import config_maps_of, secrets_of
 
 SOURCE, MIRROR = "kubernetes.io/config.source", "kubernetes.io/config.mirror"

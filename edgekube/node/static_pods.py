@@ -15,7 +15,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.reporter import NodeEvent, Reporter
-from edgekube.node.clock import Clock
+from edgekube.lib.clock import Clock
 from edgekube.node.static_pod_manifest import HASH, LIMIT, MIRROR, InvalidManifest, is_mirror, read_manifest
 from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 

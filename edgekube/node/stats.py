@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 
 from edgekube.board.base import Board, BoardStats
+from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_unsynced
 from edgekube.network.base import TrafficCounters
 from edgekube.node import container_labels
 from edgekube.node.budget import BudgetMeter
-from edgekube.node.clock import format_time
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.runtime.base import ContainerInfo, ContainerStats
 

@@ -12,11 +12,11 @@ from edgekube.api.node_labels import HOSTNAME
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.board.base import Board, BoardFacts, BoardStats
+from edgekube.lib.clock import format_time
 from edgekube.lib.files import write_atomic
 from edgekube.node import node_events
 from edgekube.node.allocatable import allocatable_resources
 from edgekube.node.check_conditions import check_verdicts, check_warnings
-from edgekube.node.clock import format_time
 from edgekube.node.config import KubeletConfig
 from edgekube.node.eviction.settings import DISK, MEMORY, PIDS
 from edgekube.node.kubelet_context import KubeletContext

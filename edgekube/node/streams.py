@@ -11,9 +11,9 @@ from edgekube.api.errors import BadRequest, NotFound, StatusError
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import drop
+from edgekube.lib.clock import parse_time
 from edgekube.lib.decoding import decode_json
 from edgekube.node import container_labels
-from edgekube.node.clock import parse_time
 from edgekube.node.config import KubeletConfig
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.container_log import read_log

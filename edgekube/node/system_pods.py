@@ -14,7 +14,7 @@ from edgekube import __version__
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.aio import RESTART_SECONDS, Loop
-from edgekube.node.clock import format_time
+from edgekube.lib.clock import format_time
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.files import size_of
 from edgekube.node.static_pod_manifest import HASH

@@ -6,12 +6,11 @@ The health page of kube-proxy (port 10256), by which load balancers decide wheth
 
 import time
 from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
 from typing import Any
 
 from edgekube.api.types import core_v1
-from edgekube.control.clock import Clock
 from edgekube.control.taints import TO_BE_DELETED
+from edgekube.lib.clock import Clock, format_micro_time
 
 PORT = 10256
 STATUS_PORT = 10249
@@ -65,4 +64,4 @@ class ProxyHealth:
 
 
 def _stamp(moment: float) -> str:
-    return datetime.fromtimestamp(moment, UTC).isoformat().replace("+00:00", "Z") if moment else NEVER
+    return format_micro_time(moment).replace(".000000", "") or NEVER

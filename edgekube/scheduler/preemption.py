@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import policy_v1
-from edgekube.control.clock import parse_time
 from edgekube.control.selectors import matches
+from edgekube.lib.clock import parse_time
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 from edgekube.scheduler.plugins import Plugins
 from edgekube.scheduler.schedule_pod import NodeFilters, Unschedulable, run_filters, run_pre_filters

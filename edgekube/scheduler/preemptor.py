@@ -7,10 +7,10 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import policy_v1 as policy
 from edgekube.api.types import policy_v1
 from edgekube.client.typed import MERGE_PATCH, STRATEGIC_MERGE_PATCH, Client
-from edgekube.control.clock import Clock
 from edgekube.control.disruption_target import disruption_status
 from edgekube.control.events import EventRecorder
 from edgekube.control.informer import Informers
+from edgekube.lib.clock import Clock
 from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.node_info import PodInfo
 from edgekube.scheduler.plugins import Plugins

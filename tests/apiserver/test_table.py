@@ -7,8 +7,8 @@ import pytest
 
 from edgekube.api.kinds.core_v1 import EVENTS, NODES, PERSISTENT_VOLUMES, PODS, SERVICES
 from edgekube.apiserver.printers import PRINTERS, printer_of
-from edgekube.apiserver.printers.base import human
-from edgekube.apiserver.registry.metadata import timestamp
+from edgekube.lib.clock import format_time
+from edgekube.lib.duration import format_age
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 MAPS = "/api/v1/namespaces/default/configmaps"
@@ -17,7 +17,7 @@ PARTIAL = "application/json;as=PartialObjectMetadata{};v=v1;g=meta.k8s.io"
 
 
 def ago(**delta):
-    return timestamp(NOW - timedelta(**delta))
+    return format_time(NOW - timedelta(**delta))
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ def ago(**delta):
     ],
 )  # fmt: skip
 def test_ages(seconds, text):
-    assert human(seconds) == text
+    assert format_age(seconds) == text
 
 
 def pod(*states, phase="Running", inits=(), meta=None, **status):

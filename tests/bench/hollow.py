@@ -19,10 +19,10 @@ import msgspec
 
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
-from edgekube.control.clock import format_time
 from edgekube.control.reporter import NodeEvent
 from edgekube.lib import pki
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.clock import format_time
 from edgekube.node.link import NodeLink, desired_state, inbound
 from edgekube.node.system_pods import DNS, METRICS, system_pod
 from edgekube.transport import digest

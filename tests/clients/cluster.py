@@ -22,12 +22,12 @@ from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.http1.server import listen_context
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
-from edgekube.control.clock import format_time
 from edgekube.control.informer import Informers
 from edgekube.controllers.all_controllers import build_controllers
 from edgekube.controllers.context import ControllerOptions
 from edgekube.lib import pki
 from edgekube.lib.aio import abort
+from edgekube.lib.clock import format_time
 from edgekube.scheduler.scheduler import Scheduler
 from edgekube.store.memory import MemoryStore
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from edgekube.control.clock import format_time
 from edgekube.control.recorded_times import RecordedTimes
+from edgekube.lib.clock import format_time
 
 DAY = 86400.0
 NOW = 1_800_000_000.0

@@ -14,10 +14,10 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH
 from edgekube.cloud.open import open_cloud
-from edgekube.control.clock import format_time
 from edgekube.control.informer import Informers
 from edgekube.controllers.all_controllers import build_controllers
 from edgekube.controllers.context import ControllerOptions
+from edgekube.lib.clock import format_time
 from edgekube.scheduler.scheduler import Scheduler
 
 

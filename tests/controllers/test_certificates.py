@@ -17,12 +17,12 @@ from edgekube.api.types import certificates_v1, meta_v1, rbac_v1
 from edgekube.apiserver.authn.user import User
 from edgekube.app.signing import signer
 from edgekube.client.typed import Client
-from edgekube.control.clock import format_time
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.controllers.certificates import controller, signers
 from edgekube.controllers.context import ControllerContext, ControllerOptions
 from edgekube.lib import pki
+from edgekube.lib.clock import format_time
 from edgekube.lib.pki import parse_request
 
 NODE = pki.Subject(name="system:node:one", organizations=("system:nodes",))

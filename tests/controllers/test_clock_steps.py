@@ -11,7 +11,6 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import policy_v1 as policy
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1, policy_v1
-from edgekube.control.clock import format_time
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.controllers.context import ControllerContext, ControllerOptions
@@ -22,6 +21,7 @@ from edgekube.controllers.job.controller import JobReconciler
 from edgekube.controllers.replicaset.controller import REPLICA_SETS, ReplicaSetReconciler
 from edgekube.controllers.statefulset.controller import StatefulSetReconciler
 from edgekube.controllers.ttl_after_finished import TtlAfterFinishedReconciler
+from edgekube.lib.clock import format_time
 
 DAY = 86400.0
 KEY = Key("default", "a")

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.types import batch_v1, core_v1, meta_v1
-from edgekube.control.clock import format_time, parse_time
 from edgekube.controllers.context import ControllerOptions
 from edgekube.controllers.cronjob.plan import job_name, plan, with_started_job
+from edgekube.lib.clock import format_time, parse_time
 
 NOW = parse_time("2026-11-23T10:30:20Z")
 HOURLY = "0 * * * *"

@@ -8,10 +8,10 @@ from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, core_v1, meta_v1
-from edgekube.control.clock import format_time
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 from edgekube.controllers.daemonset.daemon_pods import new_pod, node_fit, target_node
 from edgekube.controllers.daemonset.plan import ObservedDaemonSet, plan, status
+from edgekube.lib.clock import format_time
 
 NOW = 1000.0
 TAINT = core_v1.Taint(key="only", value="gpu", effect="NoSchedule")

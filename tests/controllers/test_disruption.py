@@ -6,8 +6,8 @@ import pytest
 from edgekube.api.kinds import policy_v1 as policy
 from edgekube.api.resource import Key
 from edgekube.api.types import meta_v1, policy_v1
-from edgekube.control.clock import format_time
 from edgekube.controllers.disruption.plan import DesiredHealthy, desired_healthy, plan, with_sync_failed
+from edgekube.lib.clock import format_time
 
 NOW = 1000.0
 

@@ -9,12 +9,12 @@ from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import batch_v1, core_v1, meta_v1
-from edgekube.control.clock import format_time
 from edgekube.controllers.job.indexes import COMPLETION_INDEX, format_indexes, parse_indexes
 from edgekube.controllers.job.outcome import is_finished
 from edgekube.controllers.job.plan import plan
 from edgekube.controllers.job.pods import INDEX_FAILURE_COUNT, TRACKING_FINALIZER, new_pod
 from edgekube.controllers.ttl_after_finished import expiration_time
+from edgekube.lib.clock import format_time
 
 NOW = 10_000.0
 LABELS = {"batch.kubernetes.io/controller-uid": "u"}

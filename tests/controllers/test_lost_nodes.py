@@ -12,7 +12,6 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import coordination_v1, core_v1, meta_v1
 from edgekube.apiserver.registry.object_limits import OBJECT_BYTES
-from edgekube.control.clock import format_micro_time
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, OUT_OF_SERVICE, UNREACHABLE
@@ -21,6 +20,7 @@ from edgekube.controllers.context import ControllerContext, ControllerOptions
 from edgekube.controllers.nodes.lifecycle import ALL, NodeLifecycleReconciler, build
 from edgekube.controllers.nodes.taint_eviction import TaintEvictionReconciler
 from edgekube.controllers.pod_gc import PodGcReconciler
+from edgekube.lib.clock import format_micro_time
 
 
 class Lab:

@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.control.clock import parse_time
 from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, UNREACHABLE
 from edgekube.controllers import pod_gc
 from edgekube.controllers.nodes.health import Heartbeat, plan, update_heartbeats
 from edgekube.controllers.nodes.ipam import allocate_cidr
 from edgekube.controllers.nodes.taint_eviction import evict_at
+from edgekube.lib.clock import parse_time
 
 NOW = 1_000_000.0
 GONE = "2026-01-01T00:00:00Z"

@@ -14,7 +14,6 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.api.types import autoscaling_v2 as v2
-from edgekube.control.clock import format_time
 from edgekube.controllers.podautoscaler.behavior import ReplicaSample, limit_rate, scaling_rules, stabilize
 from edgekube.controllers.podautoscaler.plan import MetricResult, ScalingHistory, after_rescale, plan
 from edgekube.controllers.podautoscaler.replica_calculator import (
@@ -23,6 +22,7 @@ from edgekube.controllers.podautoscaler.replica_calculator import (
     PodMetric,
     calculate_replicas,
 )
+from edgekube.lib.clock import format_time
 
 NOW = 100_000.0
 METRIC = v2.MetricStatus(type="Resource")

@@ -13,9 +13,9 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, core_v1, meta_v1, storage_v1
-from edgekube.control.clock import format_time
 from edgekube.controllers.controller_revisions import REVISION_LABEL, template_patch
 from edgekube.controllers.statefulset.plan import ObservedStatefulSet, plan, status
+from edgekube.lib.clock import format_time
 
 NOW = 1000.0
 

@@ -20,9 +20,9 @@ from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.app.server_config import listening_sockets, tls_context
 from edgekube.cli import main
-from edgekube.control.clock import format_time
 from edgekube.control.informer import Informers
 from edgekube.lib.aio import drop
+from edgekube.lib.clock import format_time
 from ports import free_port
 
 

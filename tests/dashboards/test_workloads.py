@@ -14,11 +14,11 @@ from edgekube.api.kinds.rbac_v1 import ROLE_BINDINGS
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1
 from edgekube.cli import main
-from edgekube.control.clock import format_time
 from edgekube.control.object_cache import ObjectCache
 from edgekube.dashboards import boards, workloads
 from edgekube.dashboards.pod_failures import WorkloadKey
 from edgekube.dashboards.workload_plan import ObservedWorkload, plan_problem
+from edgekube.lib.clock import format_time
 
 NOW = 1_800_000_000
 META = {"name": "web", "namespace": "shop", "uid": "owner", "creationTimestamp": format_time(NOW - 20)}

@@ -13,7 +13,7 @@ from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.kinds.policy_v1 import POD_DISRUPTION_BUDGETS
 from edgekube.api.resource import Key
 from edgekube.apiserver.printers import pods as pod_printer
-from edgekube.apiserver.registry.metadata import parse
+from edgekube.lib.clock import parse_datetime
 
 pytestmark = pytest.mark.looptime
 
@@ -39,7 +39,7 @@ def record_readiness(cluster):
 
 
 def printed(pod):
-    return pod_printer.cells(msgspec.to_builtins(pod), parse("2030-01-01T00:00:00Z"))[1:3]
+    return pod_printer.cells(msgspec.to_builtins(pod), parse_datetime("2030-01-01T00:00:00Z"))[1:3]
 
 
 async def test_workloads_count_no_pod_of_an_offline_node_until_it_reconnects(cluster):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.lib.duration import format_duration, parse_duration, parse_timeout
+from edgekube.lib.duration import format_duration, parse_duration, parse_openapi_duration, parse_timeout
 
 
 @pytest.mark.parametrize(
@@ -13,7 +13,7 @@ def test_durations(text, seconds):
 
 
 @pytest.mark.parametrize(
-    "text", ["", "m", "5 m", "5x", "1h3", "-5s", "1e3s", "٣s", ".s", "9999999h", "inf", "1.2.3"]
+    "text", ["", "m", "5 m", "5x", "1d", "1h3", "-5s", "1e3s", "٣s", ".s", "9999999h", "inf", "1.2.3"]
 )
 def test_wrong_durations_are_named(text):
     for parse in (parse_duration, parse_timeout):
@@ -21,6 +21,14 @@ def test_wrong_durations_are_named(text):
             parse(text)
 
 
-@pytest.mark.parametrize("text", ["0s", "1.5s", "40s", "2m40s", "5m0s", "1h0m0s"])
+@pytest.mark.parametrize("text", ["0s", "250ms", "1.5s", "40s", "2m40s", "5m0s", "1h0m0s"])
 def test_durations_are_written_as_go_writes_them(text):
     assert format_duration(parse_duration(text)) == text
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [("1h30m", 5400), ("1w1d", 691200), ("5 minutes", 300), ("2days", 172800), ("5ms", 0.005)],
+)
+def test_openapi_durations_allow_days_weeks_and_spelled_out_units(text, seconds):
+    assert parse_openapi_duration(text) == seconds

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1, meta_v1, policy_v1
-from edgekube.control.clock import format_time
+from edgekube.lib.clock import format_time
 from edgekube.scheduler import preemption
 from edgekube.scheduler.node_info import pod_info
 from edgekube.scheduler.plugins import Plugins

@@ -7,7 +7,7 @@ amount in nanos.
 
 import re
 from collections.abc import Callable, Mapping
-from datetime import datetime, timedelta
+from datetime import timedelta
 from itertools import islice, pairwise
 from typing import Any
 
@@ -181,8 +181,3 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "isGreaterThan": lambda a, b: _compare(a, b) > 0, "isLessThan": lambda a, b: _compare(a, b) < 0,
     "isURL": _tries(addresses.parse_url), "isIP": _tries(addresses.parse_ip), "isCIDR": _tries(addresses.parse_cidr),
 }  # fmt: skip
-
-
-def parse_timestamp(text: str) -> datetime:
-    """Return a date-time as CEL's timestamp."""
-    return datetime.fromisoformat(text)

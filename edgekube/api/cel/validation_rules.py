@@ -1,6 +1,5 @@
 """CEL validation rules of custom resources (x-kubernetes-validations, KEP-2876)."""
 
-import re
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -10,18 +9,17 @@ from typing import Any
 
 from edgekube.api.cel.cel_types import RESERVED_WORDS, UNKNOWN, CelType, escape, type_of_schema
 from edgekube.api.cel.cost import check_cost
-from edgekube.api.cel.functions import parse_timestamp
 from edgekube.api.cel.optionals import optional
 from edgekube.api.cel.program import Budget, CelError, CostExceeded, Program, compile_expression, compile_with
 from edgekube.api.cel.type_checker import type_error
 from edgekube.api.structural.ratcheting import NEW, in_order_of, is_unchanged, old_field, with_old_items
 from edgekube.api.structural.schema import EMBEDDED, RULES, field_path, field_schema
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.clock import parse_datetime
+from edgekube.lib.duration import parse_openapi_duration
 
 Tree = dict[str, Any]
 REASONS = ("FieldValueInvalid", "FieldValueForbidden", "FieldValueRequired", "FieldValueDuplicate")
-_DURATION = re.compile(r"(-?\d+(?:\.\d+)?)(w|d|h|ms|us|µs|ns|m|s)")
-_SECONDS = {"w": 604800.0, "d": 86400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,14 +252,14 @@ def _text(value: str, form: str) -> Any:
 
 
 def _duration(text: str) -> timedelta:
-    return timedelta(seconds=sum(float(amount) * _SECONDS[unit] for amount, unit in _DURATION.findall(text)))
+    return timedelta(seconds=parse_openapi_duration(text))
 
 
 def _day(text: str) -> Any:
-    return parse_timestamp(f"{date.fromisoformat(text).isoformat()}T00:00:00+00:00")
+    return parse_datetime(f"{date.fromisoformat(text).isoformat()}T00:00:00+00:00")
 
 
 _FORMATS: Mapping[str, Callable[[str], Any]] = {
-    "date-time": parse_timestamp, "datetime": parse_timestamp, "date": _day, "duration": _duration,
+    "date-time": parse_datetime, "datetime": parse_datetime, "date": _day, "duration": _duration,
     "byte": b64decode,
 }  # fmt: skip

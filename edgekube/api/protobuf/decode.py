@@ -12,6 +12,7 @@ import msgspec
 from edgekube.api.errors import BadRequest, RequestEntityTooLarge
 from edgekube.api.protobuf.table import TYPE_META, Field, FieldTable
 from edgekube.api.protobuf.wire import BYTES, FIXED64, VARINT, records, signed, varint
+from edgekube.lib.clock import format_micro_time, format_time
 
 MAGIC = b"k8s\x00"
 DEEPEST = 64
@@ -244,12 +245,12 @@ def _moment(data: memoryview, reader: _Reader) -> datetime | None:
 
 def _time(data: memoryview, reader: _Reader) -> Any:
     moment = _moment(data, reader)
-    return f"{moment.replace(microsecond=0, tzinfo=None).isoformat()}Z" if moment else _ABSENT
+    return format_time(moment) if moment else _ABSENT
 
 
 def _micro_time(data: memoryview, reader: _Reader) -> Any:
     moment = _moment(data, reader)
-    return f"{moment.replace(tzinfo=None).isoformat(timespec='microseconds')}Z" if moment else _ABSENT
+    return format_micro_time(moment) if moment else _ABSENT
 
 
 _READERS: dict[str, Callable[[memoryview, _Reader], Any]] = {

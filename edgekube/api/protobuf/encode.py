@@ -13,6 +13,7 @@ from edgekube.api.errors import NotAcceptable
 from edgekube.api.protobuf.decode import MAGIC
 from edgekube.api.protobuf.table import Field, FieldTable
 from edgekube.api.protobuf.wire import BYTES, FIXED64, VARINT, write_bytes, write_number, write_varint
+from edgekube.lib.clock import parse_datetime
 
 KEPT_BYTES = 4096
 """Bytes of JSON up to which a field's last value is kept."""
@@ -150,7 +151,7 @@ def _int_or_string(value: int | str) -> bytes:
 
 @lru_cache(maxsize=64)
 def _time(value: str) -> bytes:
-    since = datetime.fromisoformat(value) - _EPOCH
+    since = parse_datetime(value) - _EPOCH
     return write_number(1, since // _SECOND) + write_number(2, since.microseconds * 1000)
 
 

@@ -1,11 +1,11 @@
 """Quota usage of Pods (pkg/quota/v1/evaluator/core/pods.go in Kubernetes)."""
 
 from collections.abc import Callable, Iterable, Mapping
-from datetime import datetime
 from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.pod_resources import texts_of_pod
+from edgekube.lib.clock import parse_time
 
 Tree = Mapping[str, Any]
 ENDED = frozenset({"Succeeded", "Failed"})
@@ -59,7 +59,7 @@ def uses_resources(pod: Tree, now: float) -> bool:
     grace = pod["metadata"].get("deletionGracePeriodSeconds")
     if not since or grace is None:
         return True
-    return now <= datetime.fromisoformat(since).timestamp() + int(grace)
+    return now <= parse_time(since) + int(grace)
 
 
 def missing_in_pod(names: Iterable[str], pod: Tree) -> str:

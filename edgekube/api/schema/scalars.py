@@ -9,6 +9,7 @@ from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.schema.decode_errors import DecodeErrors, Path, json_type
+from edgekube.lib.clock import format_micro_time, format_time
 
 Walk = Callable[[Any, Path, DecodeErrors], Any]
 
@@ -116,7 +117,7 @@ def time(value: Any, path: Path, found: DecodeErrors) -> Any:
     if _is_canonical_time(value):
         return value
     moment = _moment(value, path, found)
-    return value if moment is None else f"{moment.replace(microsecond=0, tzinfo=None).isoformat()}Z"
+    return value if moment is None else format_time(moment)
 
 
 def _is_canonical_time(value: Any) -> bool:
@@ -129,7 +130,7 @@ def _is_canonical_time(value: Any) -> bool:
 def micro_time(value: Any, path: Path, found: DecodeErrors) -> Any:
     """Make a time UTC in microseconds."""
     moment = _moment(value, path, found)
-    return value if moment is None else f"{moment.replace(tzinfo=None).isoformat(timespec='microseconds')}Z"
+    return value if moment is None else format_micro_time(moment)
 
 
 def _moment(value: Any, path: Path, found: DecodeErrors) -> datetime | None:

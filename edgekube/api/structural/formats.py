@@ -8,7 +8,8 @@ from collections.abc import Callable, Mapping
 from datetime import date, datetime
 from urllib.parse import urlsplit
 
-_DURATION = re.compile(r"(\d+(\.\d+)?(ns|us|µs|ms|s|m|h|d|w))+|\d+ ?(ns|us|ms|s|m|h|d|w)\w*", re.ASCII)
+from edgekube.lib.duration import parse_openapi_duration
+
 _UUID = re.compile(
     r"[0-9a-f]{8}-?[0-9a-f]{4}-?([1-5])?[0-9a-f]{3,4}-?[0-9a-f]{4}-?[0-9a-f]{12}", re.IGNORECASE
 )
@@ -45,7 +46,7 @@ CHECKS: Mapping[str, Callable[[str], bool]] = {
     "date-time": _tries(_date_time),
     "datetime": _tries(_date_time),
     "date": _tries(date.fromisoformat),
-    "duration": lambda text: _DURATION.fullmatch(text) is not None,
+    "duration": _tries(parse_openapi_duration),
     "ipv4": _tries(ipaddress.IPv4Address),
     "ipv6": _tries(ipaddress.IPv6Address),
     "cidr": lambda text: "/" in text and _tries(lambda t: ipaddress.ip_network(t, strict=False))(text),

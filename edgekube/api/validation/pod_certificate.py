@@ -1,11 +1,12 @@
 """Validation of PodCertificateRequests and of the volumes that they are made for (KEP-4317)."""
 
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.certificate_request import signer_name
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.clock import parse_datetime
 
 Tree = dict[str, Any]
 KEY_TYPES = ("RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519")
@@ -85,10 +86,7 @@ def _issued(answer: Tree, spec: Tree, errors: FieldErrors) -> None:
         ("notAfter", end, end, "must be that of the leaf certificate"),
         ("beginRefreshAt", begin + REFRESH_MARGIN, end - REFRESH_MARGIN, "must be 10 minutes inside the certificate's life"),
     ):  # fmt: skip
-        if (
-            errors.given(answer, name, "status")
-            and not earliest <= datetime.fromisoformat(answer[name]) <= latest
-        ):
+        if errors.given(answer, name, "status") and not earliest <= parse_datetime(answer[name]) <= latest:
             errors.invalid(f"status.{name}", answer[name], why)
 
 

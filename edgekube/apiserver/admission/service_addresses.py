@@ -32,8 +32,8 @@ from edgekube.apiserver.ipallocator.service_fields import (
     ports_of,
 )
 from edgekube.apiserver.registry.errors import invalid
-from edgekube.apiserver.registry.metadata import utcnow
 from edgekube.apiserver.request import Tree
+from edgekube.lib.clock import utcnow
 
 log = logging.getLogger(__name__)
 

@@ -15,13 +15,13 @@ from edgekube.apiserver.aggregation.extension_server import ExtensionServer, ext
 from edgekube.apiserver.aggregation.openapi import OpenApiDocument, OpenApiDownloader
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.discovery import ExtensionGroupVersion
-from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.clock import format_time, utcnow
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -204,7 +204,7 @@ class ApiServiceController:
         if stored is None:
             return
         old = _available(stored)
-        desired = finding.condition(old, timestamp(utcnow()))
+        desired = finding.condition(old, format_time(utcnow()))
         if old == desired:
             return
 

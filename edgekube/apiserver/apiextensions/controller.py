@@ -20,7 +20,6 @@ from edgekube.apiserver.apiextensions.resources import fingerprint, rows_of, sto
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.offload import Offload
 from edgekube.apiserver.registry.deletion import DeleteOptions
-from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
@@ -34,6 +33,7 @@ from edgekube.apiserver.versions import (
     refuse_conversion,
 )
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.workers import WorkerThreads
 from edgekube.store.base import StoreUnavailable
 
@@ -141,7 +141,7 @@ class CrdController:
                 group.create_task(self._clean(meta["name"]), name=f"cleanup-{meta['name']}")
             return
         status = definition.get("status") or {}
-        desired = crd_status.naming_status(definition, self._others(meta["name"]), timestamp(utcnow()))
+        desired = crd_status.naming_status(definition, self._others(meta["name"]), format_time(utcnow()))
         definition = {**definition, "status": {**status, **desired}}
         if crd_status.is_established(definition):
             # Served before anybody is told so.
@@ -220,7 +220,7 @@ class CrdController:
             if definition is None or "deletionTimestamp" not in definition["metadata"]:
                 return True
             left = await self._delete_objects(definition)
-            now, status = timestamp(utcnow()), definition.get("status") or {}
+            now, status = format_time(utcnow()), definition.get("status") or {}
             if left:
                 text = f"CustomResource deletion is in progress: {left} left"
                 desired = crd_status.terminating_status(status, "InstanceDeletionInProgress", text, now)

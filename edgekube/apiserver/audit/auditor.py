@@ -2,7 +2,6 @@
 
 import re
 import uuid
-from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -12,6 +11,7 @@ from edgekube.apiserver.audit.policy import Policy, Rule
 from edgekube.apiserver.authn.user import ANONYMOUS
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.request import Request, Response
+from edgekube.lib.clock import format_micro_time, utcnow
 from edgekube.lib.decoding import MalformedData, decode_json
 
 Tree = dict[str, Any]
@@ -39,7 +39,7 @@ class AuditContext:
         """Write the event of a stage, unless the policy omits it."""
         if name in self._rule.omitted:
             return
-        event = {**self._event, "stage": name, "stageTimestamp": _now()}
+        event = {**self._event, "stage": name, "stageTimestamp": format_micro_time(utcnow())}
         if response is not None:
             event.update(_answer(self._rule, self._request, response))
         if self._request.audit_annotations:
@@ -75,7 +75,7 @@ def _first(rule: Rule, request: Request, access: AccessRequest) -> Tree:
         "verb": access.verb,
         "user": request.user.tree(),
         "userAgent": request.headers.get("user-agent", "")[:MAX_TEXT_LENGTH],
-        "requestReceivedTimestamp": _now(),
+        "requestReceivedTimestamp": format_micro_time(utcnow()),
     }
     if access.plural:
         version = request.path.split("/")[3 if access.group else 2]
@@ -122,7 +122,3 @@ def _shortened(value: Any) -> Any:
     if isinstance(value, dict):
         return {name: _shortened(each) for name, each in value.items()}
     return value[:MAX_TEXT_LENGTH] if isinstance(value, str) else value
-
-
-def _now() -> str:
-    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

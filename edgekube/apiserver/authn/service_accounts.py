@@ -16,8 +16,8 @@ from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn import jwt
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.user import User, service_account
-from edgekube.control.clock import Clock
 from edgekube.control.recorded_times import RecordedTimes
+from edgekube.lib.clock import Clock, parse_datetime
 
 KUBERNETES_CLAIM = "kubernetes.io"
 BOUND_OBJECTS: Mapping[str, AnyResource] = {"pod": PODS, "secret": SECRETS, "node": NODES}
@@ -150,7 +150,7 @@ class ServiceAccountTokens:
         if found is None or found.metadata.uid != reference["uid"]:
             return False
         deleted = found.metadata.deletion_timestamp
-        return not deleted or self._now() - DELETION_LEEWAY < datetime.fromisoformat(deleted)
+        return not deleted or self._now() - DELETION_LEEWAY < parse_datetime(deleted)
 
     def _claims(self, token: str) -> dict[str, Any] | None:
         digest = hashlib.sha256(token.encode()).digest()

@@ -12,7 +12,7 @@ from edgekube.api.resource import Key
 from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.user import User, with_authenticated_group
-from edgekube.apiserver.registry.metadata import parse
+from edgekube.lib.clock import parse_datetime
 
 BOOTSTRAP_TOKEN = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")
 BOOTSTRAP_TYPE = "bootstrap.kubernetes.io/token"
@@ -67,6 +67,6 @@ class BootstrapTokenAuthenticator:
         if not expiration:
             return False
         try:
-            return parse(expiration) <= self._now()
-        except (ValueError, TypeError):
+            return parse_datetime(expiration) <= self._now()
+        except ValueError:
             return True

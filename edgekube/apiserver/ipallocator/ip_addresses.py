@@ -15,9 +15,9 @@ from edgekube.api.kinds.networking_v1 import IP_ADDRESSES
 from edgekube.api.resource import Durability, Key
 from edgekube.apiserver.codec import encode
 from edgekube.apiserver.ipallocator.service_fields import addresses_of
-from edgekube.apiserver.registry.metadata import parse, timestamp
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.request import Tree
+from edgekube.lib.clock import format_time, parse_datetime
 from edgekube.store.base import KeyExists, RevisionMismatch, StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -33,7 +33,7 @@ def new_ip_address(address: str, owner: Key, now: datetime) -> Tree:
     return {
         "kind": "IPAddress", "apiVersion": "networking.k8s.io/v1",
         "metadata": {
-            "name": address, "uid": str(uuid.uuid4()), "creationTimestamp": timestamp(now),
+            "name": address, "uid": str(uuid.uuid4()), "creationTimestamp": format_time(now),
             "labels": {FAMILY_LABEL: family, MANAGED_BY_LABEL: MANAGER},
         },
         "spec": {
@@ -72,7 +72,7 @@ def plan(services: Iterable[Tree], addresses: Iterable[Tree], before: datetime) 
         meta, owner = found["metadata"], owner_of(found)
         if owner is None or wanted.get(meta["name"]) == owner:
             missing.pop(meta["name"], None)
-        elif parse(meta["creationTimestamp"]) < before:
+        elif parse_datetime(meta["creationTimestamp"]) < before:
             stale.append(meta["name"])
         else:
             missing.pop(meta["name"], None)

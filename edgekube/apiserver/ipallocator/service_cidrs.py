@@ -17,13 +17,13 @@ from edgekube.api.errors import AlreadyExists, Expired, NotFound, StatusError
 from edgekube.api.kinds.networking_v1 import IP_ADDRESSES, SERVICE_CIDRS
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.ipallocator.cluster_ips import DEFAULT_CIDR, ClusterIpAllocator, Network
-from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.clock import format_time, utcnow
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -178,7 +178,7 @@ class ServiceCidrController:
         await self._registry.guaranteed_update(WriteRequest(target=target, user=SERVER_USER), update)
 
     async def _tell(self, cidr: Tree, ready: tuple[str, str, str]) -> None:
-        desired = ready_conditions(cidr, ready, timestamp(utcnow()))
+        desired = ready_conditions(cidr, ready, format_time(utcnow()))
         if desired == (cidr.get("status") or {}).get("conditions"):
             return
 

@@ -6,9 +6,9 @@ Each sample has the time the node took it at, since a summary may be some report
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 from typing import Any, Literal
 
+from edgekube.lib.clock import parse_time
 from edgekube.lib.metrics import MetricFamily, Sample
 
 Tree = Mapping[str, Any]
@@ -30,7 +30,7 @@ class SummaryMetric:
     def family(self, holders: Sequence[tuple[Labels, Tree]]) -> MetricFamily:
         """Return the samples of all holders that have a value."""
         samples = [
-            Sample([*labels.values()], self.value(part), datetime.fromisoformat(part["time"]).timestamp())
+            Sample([*labels.values()], self.value(part), parse_time(part["time"]))
             for labels, holder in holders
             if (part := holder.get(self.part)) is not None
         ]

@@ -7,8 +7,9 @@ from functools import lru_cache
 from typing import Any
 
 from edgekube.apiserver.label_selector_text import selector_text
-from edgekube.apiserver.registry.metadata import parse
 from edgekube.apiserver.request import Tree
+from edgekube.lib.clock import parse_datetime
+from edgekube.lib.duration import format_age
 
 NONE = "<none>"
 UNSET = "<unset>"
@@ -59,44 +60,10 @@ def integer(name: str) -> Column:
     return Column(name, type="integer")
 
 
-def human(seconds: float) -> str:
-    """Return a duration as kubectl shows ages (apimachinery duration.HumanDuration)."""
-    whole = int(seconds)
-    if whole < -1:
-        return "<invalid>"
-    if whole < 0:
-        return "0s"
-    for limit, unit, below in STEPS:
-        if whole < limit:
-            return _two(whole, unit, below)
-    return f"{whole // YEAR}y"
-
-
-MINUTE, HOUR, DAY, YEAR = 60, 3600, 86400, 365 * 86400
-UNITS = {1: "s", MINUTE: "m", HOUR: "h", DAY: "d", YEAR: "y"}
-STEPS = (
-    (2 * MINUTE, 1, 0),
-    (10 * MINUTE, MINUTE, 1),
-    (3 * HOUR, MINUTE, 0),
-    (8 * HOUR, HOUR, MINUTE),
-    (48 * HOUR, HOUR, 0),
-    (8 * DAY, DAY, HOUR),
-    (2 * YEAR, DAY, 0),
-    (8 * YEAR, YEAR, DAY),
-)
-"""(below this many seconds, show this unit, and the rest in this one)."""
-
-
-def _two(seconds: int, unit: int, below: int) -> str:
-    count, rest = divmod(seconds, unit)
-    smaller = rest // below if below else 0
-    return f"{count}{UNITS[unit]}" + (f"{smaller}{UNITS[below]}" if smaller else "")
-
-
 @lru_cache(256)
 def since(time: str | None, now: datetime) -> str:
     """Return how long ago a Kubernetes Time was."""
-    return human((now - parse(time)).total_seconds()) if time else UNKNOWN
+    return format_age((now - parse_datetime(time)).total_seconds()) if time else UNKNOWN
 
 
 def age(obj: Tree, now: datetime) -> str:

@@ -10,7 +10,6 @@ from edgekube.apiserver.printers.base import (
     age,
     columns,
     containers,
-    human,
     integer,
     label_selector,
     name,
@@ -18,8 +17,9 @@ from edgekube.apiserver.printers.base import (
     spec,
     status,
 )  # fmt: skip
-from edgekube.apiserver.registry.metadata import parse
 from edgekube.apiserver.request import Tree
+from edgekube.lib.clock import parse_datetime
+from edgekube.lib.duration import format_age
 
 WIDE = ("Containers", "Images", "Selector")
 STATES = ("Complete", "Failed", "Suspended", "FailureTarget", "SuccessCriteriaMet")
@@ -51,7 +51,7 @@ def _duration(job: Tree, now: datetime) -> str:
     started, ended = status(job).get("startTime"), status(job).get("completionTime")
     if not started:
         return ""
-    return human(((parse(ended) if ended else now) - parse(started)).total_seconds())
+    return format_age(((parse_datetime(ended) if ended else now) - parse_datetime(started)).total_seconds())
 
 
 def job_cells(job: Tree, now: datetime) -> list[Any]:

@@ -4,8 +4,8 @@ from datetime import datetime
 from typing import Any
 
 from edgekube.apiserver.printers.base import AGE, NONE, Printer, age, columns, integer, name, since
-from edgekube.apiserver.registry.metadata import parse
 from edgekube.apiserver.request import Tree
+from edgekube.lib.clock import parse_datetime
 
 
 def board_cells(board: Tree, now: datetime) -> list[Any]:
@@ -29,7 +29,7 @@ def board_cells(board: Tree, now: datetime) -> list[Any]:
 
 def interruption_cells(found: Tree, now: datetime) -> list[Any]:
     """Return an interruption's cells."""
-    lasted = since(found.get("start", ""), parse(found["end"])) if "end" in found else "<ongoing>"
+    lasted = since(found.get("start", ""), parse_datetime(found["end"])) if "end" in found else "<ongoing>"
     return [
         name(found),
         found.get("board", ""),

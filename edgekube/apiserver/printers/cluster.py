@@ -11,13 +11,13 @@ from edgekube.apiserver.printers.base import (
     Printer,
     age,
     columns,
-    human,
     integer,
     name,
     spec,
     status,
 )
 from edgekube.apiserver.request import Tree
+from edgekube.lib.duration import format_age
 
 
 def priority_cells(kind: Tree, now: datetime) -> list[Any]:
@@ -48,7 +48,7 @@ def request_cells(request: Tree, now: datetime) -> list[Any]:
     seconds = about.get("expirationSeconds")
     return [
         name(request), age(request, now), about.get("signerName") or NONE, about.get("username", ""),
-        NONE if seconds is None else human(seconds), _csr_state(request),
+        NONE if seconds is None else format_age(seconds), _csr_state(request),
     ]  # fmt: skip
 
 

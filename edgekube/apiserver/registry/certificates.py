@@ -1,9 +1,9 @@
 """Update strategies of CertificateSigningRequests (pkg/registry/certificates in Kubernetes)."""
 
 from edgekube.api.resource import AnyResource
-from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.registry.strategy import prepare_status
 from edgekube.apiserver.request import Tree
+from edgekube.lib.clock import format_time, utcnow
 
 
 def prepare_csr_status(row: AnyResource, new: Tree, old: Tree) -> None:
@@ -23,7 +23,7 @@ def prepare_approval(row: AnyResource, new: Tree, old: Tree) -> None:
 
 
 def _stamp_conditions(new: Tree, old: Tree) -> None:
-    now = timestamp(utcnow())
+    now = format_time(utcnow())
     before = {
         (c.get("type"), c.get("status")): c.get("lastTransitionTime")
         for c in (old.get("status") or {}).get("conditions") or ()

@@ -13,8 +13,8 @@ from typing import Any
 
 from edgekube.api.errors import BadRequest, Cause, Invalid
 from edgekube.api.resource import AnyResource
-from edgekube.apiserver.registry import metadata
 from edgekube.apiserver.request import Tree
+from edgekube.lib.clock import format_time, parse_datetime
 
 ORPHAN = "orphan"
 FOREGROUND = "foregroundDeletion"
@@ -120,10 +120,10 @@ def _mark(obj: Tree, grace: int, now: datetime, *, given: bool) -> None:
         before = fields.get("deletionGracePeriodSeconds", 0)
         if not given or grace >= before:
             return
-        started = metadata.parse(fields["deletionTimestamp"]) - timedelta(seconds=before)
-        fields["deletionTimestamp"] = metadata.timestamp(max(started + timedelta(seconds=grace), now))
+        started = parse_datetime(fields["deletionTimestamp"]) - timedelta(seconds=before)
+        fields["deletionTimestamp"] = format_time(max(started + timedelta(seconds=grace), now))
     else:
-        fields["deletionTimestamp"] = metadata.timestamp(now + timedelta(seconds=grace))
+        fields["deletionTimestamp"] = format_time(now + timedelta(seconds=grace))
         if fields.get("generation"):
             fields["generation"] += 1
     fields["deletionGracePeriodSeconds"] = grace

@@ -12,10 +12,9 @@ from datetime import datetime
 from edgekube.api.kinds.coordination_v1 import LEASES
 from edgekube.api.resource import Durability, Key
 from edgekube.apiserver.codec import encode
-from edgekube.apiserver.registry.metadata import parse
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.request import Tree
-from edgekube.control.clock import format_micro_time
+from edgekube.lib.clock import format_micro_time, parse_datetime
 from edgekube.store.base import RevisionMismatch, StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -42,7 +41,7 @@ def renew_if_held(lease: Tree, now: datetime) -> bool:
     if not spec.get("holderIdentity") or meta["namespace"] == NODE_LEASES:
         return False
     renewed = spec.get("renewTime")
-    if not renewed or parse(renewed) < now:
+    if not renewed or parse_datetime(renewed) < now:
         spec["renewTime"] = format_micro_time(now.timestamp())
     return True
 

@@ -1,7 +1,6 @@
-"""Metadata set by the server: generated names, UIDs, timestamps (API conventions, "Metadata")."""
+"""Metadata set by the server: generated names and UIDs (API conventions, "Metadata")."""
 
 import secrets
-from datetime import UTC, datetime
 from zlib import crc32
 
 from edgekube.apiserver.request import Tree
@@ -29,21 +28,6 @@ def _suffixed(base: str, number: int) -> str:
         number, letter = divmod(number, len(ALPHABET))
         letters.append(ALPHABET[letter])
     return base[:BASE_LENGTH] + "".join(letters)
-
-
-def timestamp(now: datetime) -> str:
-    """Return `now` (UTC) as a Kubernetes Time."""
-    return now.isoformat(timespec="seconds")[:19] + "Z"
-
-
-def parse(time: str) -> datetime:
-    """Read a Kubernetes Time or MicroTime."""
-    return datetime.fromisoformat(time)
-
-
-def utcnow() -> datetime:
-    """Return the current time; the only place of the registry that reads the clock."""
-    return datetime.now(UTC)
 
 
 def fill_new_metadata(obj: Tree, namespace: str, *, uid: str, now: str) -> None:

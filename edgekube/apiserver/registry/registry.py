@@ -23,7 +23,6 @@ from edgekube.apiserver.registry import deletion, errors, metadata
 from edgekube.apiserver.registry.conflict_retry import ConflictRetry
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.derived_writes import may_be_deferred
-from edgekube.apiserver.registry.metadata import timestamp
 from edgekube.apiserver.registry.object_limits import check_object
 from edgekube.apiserver.registry.preconditions import (
     check_identity,
@@ -39,6 +38,7 @@ from edgekube.apiserver.registry.write_request import WriteRequest, WriteResult
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.versions import VersionRegistry
+from edgekube.lib.clock import format_time, utcnow
 from edgekube.store.base import KeyExists, RevisionMismatch
 
 NAME_TRIES = 8
@@ -52,7 +52,7 @@ class Registry:
     """The generic registry: all writes, and reads of single objects."""
 
     def __init__(
-        self, storage: ObjectStorage, codec: Codec, admission: AdmissionChain, *, now: Callable[[], datetime] = metadata.utcnow,
+        self, storage: ObjectStorage, codec: Codec, admission: AdmissionChain, *, now: Callable[[], datetime] = utcnow,
         versions: VersionRegistry | None = None,
     ) -> None:  # fmt: skip
         self.storage = storage
@@ -84,7 +84,7 @@ class Registry:
         generated = not obj["metadata"].get("name")
         version = obj["metadata"].pop("resourceVersion", "")
         metadata.fill_new_metadata(
-            obj, action.target.namespace, uid=self._uids.draw(), now=timestamp(self.now())
+            obj, action.target.namespace, uid=self._uids.draw(), now=format_time(self.now())
         )
         await action.offload.run(defaults.apply, row, obj)
         sent = encode(obj)
@@ -263,7 +263,7 @@ class Registry:
             return
         row, subresource = action.target.row, action.target.subresource
         made = new["metadata"].get("creationTimestamp") if old is None else None
-        now = made or timestamp(self.now())
+        now = made or format_time(self.now())
         version = action.version or row.api_version
         if self.fields.owned_in_other_version(row, old, version):
             await self.fields.update_across_versions(

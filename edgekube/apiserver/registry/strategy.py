@@ -12,8 +12,8 @@ from edgekube.api.defaults.pod import pod_level_resources
 from edgekube.api.qos import qos_class
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.apiserver.registry import claims, leases, pods, services, workloads
-from edgekube.apiserver.registry.metadata import timestamp, utcnow
 from edgekube.apiserver.request import Tree
+from edgekube.lib.clock import format_time, utcnow
 
 OnCreate = Callable[[Tree], None]
 OnUpdate = Callable[[Tree, Tree], None]
@@ -130,7 +130,7 @@ def stamp_phase(new: Tree, old: Tree | None = None) -> None:
     status, before = new.setdefault("status", {}), (old or {}).get("status", {})
     field = "lastPhaseTransitionTime"
     if status.get("phase") != before.get("phase") and status.get(field) in {None, before.get(field)}:
-        status[field] = timestamp(utcnow())
+        status[field] = format_time(utcnow())
     elif field in before:
         status.setdefault(field, before[field])
 
@@ -145,7 +145,7 @@ def stamp_taints(new: Tree, _old: Tree | None = None) -> None:
     spec = new.get("spec", {})
     listed = (taint for device in spec.get("devices", ()) for taint in device.get("taints", ()))
     for taint in (spec.get("taint", {}), *listed):
-        taint.setdefault("timeAdded", timestamp(utcnow()))
+        taint.setdefault("timeAdded", format_time(utcnow()))
 
 
 def set_unattached(obj: Tree) -> None:

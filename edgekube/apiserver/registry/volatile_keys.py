@@ -7,8 +7,8 @@ from edgekube.api.resource import Durability
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.codec import encode
 from edgekube.apiserver.registry.leases import NODE_LEASES, renew_if_held
-from edgekube.apiserver.registry.metadata import utcnow
 from edgekube.apiserver.registry.store_keys import prefix_of
+from edgekube.lib.clock import utcnow
 from edgekube.store.base import Record
 from edgekube.store.volatile import VolatileKeys
 

@@ -17,7 +17,6 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.app.broker import BrokerOptions
 from edgekube.app.dashboards.broker import DashboardBroker
 from edgekube.client.typed import Client
-from edgekube.control.clock import format_time
 from edgekube.control.informer import Informers
 from edgekube.control.object_cache import Lister
 from edgekube.control.reconcile import Controller
@@ -33,6 +32,7 @@ from edgekube.dashboards.mqtt.settings import (
 )
 from edgekube.dashboards.mqtt.topics import NODE, WORKLOADS, DashboardTopics
 from edgekube.lib.aio import Loop, drop, keep_running
+from edgekube.lib.clock import format_time
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
 

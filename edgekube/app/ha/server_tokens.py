@@ -7,7 +7,7 @@ a key of the servers: who may read or write Secrets in kube-system can neither l
 
 import base64
 import hmac
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Annotated
 
 import msgspec
@@ -19,6 +19,7 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.app.joining.tokens import InvalidToken, JoinToken
 from edgekube.client.typed import Client
 from edgekube.lib import pki
+from edgekube.lib.clock import format_time, parse_datetime, utcnow
 
 PROOF = "server-token-hmac"
 HINT = "make one on a server: edgekube token create --role server"
@@ -40,11 +41,7 @@ class ServerTokens:
     async def create(self, request: ServerTokenRequest) -> str:
         """Return a new token; raises StatusError."""
         token = JoinToken.new(pki.fingerprint(self._authority.certificate))
-        end = (
-            f"{datetime.now(UTC) + timedelta(seconds=request.seconds):%Y-%m-%dT%H:%M:%SZ}"
-            if request.seconds
-            else ""
-        )
+        end = format_time(utcnow() + timedelta(seconds=request.seconds)) if request.seconds else ""
         data = {
             "token-id": token.id,
             "description": f"for servers: {request.description}",
@@ -73,7 +70,7 @@ class ServerTokens:
         end = base64.b64decode(data.get("expiration", "")).decode(errors="replace")
         if not hmac.compare_digest(base64.b64decode(data.get(PROOF, "")), self._proof(token, end).encode()):
             raise refusal
-        if end and datetime.fromisoformat(end) <= datetime.now(UTC):
+        if end and parse_datetime(end) <= utcnow():
             raise Forbidden(f"the token expired on {end}; {HINT}")
 
     def _proof(self, token: JoinToken, end: str) -> str:

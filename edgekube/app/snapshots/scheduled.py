@@ -15,6 +15,7 @@ from edgekube.api import cron
 from edgekube.api.errors import BadRequest
 from edgekube.apiserver.authn.user import User
 from edgekube.app.secrets_encryption import refusal
+from edgekube.lib.clock import format_time
 from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.files import write_atomic
 from edgekube.store.base import StoreError
@@ -70,7 +71,7 @@ class ScheduledSnapshots:
                 "name": file.name,
                 "location": str(file),
                 "size": file.stat().st_size,
-                "created": f"{datetime.fromisoformat(file.name.rpartition('-')[2]):%Y-%m-%dT%H:%M:%SZ}",
+                "created": format_time(datetime.fromisoformat(file.name.rpartition("-")[2])),
             }
             for file in self._files().values()
         ]

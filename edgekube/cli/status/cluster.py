@@ -19,8 +19,8 @@ from edgekube.api.node_conditions import NODE_NOT_READY
 from edgekube.cli.doctor_fleet import check_servers
 from edgekube.cli.session import Session
 from edgekube.cli.status.report import Count, Problem, StatusReport
-from edgekube.control.clock import parse_time
 from edgekube.dashboards.remedies import STATES
+from edgekube.lib.clock import parse_time
 
 GROUPED_FROM = 3
 """If at least this many nodes have the same problem, it is printed once."""

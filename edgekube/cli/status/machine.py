@@ -15,6 +15,7 @@ from edgekube.cli import service_flags
 from edgekube.cli.cluster_flags import add_cluster, existing_cluster
 from edgekube.cli.machine import need_root
 from edgekube.cli.status.report import Problem, StatusReport
+from edgekube.lib.duration import format_age
 from edgekube.lib.errors import EdgekubeError
 from edgekube.provision import fixed_settings, settings, systemd, units
 from edgekube.provision.install import ObservedServices, outdated_units
@@ -91,7 +92,7 @@ def _add_services(report: StatusReport, installed: Settings) -> None:
     for service in installed.services:
         name = units.unit_name(service)
         state = observed.states[name]
-        age = f" for {_age(time.monotonic() - state.since)}" if state.active == "active" else ""
+        age = f" for {format_age(time.monotonic() - state.since)}" if state.active == "active" else ""
         notes = (
             f"{state.active} ({state.sub}){age}",
             state.restarts and f"restarts: {state.restarts}",
@@ -155,10 +156,3 @@ def _add_cluster(report: StatusReport, installed: Settings) -> None:
             fix = f"approve it (on the server: edgekube board list), or: {APPLY} --server https://HOST:6443 --token-file FILE"
             report.fail("NotJoined", why or "the node has not joined a cluster", fix=fix)
     report.rows |= {"Data": str(installed.data_dir), "Logs": "sudo journalctl -u 'edgekube-*'"}
-
-
-def _age(seconds: float) -> str:
-    size, unit = next(
-        (row for row in ((86400, "d"), (3600, "h"), (60, "m")) if seconds >= 2 * row[0]), (1, "s")
-    )
-    return f"{int(seconds / size)}{unit}"

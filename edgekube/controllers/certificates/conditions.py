@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from edgekube.api.types import certificates_v1 as certificates
-from edgekube.control.clock import format_time
+from edgekube.lib.clock import format_time
 
 
 def condition_patch(

@@ -7,8 +7,8 @@ from itertools import islice
 
 from edgekube.api import cron
 from edgekube.api.types import batch_v1, core_v1
-from edgekube.control.clock import format_time, parse_time
 from edgekube.control.events import NORMAL, WARNING, EventToRecord
+from edgekube.lib.clock import format_time, parse_time
 
 REQUEUE_SLACK_SECONDS = 0.1
 """Added to the wait for the next run, so that its time has surely come."""

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field
 
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1, core_v1
-from edgekube.control.clock import ParseTime, parse_time
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 from edgekube.controllers.daemonset.daemon_pods import NodeFit, node_fit, target_node
 from edgekube.controllers.pods import TERMINATED_PHASES, available_at, ready_since
+from edgekube.lib.clock import ParseTime, parse_time
 
 ON_DELETE = "OnDelete"
 

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.types import apps_v1, meta_v1
-from edgekube.control.clock import ParseTime, parse_time
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.deployment import replica_counts, rollout, status
 from edgekube.controllers.deployment.status import Conditions
 from edgekube.controllers.template_hash import HASH_LABEL, is_same_template, template_hash, with_hash_label
+from edgekube.lib.clock import ParseTime, parse_time
 
 DEFAULT_HISTORY_LIMIT = 10
 

@@ -5,7 +5,6 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from edgekube.api.types import apps_v1
-from edgekube.control.clock import ParseTime, format_time, parse_time
 from edgekube.controllers.deployment.replica_counts import (
     available_replicas,
     desired_replicas,
@@ -14,6 +13,7 @@ from edgekube.controllers.deployment.replica_counts import (
     spec_replicas,
     status_replicas,
 )
+from edgekube.lib.clock import ParseTime, format_time, parse_time
 
 Condition = apps_v1.DeploymentCondition
 PROGRESSING, AVAILABLE, FAILURE = "Progressing", "Available", "ReplicaFailure"

@@ -7,7 +7,6 @@ from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.kinds.resource_v1 import DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, resource_v1
-from edgekube.control.clock import format_time
 from edgekube.control.device_taints import (
     DeviceID,
     device_id,
@@ -25,6 +24,7 @@ from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.devices.taint_rule_status import RuleEffect, is_settled, plan, would_evict
 from edgekube.controllers.nodes.taint_eviction import evict, evict_at
 from edgekube.controllers.pods import is_active
+from edgekube.lib.clock import format_time
 
 
 def _pool_of(found: resource_v1.ResourceSlice) -> tuple[str, str]:

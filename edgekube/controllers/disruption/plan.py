@@ -5,8 +5,8 @@ from dataclasses import dataclass
 
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1, meta_v1, policy_v1
-from edgekube.control.clock import ParseTime, format_time, parse_time
 from edgekube.controllers.pods import ready_since
+from edgekube.lib.clock import ParseTime, format_time, parse_time
 
 DELETION_TIMEOUT_SECONDS = 120.0
 """Time after an eviction until a pod that still exists counts as healthy again."""

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.types import batch_v1
-from edgekube.control.clock import format_time
 from edgekube.controllers.job import policy
 from edgekube.controllers.job.pod_tracking import PodCounts
 from edgekube.controllers.job.pods import has_backoff_limit_per_index
+from edgekube.lib.clock import format_time
 
 COMPLETE, FAILED = "Complete", "Failed"
 FAILURE_TARGET, SUCCESS_CRITERIA_MET = "FailureTarget", "SuccessCriteriaMet"

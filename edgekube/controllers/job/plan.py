@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 import msgspec
 
 from edgekube.api.types import batch_v1, core_v1
-from edgekube.control.clock import ParseTime, format_time, parse_time
 from edgekube.controllers.job.indexes import format_indexes, free_indexes, index_of
 from edgekube.controllers.job.outcome import JobOutcome, is_finished, job_outcome
 from edgekube.controllers.job.pod_tracking import PodCounts, count_pods, only_replaces_failed_pods
@@ -19,6 +18,7 @@ from edgekube.controllers.job.pods import (
 )
 from edgekube.controllers.pod_creation import creatable
 from edgekube.controllers.pods import max_restart_count, ready_since
+from edgekube.lib.clock import ParseTime, format_time, parse_time
 
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 10.0, 600.0
 """Back-off before a failed pod is replaced; doubled with every failure up to the limit."""

@@ -5,10 +5,10 @@ from typing import Any
 import msgspec
 
 from edgekube.api.types import batch_v1, core_v1, meta_v1
-from edgekube.control.clock import ParseTime
 from edgekube.control.writer import metadata_patch
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.job.indexes import COMPLETION_INDEX
+from edgekube.lib.clock import ParseTime
 
 TRACKING_FINALIZER = "batch.kubernetes.io/job-tracking"
 """Finalizer that keeps a finished pod until it is counted (KEP-2307)."""

@@ -7,8 +7,8 @@ import msgspec
 
 from edgekube.api.node_conditions import KUBELET_STOPPED
 from edgekube.api.types import core_v1
-from edgekube.control.clock import format_time
 from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, UNREACHABLE, UNSCHEDULABLE
+from edgekube.lib.clock import format_time
 
 REPORTED_CONDITIONS = ("Ready", "MemoryPressure", "DiskPressure", "PIDPressure")
 """Conditions that become Unknown when a node stops posting status."""

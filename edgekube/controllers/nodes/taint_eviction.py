@@ -13,7 +13,6 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH
-from edgekube.control.clock import format_time
 from edgekube.control.cut_off import (
     ABSENCE_TAINTS,
     cut_off_reason,
@@ -33,6 +32,7 @@ from edgekube.controllers.controller_refs import get_controller_of
 from edgekube.controllers.nodes.cut_off_pods import MESSAGES, conditions_with, plan_return
 from edgekube.controllers.nodes.health import is_node_ready, is_node_silent
 from edgekube.controllers.pods import is_active
+from edgekube.lib.clock import format_time
 
 WORKERS = 4
 STAYING_OWNERS = frozenset({"", "ReplicaSet", "ReplicationController", "StatefulSet"})

@@ -17,7 +17,6 @@ from edgekube.api.types import autoscaling_v2 as v2
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.base import ApiRequest, Unreachable
 from edgekube.client.typed import Client
-from edgekube.control.clock import parse_time
 from edgekube.controllers.podautoscaler.behavior import scaling_rules
 from edgekube.controllers.podautoscaler.plan import MetricResult
 from edgekube.controllers.podautoscaler.replica_calculator import (
@@ -29,6 +28,7 @@ from edgekube.controllers.podautoscaler.replica_calculator import (
     calculate_replicas,
     round_up,
 )
+from edgekube.lib.clock import parse_time
 
 CUSTOM_METRICS, EXTERNAL_METRICS = (
     ("custom.metrics.k8s.io", "v1beta2"),

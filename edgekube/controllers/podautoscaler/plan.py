@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from edgekube.api.types import autoscaling_v2 as v2
-from edgekube.control.clock import format_time
 from edgekube.controllers.podautoscaler.behavior import (
     ReplicaDecision,
     ReplicaSample,
@@ -16,6 +15,7 @@ from edgekube.controllers.podautoscaler.behavior import (
     stabilize,
 )
 from edgekube.controllers.podautoscaler.replica_calculator import MetricUnavailable
+from edgekube.lib.clock import format_time
 
 SCALED_TO_ZERO = "ScaledToZero"
 ABLE, ACTIVE, LIMITED = "AbleToScale", "ScalingActive", "ScalingLimited"

@@ -14,7 +14,7 @@ from math import ceil
 
 from edgekube.api import quantity
 from edgekube.api.types import core_v1
-from edgekube.control.clock import parse_time
+from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import EdgekubeError
 
 TOLERANCE = 0.1

@@ -8,12 +8,12 @@ import msgspec
 
 from edgekube.api.cut_off import REPLACEABLE, RETURNED, RETURNING
 from edgekube.api.types import apps_v1, core_v1, meta_v1
-from edgekube.control.clock import ParseTime, format_time, parse_time
 from edgekube.control.cut_off import cut_off_reason
 from edgekube.control.selectors import has_labels
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.pod_creation import BURST, creatable
 from edgekube.controllers.pods import available_at, is_active, max_restart_count, ready_since
+from edgekube.lib.clock import ParseTime, format_time, parse_time
 
 POD_DELETION_COST = "controller.kubernetes.io/pod-deletion-cost"
 _PHASES = {"Pending": 0, "Unknown": 1, "Running": 2}

@@ -13,11 +13,11 @@ from itertools import islice
 
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1, core_v1
-from edgekube.control.clock import ParseTime, parse_time
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 from edgekube.controllers.pod_creation import creatable
 from edgekube.controllers.pods import TERMINATED_PHASES, available_at, ready_since
 from edgekube.controllers.statefulset.pods import desired_replicas, pods_by_ordinal, start_ordinal
+from edgekube.lib.clock import ParseTime, parse_time
 
 PARALLEL, ON_DELETE = "Parallel", "OnDelete"
 

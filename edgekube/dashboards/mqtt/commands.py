@@ -15,10 +15,10 @@ from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.api.resource import AnyResource
 from edgekube.client.typed import Client
-from edgekube.control.clock import Clock, format_time
 from edgekube.control.object_cache import Lister
 from edgekube.dashboards.mqtt.settings import SHORT_FORMS
 from edgekube.dashboards.mqtt.topics import NODE, WORKLOADS, DashboardTopics, TopicSubject, split_topic
+from edgekube.lib.clock import Clock, format_time
 from edgekube.transport.base import Disconnected, Message, Transport
 
 log = logging.getLogger(__name__)

@@ -20,9 +20,9 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
-from edgekube.control.clock import Clock
 from edgekube.control.informer import Informer
 from edgekube.dashboards.web.gateway import SESSION_SECONDS
+from edgekube.lib.clock import Clock
 
 TYPE, NAMESPACE = "edgekube.io/dashboard-session", "kube-system"
 LINK, SESSION = "dashboard-link-", "dashboard-session-"

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from edgekube.control.reporter import NodeEvent
-from edgekube.node.clock import format_time
+from edgekube.lib.clock import format_time
 from edgekube.transport.wire import EventReport
 
 WINDOW_SECONDS = 600.0

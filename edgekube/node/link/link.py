@@ -10,7 +10,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Collection, Hashable, Iterable
 from pathlib import Path
 
 import msgspec
@@ -20,6 +20,7 @@ from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.cron_pods import is_offline_run
 from edgekube.control.reporter import NodeEvent
+from edgekube.lib.clock import Clock
 from edgekube.lib.decoding import MalformedData, decode_msgpack
 from edgekube.node.link.event_journal import EventJournal
 from edgekube.node.link.event_rate_limit import EventRateLimit
@@ -70,8 +71,6 @@ ASK_PAUSE = 0.5
 MAX_BUNDLED_BYTES = 16 << 10
 """A larger report travels alone."""
 GOODBYE_TIMEOUT = 2.0
-
-Clock = Callable[[], float]
 
 
 class NodeLink:

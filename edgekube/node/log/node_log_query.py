@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from urllib.parse import parse_qs
 
+from edgekube.lib.clock import parse_datetime
 from edgekube.lib.errors import EdgekubeError
 
 MOST_LINES = 100_000
@@ -99,12 +100,9 @@ def _moment(given: dict[str, list[str]], name: str) -> datetime | None:
     if not text:
         return None
     try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        moment = None
-    if moment is None or moment.tzinfo is None:
-        raise Refused(400, f"{name}: Invalid value: {text!r}: invalid time format")
-    return moment
+        return parse_datetime(text)
+    except ValueError as error:
+        raise Refused(400, f"{name}: Invalid value: {text!r}: invalid time format") from error
 
 
 def _number(given: dict[str, list[str]], name: str) -> int | None:

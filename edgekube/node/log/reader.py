@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from edgekube.node.clock import parse_time
+from edgekube.lib.clock import parse_time
 from edgekube.node.log.files import generations
 from edgekube.transport.base import STDERR, STDOUT
 
@@ -273,15 +273,4 @@ def _ends_line(record: bytes) -> bool:
 
 
 def _is_older(line: LogLine, since: float) -> bool:
-    return bool(since) and parse_time(_micro(line.time.decode(errors="replace"))) < since
-
-
-def _micro(time: str) -> str:
-    """Cut nanoseconds to what datetime reads."""
-    head, dot, rest = time.partition(".")
-    if not dot:
-        return time
-    digits = rest.rstrip("Z")
-    for sign in "+-":
-        digits = digits.partition(sign)[0]
-    return f"{head}.{digits[:6]:0<6}{rest[len(digits) :]}"
+    return bool(since) and parse_time(line.time.decode(errors="replace")) < since

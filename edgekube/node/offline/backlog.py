@@ -14,10 +14,10 @@ from typing import Any
 import msgspec
 
 from edgekube.api.resource import Key
+from edgekube.lib.clock import format_time
 from edgekube.lib.decoding import MalformedData, decode_msgpack, inflate
 from edgekube.lib.files import write_atomic
 from edgekube.node import container_labels as labels
-from edgekube.node.clock import format_time
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.link import NodeLink
 from edgekube.node.link.event_journal import MAX_BYTES

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from edgekube.api import cron
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.cron_pods import JOB_NAME_LABELS, OFFLINE_UID_PREFIX, SCHEDULE_ANNOTATION, CronSchedule
-from edgekube.node.clock import format_time
+from edgekube.lib.clock import format_time
 from edgekube.node.pod.plan import TERMINAL_PHASES
 
 KEPT_RUNS, KEPT_SECONDS = 3, 86400

@@ -7,10 +7,10 @@ import msgspec
 
 from edgekube.api.pod_resources import texts_of_pod
 from edgekube.api.types import core_v1
+from edgekube.lib.clock import format_time
 from edgekube.lib.duration import format_duration
 from edgekube.network.base import Attachment
 from edgekube.node import container_labels
-from edgekube.node.clock import format_time
 from edgekube.node.pod import backoff, resize
 from edgekube.node.pod.allocation import NOTHING, WHOLE_POD, with_granted_resources
 from edgekube.node.pod.container_view import LOST_EXIT, ContainerRole, ContainerView, PodSnapshot

@@ -12,8 +12,8 @@ from edgekube.api.types import core_v1
 from edgekube.control.recorded_times import STEP_SECONDS, RecordedTimes
 from edgekube.lib.aio import unless
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import EdgekubeError
-from edgekube.node.clock import parse_time
 from edgekube.node.container_labels import CONTAINER_NAME
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.pod.allocation import FreeResources, requested_resources

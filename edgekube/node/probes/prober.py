@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from edgekube.api.types import core_v1
-from edgekube.node.clock import Clock
+from edgekube.lib.clock import Clock
 from edgekube.node.probes.check import Checker, ProbeResult, ProbeTarget
 from edgekube.node.probes.state import ProbeHistory, ProbeKind, advance
 

@@ -15,8 +15,8 @@ from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.csi import RegisteredDriver
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.beneath import read_beneath, remove_tree
+from edgekube.lib.clock import Clock
 from edgekube.lib.mounts import mount_tmpfs
-from edgekube.node.clock import Clock
 from edgekube.node.config import KubeletConfig
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.env.env_file import LIMIT, InvalidEnvFile, parse

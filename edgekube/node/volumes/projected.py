@@ -7,7 +7,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.control.cron_pods import is_offline_run
 from edgekube.control.selectors import matches
-from edgekube.node.clock import parse_time
+from edgekube.lib.clock import parse_time
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes.base import DEFAULT_MODE, ProjectedFiles, VolumeContext, VolumeError, VolumeFile
 from edgekube.node.volumes.config_map import config_map_files

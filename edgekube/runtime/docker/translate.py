@@ -1,8 +1,8 @@
 """A ContainerSpec in Docker's words, and Docker's answers in ours. Pure."""
 
 from collections.abc import Mapping
-from datetime import datetime
 
+from edgekube.lib.clock import parse_time
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo, InvalidContainerSpec
 from edgekube.runtime.docker.connection import Tree
 from edgekube.runtime.registry.reference import parse_reference
@@ -138,4 +138,4 @@ def _namespace(of: str) -> str:
 
 def _seconds(moment: str) -> float:
     """Return epoch seconds; 0 for Go's zero time."""
-    return max(0.0, datetime.fromisoformat(moment).timestamp())
+    return max(0.0, parse_time(moment))

@@ -1,12 +1,11 @@
 """A ContainerSpec in podman's words (libpod's SpecGenerator), and podman's answers in ours. Pure."""
 
 import posixpath
-import re
 import signal
 from collections.abc import Iterator, Mapping, Sequence
-from datetime import datetime
 from typing import Any
 
+from edgekube.lib.clock import parse_time
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.runtime.podman.conmon import LEAVE_STDIN_OPEN
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
@@ -175,12 +174,7 @@ def _unsafe_settings(item: Tree) -> Iterator[str]:
 
 def seconds(moment: str | float) -> float:
     """Return epoch seconds; Go's zero time (year 1) is 0. RFC 3339 nanoseconds lose their last three digits."""
-    if not isinstance(moment, str):
-        return max(0.0, float(moment))
-    if moment.startswith("0001"):
-        return 0.0
-    text = re.sub(r"(\.\d{6})\d+", r"\1", moment)
-    return datetime.fromisoformat(text).timestamp()
+    return max(0.0, parse_time(moment) if isinstance(moment, str) else float(moment))
 
 
 def _process(spec: ContainerSpec) -> Tree:
