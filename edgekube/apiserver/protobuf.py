@@ -9,11 +9,11 @@ import msgspec
 
 from edgekube.api import protobuf
 from edgekube.api.protobuf.encode import encode_fields, encode_parts
-from edgekube.api.protobuf.wire import write_bytes
 from edgekube.apiserver.codec import field_table
 from edgekube.apiserver.negotiation import PROTOBUF, not_acceptable
 from edgekube.apiserver.request import JSON, Response, Tree
 from edgekube.apiserver.watch_stream import Events, WatchStream, reframed
+from edgekube.lib.protobuf import write_bytes
 
 STREAM = f"{PROTOBUF};stream=watch"
 BYTES_PER_TURN = 16 * 1024

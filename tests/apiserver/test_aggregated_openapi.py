@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from edgekube.api.openapi import v2
-from edgekube.api.protobuf.wire import records
 from edgekube.apiserver.aggregation import controller
+from edgekube.lib.protobuf import records
 
 from .extension import API_SERVICES, GROUP, ask, registered, state, until
 

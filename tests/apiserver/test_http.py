@@ -17,7 +17,6 @@ import msgspec
 import pytest
 
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
-from edgekube.api.protobuf.wire import records
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.authn.user import User
@@ -26,6 +25,7 @@ from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig, render
 from edgekube.client.typed import Client
 from edgekube.lib import pki
+from edgekube.lib.protobuf import records
 
 ADMIN = User("admin", ("system:masters",))
 KUBECTL = Path(sys.executable).parent / "kubectl"

@@ -1,7 +1,7 @@
 """OpenAPI v2 in both forms."""
 
 from apiserver.test_crd import DEFINITIONS, definition, until
-from edgekube.api.protobuf.wire import records
+from edgekube.lib.protobuf import records
 
 GNOSTIC = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
 

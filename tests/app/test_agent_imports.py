@@ -9,7 +9,7 @@ SPARED = (
     # Optional parts of podman-py, requests and pyroute2.
     "pyroute2.iwutil", "unittest", "chardet", "charset_normalizer", "rich",
     # Loaded when they are needed: to pull an image, to probe by gRPC, to erase Secrets, to read manifests.
-    "edgekube.runtime.podman.pull", "edgekube.node.plugins.protobuf", "edgekube.node.volumes.network", "h2", "sqlite3", "yaml",
+    "edgekube.runtime.podman.pull", "edgekube.lib.protobuf", "grpclib", "edgekube.node.volumes.network", "h2", "sqlite3", "yaml",
 )  # fmt: skip
 START = f"""
 import sys

@@ -16,11 +16,10 @@ from pathlib import Path
 
 import grpc
 
-from edgekube.api.protobuf.wire import write_bytes
+from edgekube.lib.protobuf import Message, decode, encode, write_bytes
 from edgekube.node.plugins import csi_messages as csi
 from edgekube.node.plugins import device_messages as device
 from edgekube.node.plugins.dra_client import ClaimsRequest
-from edgekube.node.plugins.protobuf import Message, decode, encode
 
 ROOT = Path("/var/lib/kubelet")
 

@@ -8,12 +8,11 @@ import pytest
 
 from e2e.plugin_programs import field, serve, serve_dra
 from edgekube.api.devices import GONE_DRIVERS_ANNOTATION
-from edgekube.api.protobuf.wire import write_number
 from edgekube.api.types import meta_v1
 from edgekube.control.resource_claims import ClaimedDevices
+from edgekube.lib.protobuf import Message, write_number
 from edgekube.node.devices import DeviceError
 from edgekube.node.plugins.dra_manager import DraManager
-from edgekube.node.plugins.protobuf import Message
 from edgekube.node.plugins.registration import register
 
 

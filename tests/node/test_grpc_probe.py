@@ -13,6 +13,7 @@ from edgekube.node.probes.check import ProbeTarget, check
 from edgekube.runtime.fake import FakeRuntime
 
 FAILED = "error: health rpc probe failed: rpc error: code ="
+GRPC_HEADERS = [(":status", "200"), ("content-type", "application/grpc")]
 
 
 @asynccontextmanager
@@ -60,7 +61,7 @@ def health_server(asked, reply):
 
 def answer(body, *, padding=None):
     def reply(connection, stream):
-        connection.send_headers(stream, [(":status", "200"), ("content-type", "application/grpc")])
+        connection.send_headers(stream, GRPC_HEADERS)
         connection.send_data(stream, b"\x00" + len(body).to_bytes(4, "big"), pad_length=padding)
         connection.send_data(stream, body, pad_length=padding)
         connection.send_headers(stream, [("grpc-status", "0")], end_stream=True)
@@ -70,7 +71,7 @@ def answer(body, *, padding=None):
 
 def ending(*headers):
     return lambda connection, stream: connection.send_headers(
-        stream, [(":status", "200"), *headers], end_stream=True
+        stream, [*GRPC_HEADERS, *headers], end_stream=True
     )
 
 
@@ -94,7 +95,7 @@ async def probe(port, service=""):
         ),
         (ending(("grpc-status", "14"), ("grpc-message", "busy")), False, f"{FAILED} Unavailable desc = busy"),
         (ending(), False, f"{FAILED} Unknown desc = the stream ended without a status"),
-        (lambda c, s: c.reset_stream(s, 7), False, f"{FAILED} Unknown desc = the stream ended without a status"),
+        (lambda c, s: c.reset_stream(s, 7), False, f"{FAILED} Unavailable desc = Stream reset by remote party, error_code: 7"),
     ],
 )  # fmt: skip
 async def test_what_servers_answer(reply, success, output):
@@ -111,6 +112,7 @@ async def test_what_is_asked(service):
     headers, body = asked[0], b"".join(asked[1:])
     assert headers[":path"] == "/grpc.health.v1.Health/Check"
     assert headers["content-type"] == "application/grpc"
+    assert headers["user-agent"].startswith("kube-probe/")
     assert headers[":authority"] == f"127.0.0.1:{port}"
     assert int.from_bytes(body[1:5], "big") == len(body) - 5
     assert body[5:].endswith(service.encode())
@@ -129,13 +131,13 @@ async def test_server_of_another_kind():
 
 async def test_a_server_that_never_comes_to_the_point():
     def reply(connection, stream):
-        connection.send_headers(stream, [(":status", "200")])
+        connection.send_headers(stream, GRPC_HEADERS)
         for _ in range(3):
             connection.send_data(stream, bytes(10_000))
 
     async with serving(health_server([], reply)) as port:
         found = await probe(port)
-    assert found.output == f"{FAILED} Unavailable desc = the answer is too long"
+    assert found.output == f"{FAILED} Unavailable desc = the peer sent too much data"
 
 
 async def test_nobody_listens():

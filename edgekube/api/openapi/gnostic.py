@@ -1,130 +1,257 @@
-"""OpenAPI v2 documents as protobuf; field numbers are those of gnostic's openapiv2/OpenAPIv2.proto."""
+"""
+The protobuf encoding of OpenAPI v2 documents, which kubectl and client-go request.
 
-from collections.abc import Callable, Mapping
-from typing import Any
+The messages come from gnostic's `openapiv2/OpenAPIv2.proto`, limited to the fields that edgekube publishes.
+"""
+
+from typing import Annotated, Any
 
 import msgspec
 
-from edgekube.api.protobuf.wire import write_bytes, write_number
+from edgekube.lib import protobuf
+from edgekube.lib.protobuf import Message
 
 Tree = dict[str, Any]
-_METHODS = {"get": 2, "put": 3, "post": 4, "delete": 5, "patch": 8}
-_PLACES = {"query": (3, 6), "path": (4, 5)}
-"""Numbers of a parameter's message, and of `type` in it."""
+_METHODS = ("get", "put", "post", "delete", "patch")
+
+
+class _Any(Message, frozen=True):
+    yaml: Annotated[str, 2] = ""
+
+
+class _NamedAny(Message, frozen=True):
+    name: Annotated[str, 1] = ""
+    value: Annotated[_Any | None, 2] = None
+
+
+class _TypeItem(Message, frozen=True):
+    value: Annotated[tuple[str, ...], 1] = ()
+
+
+class _Schema(Message, frozen=True):
+    ref: Annotated[str, 1] = ""
+    format: Annotated[str, 2] = ""
+    title: Annotated[str, 3] = ""
+    description: Annotated[str, 4] = ""
+    default: Annotated[_Any | None, 5] = None
+    max_length: Annotated[int, 11] = 0
+    min_length: Annotated[int, 12] = 0
+    pattern: Annotated[str, 13] = ""
+    max_items: Annotated[int, 14] = 0
+    min_items: Annotated[int, 15] = 0
+    unique_items: Annotated[bool, 16] = False
+    required: Annotated[tuple[str, ...], 19] = ()
+    enum: Annotated[tuple[_Any, ...], 20] = ()
+    additional_properties: Annotated["_SchemaItem | None", 21] = None
+    type: Annotated[_TypeItem | None, 22] = None
+    items: Annotated["_SchemaItem | None", 23] = None
+    properties: Annotated["_NamedSchemas | None", 25] = None
+    vendor_extension: Annotated[tuple[_NamedAny, ...], 31] = ()
+
+
+class _SchemaItem(Message, frozen=True):
+    """Represents AdditionalPropertiesItem, ItemsItem and SchemaItem. Only the first can hold a boolean."""
+
+    schema: Annotated[_Schema | None, 1] = None
+    boolean: Annotated[bool | None, 2] = None
+
+
+class _NamedSchema(Message, frozen=True):
+    name: Annotated[str, 1] = ""
+    value: Annotated[_Schema | None, 2] = None
+
+
+class _NamedSchemas(Message, frozen=True):
+    """Represents Definitions and Properties."""
+
+    entries: Annotated[tuple[_NamedSchema, ...], 1] = ()
+
+
+class _BodyParameter(Message, frozen=True):
+    name: Annotated[str, 2] = ""
+    location: Annotated[str, 3] = ""
+    required: Annotated[bool, 4] = False
+    schema: Annotated[_Schema | None, 5] = None
+
+
+class _QueryParameter(Message, frozen=True):
+    required: Annotated[bool, 1] = False
+    location: Annotated[str, 2] = ""
+    name: Annotated[str, 4] = ""
+    type: Annotated[str, 6] = ""
+
+
+class _PathParameter(Message, frozen=True):
+    required: Annotated[bool, 1] = False
+    location: Annotated[str, 2] = ""
+    name: Annotated[str, 4] = ""
+    type: Annotated[str, 5] = ""
+
+
+class _NonBodyParameter(Message, frozen=True):
+    query: Annotated[_QueryParameter | None, 3] = None
+    path: Annotated[_PathParameter | None, 4] = None
+
+
+class _Parameter(Message, frozen=True):
+    body: Annotated[_BodyParameter | None, 1] = None
+    non_body: Annotated[_NonBodyParameter | None, 2] = None
+
+
+class _ParametersItem(Message, frozen=True):
+    parameter: Annotated[_Parameter | None, 1] = None
+
+
+class _Response(Message, frozen=True):
+    description: Annotated[str, 1] = ""
+    schema: Annotated[_SchemaItem | None, 2] = None
+
+
+class _ResponseValue(Message, frozen=True):
+    response: Annotated[_Response | None, 1] = None
+
+
+class _NamedResponseValue(Message, frozen=True):
+    name: Annotated[str, 1] = ""
+    value: Annotated[_ResponseValue | None, 2] = None
+
+
+class _Responses(Message, frozen=True):
+    response_code: Annotated[tuple[_NamedResponseValue, ...], 1] = ()
+
+
+class _Operation(Message, frozen=True):
+    tags: Annotated[tuple[str, ...], 1] = ()
+    operation_id: Annotated[str, 5] = ""
+    produces: Annotated[tuple[str, ...], 6] = ()
+    consumes: Annotated[tuple[str, ...], 7] = ()
+    parameters: Annotated[tuple[_ParametersItem, ...], 8] = ()
+    responses: Annotated[_Responses | None, 9] = None
+    vendor_extension: Annotated[tuple[_NamedAny, ...], 13] = ()
+
+
+class _PathItem(Message, frozen=True):
+    get: Annotated[_Operation | None, 2] = None
+    put: Annotated[_Operation | None, 3] = None
+    post: Annotated[_Operation | None, 4] = None
+    delete: Annotated[_Operation | None, 5] = None
+    patch: Annotated[_Operation | None, 8] = None
+    parameters: Annotated[tuple[_ParametersItem, ...], 9] = ()
+
+
+class _NamedPathItem(Message, frozen=True):
+    name: Annotated[str, 1] = ""
+    value: Annotated[_PathItem | None, 2] = None
+
+
+class _Paths(Message, frozen=True):
+    path: Annotated[tuple[_NamedPathItem, ...], 2] = ()
+
+
+class _Info(Message, frozen=True):
+    title: Annotated[str, 1] = ""
+    version: Annotated[str, 2] = ""
+
+
+class _Document(Message, frozen=True):
+    swagger: Annotated[str, 1] = ""
+    info: Annotated[_Info | None, 2] = None
+    paths: Annotated[_Paths | None, 8] = None
+    definitions: Annotated[_NamedSchemas | None, 9] = None
 
 
 def encode(tree: Tree) -> bytes:
-    """Return the document as gnostic's protobuf."""
-    info = _text(1, tree["info"]["title"]) + _text(2, tree["info"]["version"])
-    definitions = b"".join(_named(name, _message(schema)) for name, schema in tree["definitions"].items())
-    paths = b"".join(
-        write_bytes(2, _text(1, path) + write_bytes(2, _path(item))) for path, item in tree["paths"].items()
+    """Encode an OpenAPI v2 document, given as a JSON tree, as gnostic's Document message."""
+    document = _Document(
+        swagger=tree["swagger"],
+        info=_Info(tree["info"]["title"], tree["info"]["version"]),
+        paths=_Paths(tuple(_NamedPathItem(path, _path_item(item)) for path, item in tree["paths"].items())),
+        definitions=_named_schemas(tree["definitions"]),
     )
-    return (
-        _text(1, tree["swagger"]) + write_bytes(2, info) + write_bytes(8, paths) + write_bytes(9, definitions)
+    return protobuf.encode(document)
+
+
+def _path_item(item: Tree) -> _PathItem:
+    operations = {method: _operation(item[method]) for method in _METHODS if method in item}
+    return _PathItem(**operations, parameters=_parameters(item))
+
+
+def _operation(operation: Tree) -> _Operation:
+    responses = tuple(
+        _NamedResponseValue(code, _ResponseValue(_response(response)))
+        for code, response in operation["responses"].items()
     )
-
-
-def _path(item: Tree) -> bytes:
-    operations = (
-        write_bytes(number, _operation(item[name])) for name, number in _METHODS.items() if name in item
-    )
-    return b"".join(operations) + _parameters(9, item)
-
-
-def _operation(operation: Tree) -> bytes:
-    responses = (_named(code, write_bytes(1, _response(one))) for code, one in operation["responses"].items())
-    return b"".join((
-        _texts(1, operation["tags"]), _text(5, operation["operationId"]), _texts(6, operation["produces"]),
-        _texts(7, operation["consumes"]), _parameters(8, operation), write_bytes(9, b"".join(responses)),
-        *(_extension(13, name, value) for name, value in operation.items() if name.startswith("x-")),
-    ))  # fmt: skip
-
-
-def _response(response: Tree) -> bytes:
-    return _text(1, response["description"]) + (
-        _items(2, response["schema"]) if "schema" in response else b""
+    return _Operation(
+        tags=tuple(operation["tags"]),
+        operation_id=operation["operationId"],
+        produces=tuple(operation["produces"]),
+        consumes=tuple(operation["consumes"]),
+        parameters=_parameters(operation),
+        responses=_Responses(responses),
+        vendor_extension=_extensions(operation),
     )
 
 
-def _parameters(number: int, holder: Tree) -> bytes:
-    return b"".join(
-        write_bytes(number, write_bytes(1, _parameter(one))) for one in holder.get("parameters", ())
+def _response(response: Tree) -> _Response:
+    schema = _SchemaItem(_schema(response["schema"])) if "schema" in response else None
+    return _Response(response["description"], schema)
+
+
+def _parameters(owner: Tree) -> tuple[_ParametersItem, ...]:
+    return tuple(_ParametersItem(_parameter(parameter)) for parameter in owner.get("parameters", ()))
+
+
+def _parameter(parameter: Tree) -> _Parameter:
+    name = parameter["name"]
+    location = parameter["in"]
+    required = parameter.get("required", False)
+    if location == "body":
+        return _Parameter(body=_BodyParameter(name, location, required, _schema(parameter["schema"])))
+    if location == "query":
+        non_body = _NonBodyParameter(query=_QueryParameter(required, location, name, parameter["type"]))
+    else:
+        non_body = _NonBodyParameter(path=_PathParameter(required, location, name, parameter["type"]))
+    return _Parameter(non_body=non_body)
+
+
+def _named_schemas(schemas: Tree) -> _NamedSchemas:
+    return _NamedSchemas(tuple(_NamedSchema(name, _schema(schema)) for name, schema in schemas.items()))
+
+
+def _schema(schema: Tree) -> _Schema:
+    return _Schema(
+        ref=schema.get("$ref", ""),
+        format=schema.get("format", ""),
+        title=schema.get("title", ""),
+        description=schema.get("description", ""),
+        default=_any(schema["default"]) if "default" in schema else None,
+        max_length=schema.get("maxLength", 0),
+        min_length=schema.get("minLength", 0),
+        pattern=schema.get("pattern", ""),
+        max_items=schema.get("maxItems", 0),
+        min_items=schema.get("minItems", 0),
+        unique_items=bool(schema.get("uniqueItems")),
+        required=tuple(schema.get("required", ())),
+        enum=tuple(map(_any, schema.get("enum", ()))),
+        additional_properties=_additional_properties(schema),
+        type=_TypeItem((schema["type"],)) if "type" in schema else None,
+        items=_SchemaItem(_schema(schema["items"])) if "items" in schema else None,
+        properties=_named_schemas(schema["properties"]) if "properties" in schema else None,
+        vendor_extension=_extensions(schema),
     )
 
 
-def _parameter(one: Tree) -> bytes:
-    required = one.get("required", False)
-    if one["in"] == "body":
-        schema = write_bytes(5, _message(one["schema"]))
-        return write_bytes(1, _text(2, one["name"]) + _text(3, "body") + _flag(4, required) + schema)
-    place, of_type = _PLACES[one["in"]]
-    fields = _flag(1, required) + _text(2, one["in"]) + _text(4, one["name"]) + _text(of_type, one["type"])
-    return write_bytes(2, write_bytes(place, fields))
+def _additional_properties(schema: Tree) -> _SchemaItem | None:
+    if "additionalProperties" not in schema:
+        return None
+    value = schema["additionalProperties"]
+    return _SchemaItem(_schema(value)) if isinstance(value, dict) else _SchemaItem(boolean=bool(value))
 
 
-def _extension(number: int, name: str, value: Any) -> bytes:
-    return write_bytes(number, _text(1, name) + write_bytes(2, _any(value)))
+def _extensions(owner: Tree) -> tuple[_NamedAny, ...]:
+    return tuple(_NamedAny(name, _any(value)) for name, value in owner.items() if name.startswith("x-"))
 
 
-def _named(name: str, value: bytes) -> bytes:
-    """Return an entry of Definitions or Properties: NamedSchema."""
-    return write_bytes(1, _text(1, name) + write_bytes(2, value))
-
-
-def _message(schema: Tree) -> bytes:
-    out = bytearray()
-    for name, value in schema.items():
-        if name in _FIELDS:
-            number, write = _FIELDS[name]
-            out += write(number, value)
-        elif name.startswith("x-"):
-            out += _extension(31, name, value)
-    return bytes(out)
-
-
-def _text(number: int, value: str) -> bytes:
-    return write_bytes(number, value.encode())
-
-
-def _any(value: Any) -> bytes:
-    """Return an Any by its YAML, which JSON is."""
-    return _text(2, msgspec.json.encode(value).decode())
-
-
-def _type(number: int, value: str) -> bytes:
-    return write_bytes(number, _text(1, value))
-
-
-def _properties(number: int, value: Tree) -> bytes:
-    return write_bytes(number, b"".join(_named(name, _message(inner)) for name, inner in value.items()))
-
-
-def _items(number: int, value: Tree) -> bytes:
-    return write_bytes(number, write_bytes(1, _message(value)))
-
-
-def _more(number: int, value: Any) -> bytes:
-    inner = write_bytes(1, _message(value)) if isinstance(value, dict) else write_number(2, int(bool(value)))
-    return write_bytes(number, inner)
-
-
-def _texts(number: int, value: list[str]) -> bytes:
-    return b"".join(_text(number, one) for one in value)
-
-
-def _values(number: int, value: list[Any]) -> bytes:
-    return b"".join(write_bytes(number, _any(one)) for one in value)
-
-
-def _flag(number: int, value: bool) -> bytes:  # noqa: FBT001 - one of many writers of one shape
-    return write_number(number, int(value)) if value else b""
-
-
-_FIELDS: Mapping[str, tuple[int, Callable[[int, Any], bytes]]] = {
-    "$ref": (1, _text), "format": (2, _text), "title": (3, _text), "description": (4, _text),
-    "default": (5, lambda number, value: write_bytes(number, _any(value))), "maxLength": (11, write_number),
-    "minLength": (12, write_number), "pattern": (13, _text), "maxItems": (14, write_number),
-    "minItems": (15, write_number), "uniqueItems": (16, _flag), "required": (19, _texts), "enum": (20, _values),
-    "additionalProperties": (21, _more), "type": (22, _type), "items": (23, _items), "properties": (25, _properties),
-}  # fmt: skip
+def _any(value: Any) -> _Any:
+    # gnostic stores arbitrary values as YAML text, and JSON is valid YAML.
+    return _Any(msgspec.json.encode(value).decode())

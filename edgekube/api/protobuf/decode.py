@@ -11,12 +11,11 @@ import msgspec
 
 from edgekube.api.errors import BadRequest, RequestEntityTooLarge
 from edgekube.api.protobuf.table import TYPE_META, Field, FieldTable
-from edgekube.api.protobuf.wire import BYTES, FIXED64, VARINT, records, signed, varint
 from edgekube.lib.clock import format_micro_time, format_time
+from edgekube.lib.decoding import MalformedData
+from edgekube.lib.protobuf import BYTES, FIXED64, MAX_DEPTH, VARINT, records, signed, varint
 
 MAGIC = b"k8s\x00"
-DEEPEST = 64
-"""Levels of messages; no Kubernetes kind comes near."""
 MAX_FIELDS = 450_000
 """Three for each value that JSON may have: Go sends empty fields, too."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -48,6 +47,8 @@ def decode(body: bytes, *, table: FieldTable, max_fields: int = MAX_FIELDS) -> d
     """
     try:
         return _envelope(body, _Reader(table, max_fields), 0)
+    except MalformedData as error:
+        raise BadRequest(str(error)) from error
     except RecursionError as error:
         raise BadRequest("proto: message nests too deeply") from error
 
@@ -80,7 +81,7 @@ def _envelope(body: bytes | memoryview, reader: _Reader, depth: int) -> dict[str
 
 
 def _message(data: memoryview, message: str, reader: _Reader, depth: int) -> dict[str, Any]:
-    if depth > DEEPEST:
+    if depth > MAX_DEPTH:
         raise BadRequest("proto: message nests too deeply")
     fields = reader.table.fields(message)
     tree: dict[str, Any] = {}
@@ -198,7 +199,7 @@ def _json(data: memoryview, reader: _Reader, depth: int) -> Any:
     if not data:
         return _ABSENT
     if data[:4] == MAGIC:
-        if depth > DEEPEST:
+        if depth > MAX_DEPTH:
             raise BadRequest("proto: message nests too deeply")
         return _envelope(data, reader, depth + 1)
     reader.count(sum(map(bytes(data).count, b",[{")))

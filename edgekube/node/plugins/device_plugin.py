@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from edgekube.lib import grpc
+from edgekube.lib.protobuf import Message, decode
 from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer, cdi_device
 from edgekube.node.plugins import device_messages as api
-from edgekube.node.plugins import grpc
-from edgekube.node.plugins.protobuf import Message, decode
 from edgekube.runtime.spec import Device, Mount
 
 log = logging.getLogger(__name__)
@@ -49,20 +49,29 @@ async def follow_devices(socket: Path, resource: str, *, devices: DeviceManager)
     """Offer a plug-in's devices for as long as its socket is there; while it does not answer they are unhealthy."""
     allocate = partial(_allocate, socket)
     known: dict[str, bool] = {}
-    told = ""
+    last_error = ""
+
+    def offer(reply: api.ListAndWatchResponse) -> None:
+        nonlocal known, last_error
+        known = {device.id: device.health == "Healthy" for device in reply.devices}
+        last_error = ""
+        healthy = tuple(name for name, is_healthy in known.items() if is_healthy)
+        unhealthy = tuple(name for name, is_healthy in known.items() if not is_healthy)
+        devices.offer(resource, DeviceOffer(healthy=healthy, unhealthy=unhealthy, allocate=allocate))
+
     while True:
         try:
-            async for reply in grpc.stream(
-                socket, f"{SERVICE}ListAndWatch", Message(), reply=api.ListAndWatchResponse
-            ):
-                known, told = {device.id: device.health == "Healthy" for device in reply.devices}, ""
-                healthy, unhealthy = (
-                    tuple(each for each in known if known[each] is state) for state in (True, False)
-                )
-                devices.offer(resource, DeviceOffer(healthy=healthy, unhealthy=unhealthy, allocate=allocate))
+            await grpc.watch(
+                socket,
+                f"{SERVICE}ListAndWatch",
+                request=Message(),
+                reply=api.ListAndWatchResponse,
+                on_reply=offer,
+            )
         except grpc.RpcError as error:
-            if told != str(error):
-                log.warning("device plug-in %s: %s", resource, told := str(error))
+            if last_error != str(error):
+                last_error = str(error)
+                log.warning("device plug-in %s: %s", resource, last_error)
         devices.offer(resource, DeviceOffer(healthy=(), unhealthy=tuple(known), allocate=allocate))
         await asyncio.sleep(RETRY_SECONDS)
         if not await asyncio.to_thread(socket.exists):

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Annotated
 
 from edgekube.api.types import core_v1
-from edgekube.node.plugins import grpc
+from edgekube.lib import grpc
+from edgekube.lib.protobuf import Message
 from edgekube.node.plugins.dra_client import DraClient
 from edgekube.node.plugins.dra_manager import HealthReport
-from edgekube.node.plugins.protobuf import Message
 
 log = logging.getLogger(__name__)
 
@@ -40,11 +40,16 @@ async def follow_health(client: DraClient, report: Callable[[HealthReport], None
     method = f"/{client.health_service}/NodeWatchResources"
     while client.health_service:
         try:
-            async for reply in grpc.stream(client.endpoint, method, Message(), reply=_WatchResponse):
-                report(_report(client.driver, reply))
+            await grpc.watch(
+                client.endpoint,
+                method,
+                request=Message(),
+                reply=_WatchResponse,
+                on_reply=lambda reply: report(_report(client.driver, reply)),
+            )
         except grpc.RpcError as error:
             log.debug("health of DRA driver %s: %s", client.driver, error)
-            if error.code == grpc.UNIMPLEMENTED:
+            if error.code == grpc.Status.UNIMPLEMENTED:
                 return
         report({})
         await asyncio.sleep(RETRY_SECONDS)

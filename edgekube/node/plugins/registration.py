@@ -8,13 +8,14 @@ from typing import Annotated
 
 from edgekube.api.node_labels import forbidden_labels
 from edgekube.control.csi import RegisteredDriver
+from edgekube.lib import grpc
 from edgekube.lib.errors import EdgekubeError
-from edgekube.node.plugins import csi_messages, grpc
+from edgekube.lib.protobuf import Message
+from edgekube.node.plugins import csi_messages
 from edgekube.node.plugins.device_plugin import check_registration
 from edgekube.node.plugins.dra_client import SERVICES, DraClient
 from edgekube.node.plugins.dra_health import HEALTH_SERVICES, follow_health
 from edgekube.node.plugins.dra_manager import DraManager
-from edgekube.node.plugins.protobuf import Message
 
 SERVICE = "/pluginregistration.Registration/"
 DRIVER_NAME = r"[A-Za-z0-9][-A-Za-z0-9.]{0,62}"

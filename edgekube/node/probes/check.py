@@ -197,19 +197,16 @@ def _tls() -> ssl.SSLContext:
 
 
 async def _grpc(action: core_v1.GRPCAction, target: ProbeTarget) -> ProbeResult:
-    from edgekube.node.probes import grpc  # noqa: PLC0415 - HTTP/2 costs 1.4 MiB, and few pods ask for it
+    from edgekube.node.probes import grpc  # noqa: PLC0415 - gRPC costs memory, and few pods use it.
 
     host, port = target.address, action.port
     try:
         reader, writer = await asyncio.open_connection(host, port)
     except (OSError, UnicodeError, OverflowError) as error:
         return ProbeResult(success=False, output=f"dial tcp {_at(host, port)}: {_reason(error)}")
-    try:
-        failure = await grpc.health_failure(
-            reader, writer, service=action.service, authority=_at(host, port), agent=USER_AGENT
-        )
-    finally:
-        writer.transport.abort()
+    failure = await grpc.health_failure(
+        reader, writer, service=action.service, authority=_at(host, port), agent=USER_AGENT
+    )
     return ProbeResult(success=failure is None, output=failure or "service healthy")
 
 

@@ -1,10 +1,11 @@
 """One call of grpc.health.v1.Health/Check (grpc/doc/health-checking.md). Loaded when a pod has such a probe."""
 
 import asyncio
+from contextlib import closing
 from typing import Annotated
 
-from edgekube.node.plugins import grpc
-from edgekube.node.plugins.protobuf import Message
+from edgekube.lib import grpc
+from edgekube.lib.protobuf import Message
 
 METHOD = "/grpc.health.v1.Health/Check"
 RESPONSE_BYTES = 16 << 10
@@ -29,16 +30,16 @@ async def health_failure(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, service: str, authority: str, agent: str
 ) -> str | None:
     """Ask once over a new connection; return what is wrong in the kubelet's words, or None."""
-    connection = grpc.Connection(reader, writer, client=True, max_bytes=RESPONSE_BYTES)
-    headers = {":path": METHOD, ":authority": authority, "user-agent": agent}
-    status = 0
+    channel = grpc.StreamChannel(
+        reader, writer, authority=authority, user_agent=agent, max_bytes=RESPONSE_BYTES
+    )
     try:
-        async for reply in connection.ask(headers, HealthCheckRequest(service), reply=HealthCheckResponse):
-            status = reply.status
+        with closing(channel):
+            reply = await channel.call(METHOD, HealthCheckRequest(service), reply=HealthCheckResponse)
     except grpc.RpcError as error:
-        if error.code == grpc.UNIMPLEMENTED:
+        if error.code == grpc.Status.UNIMPLEMENTED:
             return f"error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {error.text}"
         return f"error: health rpc probe failed: {error}"
-    if status == SERVING:
+    if reply.status == SERVING:
         return None
-    return f'service unhealthy (responded with "{STATUSES.get(status, "UNKNOWN")}")'
+    return f'service unhealthy (responded with "{STATUSES.get(reply.status, "UNKNOWN")}")'

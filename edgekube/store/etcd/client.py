@@ -3,19 +3,14 @@
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from grpclib.client import Channel, Stream
-from grpclib.const import Cardinality, Status
-from grpclib.encoding.base import CodecBase
-from grpclib.exceptions import GRPCError, ProtocolError, StreamTerminatedError
-from h2.exceptions import H2Error
-
-from edgekube.lib.aio import abort, race
+from edgekube.lib import grpc
+from edgekube.lib.aio import race
+from edgekube.lib.protobuf import M, Message
 from edgekube.store.base import StoreUnavailable
-from edgekube.store.etcd.messages import Fields
 
 Endpoint = tuple[str, int]
 TIMEOUT_SECONDS = 6.0
@@ -25,10 +20,9 @@ FIRST_ATTEMPT_SECONDS = 1.5
 RETRY_SECONDS = 0.1
 NOT_PROPOSED = frozenset({"etcdserver: no leader", "raft proposal dropped"})
 """Errors after which it is certain that nothing was written."""
-_REQUIRE_LEADER = (("hasleader", "true"),)
-"""A member without a leader refuses such calls before it proposes anything, and ends such watches."""
-_TRANSIENT = frozenset({Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED, Status.CANCELLED})
-_FAILURES = (GRPCError, StreamTerminatedError, ProtocolError, H2Error, OSError)
+_SERVICE_PREFIX = "/etcdserverpb."
+_TRANSIENT = frozenset({grpc.Status.UNAVAILABLE, grpc.Status.DEADLINE_EXCEEDED, grpc.Status.CANCELLED})
+_FAILURES = (grpc.RpcError, OSError)
 
 
 class EtcdRefused(StoreUnavailable):
@@ -51,24 +45,6 @@ class TlsFiles:
         return context
 
 
-class _EncodedMessages(CodecBase):
-    __content_subtype__ = "proto"
-
-    def encode(self, message: Any, _type: Any) -> bytes:
-        return bytes(message)
-
-    def decode(self, data: bytes, _type: Any) -> Fields:
-        return Fields(data)
-
-
-class _AbortingChannel(Channel):
-    def close(self) -> None:
-        """Close without waiting for TLS's farewell, which a frozen member never sends."""
-        if self._protocol is not None and not self._protocol.connection.is_closing():
-            abort(self._protocol.connection._transport)  # noqa: SLF001 - grpclib has no call for this
-        super().close()
-
-
 class EtcdClient:
     """Calls of etcd's services by names such as `KV/Range`; all raise StoreUnavailable within `timeout` seconds."""
 
@@ -77,25 +53,32 @@ class EtcdClient:
     ) -> None:
         self.endpoints, self.tls, self.timeout = tuple(endpoints), tls, timeout
         self._turn = 0
-        self._channel: Channel | None = None
+        self._channel: grpc.TrustedChannel | None = None
 
-    async def call(self, method: str, request: bytes = b"") -> Fields:
+    async def call(self, method: str, request: Message, *, reply: type[M]) -> M:
         """Make a call that may be repeated without harm."""
-        return await self._call(method, request, is_idempotent=True)
+        return await self._call(method, request, reply=reply, is_idempotent=True)
 
-    async def call_once(self, method: str, request: bytes = b"") -> Fields:
+    async def call_once(self, method: str, request: Message, *, reply: type[M]) -> M:
         """Make a call that is repeated only while it is certain that etcd did nothing."""
-        return await self._call(method, request, is_idempotent=False)
+        return await self._call(method, request, reply=reply, is_idempotent=False)
 
-    async def stream(self, method: str, request: bytes) -> AsyncGenerator[Fields]:
+    async def stream(self, method: str, request: Message, *, reply: type[M]) -> AsyncGenerator[M]:
         """Yield the responses to one request until the stream breaks, which cancels the task: use one of its own."""
         channel = self._open()
         try:
             async with asyncio.timeout(self.timeout):
                 await channel.__connect__()
-            async with _request(channel, method, Cardinality.STREAM_STREAM) as stream:
-                await stream.send_message(request)
-                async for response in stream:
+            responses = grpc.stream_replies(
+                channel,
+                _SERVICE_PREFIX + method,
+                request=request,
+                reply=reply,
+                metadata=_metadata(method),
+                keep_open=True,
+            )
+            async with aclosing(responses):
+                async for response in responses:
                     yield response
         except _FAILURES as error:
             raise self._failed(channel, error) from error
@@ -106,7 +89,7 @@ class EtcdClient:
             self._channel.close()
             self._channel = None
 
-    async def _call(self, method: str, request: bytes, *, is_idempotent: bool) -> Fields:
+    async def _call(self, method: str, request: Message, *, reply: type[M], is_idempotent: bool) -> M:
         now = asyncio.get_running_loop().time
         deadline, patience = now() + self.timeout, FIRST_ATTEMPT_SECONDS
         while True:
@@ -117,11 +100,18 @@ class EtcdClient:
                     if not is_idempotent:
                         limit.reschedule(deadline)
                     is_sent = True
-                    # In a task of its own: grpclib ends a broken call by cancelling its task, and never takes that back.
-                    return await race(_exchange(channel, method, request))
+                    exchange = grpc.unary_call(
+                        channel,
+                        _SERVICE_PREFIX + method,
+                        request=request,
+                        reply=reply,
+                        metadata=_metadata(method),
+                    )
+                    # `race` runs the call in its own task, which grpclib cancels if the connection breaks.
+                    return await race(exchange)
             except _FAILURES as error:
                 is_dropped = _reason(error) in NOT_PROPOSED
-                if isinstance(error, GRPCError) and error.status not in _TRANSIENT and not is_dropped:
+                if isinstance(error, grpc.RpcError) and error.code not in _TRANSIENT and not is_dropped:
                     raise EtcdRefused(_reason(error)) from error
                 failure = self._failed(channel, error)
                 may_repeat = is_idempotent or not is_sent or is_dropped
@@ -131,7 +121,7 @@ class EtcdClient:
                     patience *= 2
             await asyncio.sleep(RETRY_SECONDS)
 
-    def _open(self) -> Channel:
+    def _open(self) -> grpc.TrustedChannel:
         if self._channel is None:
             try:
                 context = self.tls.context()
@@ -140,38 +130,34 @@ class EtcdClient:
                     f"{self.tls.certificate}, its key or {self.tls.authority}: {error}"
                 ) from error
             context.set_alpn_protocols(["h2"])
-            self._channel = _AbortingChannel(
-                *self.endpoints[self._turn], ssl=context, codec=_EncodedMessages()
-            )
+            self._channel = grpc.TrustedChannel(*self.endpoints[self._turn], ssl=context)
         return self._channel
 
-    def _failed(self, channel: Channel, error: Exception) -> StoreUnavailable:
+    def _failed(self, channel: grpc.TrustedChannel, error: Exception) -> StoreUnavailable:
         """Turn to the next member; the connection to the only one stays while it is merely slow."""
         host, port = self.endpoints[self._turn]
         if channel is not self._channel:
             channel.close()
-        elif len(self.endpoints) > 1 or not isinstance(error, GRPCError | TimeoutError):
+        elif len(self.endpoints) > 1 or _is_connection_broken(error):
             self.close()
             self._turn = (self._turn + 1) % len(self.endpoints)
         return StoreUnavailable(f"etcd at {host} port {port}: {_reason(error)}")
 
 
-def _request(channel: Channel, method: str, cardinality: Cardinality) -> Stream[bytes, Fields]:
-    # Who is a member, and how each is, matters most when there is no leader.
-    metadata = () if method in {"Cluster/MemberList", "Maintenance/Status"} else _REQUIRE_LEADER
-    return channel.request(f"/etcdserverpb.{method}", cardinality, bytes, Fields, metadata=metadata)
+def _metadata(method: str) -> dict[str, str]:
+    """Return the request headers for a method.
+
+    With `hasleader`, a member that has no leader rejects a call before it proposes anything, and ends a watch.
+    The member list and the status are exempt, because they matter most when there is no leader.
+    """
+    return {} if method in {"Cluster/MemberList", "Maintenance/Status"} else {"hasleader": "true"}
 
 
-async def _exchange(channel: Channel, method: str, request: bytes) -> Fields:
-    async with _request(channel, method, Cardinality.UNARY_UNARY) as stream:
-        await stream.send_message(request, end=True)
-        response = await stream.recv_message()
-    if response is None:
-        raise StreamTerminatedError("no response")
-    return response
+def _is_connection_broken(error: Exception) -> bool:
+    return isinstance(error, grpc.TransportError | OSError) and not isinstance(error, TimeoutError)
 
 
 def _reason(error: Exception) -> str:
-    if isinstance(error, GRPCError):
-        return error.message or error.status.name
+    if isinstance(error, grpc.RpcError):
+        return error.text or error.code.name
     return "request timed out" if isinstance(error, TimeoutError) else str(error)

@@ -16,9 +16,10 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.protobuf.wire import write_number
 from edgekube.lib.aio import Signal, race
+from edgekube.lib.protobuf import Message
 from edgekube.store.base import Compacted, KeyExists, Record, RevisionMismatch, StoreError, StoreUnavailable
+from edgekube.store.etcd.messages import LeaseGrantRequest, LeaseRequest, LeaseResponse
 from edgekube.store.etcd.store import SERVERS, EtcdStore
 
 log = logging.getLogger(__name__)
@@ -124,8 +125,10 @@ class Election:
 
     async def _hold_lease(self, lead: Lead) -> None:
         asked = time.monotonic()
-        granted = await self._store.client.call("Lease/LeaseGrant", write_number(1, self._seconds))
-        lease = _Lease(granted.number(2), asked + self._seconds)
+        granted = await self._store.client.call(
+            "Lease/LeaseGrant", LeaseGrantRequest(self._seconds), reply=LeaseResponse
+        )
+        lease = _Lease(granted.id, asked + self._seconds)
         self.has_lease = True
         self.changed.notify()
         try:
@@ -136,7 +139,7 @@ class Election:
             # So that the next leader need not wait.
             with suppress(StoreUnavailable, TimeoutError):
                 async with asyncio.timeout(REVOKE_SECONDS):
-                    await self._store.client.call("Lease/LeaseRevoke", write_number(1, lease.id))
+                    await self._store.client.call("Lease/LeaseRevoke", LeaseRequest(lease.id), reply=Message)
 
     async def _renew(self, lease: _Lease) -> None:
         """Renew the lease; raises StoreUnavailable when it may have ended."""
@@ -150,8 +153,10 @@ class Election:
     async def _keep_alive(self, lease: _Lease) -> None:
         asked = time.monotonic()
         with suppress(StoreUnavailable):
-            answer = await self._store.client.call_once("Lease/LeaseKeepAlive", write_number(1, lease.id))
-            seconds = min(answer.number(3), self._seconds)
+            answer = await self._store.client.call_once(
+                "Lease/LeaseKeepAlive", LeaseRequest(lease.id), reply=LeaseResponse
+            )
+            seconds = min(answer.ttl, self._seconds)
             lease.valid_until = max(lease.valid_until, asked + seconds) if seconds > 0 else 0
 
     async def _stand(self, lease: _Lease, lead: Lead) -> None:

@@ -9,9 +9,9 @@ import logging
 import random
 from contextlib import closing, suppress
 
-from edgekube.api.protobuf.wire import write_number
+from edgekube.lib.protobuf import Message
 from edgekube.store.base import StoreUnavailable
-from edgekube.store.etcd import members
+from edgekube.store.etcd import members, messages
 from edgekube.store.etcd.client import EtcdClient, EtcdRefused
 
 log = logging.getLogger(__name__)
@@ -22,7 +22,6 @@ COMPACTION_SECONDS = 300.0
 WASTE_BYTES = 64 << 20
 """Free space in a member's file from which on it is written anew, if that is most of it."""
 DEFRAGMENT_SECONDS = 120.0
-_NOSPACE, _DEACTIVATE = 1, 2
 
 
 class Maintenance:
@@ -59,7 +58,8 @@ class Maintenance:
     async def _compact(self, revision: int) -> None:
         if revision > self._compacted:
             with suppress(EtcdRefused):  # Another server was first.
-                await self._client.call_once("KV/Compact", write_number(1, revision) + write_number(2, 1))
+                request = messages.CompactionRequest(revision, physical=True)
+                await self._client.call_once("KV/Compact", request, reply=Message)
             self._compacted = revision
 
     async def _defragment(self, *, waste_bytes: int, waste_share: float) -> None:
@@ -68,14 +68,13 @@ class Maintenance:
                 status = await members.status(member)
                 if status.size_bytes - status.used_bytes > max(waste_bytes, status.size_bytes * waste_share):
                     member.timeout = DEFRAGMENT_SECONDS
-                    await member.call_once("Maintenance/Defragment")
+                    await member.call_once("Maintenance/Defragment", Message(), reply=Message)
 
     async def _disarm(self) -> None:
-        for alarm in (await self._client.call("Maintenance/Alarm")).messages(2):
-            if alarm.number(2) == _NOSPACE:
-                request = (
-                    write_number(1, _DEACTIVATE)
-                    + write_number(2, alarm.number(1))
-                    + write_number(3, _NOSPACE)
-                )
-                await self._client.call("Maintenance/Alarm", request)
+        active = await self._client.call(
+            "Maintenance/Alarm", messages.AlarmRequest(), reply=messages.AlarmResponse
+        )
+        for alarm in active.alarms:
+            if alarm.alarm == messages.ALARM_NOSPACE:
+                request = messages.AlarmRequest(messages.ALARM_DEACTIVATE, alarm.member_id, alarm.alarm)
+                await self._client.call("Maintenance/Alarm", request, reply=Message)

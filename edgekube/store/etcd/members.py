@@ -3,10 +3,10 @@
 from contextlib import closing
 from dataclasses import dataclass
 
-from edgekube.api.protobuf.wire import write_bytes, write_number
+from edgekube.lib.protobuf import Message
 from edgekube.store.base import StoreUnavailable
+from edgekube.store.etcd import messages
 from edgekube.store.etcd.client import EtcdClient
-from edgekube.store.etcd.messages import Fields
 from edgekube.store.etcd.url import endpoint_of
 
 PROBE_SECONDS = 2.0
@@ -43,39 +43,44 @@ class MemberStatus:
 
 async def list_members(client: EtcdClient) -> list[Member]:
     """Return the members, as far as the one that answers knows; this needs no quorum."""
-    return [_member(each) for each in (await client.call("Cluster/MemberList")).messages(2)]
+    response = await client.call("Cluster/MemberList", Message(), reply=messages.MemberListResponse)
+    return [_member(each) for each in response.members]
 
 
 async def add_learner(client: EtcdClient, peer_url: str) -> list[Member]:
     """Add a member without a vote, so that one that never starts costs no quorum; return all members."""
-    response = await client.call_once(
-        "Cluster/MemberAdd", write_bytes(1, peer_url.encode()) + write_number(2, 1)
-    )
-    return [_member(each) for each in response.messages(3)]
+    request = messages.MemberAddRequest((peer_url,), is_learner=True)
+    response = await client.call_once("Cluster/MemberAdd", request, reply=messages.MemberAddResponse)
+    return [_member(each) for each in response.members]
 
 
 async def promote(client: EtcdClient, member: Member) -> None:
     """Give a learner its vote; etcd refuses until it has caught up."""
-    await client.call_once("Cluster/MemberPromote", write_number(1, member.id))
+    await client.call_once("Cluster/MemberPromote", messages.MemberRequest(member.id), reply=Message)
 
 
 async def remove(client: EtcdClient, member: Member) -> None:
     """Remove a member for good; etcd refuses if the others would have no quorum."""
-    await client.call_once("Cluster/MemberRemove", write_number(1, member.id))
+    await client.call_once("Cluster/MemberRemove", messages.MemberRequest(member.id), reply=Message)
 
 
 async def move_leader(client: EtcdClient, member: Member) -> None:
     """Make `member` Raft's leader; the client's member must be the present one."""
-    await client.call_once("Maintenance/MoveLeader", write_number(1, member.id))
+    await client.call_once("Maintenance/MoveLeader", messages.MemberRequest(member.id), reply=Message)
 
 
 async def status(client: EtcdClient) -> MemberStatus:
     """Return the status of the member that answers."""
-    found = await client.call("Maintenance/Status")
+    response = await client.call("Maintenance/Status", Message(), reply=messages.StatusResponse)
     return MemberStatus(
-        id=found.message(1).number(2), leader=found.number(4), revision=found.revision, version=found.text(2),
-        size_bytes=found.number(3), used_bytes=found.number(9), error=found.text(8),
-    )  # fmt: skip
+        id=response.header.member_id,
+        leader=response.leader,
+        revision=response.header.revision,
+        version=response.version,
+        size_bytes=response.db_size,
+        used_bytes=response.db_size_in_use,
+        error=next(iter(response.errors), ""),
+    )
 
 
 async def probe(client: EtcdClient, member: Member) -> MemberStatus | None:
@@ -90,7 +95,11 @@ async def probe(client: EtcdClient, member: Member) -> MemberStatus | None:
     return found if found.id == member.id else None
 
 
-def _member(found: Fields) -> Member:
+def _member(member: messages.Member) -> Member:
     return Member(
-        id=found.number(1), name=found.text(2), peer_url=found.text(3), client_url=found.text(4), is_learner=bool(found.number(5))
-    )  # fmt: skip
+        id=member.id,
+        name=member.name,
+        peer_url=next(iter(member.peer_urls), ""),
+        client_url=next(iter(member.client_urls), ""),
+        is_learner=member.is_learner,
+    )

@@ -1,166 +1,248 @@
-"""The protobuf messages of etcd's API that are used here; field numbers are those of etcdserverpb/rpc.proto."""
+"""
+The messages of etcd's gRPC API, limited to the fields that edgekube uses.
 
-from collections.abc import Iterable
-from typing import NamedTuple
+The names and numbers come from `etcdserverpb/rpc.proto` and `mvccpb/kv.proto`. All revisions are etcd's own,
+without the offset that the store adds.
+"""
 
-from edgekube.api.protobuf.wire import records, write_bytes, write_number
+from typing import Annotated
 
-RANGE, TXN, WATCH = "KV/Range", "KV/Txn", "Watch/Watch"
-_TARGET_MOD_REVISION = 2
+from edgekube.lib.protobuf import Message, UInt64
+
+RANGE = "KV/Range"
+TXN = "KV/Txn"
+WATCH = "Watch/Watch"
+
+COMPARE_MOD_REVISION = 2
+ALARM_NOSPACE = 1
+ALARM_DEACTIVATE = 2
 
 
-class Fields:
-    """A decoded message: values by field number, with protobuf's defaults for those that are absent."""
+class ResponseHeader(Message, frozen=True):
+    """Identifies the member that responded, and its revision at that time."""
 
-    __slots__ = ("_numbers", "_parts")
+    member_id: Annotated[UInt64, 2] = 0
+    revision: Annotated[int, 3] = 0
 
-    def __init__(self, data: bytes | memoryview) -> None:
-        self._numbers: dict[int, int] = {}
-        self._parts: dict[int, list[memoryview]] = {}
-        for number, _wire, value in records(memoryview(data)):
-            if isinstance(value, int):
-                self._numbers[number] = value
-            else:
-                self._parts.setdefault(number, []).append(value)
 
-    def number(self, field: int) -> int:
-        """Return an unsigned number, a bool or an enum."""
-        return self._numbers.get(field, 0)
+class KeyValue(Message, frozen=True):
+    """One version of a key."""
 
-    def data(self, field: int) -> bytes:
-        """Return bytes; of a repeated field the first."""
-        return bytes(self._parts.get(field, (b"",))[0])
+    key: Annotated[bytes, 1] = b""
+    create_revision: Annotated[int, 2] = 0
+    mod_revision: Annotated[int, 3] = 0
+    value: Annotated[bytes, 5] = b""
 
-    def text(self, field: int) -> str:
-        """Return a string; of a repeated field the first."""
-        return self.data(field).decode(errors="replace")
 
-    def message(self, field: int) -> "Fields":
-        """Return an embedded message."""
-        return Fields(self._parts.get(field, (b"",))[0])
+class RangeRequest(Message, frozen=True):
+    """A linearizable read of `key`, or of the keys from `key` up to but excluding `range_end`."""
 
-    def messages(self, field: int) -> "list[Fields]":
-        """Return repeated embedded messages."""
-        return [Fields(part) for part in self._parts.get(field, ())]
+    key: Annotated[bytes, 1] = b""
+    range_end: Annotated[bytes, 2] = b""
+    limit: Annotated[int, 3] = 0
+    revision: Annotated[int, 4] = 0
+
+
+class RangeResponse(Message, frozen=True):
+    """The keys in order. `count` is the number of keys in the range, regardless of the limit."""
+
+    header: Annotated[ResponseHeader, 1] = ResponseHeader()
+    kvs: Annotated[tuple[KeyValue, ...], 2] = ()
+    count: Annotated[int, 4] = 0
+
+
+class PutRequest(Message, frozen=True):
+    """Writes a key. If `lease` is set, the key is deleted when that lease expires."""
+
+    key: Annotated[bytes, 1] = b""
+    value: Annotated[bytes, 2] = b""
+    lease: Annotated[int, 3] = 0
+    prev_kv: Annotated[bool, 4] = False
+
+
+class PutResponse(Message, frozen=True):
+    """The version that a write replaced, if the request set `prev_kv`."""
+
+    prev_kv: Annotated[KeyValue | None, 2] = None
+
+
+class DeleteRangeRequest(Message, frozen=True):
+    """Deletes one key."""
+
+    key: Annotated[bytes, 1] = b""
+    prev_kv: Annotated[bool, 3] = False
+
+
+class DeleteRangeResponse(Message, frozen=True):
+    """The deleted versions, if the request set `prev_kv`."""
+
+    prev_kvs: Annotated[tuple[KeyValue, ...], 3] = ()
+
+
+class Compare(Message, frozen=True):
+    """A condition of a transaction. A key that does not exist has the `mod_revision` 0."""
+
+    target: Annotated[int, 2] = 0
+    key: Annotated[bytes, 3] = b""
+    mod_revision: Annotated[int | None, 6] = None
+
+
+class RequestOp(Message, frozen=True):
+    """One operation of a transaction. Exactly one field is set."""
+
+    range: Annotated[RangeRequest | None, 1] = None
+    put: Annotated[PutRequest | None, 2] = None
+    delete_range: Annotated[DeleteRangeRequest | None, 3] = None
+
+
+class ResponseOp(Message, frozen=True):
+    """The result of one operation of a transaction."""
+
+    range: Annotated[RangeResponse, 1] = RangeResponse()
+    put: Annotated[PutResponse, 2] = PutResponse()
+    delete_range: Annotated[DeleteRangeResponse, 3] = DeleteRangeResponse()
 
     @property
-    def revision(self) -> int:
-        """Of a response: the revision in its header."""
-        return self.message(1).number(3)
+    def key_value(self) -> KeyValue | None:
+        """The version that the operation read, replaced or deleted, or None if the key did not exist."""
+        return self.put.prev_kv or next(iter(self.range.kvs or self.delete_range.prev_kvs), None)
 
 
-class KeyValue(NamedTuple):
-    """mvccpb.KeyValue, with etcd's own revisions."""
+class TxnRequest(Message, frozen=True):
+    """A transaction, which runs `success` if all comparisons hold and `failure` otherwise."""
 
-    key: bytes
-    value: bytes
-    mod_revision: int
-    create_revision: int
-
-
-class RangeResponse(NamedTuple):
-    """Keys in order, and how many the range has without the limit."""
-
-    found: list[KeyValue]
-    total: int
+    compare: Annotated[tuple[Compare, ...], 1] = ()
+    success: Annotated[tuple[RequestOp, ...], 2] = ()
+    failure: Annotated[tuple[RequestOp, ...], 3] = ()
 
 
-class TxnResponse(NamedTuple):
-    """Whether all comparisons held, and for each operation the key it read, replaced or deleted."""
+class TxnResponse(Message, frozen=True):
+    """Reports whether all comparisons held, and the result of each operation that ran."""
 
-    succeeded: bool
-    revision: int
-    results: list[KeyValue | None]
-
-
-class WatchEvent(NamedTuple):
-    """mvccpb.Event."""
-
-    deleted: bool
-    current: KeyValue
-    previous: KeyValue | None
+    header: Annotated[ResponseHeader, 1] = ResponseHeader()
+    succeeded: Annotated[bool, 2] = False
+    responses: Annotated[tuple[ResponseOp, ...], 3] = ()
 
 
-class WatchResponse(NamedTuple):
-    """Events of whole revisions, or the end of the watch."""
+class CompactionRequest(Message, frozen=True):
+    """Discards the history before `revision`. With `physical`, the call waits until it is removed."""
 
-    events: list[WatchEvent]
-    canceled: bool
-    compacted: bool
-
-
-def range_request(key: bytes, end: bytes = b"", *, limit: int = 0, revision: int = 0) -> bytes:
-    """Return a linearizable read of one key, or of those from `key` to before `end`."""
-    return write_bytes(1, key) + (
-        write_bytes(2, end) + write_number(3, limit) + write_number(4, revision) if end else b""
-    )
+    revision: Annotated[int, 1] = 0
+    physical: Annotated[bool, 2] = False
 
 
-def range_response(response: Fields) -> RangeResponse:
-    """Decode the answer to `range_request`."""
-    return RangeResponse([_key_value(each) for each in response.messages(2)], response.number(4))
+class WatchCreateRequest(Message, frozen=True):
+    """Starts a watch. If `key` and `range_end` are both a zero byte, it covers all keys."""
+
+    key: Annotated[bytes, 1] = b""
+    range_end: Annotated[bytes, 2] = b""
+    start_revision: Annotated[int, 3] = 0
+    prev_kv: Annotated[bool, 6] = False
 
 
-def is_unchanged(key: bytes, mod_revision: int) -> bytes:
-    """Return the comparison that holds if `key` was last written at that revision; 0: if it does not exist."""
-    return write_number(2, _TARGET_MOD_REVISION) + write_bytes(3, key) + write_number(6, mod_revision)
+class WatchRequest(Message, frozen=True):
+    """A message from the client on a watch stream."""
+
+    create_request: Annotated[WatchCreateRequest | None, 1] = None
 
 
-def get_operation(key: bytes) -> bytes:
-    """Return a transaction's read."""
-    return write_bytes(1, range_request(key))
+class Event(Message, frozen=True):
+    """A change of one key. `deleted` is etcd's `type` field, in which PUT is 0 and DELETE is 1."""
+
+    deleted: Annotated[bool, 1] = False
+    kv: Annotated[KeyValue, 2] = KeyValue()
+    prev_kv: Annotated[KeyValue | None, 3] = None
 
 
-def put_operation(key: bytes, value: bytes, *, lease: int = 0) -> bytes:
-    """Return a transaction's write, which answers with what it replaced."""
-    return write_bytes(
-        2, write_bytes(1, key) + write_bytes(2, value) + write_number(3, lease) + write_number(4, 1)
-    )
+class WatchResponse(Message, frozen=True):
+    """The events of whole revisions. `compact_revision` is set if the requested history is gone."""
+
+    canceled: Annotated[bool, 4] = False
+    compact_revision: Annotated[int, 5] = 0
+    events: Annotated[tuple[Event, ...], 11] = ()
 
 
-def delete_operation(key: bytes) -> bytes:
-    """Return a transaction's deletion, which answers with what it deleted."""
-    return write_bytes(3, write_bytes(1, key) + write_number(3, 1))
+class LeaseGrantRequest(Message, frozen=True):
+    """Creates a lease that lasts for `ttl` seconds."""
+
+    ttl: Annotated[int, 1] = 0
 
 
-def txn_request(
-    compare: Iterable[bytes], success: Iterable[bytes], *, failure: Iterable[bytes] = ()
-) -> bytes:
-    """Return a transaction."""
-    return b"".join(
-        write_bytes(field, part)
-        for field, parts in enumerate((compare, success, failure), 1)
-        for part in parts
-    )
+class LeaseRequest(Message, frozen=True):
+    """The request of LeaseKeepAlive and of LeaseRevoke."""
+
+    id: Annotated[int, 1] = 0
 
 
-def txn_response(response: Fields) -> TxnResponse:
-    """Decode the answer to `txn_request`."""
-    results = [
-        _first(each.message(2), 2) or _first(each.message(1), 2) or _first(each.message(3), 3)
-        for each in response.messages(3)
-    ]
-    return TxnResponse(bool(response.number(2)), response.revision, results)
+class LeaseResponse(Message, frozen=True):
+    """The response of LeaseGrant and of LeaseKeepAlive. `ttl` is in seconds, and is 0 after expiry."""
+
+    id: Annotated[int, 2] = 0
+    ttl: Annotated[int, 3] = 0
 
 
-def watch_request(start_revision: int) -> bytes:
-    """Return the request for all events of all keys, with previous values."""
-    everything = write_bytes(1, b"\0") + write_bytes(2, b"\0")
-    return write_bytes(1, everything + write_number(3, start_revision) + write_number(6, 1))
+class Member(Message, frozen=True):
+    """A member of the cluster. `name` and `client_urls` are empty until it has started once."""
+
+    id: Annotated[UInt64, 1] = 0
+    name: Annotated[str, 2] = ""
+    peer_urls: Annotated[tuple[str, ...], 3] = ()
+    client_urls: Annotated[tuple[str, ...], 4] = ()
+    is_learner: Annotated[bool, 5] = False
 
 
-def watch_response(response: Fields) -> WatchResponse:
-    """Decode a message of a watch."""
-    events = [
-        WatchEvent(bool(each.number(1)), _key_value(each.message(2)), _first(each, 3))
-        for each in response.messages(11)
-    ]
-    return WatchResponse(events, canceled=bool(response.number(4)), compacted=bool(response.number(5)))
+class MemberListResponse(Message, frozen=True):
+    """All members of the cluster."""
+
+    members: Annotated[tuple[Member, ...], 2] = ()
 
 
-def _first(message: Fields, field: int) -> KeyValue | None:
-    return next(map(_key_value, message.messages(field)), None)
+class MemberAddRequest(Message, frozen=True):
+    """Adds a member to the cluster."""
+
+    peer_urls: Annotated[tuple[str, ...], 1] = ()
+    is_learner: Annotated[bool, 2] = False
 
 
-def _key_value(message: Fields) -> KeyValue:
-    return KeyValue(message.data(1), message.data(5), message.number(3), message.number(2))
+class MemberAddResponse(Message, frozen=True):
+    """All members of the cluster, including the new one."""
+
+    members: Annotated[tuple[Member, ...], 3] = ()
+
+
+class MemberRequest(Message, frozen=True):
+    """The request of MemberPromote, MemberRemove and MoveLeader."""
+
+    id: Annotated[UInt64, 1] = 0
+
+
+class StatusResponse(Message, frozen=True):
+    """The status of one member. The sizes are in bytes."""
+
+    header: Annotated[ResponseHeader, 1] = ResponseHeader()
+    version: Annotated[str, 2] = ""
+    db_size: Annotated[int, 3] = 0
+    leader: Annotated[UInt64, 4] = 0
+    errors: Annotated[tuple[str, ...], 8] = ()
+    db_size_in_use: Annotated[int, 9] = 0
+
+
+class AlarmRequest(Message, frozen=True):
+    """Changes an alarm. The default action lists the active alarms."""
+
+    action: Annotated[int, 1] = 0
+    member_id: Annotated[UInt64, 2] = 0
+    alarm: Annotated[int, 3] = 0
+
+
+class AlarmMember(Message, frozen=True):
+    """An alarm that one member has raised."""
+
+    member_id: Annotated[UInt64, 1] = 0
+    alarm: Annotated[int, 2] = 0
+
+
+class AlarmResponse(Message, frozen=True):
+    """The active alarms."""
+
+    alarms: Annotated[tuple[AlarmMember, ...], 2] = ()

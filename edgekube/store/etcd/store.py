@@ -26,7 +26,14 @@ from edgekube.store.base import (
 )
 from edgekube.store.etcd import messages
 from edgekube.store.etcd.client import RETRY_SECONDS, EtcdClient, EtcdRefused
-from edgekube.store.etcd.messages import KeyValue, TxnResponse, WatchEvent
+from edgekube.store.etcd.messages import (
+    KeyValue,
+    RangeRequest,
+    RangeResponse,
+    RequestOp,
+    TxnRequest,
+    TxnResponse,
+)
 from edgekube.store.etcd.url import DEFAULT_PREFIX, parse_url
 from edgekube.store.sqlite.backup import write_new
 from edgekube.store.watch_history import MAX_EVENTS, WatchHistory
@@ -67,8 +74,8 @@ class EtcdStore:
     async def get(self, key: str) -> Record | None:
         """Return the current record of `key`."""
         await self._start()
-        response = await self.client.call(messages.RANGE, messages.range_request(self._key(key)))
-        return next(map(self._record, messages.range_response(response).found), None)
+        response = await self._read(RangeRequest(self._key(key)))
+        return next(map(self._record, response.kvs), None)
 
     async def list(self, prefix: str, *, limit: int = 0, after: str = "", revision: int = 0) -> RecordPage:
         """Return records under `prefix`, in key order."""
@@ -80,12 +87,11 @@ class EtcdStore:
         while True:
             start = self._key(max(prefix, f"{after}\0" if after else ""))
             size = min(PAGE_SIZE, limit - len(records)) if limit else PAGE_SIZE
-            found, total = await self._range(
-                start, self._key(prefix) + b"\xff", limit=size, revision=revision
-            )
-            records += map(self._record, found)
-            if total == len(found) or len(records) == limit:
-                return RecordPage(records, revision, total > len(found), total - len(found))
+            page = await self._range(start, self._key(prefix) + b"\xff", limit=size, revision=revision)
+            records += map(self._record, page.kvs)
+            remaining = page.count - len(page.kvs)
+            if not remaining or len(records) == limit:
+                return RecordPage(records, revision, remaining > 0, remaining)
             after = records[-1].key
 
     async def put(
@@ -99,16 +105,15 @@ class EtcdStore:
     ) -> Record:
         """Write if the key's current revision is `expected`; with a `lease` the key ends with that."""
         del durability
-        operation = messages.put_operation(self._key(key), value, lease=lease)
+        operation = _put_operation(self._key(key), value, lease=lease)
         revision, previous = await self._write(key, operation, expected=expected)
         return Record(key, value, revision, previous.create_revision if previous else revision)
 
     async def delete(self, key: str, *, expected: int, durability: Durability = Durability.DURABLE) -> Record:
         """Delete if the current revision is `expected`."""
         del durability
-        revision, last = await self._write(
-            key, messages.delete_operation(self._key(key)), expected=expected or -1
-        )
+        operation = RequestOp(delete_range=messages.DeleteRangeRequest(self._key(key), prev_kv=True))
+        revision, last = await self._write(key, operation, expected=expected or -1)
         assert last is not None
         return Record(key, last.value, revision, last.create_revision)
 
@@ -154,56 +159,66 @@ class EtcdStore:
 
     async def count(self) -> int:
         """Return the number of keys, before the store is used."""
-        request = messages.range_request(self._root, self._root + b"\xff", limit=1)
-        return messages.range_response(await self.client.call(messages.RANGE, request)).total
+        request = RangeRequest(self._root, self._root + b"\xff", limit=1)
+        return (await self._read(request)).count
 
     async def load(self, page: RecordPage) -> None:
         """Fill a store that nobody has used with another's records, at revisions above all of that one's."""
         assert self._watching is None, "the offset changes"
-        batch, size = [messages.put_operation(self._offset_key, b"%d" % page.revision)], 0
+        batch, size = [_put_operation(self._offset_key, b"%d" % page.revision)], 0
         for record in page.records:
             size += len(record.value)
             if len(batch) >= IMPORT_KEYS or size > IMPORT_BYTES:
-                await self.client.call_once(messages.TXN, messages.txn_request((), batch))
+                await self._commit(TxnRequest(success=tuple(batch)))
                 batch, size = [], len(record.value)
-            batch.append(messages.put_operation(self._key(record.key), record.value))
-        await self.client.call_once(messages.TXN, messages.txn_request((), batch))
+            batch.append(_put_operation(self._key(record.key), record.value))
+        await self._commit(TxnRequest(success=tuple(batch)))
 
-    async def _range(self, start: bytes, end: bytes, *, limit: int, revision: int) -> messages.RangeResponse:
-        request = messages.range_request(start, end, limit=limit, revision=revision - self._offset)
+    async def _read(self, request: RangeRequest) -> RangeResponse:
+        return await self.client.call(messages.RANGE, request, reply=RangeResponse)
+
+    async def _commit(self, request: TxnRequest) -> TxnResponse:
+        return await self.client.call_once(messages.TXN, request, reply=TxnResponse)
+
+    async def _range(self, start: bytes, end: bytes, *, limit: int, revision: int) -> RangeResponse:
+        request = RangeRequest(start, end, limit=limit, revision=revision - self._offset)
         try:
-            return messages.range_response(await self.client.call(messages.RANGE, request))
+            return await self._read(request)
         except EtcdRefused as error:
             if "compacted" in str(error):
                 raise Compacted(self._feed.revision) from error
             raise
 
-    async def _write(self, key: str, operation: bytes, *, expected: int) -> tuple[int, Record | None]:
+    async def _write(self, key: str, operation: RequestOp, *, expected: int) -> tuple[int, Record | None]:
         """Return the write's revision and what it replaced."""
         await self._start()
         fence = self._fence.get()
         response = await self._transact(
             [(key, expected), *([(fence.key, fence.revision)] if fence else [])], operation
         )
-        revision = response.revision + self._offset
+        revision = response.header.revision + self._offset
         # After a conflict, too: who reads again must find what won.
         await self._reach(revision)
-        found, *token = (self._record(each) if each else None for each in response.results)
+        results = (each.key_value for each in response.responses)
+        found, *token = (self._record(each) if each else None for each in results)
         if response.succeeded:
             return revision, found
         if fence is not None and token != [fence]:
             raise StoreUnavailable("this server is no longer the leader")
         raise KeyExists(found) if found and not expected else RevisionMismatch(key, found)
 
-    async def _transact(self, expected: Sequence[tuple[str, int]], operation: bytes) -> TxnResponse:
+    async def _transact(self, expected: Sequence[tuple[str, int]], operation: RequestOp) -> TxnResponse:
         # The offset itself is no revision of this etcd, and must not be taken for "does not exist".
-        compare = [
-            messages.is_unchanged(self._key(key), revision and (revision - self._offset or -1))
+        compare = tuple(
+            messages.Compare(
+                target=messages.COMPARE_MOD_REVISION,
+                key=self._key(key),
+                mod_revision=revision and (revision - self._offset or -1),
+            )
             for key, revision in expected
-        ]
-        failure = [messages.get_operation(self._key(key)) for key, _ in expected]
-        request = messages.txn_request(compare, [operation], failure=failure)
-        return messages.txn_response(await self.client.call_once(messages.TXN, request))
+        )
+        failure = tuple(RequestOp(range=RangeRequest(self._key(key))) for key, _ in expected)
+        return await self._commit(TxnRequest(compare=compare, success=(operation,), failure=failure))
 
     def _check_open(self) -> None:
         if self._closed:
@@ -215,9 +230,9 @@ class EtcdStore:
             await self.revision()
 
     async def _ask_revision(self) -> int:
-        response = await self.client.call(messages.RANGE, messages.range_request(self._offset_key))
-        self._offset = sum(int(each.value) for each in messages.range_response(response).found)
-        return response.revision + self._offset
+        response = await self._read(RangeRequest(self._offset_key))
+        self._offset = sum(int(each.value) for each in response.kvs)
+        return response.header.revision + self._offset
 
     async def _read_revision(self) -> int:
         revision = await self._ask_revision()
@@ -248,25 +263,27 @@ class EtcdStore:
     async def _follow(self) -> None:
         # From the last revision seen, not the next: a deletion at the very revision of a compaction is dropped
         # silently (etcd issue 18089), and this way the watch is refused instead.
-        request = messages.watch_request(self._feed.revision - self._offset)
-        async with aclosing(self.client.stream(messages.WATCH, request)) as responses:
-            async for fields in responses:
-                response = messages.watch_response(fields)
-                if response.compacted:
+        all_keys = messages.WatchCreateRequest(
+            key=b"\0", range_end=b"\0", start_revision=self._feed.revision - self._offset, prev_kv=True
+        )
+        responses = self.client.stream(
+            messages.WATCH, messages.WatchRequest(all_keys), reply=messages.WatchResponse
+        )
+        async with aclosing(responses):
+            async for response in responses:
+                if response.compact_revision:
                     self._feed.restart(await self._ask_revision())
                 seen = self._feed.revision - self._offset
-                if events := [each for each in response.events if each.current.mod_revision > seen]:
-                    ours = [self._event(each) for each in events if each.current.key.startswith(self._root)]
-                    self._feed.publish(ours, events[-1].current.mod_revision + self._offset)
+                if events := [each for each in response.events if each.kv.mod_revision > seen]:
+                    ours = [self._event(each) for each in events if each.kv.key.startswith(self._root)]
+                    self._feed.publish(ours, events[-1].kv.mod_revision + self._offset)
                 self._advanced.notify()
-                if response.canceled or response.compacted:
+                if response.canceled or response.compact_revision:
                     return
 
-    def _event(self, event: WatchEvent) -> StoreEvent:
-        record, previous = (
-            self._record(event.current),
-            self._record(event.previous) if event.previous else None,
-        )
+    def _event(self, event: messages.Event) -> StoreEvent:
+        record = self._record(event.kv)
+        previous = self._record(event.prev_kv) if event.prev_kv else None
         if event.deleted and previous:
             record = Record(record.key, previous.value, record.revision, previous.create_revision)
         return StoreEvent(record, previous, event.deleted)
@@ -279,3 +296,8 @@ class EtcdStore:
         return Record(
             key, found.value, found.mod_revision + self._offset, found.create_revision + self._offset
         )
+
+
+def _put_operation(key: bytes, value: bytes, *, lease: int = 0) -> RequestOp:
+    """Return a write whose result includes the version that it replaced."""
+    return RequestOp(put=messages.PutRequest(key, value, lease=lease, prev_kv=True))

@@ -9,9 +9,9 @@ import msgspec
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control.csi import RegisteredDriver, attachment_name
+from edgekube.lib import grpc
+from edgekube.lib.protobuf import M, Message
 from edgekube.node.plugins import csi_messages as api
-from edgekube.node.plugins import grpc
-from edgekube.node.plugins.protobuf import M, Message
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
 from edgekube.node.volumes.network.base import MountRecord, MountResult, make_mount_point, secret_values
@@ -97,7 +97,7 @@ class CsiPlugin:
             try:
                 await self._call(record, method, request=request, reply=Message)
             except grpc.RpcError as error:
-                if error.code != grpc.NOT_FOUND:
+                if error.code != grpc.Status.NOT_FOUND:
                     raise
 
     async def _capabilities(self, record: MountRecord) -> set[int]:
