@@ -10,7 +10,9 @@ from edgekube.app.ha.state import MemberState, Phase, save_state
 from edgekube.app.paths import ServerPaths
 from edgekube.store.base import Compacted, StoreUnavailable
 from edgekube.store.etcd import EtcdStore, members
+from edgekube.store.etcd.client import EtcdClient
 from edgekube.store.etcd.maintenance import COMPACTION_SECONDS, Maintenance
+from edgekube.store.etcd.url import endpoint_of
 from edgekube.store.open import open_store
 from edgekube.store.sqlite import backup
 from etcd_cluster import running_etcd
@@ -109,3 +111,23 @@ async def test_the_state_of_one_member_is_read_without_the_others(etcd, store, t
     await asyncio.to_thread(migration.to_sqlite, paths)
     page = backup.read_all(paths.store)
     assert page.records[0] == record and page.revision > backup.REVISION_BUMP
+
+
+async def test_members_are_added_and_removed_and_leadership_moves(etcd, store):
+    voters = await members.list_members(store.client)
+    statuses = [await members.probe(store.client, member) for member in voters]
+    number = next(i for i, status in enumerate(statuses) if status.id == status.leader)
+    successor = voters[number - 1]
+    leader = EtcdClient([endpoint_of(voters[number].client_url)], etcd.tls)
+    with contextlib.closing(leader):
+        await members.move_leader(leader, successor)
+    assert (await members.probe(store.client, successor)).leader == successor.id
+
+    peer_url = "https://127.0.0.1:1"
+    everyone = await answered(lambda: members.add_learner(store.client, peer_url))
+    (learner,) = (member for member in everyone if member.is_learner)
+    assert (learner.peer_url, learner.name, learner.client_url) == (peer_url, "", "")
+    with pytest.raises(StoreUnavailable, match="in sync with leader"):
+        await members.promote(store.client, learner)
+    await members.remove(store.client, learner)
+    assert await members.list_members(store.client) == voters
