@@ -7,28 +7,29 @@ for outgoing connections, and `port_publisher` for incoming ones.
 """
 
 import socket
-import ssl
 import sys
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Sequence
 from datetime import datetime
-from http import HTTPStatus
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qsl
 
 import msgspec
 
+from edgekube.api.errors import NotFound, StatusError
 from edgekube.app import host_network, own_node, sandbox, saved_options
 from edgekube.app.cluster_name import check_name, stored_name
 from edgekube.app.node_options import SHARED_DISK
 from edgekube.app.options import UpOptions, family_flags
 from edgekube.app.paths import AgentPaths, ServerPaths
 from edgekube.client import kubeconfig
+from edgekube.client.errors import Unreachable
+from edgekube.client.rest import RestClient
 from edgekube.lib.errors import EdgekubeError
 
 Say = Callable[[str], None]
+REQUEST_TIMEOUT_SECONDS = 10.0
 POLL, MAX_POLL = 0.1, 5.0
 """Seconds between two looks while waiting."""
 
@@ -216,10 +217,6 @@ class Api:
 
     def __init__(self, access: kubeconfig.ClientConfig) -> None:
         self.access = access
-        # The server is on this machine, so the proxy in $https_proxy must not be used.
-        self._opener = urllib.request.build_opener(
-            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=access.ssl_context())
-        )
 
     def ready(self) -> bool:
         """Tell whether /readyz says ok."""
@@ -258,19 +255,18 @@ class Api:
         self, method: str, path: str, body: bytes = b"", *, content_type: str = "application/json"
     ) -> bytes:
         """Call and return the answer's body; raises UpError."""
-        request = urllib.request.Request(self.access.server + path, data=body or None, method=method)  # noqa: S310 - https
-        request.add_header("Content-Type", content_type)
-        if self.access.token:
-            request.add_header("Authorization", f"Bearer {self.access.token}")
+        resource, _, query = path.partition("?")
+        parameters = parse_qsl(query, keep_blank_values=True)
         try:
-            with self._opener.open(request, timeout=10) as answer:
-                data: bytes = answer.read()
-        except urllib.error.HTTPError as error:
-            kind = NotFoundError if error.code == HTTPStatus.NOT_FOUND else UpError
-            raise kind(f"{method} {path}: {error.code} {error.read().decode(errors='replace')}") from error
-        except (OSError, ssl.SSLError) as error:
+            with RestClient(self.access, seconds=REQUEST_TIMEOUT_SECONDS) as client:
+                return client.request(
+                    method, resource, parameters, body=body, accept="*/*", content_type=content_type
+                )
+        except StatusError as error:
+            kind = NotFoundError if isinstance(error, NotFound) else UpError
+            raise kind(f"{method} {path}: {error.code} {error}") from error
+        except Unreachable as error:
             raise UpError(f"{method} {path}: {error}") from error
-        return data
 
 
 def agent_paths(options: UpOptions) -> AgentPaths:
