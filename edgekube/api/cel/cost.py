@@ -8,8 +8,7 @@ Kubernetes: what is accepted there is accepted here. Budget limits the rest whil
 from collections.abc import Iterator, Mapping
 
 from edgekube.api.cel.cel_types import escape
-from edgekube.api.cel.comprehensions import LOOPS
-from edgekube.api.cel.parser import CelSyntaxError, Node, parse
+from edgekube.api.cel.parser import LOOP_MACROS, CelSyntaxError, Node, parse
 from edgekube.api.structural.schema import RULES, Schema
 from edgekube.api.validation.field_errors import FieldErrors
 
@@ -17,7 +16,6 @@ RULE_LIMIT, SCHEMA_LIMIT = 10_000_000, 100_000_000
 REQUEST_BYTES = 3 * 1024 * 1024 - 2
 TURN_COST = 2
 SCANNED_BYTES_PER_UNIT = 10
-MACROS = frozenset({*LOOPS, "exists_one", "filter", "map"})
 SCANS = frozenset({"contains", "matches", "find", "findAll", "lowerAscii", "upperAscii", "split"})
 SMALLEST_BYTES = {"boolean": 4, "integer": 1, "number": 1, "duration": 3, "date": 12, "date-time": 21}
 """Of JSON, by format or type; 2 for all others."""
@@ -56,10 +54,12 @@ def _rule_costs(schema: Schema, path: str, *, count: int | None) -> Iterator[tup
 
 
 def _cost(node: Node, scope: Scope) -> int:
-    target = _schema_of(node.parts[0], scope) if node.kind == "method" else {}
-    if node.kind == "method" and node.name in MACROS and len(node.parts) > 2:
-        names = [part.name for part in node.parts[1:-1][:2] if part.kind == "name"]
-        inner = {**scope, **{name: _inner(target, "items") if name == names[-1] else {} for name in names}}
+    target = _schema_of(node.parts[0], scope) if node.kind in {"method", "macro"} else {}
+    if node.kind == "macro":
+        inner: dict[str, Schema] = {**scope, **{name: {} for name in node.variables}}
+        if node.name not in LOOP_MACROS:
+            return _cost(node.parts[0], scope) + _cost(node.parts[-1], inner)
+        inner[node.variables[-1]] = _inner(target, "items")
         return _cost(node.parts[0], scope) + _elements(target) * (TURN_COST + _cost(node.parts[-1], inner))
     costs = [_cost(part, scope) for part in node.parts]
     if node.name == "_?_:_":

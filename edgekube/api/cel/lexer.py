@@ -1,62 +1,49 @@
-"""Tokens of a CEL expression, for rewriting it."""
+"""Split a CEL expression into tokens for the parser (CEL language definition, "Lexis")."""
 
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
-_TOKEN = re.compile(
-    r"""(?P<space>\s+|//[^\n]*)
-    |(?P<text>(?:[rR][bB]?|[bB][rR])(?:\"\"\".*?\"\"\"|'''.*?'''|"[^"\n]*"|'[^'\n]*')
-        |[bB]?(?:\"\"\"(?:\\.|[^\\])*?\"\"\"|'''(?:\\.|[^\\])*?'''
-        |"(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*'))
-    |(?P<name>[A-Za-z_][A-Za-z0-9_]*)
-    |(?P<number>0[xX][0-9a-fA-F]+[uU]?|\d[\w.]*(?:(?<=\d[eE])[+-]\d+)?)
-    |(?P<mark>.)""",
-    re.VERBOSE | re.DOTALL,
+_RAW_QUOTED = r"""(?:\"\"\".*?\"\"\"|'''.*?'''|"[^"\n\r]*"|'[^'\n\r]*')"""
+_QUOTED = (
+    r"""(?:\"\"\"(?:\\.|[^\\])*?\"\"\"|'''(?:\\.|[^\\])*?'''"""
+    r"""|"(?:\\.|[^"\\\n\r])*"|'(?:\\.|[^'\\\n\r])*')"""
 )
-OPEN, CLOSE = "([{", ")]}"
+_TOKEN = re.compile(
+    rf"""(?P<space>\s+|//[^\n]*)
+    |(?P<string>[rR]{_RAW_QUOTED}|{_QUOTED})
+    |(?P<bytes>[bB](?:[rR]{_RAW_QUOTED}|{_QUOTED}))
+    |(?P<bool>(?:true|false)\b)
+    |(?P<null>null\b)
+    |(?P<name>[A-Za-z_]\w*)
+    |(?P<double>\d*\.\d+(?:[eE][+-]?\d+)?|\d+[eE][+-]?\d+)
+    |(?P<uint>(?:0x[0-9a-fA-F]+|\d+)[uU])
+    |(?P<int>0x[0-9a-fA-F]+|\d+)
+    |(?P<symbol>\|\||&&|[<>=!]=|.)""",
+    re.VERBOSE | re.DOTALL | re.ASCII,
+)
+LITERAL_KINDS = frozenset({"string", "bytes", "bool", "null", "double", "uint", "int"})
 
 
-@dataclass(slots=True)
-class Token:
-    """A token; `text` may be changed, `mark` keeps the original punctuation ("" for other tokens)."""
+class Token(NamedTuple):
+    """
+    One token of an expression.
+
+    Attributes:
+        kind: `name`, `symbol`, `end`, or the CEL type of a literal (see `LITERAL_KINDS`).
+        text: The token as it was written, including any quotes.
+        at: The offset of its first character in the expression.
+    """
 
     kind: str
     text: str
-    space: str
-    mark: str = ""
-    at: int = 0
-    """Where it stood."""
+    at: int
 
 
-def tokens_of(text: str) -> list[Token]:
-    """Take an expression apart."""
-    found: list[Token] = []
-    space = ""
-    for match in _TOKEN.finditer(text):
-        kind, word = match.lastgroup or "mark", match.group()
-        if kind == "space":
-            space = " "
-            continue
-        found.append(Token(kind, word, space, word if kind == "mark" else "", match.start()))
-        space = ""
-    return found
-
-
-def text_of(tokens: Sequence[Token]) -> str:
-    """Put it together again."""
-    return "".join(token.space + token.text for token in tokens)
-
-
-def end_of(tokens: Sequence[Token], start: int, ends: str) -> int:
-    """Return the position of the first of `ends` that closes the call whose argument begins at `start`."""
-    depth = 0
-    for index in range(start, len(tokens)):
-        mark = tokens[index].mark
-        if not depth and mark and mark in ends:
-            return index
-        if mark and mark in OPEN:
-            depth += 1
-        elif mark and mark in CLOSE:
-            depth -= 1
-    return len(tokens)
+def tokenize(text: str) -> list[Token]:
+    """Return the tokens without whitespace and comments. The last token is of the kind `end`."""
+    tokens = [
+        Token(match.lastgroup or "symbol", match.group(), match.start())
+        for match in _TOKEN.finditer(text)
+        if match.lastgroup != "space"
+    ]
+    return [*tokens, Token("end", "<EOF>", len(text))]

@@ -1,5 +1,6 @@
 """Compiled CEL programs and their cost limits. The CEL library is loaded with the first expression."""
 
+import re
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
@@ -9,14 +10,13 @@ from typing import Any
 
 from edgekube.api.cel.engine import engine
 from edgekube.api.cel.functions import FUNCTIONS
+from edgekube.api.cel.parser import MAX_LENGTH, CelSyntaxError, Node, parse
 from edgekube.api.cel.quantifiers import UNDECIDED, lenient_functions
 from edgekube.api.cel.regex_match import COST_EXCEEDED, matches, matching_work
-from edgekube.api.cel.rewrite import MATCHES, TURN, needs_rewrite, rewrite
-from edgekube.api.cel.undeclared_variables import undeclared
+from edgekube.api.cel.rewrite import MATCHES, RESERVED_PREFIX, TURN, rewrite
+from edgekube.api.cel.undeclared_variables import free_variables
 from edgekube.lib.errors import EdgekubeError
 
-EXPRESSION_LIMIT = 16 * 1024
-"""Characters of an expression; evaluation cannot be interrupted, so what is evaluated is bounded."""
 LONG_EXPRESSION = 1024
 """Characters from which on fewer programs are kept."""
 STANDARD = frozenset({
@@ -111,6 +111,8 @@ class Program:
     """A compiled expression."""
 
     text: str
+    variables: frozenset[str]
+    """The variables that the expression requires from its caller."""
     _compiled: Any
     _calls: frozenset[str] = frozenset()
     """What it calls of FUNCTIONS and of that which takes turns."""
@@ -169,20 +171,11 @@ class Program:
             raise CelError(f"expression must evaluate to a bool, and not to {type(value).__name__}")
         return value
 
-    def names(self) -> frozenset[str]:
-        """Return the variables that the expression uses."""
-        return frozenset(self._compiled.variables())
-
-    def calls(self) -> frozenset[str]:
-        """Return the functions it calls, operators included."""
-        return frozenset(self._compiled.functions())
-
 
 def compile_with(text: str, known: Collection[str]) -> Program:
     """Compile an expression that is given no variables but these; raises CelError."""
     program = compile_expression(text)
-    for name in undeclared(text, program.names(), known):
-        raise CelError(f"compilation failed: undeclared reference to '{name}' (in container '')")
+    _reject_undeclared(program.variables.difference(known))
     return program
 
 
@@ -194,26 +187,38 @@ def compile_expression(text: str) -> Program:
 def _compile(text: str) -> Program:
     if not text.strip():
         raise CelError("expression is empty")
-    if len(text) > EXPRESSION_LIMIT:
-        raise CelError(f"expression is longer than {EXPRESSION_LIMIT} characters")
     try:
-        changed = rewrite(text)
-        if changed != text and not needs_rewrite(text):
-            # Mistakes are told of what people wrote.
-            engine().compile(text)
-        compiled = engine().compile(changed)
-        program = Program(text, compiled, EXTRA_FUNCTIONS.intersection(compiled.functions()))
+        tree = parse(text)
+    except CelSyntaxError as error:
+        raise CelError(f"compilation failed: {error}") from error
+    variables = frozenset(free_variables(tree))
+    _reject_undeclared([name for name in variables if name.startswith(RESERVED_PREFIX)])
+    _reject_undeclared([node.name for node in tree.walk() if _calls_unknown_function(node)])
+    try:
+        compiled = engine().compile(rewrite(tree))
     except (ValueError, TypeError, RuntimeError) as error:
-        raise CelError(f"compilation failed: {str(error)[: 2 * EXPRESSION_LIMIT]}") from error
-    for name in sorted(program.calls()):
-        if name[0] not in "_@!-" and name not in FUNCTIONS and name not in STANDARD:
-            raise CelError(f"compilation failed: undeclared reference to '{name}' (in container '')")
-    return program
+        # The library rejects invalid literals, for example. Its positions refer to the translated text.
+        reason = re.search(r"ERROR: <input>:\d+:\d+: (.*)", str(error))
+        raise CelError(f"compilation failed: {(reason[1] if reason else str(error))[:MAX_LENGTH]}") from error
+    return Program(text, variables, compiled, EXTRA_FUNCTIONS.intersection(compiled.functions()))
+
+
+def _calls_unknown_function(node: Node) -> bool:
+    # The parser has already recognized operators and namespaced functions, whose names are no identifiers.
+    if node.kind not in {"call", "method"} or not node.name.isidentifier() or node.name in STANDARD:
+        return False
+    # Only the translation may call the entries of FUNCTIONS that have an underscore in their names.
+    return "_" in node.name or node.name not in FUNCTIONS
+
+
+def _reject_undeclared(names: Collection[str]) -> None:
+    if names:
+        raise CelError(f"compilation failed: undeclared reference to '{min(names)}' (in container '')")
 
 
 @lru_cache(maxsize=64)
 def _compile_lenient(text: str) -> Any:
-    return engine().compile(rewrite(text, lenient=True))
+    return engine().compile(rewrite(parse(text), lenient=True))
 
 
 _compile_short, _compile_long = lru_cache(maxsize=512)(_compile), lru_cache(maxsize=64)(_compile)

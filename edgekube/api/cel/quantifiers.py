@@ -12,10 +12,14 @@ UNDECIDED = {"all": "true", "exists": "false"}
 """The verdict with which a loop goes on."""
 
 
-def lenient_loop(macro: str, loop: int) -> tuple[str, str, str]:
-    """Return the texts before a predicate, after it and after its loop, which has the number `loop`."""
-    arguments = f"{loop}, {UNDECIDED[macro]}"
-    return f"(__put__({loop}, ", f") || true) && __take__({arguments})", f".__result__({arguments})[0]"
+def lenient_predicate(macro: str, loop: int, *, predicate: str) -> str:
+    """Wrap the predicate of `all` or `exists` so that an error is recorded under the number `loop`."""
+    return f"(__put__({loop}, {predicate}) || true) && __take__({loop}, {UNDECIDED[macro]})"
+
+
+def lenient_result(macro: str, loop: int) -> str:
+    """Return the suffix for a lenient loop that fails if an error was recorded and no item was decisive."""
+    return f".__result__({loop}, {UNDECIDED[macro]})[0]"
 
 
 def lenient_functions() -> Mapping[str, Callable[..., Any]]:

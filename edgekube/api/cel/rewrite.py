@@ -1,170 +1,215 @@
 """
-Rewriting of CEL expressions for the library: object literals become maps, loops count their turns.
+Translate a syntax tree into source text for the CEL library.
 
-`Object.spec{replicas: 1}` is `{"replicas": 1}` (KEP-3962: the types only say what is meant), and
-`list.all(x, p)` is `list.all(x, __turn__() ? (p) : false)`, which lets whoever runs it end it. `matches` is a
-function of ours, for the same reason.
+The library accepts only text, and it lacks several features that Kubernetes has. The translation expresses
+them with helper functions. It also adds a call to every loop, which lets the cost budget stop the loop.
+
+| Expression | Translation |
+|---|---|
+| `l.all(x, p(x))` | `l.all(__1, __turn__() ? p(__1) : false)` |
+| `l.all(i, v, p(i, v))` | `l.__pairs__().all(__1, __turn__() ? p(__1.k, __1.v) : false)` |
+| `cel.bind(x, a, f(x))` | `[a].map(__1, __turn__(), f(__1))[0]` |
+| `a.?b.c` | `a.__select__("b").__select__("c")` |
+| `[a, ?b]` | `([a] + b.__list__())` |
+| `Object.spec{replicas: 1}` | `{"replicas": 1}` |
+
+Every bound variable gets a new name, so an expression cannot rebind a variable of the translation. The
+caller must reject free variables and functions whose names start with `RESERVED_PREFIX`. Together, these rules
+ensure that a variable has the same value at run time as in the tree on which its size was estimated.
 """
 
-import re
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Mapping, Sequence
+from itertools import count
 
-from edgekube.api.cel import optionals
-from edgekube.api.cel.comprehensions import rewrite_comprehensions
-from edgekube.api.cel.lexer import CLOSE, OPEN, Token, end_of, text_of, tokens_of
+from edgekube.api.cel.comprehensions import MAP, MERGE, PAIRS
 from edgekube.api.cel.lists import SORT_PAIRS
-from edgekube.api.cel.namespaced_functions import NAMESPACES, qualified_name
-from edgekube.api.cel.quantifiers import UNDECIDED, lenient_loop
+from edgekube.api.cel.optionals import ENTRY, FIRST, FLAT, LIST, SELECT
+from edgekube.api.cel.parser import CONDITIONAL, INDEX_OPERATORS, PRECEDENCE, Node
+from edgekube.api.cel.quantifiers import UNDECIDED, lenient_predicate, lenient_result
 from edgekube.api.cel.standard import IN_UTC, PRINTABLE, SIZE, TIME_PARTS
 
-TURN, MATCHES = "__turn__", "__matches__"
-MAX_BINDS = 32
-LOOPS = frozenset({"all", "exists", "exists_one", "existsOne", "filter", "map"})
-_SIZE_CALL = re.compile(r"(?<!\.)(?<!\.\?)(?:s\((n(?:\.n)*)\)|(n(?:\.n)*)\.s\(\))|s(?=\()")
-"""`size(a.b)`, `a.b.size()` or any other call of it, with a letter for each token: `s` for size, `n` for other names."""
+RESERVED_PREFIX = "__"
+TURN = "__turn__"
+MATCHES = "__matches__"
+
+Scope = Mapping[str, str]
+"""The translation of each bound variable, by its name in the expression."""
+
+_BINARY_SYMBOLS = {"@in" if symbol == "in" else f"_{symbol}_": symbol for symbol in PRECEDENCE}
+_UNARY_OPERATORS = frozenset({"!_", "-_"})
+_LOGICAL_OR = PRECEDENCE["||"]
+_UNARY = max(PRECEDENCE.values()) + 1
+_MEMBER = _UNARY + 1
+_RENAMED_FUNCTIONS = {"matches": MATCHES, "size": SIZE}
+_PREDICATE_MACROS = frozenset({"all", "exists", "exists_one", "existsOne", "filter"})
+_RESULT_CONVERSIONS = {
+    "bind": "[0]",
+    "sortBy": f".{SORT_PAIRS}()",
+    "optMap": f".{FIRST}()",
+    "optFlatMap": f".{FLAT}()",
+    "transformMap": f".{MAP}()",
+    "transformMapEntry": f".{MERGE}()",
+}
+"""For the macros that are translated to `map`, the suffix that turns the list into the macro's result."""
 
 
-def rewrite(text: str, *, lenient: bool = False) -> str:
-    """Return an equivalent expression; one with syntax errors unchanged. For `lenient` see `quantifiers`."""
-    tokens = tokens_of(text)
-    _sizes(tokens)
-    _binds(tokens)
-    _literals(tokens)
-    if optionals.uses_optionals(text):
-        optionals.rewrite_optional_items(tokens)
-    _spaces(tokens)
-    rewrite_comprehensions(tokens)
-    _sorts(tokens)
-    _loops(tokens, lenient=lenient)
-    if optionals.uses_optionals(text):
-        optionals.rewrite_optionals(tokens)
-    _calls(tokens)
-    return text_of(tokens)
+def rewrite(tree: Node, *, lenient: bool = False) -> str:
+    """
+    Return source text that the CEL library can compile and that has the same value as the tree.
+
+    Args:
+        tree: The result of `parse`.
+        lenient: Whether `all` and `exists` continue after an error. See the `quantifiers` module.
+    """
+    return _Translator(lenient=lenient).translate(tree, {})
 
 
-def needs_rewrite(text: str) -> bool:
-    """Whether an expression may have what the library cannot read: objects, patches, optional fields."""
-    return "Object" in text or "JSONPatch" in text or optionals.uses_optionals(text)
+class _Translator:
+    """Translates one syntax tree, and numbers its macros."""
+
+    def __init__(self, *, lenient: bool) -> None:
+        self._lenient = lenient
+        self._macro_numbers = count(1)
+
+    def translate(self, node: Node, scope: Scope, *, precedence: int = 0) -> str:
+        """Translate a node. Add parentheses only if it binds less tightly than `precedence`."""
+        match node.kind:
+            case "constant":
+                text = node.literal
+            case "name":
+                text = scope.get(node.name, node.name)
+            case "select":
+                operand = self.translate(node.parts[0], scope, precedence=_MEMBER)
+                text = f'{operand}.{SELECT}("{node.name}")' if node.optional else f"{operand}.{node.name}"
+            case "call" | "method":
+                text = self._operator(node, scope) or self._function(node, scope)
+            case "macro":
+                text = self._macro(node, scope)
+            case "list":
+                text = self._list(node.parts, scope)
+            case "map" | "message":
+                text = self._map(node.parts, scope)
+            case "optional_item":
+                text = self.translate(node.parts[0], scope, precedence=precedence)
+        # The library limits the depth of parentheses, so a chain such as `a + b + c` must not get any.
+        return f"({text})" if _precedence(node) < precedence else text
+
+    def _join(self, nodes: Sequence[Node], scope: Scope) -> str:
+        return ", ".join([self.translate(node, scope) for node in nodes])
+
+    def _operator(self, node: Node, scope: Scope) -> str | None:
+        """Translate an operator. Return None if the node calls a function."""
+        if node.name == CONDITIONAL:
+            condition = self.translate(node.parts[0], scope, precedence=_LOGICAL_OR)
+            if_true = self.translate(node.parts[1], scope, precedence=_LOGICAL_OR)
+            return f"{condition} ? {if_true} : {self.translate(node.parts[2], scope)}"
+        if symbol := _BINARY_SYMBOLS.get(node.name):
+            left = self.translate(node.parts[0], scope, precedence=PRECEDENCE[symbol])
+            right = self.translate(node.parts[1], scope, precedence=PRECEDENCE[symbol] + 1)
+            return f"{left} {symbol} {right}"
+        if node.name in _UNARY_OPERATORS:
+            return node.name[0] + self.translate(node.parts[0], scope, precedence=_MEMBER)
+        if node.name in INDEX_OPERATORS:
+            operand = self.translate(node.parts[0], scope, precedence=_MEMBER)
+            index = self.translate(node.parts[1], scope)
+            return f"{operand}.{SELECT}({index})" if node.optional else f"{operand}[{index}]"
+        return None
+
+    def _function(self, node: Node, scope: Scope) -> str:
+        if node.name == "size" and len(node.parts) == 1 and _is_field_path(node.parts[0]):
+            # SIZE is needed only for strings. Passing a list or a map to it would copy the whole value.
+            path = self.translate(node.parts[0], scope)
+            return f'(type({path}) == type("") ? {SIZE}({path}) : size({path}))'
+        name = _RENAMED_FUNCTIONS.get(node.name, node.name).replace(".", "_")
+        if node.kind == "method":
+            receiver = self.translate(node.parts[0], scope, precedence=_MEMBER)
+            if name in TIME_PARTS and len(node.parts) == 1:
+                receiver += f".{IN_UTC}()"
+            return f"{receiver}.{name}({self._join(node.parts[1:], scope)})"
+        arguments = self._join(node.parts, scope)
+        if name == "has" and node.parts[0].optional:
+            return f"{arguments}.hasValue()"
+        if name == "string":
+            return f"string({PRINTABLE}({arguments}))"
+        return f"{name}({arguments})"
+
+    def _macro(self, node: Node, scope: Scope) -> str:
+        number = next(self._macro_numbers)
+        item = f"{RESERVED_PREFIX}{number}"
+        items = self._macro_items(node, scope)
+        translations = (item,) if len(node.variables) == 1 else (f"{item}.k", f"{item}.v")
+        inner = {**scope, **dict(zip(node.variables, translations, strict=True))}
+
+        if node.name in _PREDICATE_MACROS:
+            predicate = self.translate(node.parts[1], inner, precedence=_LOGICAL_OR)
+            suffix = ""
+            if self._lenient and node.name in UNDECIDED:
+                predicate = lenient_predicate(node.name, number, predicate=predicate)
+                suffix = lenient_result(node.name, number)
+            return f"{items}.{node.name}({item}, {_metered(predicate)}){suffix}"
+
+        condition = f"{TURN}()"
+        if len(node.parts) > 2:
+            condition = _metered(self.translate(node.parts[1], inner, precedence=_LOGICAL_OR))
+        result = self.translate(node.parts[-1], inner)
+        if node.name == "sortBy":
+            result = f"[{result}, {item}]"
+        elif node.name == "transformMap":
+            result = f"[{item}.k, {result}]"
+        return f"{items}.map({item}, {condition}, {result}){_RESULT_CONVERSIONS.get(node.name, '')}"
+
+    def _macro_items(self, node: Node, scope: Scope) -> str:
+        """Return the list or map over which the translation of a macro iterates."""
+        if node.name == "bind":
+            return f"[{self.translate(node.parts[0], scope)}]"
+        receiver = self.translate(node.parts[0], scope, precedence=_MEMBER)
+        if node.name in {"optMap", "optFlatMap"}:
+            return f"{receiver}.{LIST}()"
+        return receiver if len(node.variables) == 1 else f"{receiver}.{PAIRS}()"
+
+    def _list(self, items: Sequence[Node], scope: Scope) -> str:
+        if not any(item.kind == "optional_item" for item in items):
+            return f"[{self._join(items, scope)}]"
+        lists = [
+            f"{self.translate(item, scope, precedence=_MEMBER)}.{LIST}()"
+            if item.kind == "optional_item"
+            else f"[{self.translate(item, scope)}]"
+            for item in items
+        ]
+        return f"({' + '.join(lists)})"
+
+    def _map(self, parts: Sequence[Node], scope: Scope) -> str:
+        entries = [
+            (self.translate(key, scope), self.translate(value, scope), value.kind == "optional_item")
+            for key, value in zip(parts[::2], parts[1::2], strict=True)
+        ]
+        if not any(optional for _, _, optional in entries):
+            return "{" + ", ".join(f"{key}: {value}" for key, value, _ in entries) + "}"
+        pair_lists = [
+            f"{ENTRY}({key}, {value})" if optional else f"[[{key}, {value}]]"
+            for key, value, optional in entries
+        ]
+        return f"{MAP}({' + '.join(pair_lists)})"
 
 
-def _sizes(tokens: list[Token]) -> None:
-    """Have `size` count characters. A list or map with a name stays in the library: handing it over copies it."""
-    shape = "".join("s" if t.text == "size" else "n" if t.kind == "name" else t.mark or " " for t in tokens)
-    for call in reversed(list(_SIZE_CALL.finditer(shape))):
-        if call.lastindex is None:
-            tokens[call.start()].text = SIZE
-        else:
-            of = text_of(tokens[slice(*call.span(call.lastindex))])
-            tokens[slice(*call.span())] = tokens_of(f'(type({of}) == type("") ? {SIZE}({of}) : size({of}))')
+def _metered(predicate: str) -> str:
+    """Charge the budget before a predicate. With `&&`, a false predicate would hide the budget's error."""
+    return f"{TURN}() ? {predicate} : false"
 
 
-def _binds(tokens: list[Token]) -> None:
-    """Make `[value].map(name, body)[0]` of `cel.bind(name, value, body)` (cel-go ext)."""
-    starts = [at for at, token in enumerate(tokens) if token.text == "cel"]
-    for start in reversed(starts[:MAX_BINDS]):
-        head = tokens[start : start + 6]
-        if [token.text for token in (*head[1:4], *head[5:])] != [".", "bind", "(", ","]:
-            continue
-        comma, end = end_of(tokens, start + 6, ",)"), end_of(tokens, start + 6, ")")
-        if comma < end < len(tokens):
-            value, body = tokens[start + 6 : comma], tokens[comma:end]
-            tokens[start : end + 1] = [
-                *tokens_of("["),
-                *value,
-                *tokens_of("].map("),
-                head[4],
-                *body,
-                *tokens_of(")[0]"),
-            ]
+def _precedence(node: Node) -> int:
+    """Return how tightly the translation of a node binds."""
+    if node.kind != "call":
+        return _MEMBER
+    if node.name == CONDITIONAL:
+        return 0
+    if node.name in _BINARY_SYMBOLS:
+        return PRECEDENCE[_BINARY_SYMBOLS[node.name]]
+    return _UNARY if node.name in _UNARY_OPERATORS else _MEMBER
 
 
-def _literals(tokens: list[Token]) -> None:
-    """Make map literals of objects and patches."""
-    stack: list[bool] = []
-    for index, token in enumerate(tokens):
-        if token.kind == "mark" and token.text in OPEN:
-            stack.append(token.text == "{" and _untyped(tokens, index))
-        elif token.kind == "mark" and token.text in CLOSE and stack:
-            stack.pop()
-        elif token.kind == "name" and stack and stack[-1] and _is_field(tokens, index):
-            token.text = f'"{_unescaped(token.text)}"'
-
-
-def _untyped(tokens: list[Token], index: int) -> bool:
-    """Take away the type before a brace; whether there was one."""
-    start = index
-    while start > 0 and (tokens[start - 1].kind == "name" or tokens[start - 1].text == "."):
-        start -= 1
-    path = [token.text for token in tokens[start:index]]
-    if not path or path[0] not in {"Object", "JSONPatch"}:
-        return False
-    for token in tokens[start:index]:
-        token.text = ""
-    return True
-
-
-def _is_field(tokens: Sequence[Token], index: int) -> bool:
-    follows = index + 1 < len(tokens) and tokens[index + 1].text == ":"
-    return follows and tokens[index - 1 - (tokens[index - 1].mark == "?")].text in {"{", ","}
-
-
-_ESCAPES = {"__dot__": ".", "__dash__": "-", "__slash__": "/", "__underscores__": "__"}
-
-
-def _unescaped(name: str) -> str:
-    for escaped, plain in _ESCAPES.items():
-        name = name.replace(escaped, plain)
-    return name.removeprefix("__").removesuffix("__") if name.startswith("__") else name
-
-
-def _spaces(tokens: list[Token]) -> None:
-    """Make one name of a library's and its function's."""
-    for index in range(len(tokens) - 3):
-        space, dot, name, bracket = tokens[index : index + 4]
-        alone = index == 0 or tokens[index - 1].mark != "."
-        if alone and dot.mark == "." and bracket.mark == "(" and name.text in NAMESPACES.get(space.text, ()):
-            space.text, dot.text, name.text = "", "", qualified_name(space.text, name.text)
-
-
-def _calls(tokens: list[Token]) -> None:
-    """Put functions of ours in the place of the library's."""
-    for index, name in enumerate(tokens[:-1]):
-        if tokens[index + 1].mark != "(":
-            continue
-        if name.text == "matches":
-            name.text = MATCHES
-        elif name.text in TIME_PARTS and end_of(tokens, index + 2, ")") == index + 2:
-            name.text = f"{IN_UTC}().{name.text}"
-        elif name.text == "string" and (end := end_of(tokens, index + 2, ")")) < len(tokens):
-            tokens[index + 1].text += f"{PRINTABLE}("
-            tokens[end].text = ")" + tokens[end].text
-
-
-def _macros(tokens: list[Token], names: Container[str]) -> Iterator[tuple[int, int, int]]:
-    """Yield the positions of each call's name, first comma and end; its variable may stand in brackets."""
-    for index in range(1, len(tokens) - 1):
-        if tokens[index - 1].mark == "." and tokens[index].text in names and tokens[index + 1].mark == "(":
-            comma, end = end_of(tokens, index + 2, ",)"), end_of(tokens, index + 2, ")")
-            if comma < end < len(tokens):
-                yield index, comma, end
-
-
-def _sorts(tokens: list[Token]) -> None:
-    """Make `map(x, [key, x])` of `sortBy(x, key)`, and have these pairs sorted."""
-    for index, comma, end in _macros(tokens, {"sortBy"}):
-        tokens[index].text = "map"
-        tokens[comma + 1].space += "["
-        tokens[end].text = f", {tokens[index + 2].text}]).{SORT_PAIRS}()"
-
-
-def _loops(tokens: list[Token], *, lenient: bool) -> None:
-    for index, comma, end in _macros(tokens, LOOPS):
-        name, second = tokens[index].text, end_of(tokens, comma + 1, ",)")
-        if name == "map" and second == end:
-            tokens[comma].text += f"{TURN}(),"
-            continue
-        before, after, last = lenient_loop(name, index) if lenient and name in UNDECIDED else ("(", ")", "")
-        # Not `&&`: a false predicate would drop the error that ends the loop.
-        tokens[comma].text += f"{TURN}() ? {before}"
-        tokens[second].text = f"{after} : false{tokens[second].text}"
-        tokens[end].text += last
+def _is_field_path(node: Node) -> bool:
+    """Return whether a node has the form `a.b.c`, which is cheap to evaluate twice."""
+    while node.kind == "select" and not node.optional:
+        node = node.parts[0]
+    return node.kind == "name"

@@ -9,12 +9,10 @@ from functools import reduce
 
 from edgekube.api.cel.cel_types import BOOL, INT, UNKNOWN, CelType, list_of, map_of
 from edgekube.api.cel.overloads import FUNCTIONS, METHODS, operator_type
-from edgekube.api.cel.parser import CelSyntaxError, Node, parse
+from edgekube.api.cel.parser import LOOP_MACROS, CelSyntaxError, Node, format_error, parse
 from edgekube.api.cel.undeclared_variables import TYPES
 
 Scope = Mapping[str, CelType]
-_LOOPS = frozenset({"all", "exists", "exists_one", "existsOne", "filter", "map"})
-_PAIRS = frozenset({"all", "exists", "existsOne", "transformList", "transformMap", "transformMapEntry"})
 
 
 def check(text: str, scope: Scope) -> tuple[CelType, str]:
@@ -24,7 +22,7 @@ def check(text: str, scope: Scope) -> tuple[CelType, str]:
         kind = checker.infer(parse(text), scope)
     except (CelSyntaxError, RecursionError):
         return UNKNOWN, ""
-    return kind, "\n".join(_shown(text, at, why) for at, why in sorted(set(checker.mistakes)))
+    return kind, "\n".join(format_error(text, at, message=why) for at, why in sorted(set(checker.mistakes)))
 
 
 def type_error(text: str, scope: Scope, *wanted: str) -> str:
@@ -40,13 +38,6 @@ def type_error(text: str, scope: Scope, *wanted: str) -> str:
 
 
 _NAMES = {"null": "null_type"}
-
-
-def _shown(text: str, at: int, why: str) -> str:
-    before = text[:at].split("\n")
-    line, column = len(before), len(before[-1])
-    source = text.split("\n")[line - 1].replace("\t", " ")
-    return f"ERROR: <input>:{line}:{column + 1}: {why}\n | {source}\n | {'.' * column}^"
 
 
 class _Checker:
@@ -65,8 +56,8 @@ class _Checker:
         return [self.infer(node, scope) for node in nodes]
 
     def message(self, node: Node, scope: Scope) -> CelType:
-        """An object of a mutation: its fields' names are no variables."""
-        self._each(node.parts[1::2], scope)
+        """Check the fields of an `Object` or `JSONPatch` literal, whose own type is not known."""
+        self._each(node.parts, scope)
         return UNKNOWN
 
     def items(self, node: Node, scope: Scope) -> CelType:
@@ -75,6 +66,11 @@ class _Checker:
         if node.kind == "list":
             return list_of(_common(parts))
         return map_of(_common(parts[1::2]), _common(parts[::2]))
+
+    def optional_item(self, node: Node, scope: Scope) -> CelType:
+        """Return the type that an item marked with `?` contributes to a list or map."""
+        kind = self.infer(node.parts[0], scope)
+        return kind.of[0] if kind.name == "optional" else UNKNOWN
 
     def variable(self, node: Node, scope: Scope) -> CelType:
         """A name that stands alone."""
@@ -106,7 +102,7 @@ class _Checker:
 
     def call(self, node: Node, scope: Scope) -> CelType:
         """A function or an operator."""
-        if node.name == "has" and len(node.parts) == 1 and node.parts[0].kind == "select":
+        if node.name == "has":
             field = node.parts[0]
             self._select(field, self.infer(field.parts[0], scope), node.at)
             return BOOL
@@ -124,18 +120,8 @@ class _Checker:
             self.mistakes.append((node.at, why))
 
     def method(self, node: Node, scope: Scope) -> CelType:
-        """A function called on something, or a loop."""
-        target, *rest = node.parts
-        # What is no variable is a library: `sets.contains(a, b)`.
-        library = target.kind == "name" and target.name not in scope
-        on = UNKNOWN if library else self.infer(target, scope)
-        if node.name in _LOOPS | _PAIRS and len(rest) > 1 and rest[0].kind == "name":
-            return self._loop(node, on, scope)
-        if len(rest) > 1 and rest[0].kind == "name" and rest[0].name not in scope:
-            # A macro of a library: `sortBy`, `optMap`, `cel.bind`.
-            self._each(rest[1:], {**scope, rest[0].name: UNKNOWN})
-            return UNKNOWN
-        given = self._each(rest, scope)
+        """Return the type of a method call."""
+        on, *given = self._each(node.parts, scope)
         if on.name == "optional":
             return _unwrapped(node.name, on.of[0])
         if node.name not in METHODS or on.name == "?":
@@ -146,8 +132,13 @@ class _Checker:
             return UNKNOWN
         return gives
 
-    def _loop(self, node: Node, over: CelType, scope: Scope) -> CelType:
-        target, *rest = node.parts
+    def macro(self, node: Node, scope: Scope) -> CelType:
+        """Return the type of a macro, and check its bodies with the variables that it binds."""
+        target, *bodies = node.parts
+        over = self.infer(target, scope)
+        if node.name not in LOOP_MACROS:
+            self._each(bodies, {**scope, **dict.fromkeys(node.variables, UNKNOWN)})
+            return UNKNOWN
         if not over.open and over.name not in {"list", "map", "optional"}:
             why = "(must be list, map, or dynamic)"
             self.mistakes.append(
@@ -157,14 +148,9 @@ class _Checker:
         key, value = over.of if over.name == "map" else (INT, over.of[0] if over.name == "list" else over)
         if over.name == "optional":
             key = value = UNKNOWN
-        two = node.name in _PAIRS and len(rest) > 2 and rest[1].kind == "name"
         item = key if over.name == "map" else value
-        own = (
-            {rest[0].name: key if not over.open else UNKNOWN, rest[1].name: value}
-            if two
-            else {rest[0].name: item}
-        )
-        found = self._each(rest[2 if two else 1 :], {**scope, **own})
+        kinds = (item,) if len(node.variables) == 1 else (UNKNOWN if over.open else key, value)
+        found = self._each(bodies, {**scope, **dict(zip(node.variables, kinds, strict=True))})
         if node.name == "filter":
             return list_of(item)
         if node.name in {"map", "transformList"}:
@@ -173,9 +159,16 @@ class _Checker:
 
 
 _PARTS: Mapping[str, Callable[[_Checker, Node, Scope], CelType]] = {
-    "name": _Checker.variable, "select": _Checker.select, "call": _Checker.call, "method": _Checker.method,
-    "message": _Checker.message, "list": _Checker.items, "map": _Checker.items,
-}  # fmt: skip
+    "name": _Checker.variable,
+    "select": _Checker.select,
+    "call": _Checker.call,
+    "method": _Checker.method,
+    "message": _Checker.message,
+    "list": _Checker.items,
+    "map": _Checker.items,
+    "macro": _Checker.macro,
+    "optional_item": _Checker.optional_item,
+}
 
 
 def _common(kinds: Sequence[CelType]) -> CelType:

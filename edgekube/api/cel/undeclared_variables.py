@@ -1,26 +1,19 @@
-"""Undeclared variables of CEL expressions."""
+"""Find the variables that a CEL expression requires from its caller."""
 
-from collections.abc import Collection, Iterator
-
-from edgekube.api.cel.lexer import tokens_of
+from edgekube.api.cel.parser import Node
 
 TYPES = frozenset({
     "bool", "bytes", "double", "duration", "google", "int", "list", "map", "null_type", "optional", "string",
     "timestamp", "type", "uint",
 })  # fmt: skip
 """Names that every expression may use as values."""
-MACROS = frozenset({
-    "all", "exists", "exists_one", "existsOne", "filter", "map", "optMap", "optFlatMap", "bind", "sortBy",
-})  # fmt: skip
 
 
-def undeclared(text: str, used: frozenset[str], known: Collection[str]) -> Iterator[str]:
-    """Yield the undeclared variables of an expression."""
-    tokens = tokens_of(text)
-    own = {
-        variable.text
-        for dot, macro, bracket, variable in zip(tokens, tokens[1:], tokens[2:], tokens[3:], strict=False)
-        if dot.mark == "." and macro.text in MACROS and bracket.mark == "("
-    }
-    # Loops of two variables have been given one of their own.
-    yield from sorted(name for name in used - own - TYPES - set(known) if not name.startswith("__"))
+def free_variables(node: Node) -> set[str]:
+    """Return the names that an expression uses without binding them in a macro. Type names are left out."""
+    if node.kind == "name":
+        return set() if node.name in TYPES else {node.name}
+    names: set[str] = set()
+    for position, part in enumerate(node.parts):
+        names |= free_variables(part).difference(node.variables if position else ())
+    return names

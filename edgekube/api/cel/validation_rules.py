@@ -123,7 +123,7 @@ def _rule(rule: Tree) -> Rule:
     program, told = compile_expression(rule["rule"]), rule.get("messageExpression")
     return Rule(
         rule["rule"].strip(), program, rule.get("message", ""), compile_expression(told) if told else None,
-        rule.get("reason") or REASONS[0], rule.get("fieldPath", ""), "oldSelf" in program.names(),
+        rule.get("reason") or REASONS[0], rule.get("fieldPath", ""), "oldSelf" in program.variables,
         bool(rule.get("optionalOldSelf")),
     )  # fmt: skip
 
