@@ -16,6 +16,7 @@ from edgekube.apiserver.proxy.service_dialer import ServiceDialer
 from edgekube.apiserver.request import Tree
 from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.hosts import url_host
 
 if TYPE_CHECKING:
     import aiohttp
@@ -53,7 +54,7 @@ class WebhookClient:
             return url.geturl()
         reach = self._dialer.service(service.get("namespace", ""), service.get("name", ""), url.port or 443)
         host, port = await stack.enter_async_context(reach)
-        shown = f"[{host}]" if ":" in host else host
+        shown = url_host(host)
         return url._replace(netloc=f"{shown}:{port}").geturl()
 
 

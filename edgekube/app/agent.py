@@ -25,7 +25,7 @@ from edgekube.app.joining.enroll_process import (
 from edgekube.app.membership import ClusterFacts, Membership
 from edgekube.app.node_network import NetworkOptions, NodeNetwork, current_node_ips
 from edgekube.app.node_sites import AgentParts
-from edgekube.app.options import AgentOptions, in_url
+from edgekube.app.options import AgentOptions
 from edgekube.app.paths import AgentPaths, close_to_others
 from edgekube.app.removal import RemovalNotice
 from edgekube.app.service_notify import ServiceNotifier
@@ -34,6 +34,7 @@ from edgekube.board.clock import LinuxClock
 from edgekube.board.linux import LinuxBoard
 from edgekube.board.system_files import SystemFiles
 from edgekube.lib.aio import keep_running
+from edgekube.lib.hosts import url_host
 from edgekube.network.announce import AddressAnnouncer
 from edgekube.network.neighbour_socket import dual_stack_socket
 from edgekube.network.nftables.foreign import NftablesForeignRules
@@ -270,7 +271,7 @@ async def _farewell(
 def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
     """Return the brokers, at last that of the server we were told of: it may have another address than it had."""
     host, port = urlsplit(options.server).hostname, urlsplit(facts.brokers[0]).port
-    told = (f"mqtts://{in_url(host)}:{port}",) if host and port else ()
+    told = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
     return tuple(dict.fromkeys((*facts.brokers, *told)))
 
 

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import discovery_v1
-from edgekube.app.options import in_url
 from edgekube.control.object_cache import Lister
+from edgekube.lib.hosts import url_host
 from edgekube.transport.mqtt import MqttTransport
 
 SERVERS_SLICE = Key("default", "kubernetes-servers")
@@ -41,7 +41,7 @@ class BrokerList:
     ) -> None:
         if new is not None and key_of(new) == SERVERS_SLICE:
             self._learned = [
-                f"mqtts://{in_url(address)}:{port.port}"
+                f"mqtts://{url_host(address)}:{port.port}"
                 for port in new.ports
                 if port.name == BROKER_PORT_NAME and port.port
                 for endpoint in new.endpoints

@@ -11,12 +11,13 @@ from pathlib import Path
 from edgekube.app.broker import gateway_user
 from edgekube.app.cluster_name import claim_name
 from edgekube.app.joining.tokens import InvalidToken, JoinToken
-from edgekube.app.options import ServerOptions, in_url
+from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.board.preflight import EARLIEST_CLOCK
 from edgekube.client import kubeconfig
 from edgekube.lib import pki
 from edgekube.lib.files import write_atomic, write_changed
+from edgekube.lib.hosts import url_host
 
 log = logging.getLogger(__name__)
 
@@ -94,14 +95,14 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
     )  # fmt: skip
     made = [_leaf(tls, stem, signer, subject, now=None if doubt else now) for stem, signer, subject in leaves]
     access = kubeconfig.ClientConfig(
-        server=f"https://{in_url(options.external)}:{options.external_port}",
+        server=f"https://{url_host(options.external)}:{options.external_port}",
         authority=authorities.server.certificate,
         certificate=(tls / "admin.crt").read_bytes(),
         key=(tls / "admin.key").read_bytes(),
     )
     write_changed(paths.kubeconfig, kubeconfig.render(access, name=options.cluster).encode())
     if options.virtual_ip:
-        remote = access._replace(server=f"https://{in_url(options.virtual_ip)}:{options.port}")
+        remote = access._replace(server=f"https://{url_host(options.virtual_ip)}:{options.port}")
         write_changed(paths.remote_kubeconfig, kubeconfig.render(remote, name=options.cluster).encode())
     else:
         paths.remote_kubeconfig.unlink(missing_ok=True)

@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from edgekube.app import sandbox
-from edgekube.app.options import UpOptions, in_url
+from edgekube.app.options import UpOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.app.up import Api, Say, UpError, agent_paths
 from edgekube.client import kubeconfig
 from edgekube.lib.architecture import goarch
+from edgekube.lib.hosts import socket_family, url_host
 
 if TYPE_CHECKING:
     from edgekube.app.lab import Lab
@@ -58,7 +59,7 @@ class DemoEndpoint:
     @property
     def url(self) -> str:
         """The URL of the demo's page."""
-        return f"http://{in_url(self.address)}:{self.port}/"
+        return f"http://{url_host(self.address)}:{self.port}/"
 
 
 def run(options: UpOptions, say: Say) -> DemoEndpoint:
@@ -118,9 +119,7 @@ def _choose_node_port(services: Sequence[dict[str, Any]], host_address: str) -> 
 
 def _is_in_use(address: str, port: int) -> bool:
     try:
-        socket.create_server(
-            (address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET
-        ).close()
+        socket.create_server((address, port), family=socket_family(address)).close()
     except OSError:
         return True
     return False

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.hosts import socket_family
 
 PROGRAM = "slirp4netns"
 INTERFACE = "host0"
@@ -63,7 +64,7 @@ def check_host(*, online: bool, publish_address: str) -> None:
     if online and not Path("/dev/net/tun").exists():
         raise HostNetworkError("/dev/net/tun does not exist. Run `sudo modprobe tun`, or add --offline.")
     if publish_address:
-        family = socket.AF_INET6 if ":" in publish_address else socket.AF_INET
+        family = socket_family(publish_address)
         try:
             socket.create_server((publish_address, 0), family=family).close()
         except OSError as error:

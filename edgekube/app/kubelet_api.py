@@ -31,13 +31,13 @@ from edgekube.apiserver.http1.connection_limits import ConnectionLimits
 from edgekube.apiserver.http1.listener import Listener
 from edgekube.apiserver.kubelet import metrics
 from edgekube.app import membership
-from edgekube.app.options import in_url
 from edgekube.app.paths import AgentPaths
 from edgekube.client.base import Unreachable
 from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
 from edgekube.lib import pki
+from edgekube.lib.hosts import url_host
 from edgekube.lib.metered_server import UNLIMITED, MeteredServer, set_allowance
 from edgekube.lib.metrics import CONTENT_TYPE, exposition
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
@@ -205,7 +205,7 @@ async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) 
     # The Service `kubernetes` has the first address of the range, DNS the tenth.
     address = ip_address(member.facts.cluster_dns) - 9
     access = ClientConfig(
-        f"https://{in_url(str(address))}",
+        f"https://{url_host(str(address))}",
         paths.api_authority.read_bytes(),
         certificate=certificate,
         key=paths.key.read_bytes(),

@@ -7,6 +7,7 @@ from pathlib import Path
 from edgekube.api.machine_ports import DASHBOARD, DASHBOARD_BROKER
 from edgekube.app.node_options import NodeOptions
 from edgekube.app.paths import DEFAULT, NODE_RUN, RUN
+from edgekube.lib.hosts import url_host
 
 API_PORT = 6443
 AUTO = "auto"
@@ -127,7 +128,7 @@ class ServerOptions:
     @property
     def broker_urls(self) -> tuple[str, ...]:
         """Where nodes find the broker."""
-        return (self.broker or f"mqtts://{in_url(self.advertise)}:{self.broker_port}",)
+        return (self.broker or f"mqtts://{url_host(self.advertise)}:{self.broker_port}",)
 
     @property
     def server_ports(self) -> frozenset[int]:
@@ -174,11 +175,6 @@ class ServerOptions:
     @property
     def _services(self) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
         return ipaddress.ip_network(self.service_cidr.partition(",")[0])
-
-
-def in_url(host: str) -> str:
-    """Return an address as URLs have it (RFC 3986)."""
-    return f"[{host}]" if ":" in host else host
 
 
 def _by_family(cidrs: str) -> tuple[ipaddress.IPv4Network | None, ipaddress.IPv6Network | None]:

@@ -25,6 +25,7 @@ from edgekube.client.typed import Client
 from edgekube.cloud.open import open_cloud
 from edgekube.controllers.context import ControllerOptions
 from edgekube.lib import yaml
+from edgekube.lib.hosts import socket_family
 from edgekube.scheduler.plugins import Plugins, installed_plugins
 from edgekube.scheduler.profiles import parse_profiles
 from edgekube.transport.base import Message
@@ -144,7 +145,7 @@ def listening_sockets(options: ServerOptions) -> list[socket.socket]:
     """Return the inherited listening socket, if any, and one for each address to bind."""
     sockets = [socket.socket(fileno=options.listen_fd)] if options.listen_fd >= 0 else []
     for address in options.bind:
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        family = socket_family(address)
         sock = socket.socket(family, socket.SOCK_STREAM)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setsockopt(socket.IPPROTO_IP, FREEBIND, 1)

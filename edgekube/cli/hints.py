@@ -33,7 +33,7 @@ def repeat_with_sudo() -> str:
 
 def ssh_tunnel_advice(address: str, port: int) -> str:
     """Return how a user who is logged in over SSH opens a loopback port in a browser, or else an empty string."""
-    from edgekube.lib.hosts import is_loopback  # noqa: PLC0415 - most commands do not need this module
+    from edgekube.lib.hosts import is_loopback, url_host  # noqa: PLC0415 - most commands do not need it
 
     # The variable holds the client's address and port, then the server's (ssh(1)).
     connection = os.environ.get("SSH_CONNECTION", "").split()
@@ -42,7 +42,7 @@ def ssh_tunnel_advice(address: str, port: int) -> str:
     user = os.environ.get("SUDO_USER") or os.environ.get("USER")
     destination = f"{user}@{connection[2]}" if user else connection[2]
     ssh_port = [] if connection[3] == "22" else ["-p", connection[3]]
-    host = f"[{address}]" if ":" in address else address
+    host = url_host(address)
     command = shlex.join(["ssh", "-N", "-L", f"{host}:{port}:{host}:{port}", *ssh_port, destination])
     return f"You are logged in over SSH. To open the URL on your own computer, first run this there:\n  {command}"
 

@@ -12,6 +12,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from edgekube.client.errors import Unreachable, error_of
 from edgekube.client.kubeconfig import ClientConfig
+from edgekube.lib.hosts import url_host
 
 JSON = "application/json"
 CONNECT_SECONDS = 10.0
@@ -133,7 +134,7 @@ class RestClient:
     @property
     def authority(self) -> str:
         """The server's host and port as the Host header has them."""
-        host = f"[{self._host}]" if ":" in self._host else self._host
+        host = url_host(self._host)
         return f"{host}:{self._port}"
 
     def _answer(

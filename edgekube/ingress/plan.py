@@ -11,6 +11,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, networking_v1
 from edgekube.ingress.annotations import BackendSettings, for_port, read_annotations
 from edgekube.ingress.certificates import CertificateProblem
+from edgekube.lib.hosts import url_host
 
 CONTROLLER = "edgekube.io/ingress"
 DEFAULT_CLASS = "ingressclass.kubernetes.io/is-default-class"
@@ -242,7 +243,7 @@ class _Maker:
                 )
                 return ()
             number = target if isinstance(target, int) and target else ports[0].port
-            return (f"[{address}]:{number}" if ":" in address else f"{address}:{number}",)
+            return (f"{url_host(address)}:{number}",)
         slices = self._world.slices.get(key, ())
         # One family is enough: those of the other are the same pods.
         return _reached(slices, "IPv4", ports[0].name) or _reached(slices, "IPv6", ports[0].name)

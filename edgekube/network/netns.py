@@ -4,13 +4,17 @@ Network namespaces by the kernel's own calls (unshare(2), setns(2), mount(2)), a
 A namespace is entered by threads that end afterwards, so no thread ever has to find its way back.
 """
 
+import asyncio
 import ctypes
 import os
+import socket
 import threading
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from edgekube.lib.hosts import socket_family
 from edgekube.lib.mounts import MNT_DETACH, MS_BIND, make_rshared
 from edgekube.network.base import NetworkError
 
@@ -61,6 +65,36 @@ def run_inside(path: Path, work: Callable[[], T]) -> T:
         return work()
 
     return in_thread(work_inside)
+
+
+async def connect_in(
+    namespace: str, host: str, port: int
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Open a TCP connection from inside a network namespace.
+
+    Args:
+        namespace: The path of the namespace, or "" for the namespace of this process.
+        host: The IP address to connect to.
+        port: The TCP port to connect to.
+
+    Raises:
+        OSError: The namespace cannot be entered, or the connection failed.
+    """
+    if not namespace:
+        return await asyncio.open_connection(host, port)
+    try:
+        sock = await asyncio.to_thread(
+            run_inside, Path(namespace), partial(socket.socket, socket_family(host))
+        )
+    except NetworkError as error:
+        raise OSError(f"cannot enter the network namespace {namespace}: {error}") from error
+    try:
+        sock.settimeout(0)
+        await asyncio.get_running_loop().sock_connect(sock, (host, port))
+        return await asyncio.open_connection(sock=sock)
+    except BaseException:
+        sock.close()
+        raise
 
 
 def enter(path: Path) -> None:

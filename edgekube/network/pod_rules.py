@@ -1,7 +1,8 @@
 """The nftables tables of the pod network: masquerading, source checks, the VXLAN filter. All calls block."""
 
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.nftables import pod_masquerade, pod_masquerade6, tunnel_filter, uplink_counter
+from edgekube.network.nftables import pod_masquerade, tunnel_filter, uplink_counter
+from edgekube.network.nftables.families import IPV4_FAMILY, IPV6_FAMILY
 
 
 class PodRules:
@@ -12,12 +13,11 @@ class PodRules:
 
     def ensure(self, config: NodeNetworkConfig, *, afresh: bool, loopback: bool) -> None:
         """Write the tables that are not whole, or all `afresh`; `loopback`: pods are reached from 127.0.0.0/8."""
+        write = pod_masquerade.program if afresh else pod_masquerade.ensure
         if config.pod_cidr:
-            write = pod_masquerade.program if afresh else pod_masquerade.ensure
             write(config.pod_cidr, config.cluster_cidr, config.service_cidr, loopback=loopback)
         if config.pod_cidr6:
-            write6 = pod_masquerade6.program if afresh else pod_masquerade6.ensure
-            write6(config.pod_cidr6, config.cluster_cidr6, config.service_cidr6)
+            write(config.pod_cidr6, config.cluster_cidr6, config.service_cidr6)
         self.filter_vxlan(self._vxlan_nodes)
 
     def filter_vxlan(self, nodes: frozenset[str]) -> None:
@@ -29,6 +29,6 @@ class PodRules:
         """Remove the tables."""
         self.filter_vxlan(frozenset())
         uplink_counter.clear()
-        pod_masquerade.clear()
+        pod_masquerade.clear(IPV4_FAMILY)
         if config.pod_cidr6:
-            pod_masquerade6.clear()
+            pod_masquerade.clear(IPV6_FAMILY)

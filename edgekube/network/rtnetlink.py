@@ -14,6 +14,7 @@ from typing import Any, Self
 from pyroute2.netlink import NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST
 from pyroute2.netlink.exceptions import NetlinkError as Refused
 
+from edgekube.lib.hosts import socket_family
 from edgekube.network.base import TrafficCounters
 from edgekube.network.netlink import NetlinkError
 from edgekube.network.rtnetlink_socket import Message, connect, open_socket
@@ -281,7 +282,7 @@ def ignoring(number: int) -> Iterator[None]:
 
 def _destination(target: str) -> dict[str, object]:
     address, _, length = target.partition("/")
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    family = socket_family(address)
     known: dict[str, object] = {
         "family": family,
         "dst_len": int(length),

@@ -13,13 +13,13 @@ from edgekube.api.types import core_v1
 from edgekube.lib.aio import drop
 from edgekube.lib.clock import parse_time
 from edgekube.lib.decoding import decode_json
+from edgekube.network.netns import connect_in
 from edgekube.node import container_labels
 from edgekube.node.config import KubeletConfig
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.container_log import read_log
 from edgekube.node.log.files import logged
 from edgekube.node.log.reader import LogOptions
-from edgekube.node.netns import connect_in
 from edgekube.node.pod.spec import container_named, every_container
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.static_pod_manifest import is_mirror

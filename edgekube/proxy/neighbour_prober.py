@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from edgekube.api.machine_ports import NEIGHBOURS
+from edgekube.lib.hosts import socket_family
 from edgekube.network.base import NetworkError
 from edgekube.proxy.neighbours import SIZE, NeighbourTable
 
@@ -34,9 +35,7 @@ class NeighbourProber:
             self._socket = None
         if not address:
             return
-        udp = socket.socket(
-            socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
-        )
+        udp = socket.socket(socket_family(address), socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
             udp.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
             udp.bind((address, NEIGHBOURS))

@@ -4,10 +4,14 @@ import asyncio
 import contextlib
 import logging
 import socket
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, KeysView
+from typing import Any, Generic, TypeVar
+
+from edgekube.lib.aio import drop
 
 log = logging.getLogger(__name__)
+
+K = TypeVar("K", bound=Hashable)
 
 BUFFER_BYTES = 32 << 10
 MAX_DATAGRAM_BYTES = 65535
@@ -17,6 +21,50 @@ ACCEPT_RETRY_SECONDS = 1.0
 
 Connect = Callable[[], Awaitable[socket.socket]]
 """Returns a connected, non-blocking socket to the upstream server. Raises OSError."""
+
+
+class PortRelays(Generic[K]):
+    """
+    A changing set of listening sockets, each with a task that relays its clients. The caller chooses the keys.
+
+    Args:
+        connect: Opens the upstream socket for one client of the listener with the given key.
+        max_clients: The number of clients that each listener serves at once.
+    """
+
+    def __init__(self, connect: Callable[[K], Awaitable[socket.socket]], *, max_clients: int) -> None:
+        self._connect = connect
+        self._max_clients = max_clients
+        self._relays: dict[K, tuple[socket.socket, asyncio.Task[None]]] = {}
+        self._group = asyncio.TaskGroup()
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Own the relay tasks for the duration of the block, and close all listeners afterward."""
+        try:
+            async with self._group:
+                yield
+        finally:
+            for listener, _ in self._relays.values():
+                listener.close()
+
+    @property
+    def ports(self) -> KeysView[K]:
+        """The keys of the open listeners."""
+        return self._relays.keys()
+
+    def start(self, port: K, listener: socket.socket) -> None:
+        """Take ownership of a listening TCP socket or a bound UDP socket, and relay its clients."""
+        relay = relay_tcp if listener.type == socket.SOCK_STREAM else relay_udp
+        work = relay(listener, lambda: self._connect(port), max_clients=self._max_clients)
+        self._relays[port] = (listener, self._group.create_task(work))
+
+    async def stop(self, port: K) -> None:
+        """Close a listener and its connections. Do nothing if it is not open."""
+        if port in self._relays:
+            listener, task = self._relays.pop(port)
+            with listener:
+                await drop(task)
 
 
 async def connect_socket(

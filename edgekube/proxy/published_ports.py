@@ -5,21 +5,19 @@ The host has no route into a sandbox. For each node port, load balancer port and
 controller listens on the host and relays connections to a node.
 """
 
-import asyncio
 import contextlib
 import logging
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import NamedTuple
 
 from edgekube.api.types import core_v1, networking_v1
 from edgekube.control.events import EventRecorder
 from edgekube.control.object_cache import Lister
 from edgekube.control.reconcile import Controller
-from edgekube.lib.aio import drop
-from edgekube.proxy.port_relay import connect_socket, relay_tcp, relay_udp
+from edgekube.lib.hosts import socket_family
+from edgekube.proxy.port_relay import PortRelays, connect_socket
 
 log = logging.getLogger(__name__)
 
@@ -130,9 +128,8 @@ class PortPublisher:
         self._events = events
         self._fixed_ports = fixed_ports
         self._targets: dict[HostPort, PortTarget] = {}
-        self._relays: dict[HostPort, tuple[socket.socket, asyncio.Task[None]]] = {}
+        self._relays = PortRelays(self._connect, max_clients=MAX_CLIENTS_PER_PORT)
         self._failed: set[HostPort] = set()
-        self._group = asyncio.TaskGroup()
 
     async def run(self) -> None:
         """Publish ports until the task is canceled."""
@@ -141,24 +138,18 @@ class PortPublisher:
         controller.watch(self._ingresses, lambda _: [_ALL_PORTS])
         controller.watch(self._nodes, lambda _: [_ALL_PORTS])
         controller.queue.add(_ALL_PORTS)
-        try:
-            async with self._group:
-                await controller.run()
-        finally:
-            for listener, _ in self._relays.values():
-                listener.close()
+        async with self._relays.running():
+            await controller.run()
 
     async def reconcile(self, key: str) -> float | None:
         """Open and close ports. Return the seconds until the next attempt if a port could not be opened."""
         del key
         planned = plan_published_ports(self._services, self._ingresses, nodes=self._nodes)
         self._targets = {**planned, **self._fixed_ports}
-        for port in self._relays.keys() - self._targets.keys():
-            listener, task = self._relays.pop(port)
-            with listener:
-                await drop(task)
+        for port in self._relays.ports - self._targets.keys():
+            await self._relays.stop(port)
         failed = set()
-        for port in self._targets.keys() - self._relays.keys():
+        for port in self._targets.keys() - self._relays.ports:
             try:
                 self._open(port)
             except OSError as error:
@@ -168,10 +159,7 @@ class PortPublisher:
         return RETRY_SECONDS if failed else None
 
     def _open(self, port: HostPort) -> None:
-        listener = bind_host_port(self._address, port)
-        relay = relay_tcp if port.protocol == "TCP" else relay_udp
-        work = relay(listener, partial(self._connect, port), max_clients=MAX_CLIENTS_PER_PORT)
-        self._relays[port] = (listener, self._group.create_task(work))
+        self._relays.start(port, bind_host_port(self._address, port))
         log.info("published port %d/%s on %s", port.number, port.protocol, self._address)
 
     def _report(self, port: HostPort, error: OSError) -> None:
@@ -188,7 +176,7 @@ class PortPublisher:
     async def _connect(self, port: HostPort) -> socket.socket:
         for address, number in self._targets.get(port, PortTarget(())).upstreams:
             with contextlib.suppress(OSError):
-                upstream = self._sandbox_socket(_family(address), _SOCKET_TYPES[port.protocol])
+                upstream = self._sandbox_socket(socket_family(address), _SOCKET_TYPES[port.protocol])
                 return await connect_socket(
                     upstream, (address, number), timeout_seconds=CONNECT_TIMEOUT_SECONDS
                 )
@@ -203,13 +191,9 @@ def bind_host_port(address: str, port: HostPort) -> socket.socket:
         OSError: The port is in use, or the address does not belong to this machine.
     """
     if port.protocol == "TCP":
-        return socket.create_server((address, port.number), family=_family(address))
+        return socket.create_server((address, port.number), family=socket_family(address))
     with contextlib.ExitStack() as cleanup:
-        listener = cleanup.enter_context(socket.socket(_family(address), socket.SOCK_DGRAM))
+        listener = cleanup.enter_context(socket.socket(socket_family(address), socket.SOCK_DGRAM))
         listener.bind((address, port.number))
         cleanup.pop_all()
     return listener
-
-
-def _family(address: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in address else socket.AF_INET

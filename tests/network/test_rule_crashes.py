@@ -17,7 +17,7 @@ import pytest
 
 from edgekube.network.base import ANY_IPV4, ANY_IPV6, Backend, ForwardingRule, Frontend, Transport
 from edgekube.network.netlink import NetfilterSocket
-from edgekube.network.nftables import pod_masquerade, pod_masquerade6
+from edgekube.network.nftables import pod_masquerade
 from edgekube.network.nftables.policy_rules import NftablesPolicyRules
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
@@ -197,18 +197,18 @@ def test_policies_are_old_or_new(name, wish):
 
 
 @pytest.mark.parametrize(
-    ("part", "cidrs"),
+    "cidrs",
     [
-        (pod_masquerade, ("10.244.1.0/24", "10.244.0.0/16", "10.96.0.0/16")),
-        (pod_masquerade6, ("fd00:244:0:1::/64", "fd00:244::/48", "fd00:96::/112")),
+        ("10.244.1.0/24", "10.244.0.0/16", "10.96.0.0/16"),
+        ("fd00:244:0:1::/64", "fd00:244::/48", "fd00:96::/112"),
     ],
     ids=["ip", "ip6"],
 )
-def test_masquerading_is_old_or_new(part, cidrs):
+def test_masquerading_is_old_or_new(cidrs):
     async def before():
-        part.program(cidrs[0].replace("1", "2"), *cidrs[1:])
+        pod_masquerade.program(cidrs[0].replace("1", "2"), *cidrs[1:])
 
     async def act(_nothing):
-        part.program(*cidrs)
+        pod_masquerade.program(*cidrs)
 
     assert sweep(before, act) >= 4

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from edgekube.lib.aio import drop
-from edgekube.proxy.port_relay import connect_socket, relay_tcp, relay_udp
+from edgekube.proxy.port_relay import PortRelays, connect_socket, relay_tcp, relay_udp
 
 
 def bound(kind):
@@ -91,3 +91,27 @@ async def test_udp_returns_each_reply_to_its_client_and_limits_the_clients(max_c
                 server.sendto(request.upper(), source)
                 assert await loop.sock_recvfrom(client, 10) == (data.upper(), address)
             assert len(opened) == expected_sockets
+
+
+async def test_port_relays_serve_a_listener_until_it_is_stopped():
+    async def greet(_reader, writer):
+        writer.write(b"hello")
+        writer.close()
+
+    async with await asyncio.start_server(greet, "127.0.0.1", 0) as upstream:
+        targets = {"web": upstream.sockets[0].getsockname()}
+        relays = PortRelays(
+            lambda key: connect_socket(socket.socket(), targets[key], timeout_seconds=10), max_clients=2
+        )
+        listener = socket.create_server(("127.0.0.1", 0))
+        address = listener.getsockname()
+        async with relays.running():
+            relays.start("web", listener)
+            reader, writer = await asyncio.open_connection(*address)
+            assert await reader.read() == b"hello"
+            writer.close()
+
+            await relays.stop("web")
+            assert not relays.ports
+            with pytest.raises(ConnectionRefusedError):
+                await asyncio.open_connection(*address)

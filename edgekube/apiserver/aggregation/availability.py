@@ -21,6 +21,7 @@ from edgekube.apiserver.proxy.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.request import Tree
 from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.hosts import url_host
 
 if TYPE_CHECKING:
     import aiohttp
@@ -128,7 +129,7 @@ class AvailabilityProber:
     async def _ask(self, remote: ExtensionServer, host: str, port: int) -> Availability:
         import aiohttp  # noqa: PLC0415 - the client is only for those who have extension servers
 
-        shown = f"[{host}]" if ":" in host else host
+        shown = url_host(host)
         headers = [*headers_of(AGGREGATOR), ("Host", remote.host), ("Accept", "application/json")]
         try:
             context = tls_context(remote.bundle, self._proxy, insecure=remote.insecure)

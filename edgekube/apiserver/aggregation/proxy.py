@@ -20,6 +20,7 @@ from edgekube.apiserver.proxy.service_dialer import ServiceDialer
 from edgekube.apiserver.request import Request
 from edgekube.apiserver.request_filters import InFlightRequest
 from edgekube.apiserver.request_info import parse_path
+from edgekube.lib.hosts import url_host
 
 IMPERSONATE = "impersonate-"
 UNAVAILABLE = "service unavailable"
@@ -79,7 +80,7 @@ class AggregatedProxy:
                         auto_decompress=False,
                     )
                 )
-                shown = f"[{host}]" if ":" in host else host
+                shown = url_host(host)
                 url, headers = f"https://{shown}:{port}{raw.raw_path}", _headers(raw, request, remote.host)
                 return await relay(
                     raw,

@@ -29,6 +29,7 @@ from edgekube.apiserver.proxy.tunnel import tunnel
 from edgekube.apiserver.request import Request
 from edgekube.apiserver.request_filters import InFlightRequest
 from edgekube.apiserver.request_info import RequestInfo, not_served, parse_path
+from edgekube.lib.hosts import url_host
 
 log = logging.getLogger(__name__)
 
@@ -108,7 +109,7 @@ class ProxyHandler:
             return await self._node(raw, address, target, in_flight)
         endpoint = await self._targets[address.plural](address, target)
         async with self._dialer.endpoint(endpoint) as (host, port):
-            shown = f"[{host}]" if ":" in host else host
+            shown = url_host(host)
             prefix = context.target.row.path(address.namespace, address.name, "proxy")
             links = LinkRewriter(f"{target.scheme}://{shown}:{port}", prefix)
             try:

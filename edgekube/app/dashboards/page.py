@@ -17,7 +17,7 @@ from edgekube.apiserver.http1.listener import Listener
 from edgekube.apiserver.server import ApiServer
 from edgekube.app.certificate_renewal import serve_with
 from edgekube.app.credentials import Credentials
-from edgekube.app.options import ServerOptions, in_url
+from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
@@ -26,6 +26,7 @@ from edgekube.dashboards.web.stored_sessions import StoredSessions
 from edgekube.dashboards.web.upstream import ApiUpstream
 from edgekube.lib import pki
 from edgekube.lib.aio import keep_running
+from edgekube.lib.hosts import socket_family, url_host
 
 LOOK_SECONDS, OPEN_SECONDS = 60.0, 5.0
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
@@ -44,7 +45,7 @@ class DashboardPage:
         self._api, self._options, self._paths = api, options, ServerPaths(options.data_dir)
         host = next((LOOPBACK.get(each, each) for each in options.bind), "127.0.0.1")
         self._access = ClientConfig(
-            server=f"https://{in_url(host)}:{options.port}", server_name="localhost",
+            server=f"https://{url_host(host)}:{options.port}", server_name="localhost",
             authority=secret.authorities.server.certificate, token=secret.admin_token,
         )  # fmt: skip
         client = Client(api.local(User("system:edgekube-dashboard", (MASTERS,))))
@@ -107,7 +108,7 @@ class DashboardPage:
         return len(self._sessions.informer) > 0
 
     def _listen(self, address: str) -> socket.socket:
-        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        family = socket_family(address)
         return socket.create_server(
             (address, self._options.dashboard_port), family=family, dualstack_ipv6=address == "::"
         )
@@ -118,7 +119,7 @@ class DashboardPage:
         async with ApiUpstream(self._access) as upstream, asyncio.TaskGroup() as group:
             gateway = PageGateway(
                 upstream, self._sessions, port=options.dashboard_port,
-                facts={"title": options.cluster, "server": f"https://{in_url(self._address())}:{options.port}"},
+                facts={"title": options.cluster, "server": f"https://{url_host(self._address())}:{options.port}"},
                 authenticated=lambda request, user: limits.authenticated(request.transport, User(user.impersonate)),
             )  # fmt: skip
             listener = group.create_task(Listener(gateway.protocols, limits).run(sockets, context))

@@ -3,10 +3,11 @@
 import secrets
 from dataclasses import replace
 
-from edgekube.app.options import ServerOptions, in_url
+from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
 from edgekube.app.server_config import downward_transport, hub_transport
 from edgekube.lib.aio import race
+from edgekube.lib.hosts import url_host
 from edgekube.store.etcd.election import Election, ServerIdentity, Term
 from edgekube.transport.base import Message
 from edgekube.transport.mqtt import open_transport
@@ -36,7 +37,7 @@ class BrokerLinks:
 
     def url_of(self, server: ServerIdentity) -> str:
         """Return the URL of a server's broker."""
-        return f"mqtts://{in_url(server.address)}:{self._options.broker_port}"
+        return f"mqtts://{url_host(server.address)}:{self._options.broker_port}"
 
     def open_hub(self, term: Term) -> tuple[MultiBrokerTransport, MultiBrokerTransport]:
         """

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import NoReturn
 
 from edgekube.app.child_process import die_with_parent, end_process
-from edgekube.app.options import in_url
 from edgekube.lib.architecture import goarch
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.hosts import url_host
 from edgekube.store.etcd.client import EtcdClient, TlsFiles
 
 log = logging.getLogger(__name__)
@@ -56,7 +56,7 @@ class EtcdOptions:
 
 def peer_url(address: str, port: int) -> str:
     """Return where other members reach the member whose clients use `port`."""
-    return f"https://{in_url(address)}:{port + 1}"
+    return f"https://{url_host(address)}:{port + 1}"
 
 
 def find_program() -> str:
@@ -70,7 +70,7 @@ def find_program() -> str:
 def command(options: EtcdOptions) -> list[str]:
     """Return etcd's command line; raises EtcdFailed."""
     clients, peers = (
-        f"https://{in_url(options.address)}:{options.port}",
+        f"https://{url_host(options.address)}:{options.port}",
         peer_url(options.address, options.port),
     )
     tls = {

@@ -10,8 +10,9 @@ from edgekube.app.ha.joining import is_superseded
 from edgekube.app.ha.state import MembershipError, MemberState, Phase, save_state
 from edgekube.app.joining import trust
 from edgekube.app.joining.tokens import InvalidToken, JoinToken
-from edgekube.app.options import ServerOptions, in_url
+from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths
+from edgekube.lib.hosts import url_host
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ async def check_virtual_ip(options: ServerOptions) -> None:
     writer.close()
     raise MembershipError(
         "--virtual-ip: a server answers there already, and this one would found another cluster; to join, leave out "
-        f"--cluster-init and give --server https://{in_url(options.virtual_ip)}:{options.port} --token-file FILE"
+        f"--cluster-init and give --server https://{url_host(options.virtual_ip)}:{options.port} --token-file FILE"
     )
 
 

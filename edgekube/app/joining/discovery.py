@@ -10,10 +10,10 @@ import msgspec
 from edgekube.api.errors import StatusError
 from edgekube.app.joining.join_handler import JoinHandler
 from edgekube.app.joining.join_messages import JoinAnswer, JoinPending
-from edgekube.app.options import ServerOptions, in_url
+from edgekube.app.options import ServerOptions
 from edgekube.lib import pki
 from edgekube.lib.aio import keep_running
-from edgekube.lib.hosts import is_loopback
+from edgekube.lib.hosts import is_loopback, url_host
 
 SCAN_SECONDS, UNPLUGGED_SCAN_SECONDS = 30.0, 2.0
 """Between two looks for new interfaces; the second while there is none."""
@@ -40,7 +40,7 @@ async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -
     authority, bound = pki.fingerprint(joining.authority), frozenset(options().bind)
     responder = JoinResponder(
         lambda: ServerOffer(
-            options().cluster, authority, f"https://{in_url(options().advertise)}:{options().port}"
+            options().cluster, authority, f"https://{url_host(options().advertise)}:{options().port}"
         ),
         partial(answer_application, joining),
     )

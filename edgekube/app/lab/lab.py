@@ -15,11 +15,12 @@ from edgekube.app.lab.machines import AT_ONCE, Machines
 from edgekube.app.lab.state import MachineState, StateFile
 from edgekube.app.lab.topology import NODE_INTERFACE, LabError, LabOptions, Role, virtual_ip
 from edgekube.app.node_options import SHARED_DISK
-from edgekube.app.options import family_flags, in_url
+from edgekube.app.options import family_flags
 from edgekube.app.paths import SERVERS_PATH, ServerPaths
 from edgekube.app.up import Api, listen, wait_for
 from edgekube.client import kubeconfig
 from edgekube.lib.files import write_atomic
+from edgekube.lib.hosts import url_host
 
 PROGRAM = (sys.executable, "-m", "edgekube.cli.main")
 SERVER_TOKEN = "server-token"  # noqa: S105 - a file's name
@@ -164,7 +165,7 @@ class Lab:
             self._place_images(folder / "agent" / "images")
         master = self.masters[self.names.index(node) % len(self.masters) if self.options.cells else 0]
         agent: tuple[str, ...] = (
-            *self.programs.get(node, PROGRAM), "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{in_url(self.places[master].address)}:6443",
+            *self.programs.get(node, PROGRAM), "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{url_host(self.places[master].address)}:6443",
             "--await-token-file", "--token-file", str(self.server_paths.node_token), "--node-name", node, "--node-interface", NODE_INTERFACE,
             "--cgroup-root", self._machines.cgroup(node), *SHARED_DISK, *self.options.agent_flags,
         )  # fmt: skip
@@ -176,7 +177,7 @@ class Lab:
                 *PROGRAM,
                 "ingress",
                 f"--kubeconfig={self.server_paths.kubeconfig}",
-                f"--server=https://{in_url(self.places[master].address)}:6443",
+                f"--server=https://{url_host(self.places[master].address)}:6443",
                 f"--address={self.options.publish_address}",
             )
             children.append(("ingress", ingress))
@@ -284,7 +285,7 @@ class Lab:
         address, token = virtual_ip(self.options), self._machines.folder("master") / SERVER_TOKEN
         if master == "master" and (self.server_paths.member.exists() or not token.exists()):
             return "--cluster-init", "--virtual-ip", address, *(("--cells",) if self.options.cells else ())
-        return "--server", f"https://{in_url(address)}:6443", "--token-file", str(token)
+        return "--server", f"https://{url_host(address)}:6443", "--token-file", str(token)
 
     def _join_masters(self, masters: Sequence[str]) -> None:
         api = self.api()

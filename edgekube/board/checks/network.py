@@ -7,6 +7,7 @@ from edgekube.board.base import PreflightFailure
 from edgekube.board.checks.inputs import CheckInputs
 from edgekube.board.listeners import listening_process
 from edgekube.board.system_files import read
+from edgekube.lib.hosts import socket_family
 
 TIMEOUT_SECONDS = 3.0
 RESOLV_CONF = "/etc/resolv.conf"
@@ -65,7 +66,7 @@ def broker(inputs: CheckInputs) -> Iterator[PreflightFailure]:
 
 def _answers(server: str) -> bool:
     try:
-        with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        with socket.socket(socket_family(server), socket.SOCK_DGRAM) as sock:
             sock.settimeout(TIMEOUT_SECONDS)
             sock.connect(socket.getaddrinfo(server, 53, flags=socket.AI_NUMERICHOST)[0][4])
             sock.send(ROOT_QUERY)

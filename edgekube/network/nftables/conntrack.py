@@ -17,6 +17,7 @@ from typing import Any
 from pyroute2.netlink.exceptions import NetlinkError as Refused
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple, NFCTSocket
 
+from edgekube.lib.hosts import socket_family
 from edgekube.network.base import Backend, ConntrackUsage, Frontend, NetworkError
 from edgekube.network.netlink import NetfilterSocket, NetlinkError, attribute, attributes
 
@@ -54,7 +55,7 @@ def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
     """
     by_family: dict[int, dict[Frontend, Collection[Backend]]] = {}
     for frontend, backends in allowed.items():
-        by_family.setdefault(_family_of(frontend.address), {})[frontend] = backends
+        by_family.setdefault(socket_family(frontend.address), {})[frontend] = backends
     return sum(
         _delete_one_by_one(some)
         if family == socket.AF_INET and len(some) <= _FEW
@@ -64,10 +65,6 @@ def delete_stale_flows(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
 
 
 _FEW = 4
-
-
-def _family_of(address: str) -> int:
-    return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
 def _delete_one_by_one(allowed: Mapping[Frontend, Collection[Backend]]) -> int:
@@ -117,7 +114,7 @@ def delete_unanswered_flows(cidrs: Collection[str]) -> int:
         backend = ip_address(_end(flow, _REPLY, _SOURCE)[0] or _end(flow, _REPLY, _SOURCE6)[0])
         return any(backend in network for network in networks)
 
-    return sum(_delete_in_bulk(family, is_stale) for family in set(map(_family_of, cidrs)))
+    return sum(_delete_in_bulk(family, is_stale) for family in set(map(socket_family, cidrs)))
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from ipaddress import ip_network
 
 from pyroute2.netlink.nfnetlink.nftsocket import Cmp, Meta, nft_contains_expr
 
+from edgekube.lib.hosts import socket_family
 from edgekube.network.base import Transport
 from edgekube.network.netlink import attribute, nest, text
 
@@ -122,9 +123,9 @@ def load_destination(register: int = FIRST) -> bytes:
     return _header(16, 4, register)
 
 
-def load_source6(register: int = FIRST, *, size: int = 16) -> bytes:
-    """Load `ip6 saddr`, into four registers, or its first bytes."""
-    return _header(8, size, register)
+def load_source6(register: int = FIRST) -> bytes:
+    """Load `ip6 saddr`, into four registers."""
+    return _header(8, 16, register)
 
 
 def mask_network6(register: int = FIRST) -> bytes:
@@ -132,9 +133,9 @@ def mask_network6(register: int = FIRST) -> bytes:
     return _mask(register, b"\xff" * 8 + bytes(8), bytes(16))
 
 
-def load_destination6(register: int = FIRST, *, size: int = 16) -> bytes:
-    """Load `ip6 daddr`, into four registers, or its first bytes."""
-    return _header(24, size, register)
+def load_destination6(register: int = FIRST) -> bytes:
+    """Load `ip6 daddr`, into four registers."""
+    return _header(24, 16, register)
 
 
 def load_protocol(register: int) -> bytes:
@@ -366,7 +367,7 @@ def counter() -> bytes:
 
 def address_key(address: str) -> bytes:
     """Pack an address of either family as a key."""
-    return socket.inet_pton(socket.AF_INET6 if ":" in address else socket.AF_INET, address)
+    return socket.inet_pton(socket_family(address), address)
 
 
 def port_key(value: int) -> bytes:

@@ -1,5 +1,5 @@
 """
-Masquerades pods' traffic to addresses outside the cluster.
+Masquerades pods' IPv4 and IPv6 traffic to addresses outside the cluster.
 
 Where a pod has hostPorts, the node reaches it from 127.0.0.0/8 too. That takes route_localnet on the pod's
 interface, by which the pod would reach whatever listens on the node's 127.0.0.1 (CVE-2020-8558), but for `guard`.
@@ -7,49 +7,58 @@ interface, by which the pod would reach whatever listens on the node's 127.0.0.1
 
 from edgekube.network.netlink import NetfilterSocket
 from edgekube.network.nftables.expressions import (
+    FIRST,
     counter,
     drop,
-    load_destination,
-    load_source,
     masquerade,
     match_cidr,
     match_input_interface,
     match_local_destination,
 )
-from edgekube.network.nftables.families import IPV4_FAMILY
+from edgekube.network.nftables.families import AddressFamily, family_of
 from edgekube.network.nftables.site_rules import SITE_RULES, write_site_rules
 from edgekube.network.nftables.source_check import count_source_check, write_source_check
 from edgekube.network.nftables.transaction import POSTROUTING, PREROUTING, Hook, Transaction, count_rules
 
 TABLE = "edgekube-pods"
-_LOOPBACK = "127.0.0.0/8"
+_LINK_SCOPE_CIDRS = {"ip": ("224.0.0.0/4",), "ip6": ("ff00::/8", "fe80::/16")}
+"""Multicast and link-local destinations, which are not masqueraded, by the name of the address family."""
 _RAW = -300
 
 
 def program(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: bool = False) -> None:
-    """Make the table afresh; `loopback`: with what pods need that are reached from there."""
-    change = Transaction(TABLE)
+    """Replace the table of one address family.
+
+    Args:
+        pod_cidr: The CIDR of this node's pods. It selects the address family.
+        cluster_cidr: The CIDR of all pods in the same family.
+        service_cidr: The CIDR of Services in the same family, or "" if there is none.
+        loopback: Add the rules that let the node reach hostPorts at 127.0.0.0/8. This is for IPv4 only.
+    """
+    family = family_of(pod_cidr)
+    source = family.source(FIRST)
+    destination = family.destination(FIRST)
+    change = Transaction(TABLE, family=family.number)
     change.start_afresh("edgekube: pods")
     change.add_chain("postrouting", hook=Hook("nat", POSTROUTING, 100))
-    rule = (
-        load_source(),
+    excluded = (cluster_cidr, *_LINK_SCOPE_CIDRS[family.name])
+    to_outside = [destination + match_cidr(cidr, equal=False) for cidr in excluded]
+    change.add_rule(
+        "postrouting",
+        source,
         match_cidr(pod_cidr),
-        load_destination(),
-        match_cidr(cluster_cidr, equal=False),
-        # Multicast is link-local business.
-        load_destination(),
-        match_cidr("224.0.0.0/4", equal=False),
+        *to_outside,
         counter(),
         masquerade(),
+        comment="pods to the world",
     )
-    change.add_rule("postrouting", *rule, comment="pods to the world")
-    write_site_rules(change, IPV4_FAMILY, pod_cidr=pod_cidr, service_cidr=service_cidr)
-    write_source_check(change, IPV4_FAMILY, cluster_cidr, service_cidr)
+    write_site_rules(change, family, pod_cidr=pod_cidr, service_cidr=service_cidr)
+    write_source_check(change, family, cluster_cidr, service_cidr)
     if loopback:
-        leaving = (load_source(), match_cidr(_LOOPBACK), match_local_destination(equal=False))
+        leaving = (source, match_cidr(family.loopback), match_local_destination(equal=False))
         change.add_rule("postrouting", *leaving, counter(), masquerade(), comment="this node to hostPorts")
         change.add_chain("guard", hook=Hook("filter", PREROUTING, _RAW))
-        foreign = (load_destination(), match_cidr(_LOOPBACK), match_input_interface("lo", equal=False))
+        foreign = (destination, match_cidr(family.loopback), match_input_interface("lo", equal=False))
         change.add_rule("guard", *foreign, counter(), drop(), comment="127.0.0.0/8 is this node's alone")
     with NetfilterSocket() as netlink:
         change.commit(netlink)
@@ -59,14 +68,14 @@ def ensure(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: boo
     """Make the table if it is not whole: another program may have flushed it."""
     wanted = 1 + SITE_RULES + count_source_check(cluster_cidr, service_cidr) + (2 if loopback else 0)
     with NetfilterSocket() as netlink:
-        if count_rules(netlink, TABLE) == wanted:
+        if count_rules(netlink, TABLE, family=family_of(pod_cidr).number) == wanted:
             return
     program(pod_cidr, cluster_cidr, service_cidr, loopback=loopback)
 
 
-def clear() -> None:
-    """Remove the table, if it is there."""
-    change = Transaction(TABLE)
+def clear(family: AddressFamily) -> None:
+    """Remove the table of one address family, if it exists."""
+    change = Transaction(TABLE, family=family.number)
     change.add_table()
     change.delete_table()
     with NetfilterSocket() as netlink:

@@ -15,6 +15,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
+from edgekube.lib.hosts import socket_family
 from edgekube.network.peer_routes import gateway_of
 from edgekube.network.rtnetlink import Rtnetlink, ignoring
 from edgekube.network.tunnel.base import (
@@ -105,7 +106,7 @@ class _LinuxTunnel:
         kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
         with (
             suppress(OSError),
-            socket.socket(socket.AF_INET6 if ":" in gateway else socket.AF_INET, kind) as udp,
+            socket.socket(socket_family(gateway), kind) as udp,
         ):
             udp.sendto(b"", (gateway, _DISCARD_PORT))
         # Past netfilter: they have been translated and judged on their way into the trap.

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from edgekube.lib.aio import race
+from edgekube.lib.hosts import socket_family
 from edgekube.network.base import NetworkError
 from edgekube.network.tunnel.base import SocketAddress
 from edgekube.network.tunnel.relay_table import CONTROL_SIZE, PING, PONG, REGISTER, control_message
@@ -45,7 +46,7 @@ async def _ping(target: SocketAddress, family: int, secret: bytes) -> SocketAddr
 
 def register(relay: SocketAddress, port: int, *, secret: bytes, counter: int) -> None:
     """Send a registration from UDP `port`: by a raw socket, since that port is WireGuard's. Raises OSError."""
-    family = socket.AF_INET6 if ":" in relay[0] else socket.AF_INET
+    family = socket_family(relay[0])
     header = struct.pack(">4H", port, relay[1], 8 + CONTROL_SIZE, 0)
     with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP) as raw:
         if family == socket.AF_INET6:

@@ -6,6 +6,7 @@ import subprocess
 import time
 from collections.abc import Mapping
 
+from edgekube.lib.hosts import url_host
 from edgekube.network.base import NetworkError
 from edgekube.network.tunnel.base import DEVICE, PeerCounters, SocketAddress, TunnelPeer
 
@@ -39,7 +40,7 @@ class UserspaceWireGuard:
 
     def add_peer(self, peer: TunnelPeer, endpoint: SocketAddress) -> None:
         """Add a peer that is reached at `endpoint`."""
-        host = f"[{endpoint[0]}]" if ":" in endpoint[0] else endpoint[0]
+        host = url_host(endpoint[0])
         allowed = (f"allowed_ip={cidr}" for cidr in peer.cidrs)
         _request("set=1", f"public_key={peer.key.hex()}", f"endpoint={host}:{endpoint[1]}", *allowed)
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from edgekube.api.types import core_v1
+from edgekube.lib.hosts import url_host
 
 MASTER = ("default", "kubernetes")
 
@@ -28,7 +29,7 @@ def _variables(service: core_v1.Service) -> dict[str, str]:
     if not address or address == "None" or not service.spec.ports:
         return {}
     prefix = service.metadata.name.upper().replace("-", "_")
-    host = f"[{address}]" if ":" in address else address
+    host = url_host(address)
     first = service.spec.ports[0]
     found = {f"{prefix}_SERVICE_HOST": address, f"{prefix}_SERVICE_PORT": str(first.port)}
     for port in service.spec.ports:

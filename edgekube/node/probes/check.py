@@ -10,6 +10,7 @@ from urllib.parse import urljoin, urlsplit
 
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import abort
+from edgekube.lib.hosts import url_host
 from edgekube.lib.http1 import ClientConnection, HttpError
 from edgekube.node.pod.spec import port_number
 from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable, SessionManager
@@ -178,7 +179,7 @@ def _url(action: core_v1.HTTPGetAction, target: ProbeTarget) -> tuple[str, str]:
 
 def _at(host: str, port: int) -> str:
     """Return host and port as URLs have them."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"{url_host(host)}:{port}"
 
 
 def _headers(action: core_v1.HTTPGetAction, host: str) -> list[tuple[str, str]]:

@@ -7,6 +7,7 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from edgekube.lib.hosts import socket_family
 from edgekube.proxy.dns.message import MalformedMessage, Name, ResponseCode, Type, read_name, read_records
 
 ServerAddress = tuple[str, int]
@@ -175,7 +176,7 @@ def _undisguised(answer: bytes, query: bytes) -> bytes:
 async def _by_datagram(query: bytes, server: ServerAddress) -> bytes | None:
     """Return the answer; None if it might be forged, so that TCP has to tell."""
     loop = asyncio.get_running_loop()
-    family = socket.AF_INET6 if ":" in server[0] else socket.AF_INET
+    family = socket_family(server[0])
     with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as made:
         made.connect(server)
         made.send(query)

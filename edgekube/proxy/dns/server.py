@@ -17,6 +17,7 @@ from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.dns import DNS_CONFIG
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.hosts import socket_family
 from edgekube.proxy.dns.client_slots import ClientSlots
 from edgekube.proxy.dns.forwarder import ServerAddress
 from edgekube.proxy.dns.message import (
@@ -281,7 +282,7 @@ class DnsServer:
 
 
 def _listen(address: str, port: int, kind: socket.SocketKind) -> socket.socket:
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    family = socket_family(address)
     made = socket.socket(family, kind | socket.SOCK_NONBLOCK)
     try:
         if kind is socket.SOCK_STREAM:

@@ -23,6 +23,7 @@ import msgspec
 
 from edgekube.lib.aio import abort
 from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.hosts import socket_family
 from edgekube.runtime.registry.lan import Lan
 from edgekube.runtime.registry.layer_server import (
     ANSWER_SECONDS,
@@ -151,7 +152,7 @@ class LayerExchange:
     async def _connect(self, address: str) -> socket.socket:
         """Connect without passing a router: the link behind one may be paid for."""
         with ExitStack() as stack:
-            family = socket.AF_INET6 if ":" in address else socket.AF_INET
+            family = socket_family(address)
             tcp = stack.enter_context(socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
             if family == socket.AF_INET6:
                 tcp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, 1)

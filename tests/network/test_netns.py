@@ -7,7 +7,7 @@ import uuid
 
 import pytest
 
-from edgekube.node.netns import connect_in
+from edgekube.network.netns import connect_in
 
 SERVER = """
 import socket
@@ -43,3 +43,9 @@ async def test_localhost_is_the_pods_own():
 async def test_a_namespace_that_is_not_there():
     with pytest.raises(FileNotFoundError):
         await asyncio.wait_for(connect_in("/run/netns/ekn-none", "127.0.0.1", 1), 5)
+
+
+async def test_connect_in_raises_os_error_for_a_file_that_is_not_a_namespace(tmp_path):
+    (tmp_path / "plain").touch()
+    with pytest.raises(OSError, match="cannot enter the network namespace"):
+        await connect_in(str(tmp_path / "plain"), "127.0.0.1", 1)
