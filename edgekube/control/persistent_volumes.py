@@ -1,9 +1,9 @@
 """Match PersistentVolumeClaims with PersistentVolumes (component-helpers/storage/volume), for binder and scheduler."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 
 from edgekube.api import quantity
-from edgekube.api.resource import Key, key_of
+from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control.node_affinity import matches_node_selector
 from edgekube.control.selectors import matches
@@ -20,15 +20,6 @@ LOCAL_PATH = "edgekube.io/local-path"
 
 Claim = core_v1.PersistentVolumeClaim
 Volume = core_v1.PersistentVolume
-
-
-def pod_claims(pod: core_v1.Pod) -> Iterator[tuple[Key, bool]]:
-    """Yield the claims a pod uses, and whether each is made for it alone (generic ephemeral volumes)."""
-    for volume in pod.spec.volumes:
-        if volume.persistent_volume_claim is not None:
-            yield Key(pod.metadata.namespace, volume.persistent_volume_claim.claim_name), False
-        elif volume.ephemeral is not None:
-            yield Key(pod.metadata.namespace, f"{pod.metadata.name}-{volume.name}"), True
 
 
 def is_made_for(claim: Claim, pod: core_v1.Pod) -> bool:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from edgekube.api.pod_references import projected_sources
 from edgekube.api.types import core_v1, meta_v1
 
 TRUST_BUNDLES_PATH = "certificates.k8s.io/v1/clustertrustbundles"
@@ -20,7 +21,4 @@ class TrustBundle(msgspec.Struct, frozen=True, kw_only=True):
 
 def bundle_projections(pod: core_v1.Pod) -> Iterator[core_v1.ClusterTrustBundleProjection]:
     """Yield the sources of a pod's volumes that are bundles."""
-    for volume in pod.spec.volumes:
-        for source in volume.projected.sources if volume.projected else ():
-            if source.cluster_trust_bundle is not None:
-                yield source.cluster_trust_bundle
+    return (source.cluster_trust_bundle for source in projected_sources(pod) if source.cluster_trust_bundle)

@@ -5,13 +5,14 @@ from dataclasses import dataclass
 
 from edgekube.api.errors import AlreadyExists
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.pod_references import has_volume_claims
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import controller_reference, get_controller_of
-from edgekube.controllers.pods import has_volume_claims, is_active
+from edgekube.controllers.pods import is_active
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,11 +11,6 @@ def is_active(pod: core_v1.Pod) -> bool:
     return pod.status.phase not in TERMINATED_PHASES and not pod.metadata.deletion_timestamp
 
 
-def has_volume_claims(pod: core_v1.Pod) -> bool:
-    """Tell whether the pod uses a PersistentVolumeClaim, be it that of an ephemeral volume."""
-    return any(volume.persistent_volume_claim or volume.ephemeral for volume in pod.spec.volumes)
-
-
 def ready_since(pod: core_v1.Pod, parse: ParseTime = parse_time) -> float | None:
     """Return when the pod became ready (Unix seconds); None while it is not ready."""
     for condition in pod.status.conditions:

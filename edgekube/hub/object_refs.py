@@ -1,11 +1,15 @@
 """Objects that a pod refers to, which its node may therefore see (as in Kubernetes' node authorizer)."""
 
-from collections.abc import Iterator
 from typing import NamedTuple
 
+from edgekube.api.pod_references import (
+    persistent_volume_secrets,
+    pod_claims,
+    pod_config_map_names,
+    pod_secret_names,
+)
 from edgekube.api.resource import AnyResource
 from edgekube.api.types import core_v1
-from edgekube.control.persistent_volumes import pod_claims
 from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, pod_resource_claims
 from edgekube.control.trust_bundles import TRUST_BUNDLES_PATH, bundle_projections
 
@@ -43,7 +47,8 @@ def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
     devices = (ObjectRef(RESOURCE_CLAIMS_PATH, *key) for key in pod_resource_claims(pod).values())
     return frozenset(
         (
-            *(ObjectRef(path, namespace, name) for path, name in _spec_references(pod.spec) if name),
+            *(ObjectRef(SECRETS, namespace, name) for name in pod_secret_names(pod)),
+            *(ObjectRef(CONFIG_MAPS, namespace, name) for name in pod_config_map_names(pod)),
             *claims,
             *devices,
             *(ObjectRef(TRUST_BUNDLES_PATH, "", source.name) for source in bundle_projections(pod)),
@@ -53,50 +58,4 @@ def pod_references(pod: core_v1.Pod) -> frozenset[ObjectRef]:
 
 def volume_secrets(volume: core_v1.PersistentVolume) -> frozenset[ObjectRef]:
     """Return the Secrets with which a node mounts a bound volume; not those of the driver's controller."""
-    spec = volume.spec
-    if spec.claim_ref is None:
-        return frozenset()
-    named = [spec.csi.node_stage_secret_ref, spec.csi.node_publish_secret_ref] if spec.csi else []
-    named += [spec.iscsi.secret_ref] if spec.iscsi else []
-    return frozenset(
-        ObjectRef(SECRETS, ref.namespace or spec.claim_ref.namespace, ref.name) for ref in named if ref
-    )
-
-
-def _spec_references(spec: core_v1.PodSpec) -> Iterator[tuple[str, str]]:
-    for secret in spec.image_pull_secrets:
-        yield SECRETS, secret.name
-    for group in (spec.init_containers, spec.containers, spec.ephemeral_containers):
-        for container in group:
-            yield from _environment_references(container)
-    for volume in spec.volumes:
-        mounted_with = (
-            volume.csi.node_publish_secret_ref if volume.csi else None,
-            volume.iscsi.secret_ref if volume.iscsi else None,
-        )
-        yield from ((SECRETS, reference.name) for reference in mounted_with if reference)
-        if volume.config_map is not None:
-            yield CONFIG_MAPS, volume.config_map.name
-        if volume.secret is not None:
-            yield SECRETS, volume.secret.secret_name
-        for source in volume.projected.sources if volume.projected is not None else ():
-            if source.config_map is not None:
-                yield CONFIG_MAPS, source.config_map.name
-            if source.secret is not None:
-                yield SECRETS, source.secret.name
-
-
-def _environment_references(
-    container: core_v1.Container | core_v1.EphemeralContainer,
-) -> Iterator[tuple[str, str]]:
-    for variable in container.env:
-        source = variable.value_from
-        if source is not None and source.config_map_key_ref is not None:
-            yield CONFIG_MAPS, source.config_map_key_ref.name
-        if source is not None and source.secret_key_ref is not None:
-            yield SECRETS, source.secret_key_ref.name
-    for whole in container.env_from:
-        if whole.config_map_ref is not None:
-            yield CONFIG_MAPS, whole.config_map_ref.name
-        if whole.secret_ref is not None:
-            yield SECRETS, whole.secret_ref.name
+    return frozenset(ObjectRef(SECRETS, *key) for key in persistent_volume_secrets(volume))

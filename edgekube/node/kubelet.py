@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
+from edgekube.api.pod_references import pod_config_map_names, pod_secret_names
 from edgekube.api.resource import Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.board.base import Board
@@ -42,7 +43,6 @@ from edgekube.node.offline.fencing import FencePorts, PodFence
 from edgekube.node.orphans import OrphanCleaner
 from edgekube.node.plugins.manager import PluginManager
 from edgekube.node.pod.allocation import Allocations
-from edgekube.node.pod.references import config_maps_of, secrets_of
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 from edgekube.node.pod.worker import PodWorker
 from edgekube.node.pod_admission import PodAdmission
@@ -343,10 +343,10 @@ class Kubelet:
     # --- what pods use ---
 
     def _config_map_changed(self, old: core_v1.ConfigMap | None, new: core_v1.ConfigMap | None) -> None:
-        self._source_changed(new or old, config_maps_of)
+        self._source_changed(new or old, pod_config_map_names)
 
     def _secret_changed(self, old: core_v1.Secret | None, new: core_v1.Secret | None) -> None:
-        self._source_changed(new or old, secrets_of)
+        self._source_changed(new or old, pod_secret_names)
 
     def _trust_bundle_changed(self, _old: Object | None, _new: Object | None) -> None:
         for worker in self._workers.values():

@@ -5,11 +5,16 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.pod_references import (
+    has_volume_claims,
+    pod_config_map_names,
+    pod_secret_names,
+    projected_sources,
+)
 from edgekube.api.types import core_v1
 from edgekube.lib import yaml
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
-from edgekube.node.pod.references import config_maps_of, secrets_of
 
 SOURCE, MIRROR = "kubernetes.io/config.source", "kubernetes.io/config.mirror"
 HASH, SEEN = "kubernetes.io/config.hash", "kubernetes.io/config.seen"
@@ -116,12 +121,11 @@ def _check(tree: dict[str, Any]) -> None:
 
 def _others(pod: core_v1.Pod) -> list[str]:
     """Return the kinds of objects a pod needs that only the master has."""
-    volumes = pod.spec.volumes
-    sources = [source for volume in volumes if volume.projected for source in volume.projected.sources]
+    sources = projected_sources(pod)
     needs = {
         "serviceaccounts": pod.spec.service_account_name or any(s.service_account_token for s in sources),
-        "configmaps": config_maps_of(pod),
-        "secrets": secrets_of(pod) or pod.spec.image_pull_secrets,
-        "persistentvolumeclaims": any(v.persistent_volume_claim or v.ephemeral for v in volumes),
+        "configmaps": pod_config_map_names(pod),
+        "secrets": pod_secret_names(pod) or pod.spec.image_pull_secrets,
+        "persistentvolumeclaims": has_volume_claims(pod),
     }
     return sorted(kind for kind, needed in needs.items() if needed)

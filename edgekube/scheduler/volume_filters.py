@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
+from edgekube.api.pod_references import pod_claims
 from edgekube.api.resource import Key
 from edgekube.control import persistent_volumes as rules
 from edgekube.scheduler.filters import FITS, NodeFilter, PreFilterRejected
@@ -106,7 +107,7 @@ def volume_restrictions(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
     storage = snapshot.storage
     keys = {
         key
-        for key, _ in rules.pod_claims(pod.pod)
+        for key, _ in pod_claims(pod.pod)
         if (claim := storage.claims.get(key)) is not None and "ReadWriteOncePod" in claim.spec.access_modes
     }
     if not keys:
@@ -138,7 +139,7 @@ def volume_zone(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
 
 def _claims(pod: PodInfo, storage: Storage) -> Claims | PreFilterRejected:
     found: list[rules.Claim] = []
-    for key, ephemeral in rules.pod_claims(pod.pod):
+    for key, ephemeral in pod_claims(pod.pod):
         claim = storage.claims.get(key)
         if claim is None:
             if ephemeral:
@@ -156,4 +157,4 @@ def _claims(pod: PodInfo, storage: Storage) -> Claims | PreFilterRejected:
 
 
 def _uses(node: NodeInfo, keys: AbstractSet[Key]) -> bool:
-    return any(key in keys for other in node.pods.values() for key, _ in rules.pod_claims(other.pod))
+    return any(key in keys for other in node.pods.values() for key, _ in pod_claims(other.pod))

@@ -3,11 +3,13 @@
 import asyncio
 import base64
 
+import msgspec
 import pytest
 
 from edgekube.api import node_labels as labels
 from edgekube.api.cut_off import CUT_OFF
 from edgekube.api.kinds.core_v1 import NODES
+from edgekube.api.types import core_v1
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.quota import MAX_CERTIFICATE_REQUESTS, MAX_MIRROR_PODS
@@ -271,15 +273,19 @@ def test_all_the_places_a_pod_refers_from():
     spec = {
         "serviceAccountName": "default",
         "imagePullSecrets": [{"name": "pull"}],
-        "initContainers": [{"env": [{"name": "A", "valueFrom": {"secretKeyRef": {**ref, "name": "key"}}}]}],
-        "containers": [{"envFrom": [{"configMapRef": {"name": "env"}}]}],
-        "ephemeralContainers": [{"envFrom": [{"secretRef": {"name": "debug"}}]}],
+        "initContainers": [
+            {"name": "i", "env": [{"name": "A", "valueFrom": {"secretKeyRef": {**ref, "name": "key"}}}]}
+        ],
+        "containers": [{"name": "c", "envFrom": [{"configMapRef": {"name": "env"}}]}],
+        "ephemeralContainers": [{"name": "e", "envFrom": [{"secretRef": {"name": "debug"}}]}],
         "volumes": [
             {"name": "scratch", "ephemeral": {}},
-            {"name": "x", "csi": {"nodePublishSecretRef": {"name": "csi"}}},
+            {"name": "x", "csi": {"driver": "d", "nodePublishSecretRef": {"name": "csi"}}},
         ],
     }
-    found = pod_references({"metadata": {"name": "p", "namespace": "n"}, "spec": spec})
+    found = pod_references(
+        msgspec.convert({"metadata": {"name": "p", "namespace": "n"}, "spec": spec}, core_v1.Pod)
+    )
     assert found == {
         ("serviceaccounts", "n", "default"), ("secrets", "n", "pull"), ("secrets", "n", "key"),
         ("secrets", "n", "debug"), ("secrets", "n", "csi"), ("configmaps", "n", "env"),

@@ -4,8 +4,12 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import msgspec
+
 from edgekube.api.kinds.core_v1 import SERVICE_ACCOUNTS
+from edgekube.api.pod_references import pod_secret_names, projected_sources
 from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.registry.metadata import derived_name
 from edgekube.apiserver.request import Tree
@@ -66,8 +70,13 @@ class ServiceAccount:
         return None
 
 
-def _secrets(spec: Tree) -> Iterator[tuple[str, str]]:
-    """Yield where a pod names Secrets (in Kubernetes' words), and which."""
+def _mountable_secrets(spec: Tree) -> Iterator[tuple[str, str]]:
+    """
+    Yield the location and name of each Secret that `enforce-mountable-secrets` restricts.
+
+    As in Kubernetes, these are only the Secrets that a container can read. For all Secrets of a pod, use
+    `pod_secret_names`.
+    """
     for volume in spec.get("volumes") or ():
         projected = [
             source.get("secret") or {} for source in (volume.get("projected") or {}).get("sources") or ()
@@ -91,16 +100,12 @@ def _variables(container: Tree) -> Iterator[tuple[str, str]]:
 
 
 def _check_mirror(attributes: Attributes) -> None:
-    spec = attributes.obj["spec"]
-    if spec.get("serviceAccountName"):
+    pod = msgspec.convert(attributes.obj, core_v1.Pod)
+    if pod.spec.service_account_name:
         raise attributes.forbid("a mirror pod may not reference service accounts")
-    if next(_secrets(spec), None):
+    if pod_secret_names(pod):
         raise attributes.forbid("a mirror pod may not reference secrets")
-    if any(
-        source.get("serviceAccountToken") is not None
-        for volume in spec.get("volumes") or ()
-        for source in (volume.get("projected") or {}).get("sources") or ()
-    ):
+    if any(source.service_account_token for source in projected_sources(pod)):
         raise attributes.forbid("a mirror pod may not use ServiceAccountToken volume projections")
 
 
@@ -108,7 +113,7 @@ def _check_secrets(attributes: Attributes, account: Mapping[str, Any]) -> None:
     """Enforce `kubernetes.io/enforce-mountable-secrets`: pods may only use the Secrets the account lists."""
     spec, name = attributes.obj["spec"], account["metadata"]["name"]
     mountable = {reference.get("name") for reference in account.get("secrets") or ()}
-    for where, secret in _secrets(spec):
+    for where, secret in _mountable_secrets(spec):
         if secret not in mountable:
             why = f"is not allowed because service account {name} does not reference that secret"
             raise attributes.forbid(f'{where}="{secret}" {why}')

@@ -1,85 +1,38 @@
 """Secrets, ConfigMaps, claims and volumes that pods refer to, which their node may read."""
 
-from collections.abc import Iterator
-from typing import Any
-
 import msgspec
 
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
+from edgekube.api.pod_references import (
+    persistent_volume_secrets,
+    pod_claims,
+    pod_config_map_names,
+    pod_secret_names,
+    projected_sources,
+)
 from edgekube.api.selectors import FieldMatcher, FieldTerm
-from edgekube.apiserver.request import Tree
+from edgekube.api.types import core_v1
 from edgekube.apiserver.watch_caches import WatchCaches
 
 Reference = tuple[str, str, str]
 """Plural, namespace, name."""
-CONTAINERS = ("containers", "initContainers", "ephemeralContainers")
 CACHED_PODS_LIMIT = 4096
 """Pods whose references are kept at most."""
 
 
-def pod_references(pod: Tree) -> frozenset[Reference]:
-    """Return the objects a pod needs on its node."""
-    spec, meta = pod.get("spec") or {}, pod["metadata"]
-    namespace = meta.get("namespace", "")
-    # A mirror pod has none.
-    found = {("serviceaccounts", spec.get("serviceAccountName", ""))}
-    found |= {("secrets", each.get("name", "")) for each in spec.get("imagePullSecrets") or ()}
-    for field in CONTAINERS:
-        for container in spec.get(field) or ():
-            found.update(_environment(container))
-    for volume in spec.get("volumes") or ():
-        found.update(_volume(volume, meta.get("name", "")))
-    return frozenset((plural, namespace, name) for plural, name in found if name)
-
-
-def volume_references(volume: Tree) -> frozenset[Reference]:
-    """Return the Secrets with which a node mounts a bound PersistentVolume; not those of the driver's controller."""
-    spec = volume["spec"]
-    return frozenset(
-        ("secrets", ref.get("namespace") or spec["claimRef"]["namespace"], ref["name"])
-        for ref in _secret_refs(spec)
-        if "name" in ref
-    )
-
-
-def _environment(container: Tree) -> Iterator[tuple[str, str]]:
-    for source in container.get("envFrom") or ():
-        yield "secrets", (source.get("secretRef") or {}).get("name", "")
-        yield "configmaps", (source.get("configMapRef") or {}).get("name", "")
-    for variable in container.get("env") or ():
-        source = variable.get("valueFrom") or {}
-        yield "secrets", (source.get("secretKeyRef") or {}).get("name", "")
-        yield "configmaps", (source.get("configMapKeyRef") or {}).get("name", "")
-
-
-def _volume(volume: Tree, pod: str) -> Iterator[tuple[str, str]]:
-    yield "secrets", (volume.get("secret") or {}).get("secretName", "")
-    yield "configmaps", (volume.get("configMap") or {}).get("name", "")
-    yield "persistentvolumeclaims", (volume.get("persistentVolumeClaim") or {}).get("claimName", "")
-    if "ephemeral" in volume:
-        yield "persistentvolumeclaims", f"{pod}-{volume.get('name', '')}"
-    for source in (volume.get("projected") or {}).get("sources") or ():
-        yield "secrets", (source.get("secret") or {}).get("name", "")
-        yield "configmaps", (source.get("configMap") or {}).get("name", "")
-        for field in ("clusterTrustBundle", "podCertificate"):
-            yield "signers", (source.get(field) or {}).get("signerName", "")
-        yield "clustertrustbundles", (source.get("clusterTrustBundle") or {}).get("name", "")
-    for ref in _secret_refs(volume):
-        yield "secrets", ref.get("name", "")
-
-
-def _secret_refs(value: Any) -> Iterator[Tree]:
-    """Yield what the volume drivers call `secretRef`, `nodePublishSecretRef` and the like."""
-    if isinstance(value, dict):
-        for name, part in value.items():
-            if (
-                isinstance(part, dict)
-                and name.lower().endswith("secretref")
-                and not name.startswith("controller")
-            ):
-                yield part
-            else:
-                yield from _secret_refs(part)
+def pod_references(pod: core_v1.Pod) -> frozenset[Reference]:
+    """Return the objects that a pod needs on its node, and the signers that its volumes use."""
+    found = {("serviceaccounts", pod.spec.service_account_name)}
+    found.update(("secrets", name) for name in pod_secret_names(pod))
+    found.update(("configmaps", name) for name in pod_config_map_names(pod))
+    found.update(("persistentvolumeclaims", key.name) for key, _ in pod_claims(pod))
+    for source in projected_sources(pod):
+        if bundle := source.cluster_trust_bundle:
+            found.add(("signers", bundle.signer_name))
+            found.add(("clustertrustbundles", bundle.name))
+        if source.pod_certificate:
+            found.add(("signers", source.pod_certificate.signer_name))
+    return frozenset((plural, pod.metadata.namespace, name) for plural, name in found if name)
 
 
 class PodReferenceCache:
@@ -122,7 +75,8 @@ class PodReferenceCache:
         if known is None or known[0] != revision:
             if len(self._pods) >= CACHED_PODS_LIMIT:
                 self._pods.clear()
-            known = self._pods[path] = (revision, pod_references(msgspec.json.decode(raw)))
+            pod = msgspec.json.decode(raw, type=core_v1.Pod)
+            known = self._pods[path] = (revision, pod_references(pod))
         return known[1]
 
     def _behind(self, namespace: str, claim: str) -> frozenset[Reference]:
@@ -133,12 +87,9 @@ class PodReferenceCache:
         if entry is None or volume is None:
             return frozenset()
         # A claim may name any volume: only the volume says whose it is.
-        tree = msgspec.json.decode(volume.raw)
-        ref = tree["spec"].get("claimRef") or {}
-        if (ref.get("namespace"), ref.get("name"), ref.get("uid") or entry.uid) != (
-            namespace,
-            claim,
-            entry.uid,
-        ):
+        bound = msgspec.json.decode(volume.raw, type=core_v1.PersistentVolume)
+        ref = bound.spec.claim_ref
+        if ref is None or (ref.namespace, ref.name, ref.uid or entry.uid) != (namespace, claim, entry.uid):
             return frozenset()
-        return volume_references(tree) | {("persistentvolumes", "", name)}
+        secrets = frozenset(("secrets", *key) for key in persistent_volume_secrets(bound))
+        return secrets | {("persistentvolumes", "", name)}

@@ -11,6 +11,7 @@ from edgekube.api.cut_off import CUT_OFF
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.node_labels import HOSTNAME, forbidden_labels
 from edgekube.api.resource import AnyResource, Key
+from edgekube.api.types import core_v1
 from edgekube.api.validation import names
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.node.identity import PREFIX, node_of
@@ -180,7 +181,8 @@ def _mirror(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(
             f'node "{node}" can not create pods that reference a service account or resource claims'
         )
-    others = {plural for plural, _, _ in pod_references(pod)} - {"serviceaccounts"}
+    references = pod_references(msgspec.convert(pod, core_v1.Pod))
+    others = {plural for plural, _, _ in references} - {"serviceaccounts"}
     if others:
         raise attributes.forbid(
             f'node "{node}" can not create pods that reference {", ".join(sorted(others))}'

@@ -6,14 +6,17 @@ Verifiers outside the cluster believe a token until it expires, whatever has bec
 
 from collections.abc import AsyncIterator
 
+import msgspec
+
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.storage_v1 import CSI_DRIVERS
+from edgekube.api.pod_references import pod_claims
 from edgekube.api.resource import AnyResource, Key
+from edgekube.api.types import core_v1
 from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.node.identity import node_of
-from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.request import Tree
 
 DEFAULT_TOKEN_SECONDS = 3600
@@ -51,10 +54,9 @@ def _seconds(token: Tree) -> int:
 async def _mounted_tokens(objects: ObjectReader, pod: Tree) -> AsyncIterator[Tree]:
     """Yield the pod's token projections, and the tokenRequests of its volumes' CSI drivers."""
     volumes = list(pod["spec"].get("volumes") or ())
-    for plural, namespace, name in pod_references(pod):
-        if plural == PERSISTENT_VOLUME_CLAIMS.plural:
-            claim = await _spec(objects, PERSISTENT_VOLUME_CLAIMS, Key(namespace, name))
-            volumes.append(await _spec(objects, PERSISTENT_VOLUMES, Key("", claim.get("volumeName", ""))))
+    for key, _ in pod_claims(msgspec.convert(pod, core_v1.Pod)):
+        claim = await _spec(objects, PERSISTENT_VOLUME_CLAIMS, key)
+        volumes.append(await _spec(objects, PERSISTENT_VOLUMES, Key("", claim.get("volumeName", ""))))
     for volume in volumes:
         for source in (volume.get("projected") or {}).get("sources") or ():
             if token := source.get("serviceAccountToken"):

@@ -10,6 +10,7 @@ from contextlib import suppress
 from edgekube.api.cut_off import FENCING_LABEL, PINNED, REPLACEABLE
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.pod_references import pod_claims
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH
@@ -23,7 +24,6 @@ from edgekube.control.cut_off import (
 from edgekube.control.disruption_target import disruption_status
 from edgekube.control.index import node_of
 from edgekube.control.mirror_pods import is_mirror_pod
-from edgekube.control.persistent_volumes import pod_claims
 from edgekube.control.reconcile import Controller
 from edgekube.control.taints import NO_EXECUTE, tolerates
 from edgekube.control.writer import ObjectWriter, metadata_patch

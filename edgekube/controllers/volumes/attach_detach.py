@@ -10,15 +10,16 @@ from typing import NamedTuple
 
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.pod_references import has_volume_claims, pod_claims
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.control.csi import attachable, attachment_name, unique_volume_name
 from edgekube.control.index import Index, node_of
-from edgekube.control.persistent_volumes import is_bound_to_claim, pod_claims
+from edgekube.control.persistent_volumes import is_bound_to_claim
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
-from edgekube.controllers.pods import TERMINATED_PHASES, has_volume_claims
+from edgekube.controllers.pods import TERMINATED_PHASES
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.api.pod_references import pod_claims
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control import persistent_volumes as rules
@@ -192,5 +193,5 @@ def is_claim_in_use(pods: Sequence[core_v1.Pod], claim: Claim) -> bool:
         for pod in pods
         if pod.spec.node_name
         and (pod.status.phase not in {"Succeeded", "Failed"} or pod.metadata.deletion_timestamp)
-        for key, ephemeral in rules.pod_claims(pod)
+        for key, ephemeral in pod_claims(pod)
     )

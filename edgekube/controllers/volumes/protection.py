@@ -3,14 +3,13 @@
 import msgspec
 
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.pod_references import has_volume_claims, pod_claims
 from edgekube.api.resource import Key, key_of
-from edgekube.control import persistent_volumes as rules
 from edgekube.control.index import Index
 from edgekube.control.persistent_volumes import Claim
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
-from edgekube.controllers.pods import has_volume_claims
 from edgekube.controllers.volumes.plan import is_claim_in_use
 
 CLAIM_FINALIZER = "kubernetes.io/pvc-protection"
@@ -27,7 +26,7 @@ class VolumeProtectionReconciler:
         self._client = context.client
         self._claim_writer = ObjectWriter(context.client, self.claims)
         self._volume_writer = ObjectWriter(context.client, self.volumes)
-        self._users = Index(self.pods, lambda pod: [key for key, _ in rules.pod_claims(pod)])
+        self._users = Index(self.pods, lambda pod: [key for key, _ in pod_claims(pod)])
 
     async def reconcile(self, key: Key) -> float | None:
         """Check one claim (key with namespace) or volume (without)."""
@@ -75,5 +74,5 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller = Controller("volume-protection", logic)
     controller.watch(logic.claims, _going)
     controller.watch(logic.volumes, lambda v: [key_of(v)] if v.metadata.deletion_timestamp else [])
-    controller.watch(logic.pods, lambda pod: [key for key, _ in rules.pod_claims(pod)])
+    controller.watch(logic.pods, lambda pod: [key for key, _ in pod_claims(pod)])
     return controller

@@ -1,0 +1,120 @@
+"""
+The Secrets, ConfigMaps and PersistentVolumeClaims that a pod refers to.
+
+These functions decide what a node may read. The node authorizer grants access to these objects, the hub
+sends them to the pod's node, and the kubelet refreshes a pod's volumes when one of them changes.
+
+Sources: VisitPodSecretNames and VisitPodConfigmapNames in Kubernetes' pkg/api/v1/pod/util.go, and
+VisitPVSecretNames in pkg/api/v1/persistentvolume/util.go.
+"""
+
+from collections.abc import Iterator
+
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
+
+
+def pod_secret_names(pod: core_v1.Pod) -> set[str]:
+    """Return the Secrets in the pod's namespace that its image pulls, environments and volumes use."""
+    names = {reference.name for reference in pod.spec.image_pull_secrets}
+    for container in _containers(pod):
+        names.update(source.secret_ref.name for source in container.env_from if source.secret_ref)
+    names.update(source.secret_key_ref.name for source in _variable_sources(pod) if source.secret_key_ref)
+    names.update(source.secret.name for source in projected_sources(pod) if source.secret)
+    for volume in pod.spec.volumes:
+        names.update(source.secret_name for source in (volume.secret, volume.azure_file) if source)
+        names.update(reference.name for reference in _mount_credentials(volume))
+    return names - {""}
+
+
+def pod_config_map_names(pod: core_v1.Pod) -> set[str]:
+    """Return the ConfigMaps in the pod's namespace that its environments and volumes use."""
+    names = {volume.config_map.name for volume in pod.spec.volumes if volume.config_map}
+    for container in _containers(pod):
+        names.update(source.config_map_ref.name for source in container.env_from if source.config_map_ref)
+    names.update(
+        source.config_map_key_ref.name for source in _variable_sources(pod) if source.config_map_key_ref
+    )
+    names.update(source.config_map.name for source in projected_sources(pod) if source.config_map)
+    return names - {""}
+
+
+def pod_claims(pod: core_v1.Pod) -> Iterator[tuple[Key, bool]]:
+    """Yield each PersistentVolumeClaim of a pod, and whether it belongs to a generic ephemeral volume."""
+    for volume in pod.spec.volumes:
+        if volume.persistent_volume_claim is not None:
+            yield Key(pod.metadata.namespace, volume.persistent_volume_claim.claim_name), False
+        elif volume.ephemeral is not None:
+            yield Key(pod.metadata.namespace, f"{pod.metadata.name}-{volume.name}"), True
+
+
+def has_volume_claims(pod: core_v1.Pod) -> bool:
+    """Return whether a pod uses a PersistentVolumeClaim, including that of a generic ephemeral volume."""
+    return any(pod_claims(pod))
+
+
+def projected_sources(pod: core_v1.Pod) -> Iterator[core_v1.VolumeProjection]:
+    """Yield the sources of all projected volumes of a pod."""
+    for volume in pod.spec.volumes:
+        if volume.projected:
+            yield from volume.projected.sources
+
+
+def persistent_volume_secrets(volume: core_v1.PersistentVolume) -> set[Key]:
+    """
+    Return the Secrets that a node needs to mount a PersistentVolume, or nothing if the volume is not bound.
+
+    The Secrets of a CSI driver's controller are not included. A reference without a namespace means the
+    namespace of the claim.
+    """
+    spec = volume.spec
+    if spec.claim_ref is None:
+        return set()
+    keys = {Key(reference.namespace, reference.name) for reference in _persistent_mount_credentials(spec)}
+    if spec.azure_file:
+        keys.add(Key(spec.azure_file.secret_namespace or "", spec.azure_file.secret_name))
+    return {Key(key.namespace or spec.claim_ref.namespace, key.name) for key in keys if key.name}
+
+
+def _containers(pod: core_v1.Pod) -> Iterator[core_v1.Container | core_v1.EphemeralContainer]:
+    yield from pod.spec.init_containers
+    yield from pod.spec.containers
+    yield from pod.spec.ephemeral_containers
+
+
+def _variable_sources(pod: core_v1.Pod) -> Iterator[core_v1.EnvVarSource]:
+    for container in _containers(pod):
+        yield from (variable.value_from for variable in container.env if variable.value_from)
+
+
+def _mount_credentials(volume: core_v1.Volume) -> Iterator[core_v1.LocalObjectReference]:
+    sources = (
+        volume.cephfs,
+        volume.cinder,
+        volume.flex_volume,
+        volume.iscsi,
+        volume.rbd,
+        volume.scale_io,
+        volume.storageos,
+    )
+    yield from (source.secret_ref for source in sources if source and source.secret_ref)
+    if volume.csi and volume.csi.node_publish_secret_ref:
+        yield volume.csi.node_publish_secret_ref
+
+
+def _persistent_mount_credentials(
+    spec: core_v1.PersistentVolumeSpec,
+) -> Iterator[core_v1.SecretReference | core_v1.ObjectReference]:
+    sources = (
+        spec.cephfs,
+        spec.cinder,
+        spec.flex_volume,
+        spec.iscsi,
+        spec.rbd,
+        spec.scale_io,
+        spec.storageos,
+    )
+    yield from (source.secret_ref for source in sources if source and source.secret_ref)
+    if csi := spec.csi:
+        references = (csi.node_stage_secret_ref, csi.node_publish_secret_ref, csi.node_expand_secret_ref)
+        yield from (reference for reference in references if reference)
