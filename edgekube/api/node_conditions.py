@@ -1,5 +1,6 @@
 """Node conditions from a board's checks, which agent and scheduler share. They are False when all is well."""
 
+from edgekube.api.conditions import has_condition
 from edgekube.api.types import core_v1
 
 MEMORY_CGROUP_MISSING = "MemoryCgroupMissing"
@@ -16,9 +17,7 @@ NODE_NOT_READY = "NodeNotReady"
 
 def lacks_memory_cgroup(node: core_v1.Node) -> bool:
     """Tell whether a node cannot enforce memory limits."""
-    return any(
-        each.type == MEMORY_CGROUP_MISSING and each.status == "True" for each in node.status.conditions
-    )
+    return has_condition(node.status.conditions, MEMORY_CGROUP_MISSING)
 
 
 def has_memory_limit(spec: core_v1.PodSpec) -> bool:

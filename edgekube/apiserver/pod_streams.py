@@ -4,6 +4,7 @@ import msgspec
 from aiohttp import web
 
 from edgekube.api.errors import BadRequest, ServiceUnavailable
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.apiserver.admission.connect import connect
 from edgekube.apiserver.handler import ApiHandler, access_of
@@ -19,7 +20,6 @@ VERBS = {
     "attach": ("get", "create"),
     "portforward": ("get", "create"),
 }
-ENDED = ("Succeeded", "Failed")
 
 
 class PodStreamHandler:
@@ -71,7 +71,7 @@ class PodStreamHandler:
         pod = msgspec.json.decode(stored.body, type=core_v1.Pod)
         if address.subresource != "log" and not pod.spec.node_name:
             raise BadRequest(f"pod {address.name} does not have a host assigned")
-        if address.subresource in {"exec", "attach"} and pod.status and pod.status.phase in ENDED:
+        if address.subresource in {"exec", "attach"} and pod.status and pod.status.phase in TERMINAL_PHASES:
             raise BadRequest(
                 f"cannot exec into a container in a completed pod; current phase is {pod.status.phase}"
             )

@@ -3,9 +3,9 @@
 import argparse
 import sys
 
+from edgekube.api.annotations import DEFAULT_CONTAINER_ANNOTATION
 from edgekube.cli.session import Session
 
-DEFAULT_CONTAINER_ANNOTATION = "kubectl.kubernetes.io/default-container"
 CONTAINER_LISTS = {"containers": "", "ephemeralContainers": " (ephem)", "initContainers": " (init)"}
 
 

@@ -9,13 +9,14 @@ import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from edgekube.api.annotations import MIRROR_ANNOTATION
 from edgekube.api.errors import Conflict, Forbidden, NotFound, StatusError, TooManyRequests
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.cli.parsing import UsageError, deadline_after, timeout
 from edgekube.cli.session import Session, open_server_session
 
 Pod = dict[str, Any]
 POLL_SECONDS = 0.5
-MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 
 
 class Verdict(NamedTuple):
@@ -93,7 +94,7 @@ def plan(pod: Pod, options: argparse.Namespace, *, orphaned: bool) -> Verdict:
     """Decide what a drain does with a pod. `orphaned` means that the pod's DaemonSet no longer exists."""
     if MIRROR_ANNOTATION in (pod["metadata"].get("annotations") or {}):
         return Verdict()
-    if pod.get("status", {}).get("phase") in {"Succeeded", "Failed"}:
+    if pod.get("status", {}).get("phase") in TERMINAL_PHASES:
         return Verdict(evict=True)
     if _daemon_set_of(pod) and not orphaned:
         ignored = Verdict(warning="ignoring DaemonSet-managed Pods")

@@ -5,9 +5,8 @@ Their labels are the node's own choice, in whichever namespace: they make no pod
 a NetworkPolicy or a replica of a workload. A stolen node would get what is meant for others.
 """
 
+from edgekube.api.annotations import MIRROR_ANNOTATION
 from edgekube.api.resource import Object
-
-MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 
 
 def is_mirror_pod(obj: Object) -> bool:

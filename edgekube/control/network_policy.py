@@ -19,6 +19,7 @@ from zlib import crc32
 
 import msgspec
 
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1, meta_v1, networking_v1
 from edgekube.control import selectors
 
@@ -26,7 +27,6 @@ PEER_SLICES_PATH = "edgekube/v1/peerslices"
 """The path of PeerSlices on the wire; the API does not serve them."""
 BUCKETS = 32
 """Slices a query has at most: a node's pods are in the slice chosen by its name."""
-TERMINAL_PHASES = frozenset({"Succeeded", "Failed"})
 
 Labels = Mapping[str, str]
 

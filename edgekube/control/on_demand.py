@@ -7,12 +7,10 @@ the Service; these come as one EndpointSlice for each node.
 
 import msgspec
 
-from edgekube.api.resource import Key
 from edgekube.api.types import discovery_v1, meta_v1
 
 SAMPLES_PATH = "edgekube.io/v1/endpointsamples"
 SUBSCRIPTIONS_PATH = "edgekube.io/v1/endpointsubscriptions"
-SERVICE_NAME = "kubernetes.io/service-name"
 
 
 class EndpointSample(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,9 +24,3 @@ class EndpointSubscription(msgspec.Struct, frozen=True, kw_only=True):
     """Says that the node has all endpoints of the Service of its name."""
 
     metadata: meta_v1.ObjectMeta
-
-
-def service_key(item: discovery_v1.EndpointSlice) -> Key | None:
-    """Return the key of the Service that a slice belongs to."""
-    name = item.metadata.labels.get(SERVICE_NAME)
-    return Key(item.metadata.namespace, name) if name else None

@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Mapping
 
 from edgekube.api import quantity
+from edgekube.api.annotations import STORAGE_CLASS_ANNOTATION
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control.node_affinity import matches_node_selector
 from edgekube.control.selectors import matches
 
-STORAGE_CLASS = "volume.beta.kubernetes.io/storage-class"
 SELECTED_NODE = "volume.kubernetes.io/selected-node"
 BIND_COMPLETED = "pv.kubernetes.io/bind-completed"
 BOUND_BY_CONTROLLER = "pv.kubernetes.io/bound-by-controller"
@@ -29,7 +29,7 @@ def is_made_for(claim: Claim, pod: core_v1.Pod) -> bool:
 
 def storage_class_name(obj: Claim | Volume) -> str:
     """Return the StorageClass a claim or volume names, "" for none."""
-    return obj.metadata.annotations.get(STORAGE_CLASS) or obj.spec.storage_class_name or ""
+    return obj.metadata.annotations.get(STORAGE_CLASS_ANNOTATION) or obj.spec.storage_class_name or ""
 
 
 def is_fully_bound(claim: Claim) -> bool:

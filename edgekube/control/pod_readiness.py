@@ -9,6 +9,7 @@ Source: MarkPodsNotReady in Kubernetes' pkg/controller/util/node/controller_util
 
 from msgspec.structs import replace
 
+from edgekube.api.conditions import find_condition
 from edgekube.api.node_conditions import AGENT_STOPPED, NODE_NOT_READY
 from edgekube.api.types import core_v1
 
@@ -22,7 +23,7 @@ def outage_of(node: core_v1.Node | None) -> core_v1.NodeCondition | None:
     """
     if node is None:
         return None
-    ready = next((each for each in node.status.conditions if each.type == "Ready"), None)
+    ready = find_condition(node.status.conditions, "Ready")
     if ready is None or ready.status == "True" or (ready.status, ready.message) == ("False", AGENT_STOPPED):
         return None
     return ready

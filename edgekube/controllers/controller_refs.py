@@ -35,6 +35,12 @@ def get_controller_of(obj: Object) -> meta_v1.OwnerReference | None:
     return None
 
 
+def is_controlled_by(obj: Object, owner: Object) -> bool:
+    """Return whether `owner` is the controller of `obj` (metav1.IsControlledBy)."""
+    reference = get_controller_of(obj)
+    return reference is not None and reference.uid == owner.metadata.uid
+
+
 def owner_or_namespace(obj: Object) -> Iterable[str]:
     """Index by uid of the controller, or by namespace for objects without one; the two never collide."""
     reference = get_controller_of(obj)

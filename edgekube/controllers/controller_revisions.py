@@ -12,7 +12,7 @@ import msgspec
 
 from edgekube.api.errors import AlreadyExists, StatusError
 from edgekube.api.kinds import apps_v1 as apps
-from edgekube.api.resource import Key
+from edgekube.api.resource import key_of
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.control.events import InvolvedObject
 from edgekube.control.index import Index
@@ -21,7 +21,7 @@ from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
     claim_objects,
     controller_reference,
-    get_controller_of,
+    is_controlled_by,
     owner_or_namespace,
 )
 from edgekube.controllers.template_hash import safe_hash
@@ -157,14 +157,18 @@ class ControllerRevisions:
         history = plan_history(owner, known, collisions)
         if history.renumber:
             patch = metadata_patch(history.current.metadata.uid) | {"revision": history.current.revision}
-            current = await self._writer.patch(_key(history.current), patch)
+            current = await self._writer.patch(key_of(history.current), patch)
             return RevisionHistory(current, old=history.old), collisions
         while history.create:
             try:
                 current = await self._writer.create(history.current)
             except AlreadyExists:
-                existing = await self._writer.get_live(_key(history.current))
-                if existing is not None and existing.data == history.current.data and _mine(existing, owner):
+                existing = await self._writer.get_live(key_of(history.current))
+                if (
+                    existing is not None
+                    and existing.data == history.current.data
+                    and is_controlled_by(existing, owner)
+                ):
                     return RevisionHistory(existing, old=history.old), collisions
                 collisions += 1
                 history = plan_history(owner, known, collisions)
@@ -181,12 +185,3 @@ class ControllerRevisions:
         """Delete revisions over revisionHistoryLimit."""
         for revision in revisions_to_delete(history, owner.spec.revision_history_limit, live):
             await self._writer.delete(revision)
-
-
-def _key(revision: apps_v1.ControllerRevision) -> Key:
-    return Key(revision.metadata.namespace, revision.metadata.name)
-
-
-def _mine(revision: apps_v1.ControllerRevision, owner: RevisionedWorkload) -> bool:
-    reference = get_controller_of(revision)
-    return reference is not None and reference.uid == owner.metadata.uid

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from edgekube.api.errors import Conflict, Invalid, NotFound, RequestEntityTooLarge
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.disruption_target import disruption_status
@@ -17,7 +18,6 @@ from edgekube.control.taints import OUT_OF_SERVICE
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.nodes.health import is_node_ready
-from edgekube.controllers.pods import TERMINATED_PHASES
 
 NODE_QUARANTINE_SECONDS = 40.0
 """Time after a node's deletion until its pods are deleted: it may be registered again."""
@@ -59,7 +59,7 @@ def plan(
             lost.append(pod)
         elif not name and pod.metadata.deletion_timestamp:
             surplus.append(pod)
-        elif pod.status.phase in TERMINATED_PHASES and not pod.metadata.deletion_timestamp:
+        elif pod.status.phase in TERMINAL_PHASES and not pod.metadata.deletion_timestamp:
             ended.append(pod)
     ended.sort(key=lambda pod: (pod.metadata.creation_timestamp, pod.metadata.name))
     if keep > 0:
@@ -95,7 +95,7 @@ class PodGcReconciler:
         stray = (node is None and bool(pod.spec.node_name)) or (
             ending and (node is None or is_out_of_service(node))
         )
-        return [ALL] if stray or pod.status.phase in TERMINATED_PHASES else []
+        return [ALL] if stray or pod.status.phase in TERMINAL_PHASES else []
 
     def is_missed(self, node: str) -> bool:
         """Tell whether pods wait for a deleted node to come back."""
@@ -129,7 +129,7 @@ class PodGcReconciler:
         await self._fail_and_delete(pod, now, "node no longer exists")
 
     async def _fail_and_delete(self, pod: core_v1.Pod, now: float, why: str) -> None:
-        if pod.status.phase not in TERMINATED_PHASES:
+        if pod.status.phase not in TERMINAL_PHASES:
             status = disruption_status(pod, "DeletionByPodGC", message=f"PodGC: {why}", now=now)
             patch = {"metadata": {"uid": pod.metadata.uid}, "status": {**status, "phase": "Failed"}}
             try:

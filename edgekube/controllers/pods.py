@@ -1,14 +1,15 @@
 """Pod status helpers shared by controllers: active, ready and available pods."""
 
-from edgekube.api.types import core_v1
-from edgekube.lib.clock import ParseTime, parse_time
+from collections.abc import Iterable
 
-TERMINATED_PHASES = ("Succeeded", "Failed")
+from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.types import apps_v1, core_v1
+from edgekube.lib.clock import ParseTime, parse_time
 
 
 def is_active(pod: core_v1.Pod) -> bool:
     """Tell whether the pod neither terminated nor is being deleted (controller.IsPodActive)."""
-    return pod.status.phase not in TERMINATED_PHASES and not pod.metadata.deletion_timestamp
+    return pod.status.phase not in TERMINAL_PHASES and not pod.metadata.deletion_timestamp
 
 
 def ready_since(pod: core_v1.Pod, parse: ParseTime = parse_time) -> float | None:
@@ -25,6 +26,19 @@ def available_at(pod: core_v1.Pod, min_ready_seconds: int, *, parse: ParseTime) 
         if condition.type == "Ready" and condition.status == "True":
             return parse(condition.last_transition_time) + min_ready_seconds if min_ready_seconds else 0.0
     return None
+
+
+def seconds_until_next_available(
+    pods: Iterable[core_v1.Pod], min_ready_seconds: int, *, now: float, parse: ParseTime
+) -> float | None:
+    """Return the seconds until the next ready pod becomes available, or None if no pod is waiting for that."""
+    times = (available_at(pod, min_ready_seconds, parse=parse) for pod in pods)
+    return min((time - now for time in times if time is not None and time > now), default=None)
+
+
+def desired_replicas(workload: apps_v1.Deployment | apps_v1.ReplicaSet | apps_v1.StatefulSet) -> int:
+    """Return `spec.replicas`, which defaults to 1."""
+    return 1 if workload.spec.replicas is None else workload.spec.replicas
 
 
 def max_restart_count(pod: core_v1.Pod) -> int:

@@ -9,9 +9,11 @@ import msgspec
 from edgekube.api import quantity
 from edgekube.api.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, LINK_KINDS, SERIAL_ANNOTATION
 from edgekube.api.budgets import read_budgets
+from edgekube.api.conditions import find_condition
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
 from edgekube.api.labels import BOARD_MODEL
 from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, NODE_NOT_READY
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.pod_readiness import is_marked_not_ready
 from edgekube.dashboards.pod_failures import MAX_MESSAGE, not_ready_since, printable, workload_of
@@ -46,7 +48,7 @@ def plan_board(
         status, since = before.status, before.since
     problems = sorted(_problems(node, status, since=since, cut_off=cut_off), key=_rank)[:MAX_PROBLEMS]
     cpus, memory = (_capacity(node, name) for name in ("cpu", "memory"))
-    active = [pod for pod in pods if pod.status.phase not in {"Succeeded", "Failed"}]
+    active = [pod for pod in pods if pod.status.phase not in TERMINAL_PHASES]
     # A silent board does not know that its pods are deleted.
     running = [pod for pod in active if status in SILENCE or not pod.metadata.deletion_timestamp]
     budgets = read_budgets(meta.annotations)
@@ -123,7 +125,7 @@ def _rank(problem: BoardProblem) -> int:
 
 
 def _ready(node: core_v1.Node) -> core_v1.NodeCondition | None:
-    return next((each for each in node.status.conditions if each.type == "Ready"), None)
+    return find_condition(node.status.conditions, "Ready")
 
 
 def _capacity(node: core_v1.Node, name: str) -> int:

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from edgekube.api.conditions import find_condition
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
 
@@ -63,7 +64,7 @@ def printable(text: str, limit: int = MAX_WORD) -> str:
 
 def not_ready_since(pod: core_v1.Pod) -> str | None:
     """Return the time (RFC 3339) since which a pod has not been Ready, or None if it is Ready."""
-    ready = next((each for each in pod.status.conditions if each.type == "Ready"), None)
+    ready = find_condition(pod.status.conditions, "Ready")
     if ready is not None and ready.status == "True":
         return None
     return (ready.last_transition_time if ready else "") or pod.metadata.creation_timestamp

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from edgekube.api.boards import LINK_ANNOTATION, LINK_KINDS
 from edgekube.api.kinds.edgekube_v1 import Health, WorkloadProblem
 from edgekube.api.node_conditions import NODE_NOT_READY
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.pod_references import pod_claims
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1
@@ -153,7 +154,7 @@ def _problem(
 
 
 def _has_ended(pod: core_v1.Pod) -> bool:
-    return pod.status.phase in {"Succeeded", "Failed"}
+    return pod.status.phase in TERMINAL_PHASES
 
 
 def _job_condition(job: batch_v1.Job, kind: str) -> batch_v1.JobCondition | None:

@@ -8,10 +8,11 @@ Once it is large or has spent its allowance of changes, it is sent on demand: th
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
+from edgekube.api.endpoint_slices import service_key
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import meta_v1
 from edgekube.control.object_cache import Lister, ObjectCache
-from edgekube.control.on_demand import SUBSCRIPTIONS_PATH, EndpointSample, EndpointSubscription, service_key
+from edgekube.control.on_demand import SUBSCRIPTIONS_PATH, EndpointSample, EndpointSubscription
 from edgekube.hub.endpoint_plan import Slice, by_node, is_small, part_key, part_of, sample_of
 from edgekube.hub.node_view import content_version
 from edgekube.hub.object_refs import SLICES, ObjectRef

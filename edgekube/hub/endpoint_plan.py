@@ -3,9 +3,10 @@
 from collections.abc import Iterable
 from urllib.parse import quote
 
+from edgekube.api.endpoint_slices import SERVICE_NAME_LABEL
 from edgekube.api.resource import Key
 from edgekube.api.types import discovery_v1, meta_v1
-from edgekube.control.on_demand import SERVICE_NAME, EndpointSample
+from edgekube.control.on_demand import EndpointSample
 from edgekube.transport.digest import OWN_MARK
 
 SAMPLE_ENDPOINTS = 16
@@ -33,7 +34,7 @@ def part_of(whole: Slice, node: str, endpoints: Iterable[discovery_v1.Endpoint])
     return Slice(
         metadata=meta_v1.ObjectMeta(
             name=part_key(Key(meta.namespace, meta.name), node).name, namespace=meta.namespace,
-            labels={SERVICE_NAME: meta.labels[SERVICE_NAME]},
+            labels={SERVICE_NAME_LABEL: meta.labels[SERVICE_NAME_LABEL]},
         ),
         address_type=whole.address_type, ports=whole.ports, endpoints=tuple(endpoints),
     )  # fmt: skip

@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Sequence
 
+from edgekube.api.conditions import has_condition
 from edgekube.api.errors import AlreadyExists, NotFound, StatusError
 from edgekube.api.kinds import coordination_v1 as coordination
 from edgekube.api.kinds import core_v1 as core
@@ -42,7 +43,7 @@ class NodeLeases:
         if node is None:
             return
         # Of a node that counts as lost, the node controller waits for it.
-        is_ready = any((each.type, each.status) == ("Ready", "True") for each in node.status.conditions)
+        is_ready = has_condition(node.status.conditions, "Ready")
         if not is_ready or self._arrivals.take(asyncio.get_running_loop().time()):
             await self.renew(name)
 

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from edgekube.api.annotations import CONFIG_HASH_ANNOTATION, CONFIG_SOURCE_ANNOTATION, MIRROR_ANNOTATION
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
@@ -18,8 +19,6 @@ from edgekube.transport.wire import MirrorPod
 
 MAX_PENDING_PER_NODE = 500
 """Unwritten mirror pods of one node; more wait for the node to repeat them."""
-HASH_ANNOTATION, MIRROR_ANNOTATION = "kubernetes.io/config.hash", "kubernetes.io/config.mirror"
-SOURCE_ANNOTATION = "kubernetes.io/config.source"
 
 NodePodKey = tuple[str, str, str]
 """Node, namespace and name."""
@@ -81,11 +80,11 @@ def mirror_pod(pod: core_v1.Pod, node: core_v1.Node) -> core_v1.Pod:
     owner = meta_v1.OwnerReference(
         api_version="v1", kind="Node", name=node.metadata.name, uid=node.metadata.uid, controller=True
     )
-    digest = meta.annotations.get(HASH_ANNOTATION, meta.uid)
+    digest = meta.annotations.get(CONFIG_HASH_ANNOTATION, meta.uid)
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
             name=meta.name, namespace=meta.namespace, labels=meta.labels, owner_references=(owner,),
-            annotations={**meta.annotations, SOURCE_ANNOTATION: "file", HASH_ANNOTATION: digest, MIRROR_ANNOTATION: digest},
+            annotations={**meta.annotations, CONFIG_SOURCE_ANNOTATION: "file", CONFIG_HASH_ANNOTATION: digest, MIRROR_ANNOTATION: digest},
         ),
         spec=msgspec.structs.replace(pod.spec, node_name=node.metadata.name, affinity=None),
     )  # fmt: skip

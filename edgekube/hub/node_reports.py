@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from edgekube.api.conditions import has_condition
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.node_conditions import AGENT_STOPPED, KUBELET_STOPPED, LINK_FLAPPING, SHUTTING_DOWN
 from edgekube.api.node_labels import HOSTNAME
@@ -92,7 +93,7 @@ class NodeReportWriter:
 
     def _needs_report(self, node: core_v1.Node) -> bool:
         """Tell whether the node's last report is to be written again: a connected node was called lost, for one."""
-        lost = any(c.type == "Ready" and c.status == "Unknown" for c in node.status.conditions)
+        lost = has_condition(node.status.conditions, "Ready", status="Unknown")
         return has_unallocated_extended_resources(node.status) or (
             lost and self._sessions.is_connected(node.metadata.name)
         )

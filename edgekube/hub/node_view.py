@@ -15,6 +15,7 @@ import msgspec
 
 from edgekube.api.cut_off import CUT_OFF
 from edgekube.api.devices import DRIVER, INVENTORY_ANNOTATION
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Object
 from edgekube.api.types import certificates_v1, core_v1, meta_v1, networking_v1, resource_v1
 from edgekube.control.device_taints import device_id, results_of
@@ -35,7 +36,6 @@ KUBELET_CONDITIONS = frozenset({
 """Pod conditions that the node reports itself."""
 SHARED_CHARACTERS = 1024
 READ_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/", "endpointslice.kubernetes.io/")
-FINAL_PHASES = frozenset({"Succeeded", "Failed"})
 
 
 def _pod(pod: core_v1.Pod) -> core_v1.Pod:
@@ -46,7 +46,7 @@ def _pod(pod: core_v1.Pod) -> core_v1.Pod:
         for c in status.conditions
         if c.type not in KUBELET_CONDITIONS and c.type != CUT_OFF
     )
-    phase = status.phase if status.phase in FINAL_PHASES else ""
+    phase = status.phase if status.phase in TERMINAL_PHASES else ""
     return replace(pod, status=core_v1.PodStatus(phase=phase, conditions=foreign))
 
 

@@ -13,13 +13,13 @@ import msgspec
 from edgekube.api.errors import Forbidden, ServiceUnavailable
 from edgekube.api.kinds.certificates_v1 import POD_CERTIFICATE_REQUESTS
 from edgekube.api.kinds.core_v1 import NODES, PODS, SERVICE_ACCOUNTS
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.api.types.certificates_v1 import PodCertificateRequest, PodCertificateRequestSpec
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.control.writer import ObjectWriter
-from edgekube.hub.node_view import FINAL_PHASES
 from edgekube.lib.clock import Clock, parse_time
 from edgekube.lib.decoding import decode_msgpack
 from edgekube.lib.pod_pki import read_certificates
@@ -77,7 +77,11 @@ class PodCertificateHandler:
 
 def _source(pod: core_v1.Pod, order: PodCertificateOrder) -> core_v1.PodCertificateProjection | None:
     """Return what an order is for. A mirror pod, which its node wrote, has no ServiceAccount."""
-    if pod.metadata.uid != order.uid or pod.status.phase in FINAL_PHASES or not pod.spec.service_account_name:
+    if (
+        pod.metadata.uid != order.uid
+        or pod.status.phase in TERMINAL_PHASES
+        or not pod.spec.service_account_name
+    ):
         return None
     for volume in pod.spec.volumes:
         if (

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from edgekube.api.annotations import MIRROR_ANNOTATION
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
@@ -21,7 +22,6 @@ from edgekube.lib.decoding import decode_json
 from edgekube.transport.wire import PodStatusReport, PodTerminated
 
 WORKERS = 64
-MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
 MAX_PENDING_PER_NODE = 2000
 """Pods of one node with something unwritten; more wait for the node to repeat them."""
 FOREIGN_STATUS_FIELDS = (

@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
+from edgekube.api.endpoint_slices import service_keys
 from edgekube.api.errors import AlreadyExists
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.resource import Key, key_of
-from edgekube.api.types import discovery_v1, meta_v1, networking_v1
+from edgekube.api.types import meta_v1, networking_v1
 from edgekube.client.typed import Client
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.index import Index
@@ -39,7 +40,6 @@ from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
 
 CLASS = "edgekube"
-SERVICE_NAME = "kubernetes.io/service-name"
 STATUS_WORKERS = 2
 GATHER = 0.5
 """Seconds between two configurations: a reload costs the proxy a process."""
@@ -96,7 +96,7 @@ class IngressController:
         self.services = informers.of(core.SERVICES)
         self.slices = informers.of(discovery.ENDPOINT_SLICES)
         self.secrets = informers.of(core.SECRETS, fields="type=kubernetes.io/tls")
-        self._slices_of = Index(self.slices, _service_of)
+        self._slices_of = Index(self.slices, service_keys)
         self._client, self._proxy = client, proxy
         self._sink = EventBroadcaster(client, clock)
         self._events = self._sink.recorder("edgekube-ingress")
@@ -243,8 +243,3 @@ def _certificates_of(world: IngressInputs) -> set[Key]:
         if entry.secret_name
     }
     return {key for key in named if key in world.secrets}
-
-
-def _service_of(item: discovery_v1.EndpointSlice) -> Iterable[Key]:
-    name = item.metadata.labels.get(SERVICE_NAME)
-    return [Key(item.metadata.namespace, name)] if name else []

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
+from edgekube.api.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, networking_v1
 from edgekube.ingress.annotations import BackendSettings, for_port, read_annotations
@@ -15,7 +16,6 @@ from edgekube.lib.hosts import url_host
 
 CONTROLLER = "edgekube.io/ingress"
 DEFAULT_CLASS = "ingressclass.kubernetes.io/is-default-class"
-LEGACY_CLASS = "kubernetes.io/ingress.class"
 K3S_CLASS = "traefik"
 """Served, too, unless there is such a class."""
 ANY = ""
@@ -98,7 +98,7 @@ def is_for_this_controller(
 ) -> bool:
     """Tell whether an Ingress is for this controller: by its class, or the default class."""
     mine = [item for item in classes if item.spec.controller == CONTROLLER]
-    name = ingress.spec.ingress_class_name or ingress.metadata.annotations.get(LEGACY_CLASS)
+    name = ingress.spec.ingress_class_name or ingress.metadata.annotations.get(INGRESS_CLASS_ANNOTATION)
     if name == K3S_CLASS and all(item.metadata.name != name for item in classes):
         return bool(mine)
     if name:

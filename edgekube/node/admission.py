@@ -12,12 +12,13 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api import quantity
+from edgekube.api.annotations import CONFIG_SOURCE_ANNOTATION
 from edgekube.api.devices import CLASS_RESOURCE_PREFIX
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.pod_resources import of_pod
 from edgekube.api.types import core_v1
 from edgekube.control.node_affinity import matches_node
 from edgekube.control.taints import NO_EXECUTE, find_untolerated_taint
-from edgekube.node.eviction.rank import SOURCE
 from edgekube.node.pod.spec import all_containers
 from edgekube.node.pod.state import TerminationReason
 from edgekube.node.pod.sysctls import forbidden
@@ -144,7 +145,7 @@ def _clash(own: tuple[str, str, int], other: tuple[str, str, int]) -> bool:
 
 
 def _taints(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
-    if pod.metadata.annotations.get(SOURCE, "api") != "api":
+    if pod.metadata.annotations.get(CONFIG_SOURCE_ANNOTATION, "api") != "api":
         return None
     if find_untolerated_taint(place.taints, pod.spec.tolerations, (NO_EXECUTE,)) is None:
         return None
@@ -175,6 +176,4 @@ CHECKS: tuple[Callable[[core_v1.Pod, NodeSnapshot], TerminationReason | None], .
 
 def admitted_pods(pods: Iterable[core_v1.Pod], uid: str) -> tuple[core_v1.Pod, ...]:
     """Return the pods that use resources, without the one with that uid."""
-    return tuple(
-        pod for pod in pods if pod.metadata.uid != uid and pod.status.phase not in ("Succeeded", "Failed")
-    )
+    return tuple(pod for pod in pods if pod.metadata.uid != uid and pod.status.phase not in TERMINAL_PHASES)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.node.admission import (
     AFFINITY,
@@ -16,7 +17,6 @@ from edgekube.node.admission import (
 from edgekube.node.eviction.rank import is_critical
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.pod.allocation import with_granted_resources
-from edgekube.node.pod.plan import TERMINAL_PHASES
 from edgekube.node.pod.state import TerminationReason
 from edgekube.node.pod.worker import PodWorker
 from edgekube.node.preemption import PREEMPTED, make_room

@@ -5,6 +5,7 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.annotations import CONFIG_HASH_ANNOTATION, CONFIG_SOURCE_ANNOTATION
 from edgekube.api.pod_references import (
     has_volume_claims,
     pod_config_map_names,
@@ -12,12 +13,12 @@ from edgekube.api.pod_references import (
     projected_sources,
 )
 from edgekube.api.types import core_v1
+from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.lib import yaml
 from edgekube.lib.clock import format_time
 from edgekube.lib.errors import EdgekubeError
 
-SOURCE, MIRROR = "kubernetes.io/config.source", "kubernetes.io/config.mirror"
-HASH, SEEN = "kubernetes.io/config.hash", "kubernetes.io/config.seen"
+SEEN = "kubernetes.io/config.seen"
 PRIORITIES = {"system-node-critical": 2_000_001_000, "system-cluster-critical": 2_000_000_000}
 LIMIT = 1 << 20
 """Bytes; a longer file is no pod."""
@@ -27,18 +28,13 @@ class InvalidManifest(EdgekubeError):
     """The manifest is not a pod that can run without a control plane; the message says why."""
 
 
-def is_mirror(pod: core_v1.Pod) -> bool:
-    """Tell whether a pod only shows a static one."""
-    return MIRROR in pod.metadata.annotations
-
-
 def pod_from_api(pod: core_v1.Pod | None) -> core_v1.Pod | None:
     """Return a pod as the master has it for us: None for a mirror; whoever calls theirs static is not believed."""
-    if pod is None or is_mirror(pod):
+    if pod is None or is_mirror_pod(pod):
         return None
-    if SOURCE not in pod.metadata.annotations:
+    if CONFIG_SOURCE_ANNOTATION not in pod.metadata.annotations:
         return pod
-    annotations = {**pod.metadata.annotations, SOURCE: "api"}
+    annotations = {**pod.metadata.annotations, CONFIG_SOURCE_ANNOTATION: "api"}
     return msgspec.structs.replace(
         pod, metadata=msgspec.structs.replace(pod.metadata, annotations=annotations)
     )
@@ -60,7 +56,7 @@ def read_manifest(data: bytes, *, path: str, node: str, now: float) -> core_v1.P
         "uid": digest,
         "labels": meta.get("labels") or {},
         "annotations": {
-            **(meta.get("annotations") or {}), HASH: digest, SEEN: format_time(now), SOURCE: "file",
+            **(meta.get("annotations") or {}), CONFIG_HASH_ANNOTATION: digest, SEEN: format_time(now), CONFIG_SOURCE_ANNOTATION: "file",
         },
         "creationTimestamp": format_time(now),
     }  # fmt: skip

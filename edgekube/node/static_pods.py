@@ -11,12 +11,14 @@ import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from edgekube.api.annotations import CONFIG_HASH_ANNOTATION, MIRROR_ANNOTATION
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
+from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.reporter import NodeEvent, Reporter
 from edgekube.lib.clock import Clock
-from edgekube.node.static_pod_manifest import HASH, LIMIT, MIRROR, InvalidManifest, is_mirror, read_manifest
+from edgekube.node.static_pod_manifest import LIMIT, InvalidManifest, read_manifest
 from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
 log = logging.getLogger(__name__)
@@ -165,7 +167,7 @@ class StaticPods:
 
     def _mirror_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         shown = new or old
-        if shown is not None and is_mirror(shown):
+        if shown is not None and is_mirror_pod(shown):
             self._asked.pop(key_of(shown), None)
             self.look()
 
@@ -175,7 +177,7 @@ class StaticPods:
             return
         now = self._clock()
         for pod in self._cache.pods:
-            if is_mirror(pod) and not self._fits(pod):
+            if is_mirror_pod(pod) and not self._fits(pod):
                 self._reporter.pod_gone(key_of(pod), pod.metadata.uid)
         for key, pod in (self._shown | self._running).items():
             if self._cache.pods.get(key) is None and now - self._asked.get(key, -ASK_AGAIN) >= ASK_AGAIN:
@@ -185,7 +187,11 @@ class StaticPods:
     def _fits(self, mirror: core_v1.Pod) -> bool:
         """Tell whether a mirror shows what runs here and may stay."""
         own = (self._shown | self._running).get(key_of(mirror))
-        same = own is not None and mirror.metadata.annotations.get(HASH) == own.metadata.annotations[HASH]
+        same = (
+            own is not None
+            and mirror.metadata.annotations.get(CONFIG_HASH_ANNOTATION)
+            == own.metadata.annotations[CONFIG_HASH_ANNOTATION]
+        )
         return same and not mirror.metadata.deletion_timestamp
 
 
@@ -214,7 +220,7 @@ class MirrorReporter:
             return
         self._static[uid] = (key, status)
         mirror = self._cache.pods.get(key)
-        if mirror is not None and mirror.metadata.annotations.get(MIRROR) == uid:
+        if mirror is not None and mirror.metadata.annotations.get(MIRROR_ANNOTATION) == uid:
             self._reporter.pod_status(key, mirror.metadata.uid, status)
 
     def pod_gone(self, key: Key, uid: str) -> None:
@@ -257,8 +263,8 @@ class MirrorReporter:
         self._static.pop(uid, None)
 
     def _pod_changed(self, _old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
-        if new is None or not is_mirror(new):
+        if new is None or not is_mirror_pod(new):
             return
-        key, status = self._static.get(new.metadata.annotations[MIRROR], (None, None))
+        key, status = self._static.get(new.metadata.annotations[MIRROR_ANNOTATION], (None, None))
         if key == key_of(new) and status is not None:
             self._reporter.pod_status(key_of(new), new.metadata.uid, status)

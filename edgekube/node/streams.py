@@ -10,6 +10,7 @@ import msgspec
 from edgekube.api.errors import BadRequest, NotFound, StatusError
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
+from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.lib.aio import drop
 from edgekube.lib.clock import parse_time
 from edgekube.lib.decoding import decode_json
@@ -22,7 +23,6 @@ from edgekube.node.log.files import logged
 from edgekube.node.log.reader import LogOptions
 from edgekube.node.pod.spec import container_named, every_container
 from edgekube.node.pod_folder import PodFolder
-from edgekube.node.static_pod_manifest import is_mirror
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ContainerRuntimeError, ProcessSession
 from edgekube.transport.base import (
     ERROR,
@@ -112,7 +112,7 @@ class StreamServer:
         pod = self._context.cache.pods.get(key) or self._context.static_pod(key)
         if pod is None or (request.uid and pod.metadata.uid != request.uid):
             raise NotFound(f'pods "{request.pod}" not found', kind="pods", name=request.pod)
-        if is_mirror(pod):
+        if is_mirror_pod(pod):
             return self._context.static_pod(key_of(pod)) or pod
         return self._context.offline_run(pod) or pod
 

@@ -11,13 +11,13 @@ from hashlib import blake2b
 from pathlib import Path
 
 from edgekube import __version__
+from edgekube.api.annotations import CONFIG_HASH_ANNOTATION
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.aio import RESTART_SECONDS, Loop
 from edgekube.lib.clock import format_time
 from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.files import size_of
-from edgekube.node.static_pod_manifest import HASH
 from edgekube.node.static_pods import MirrorReporter, StaticPods
 from edgekube.runtime.cri_log import CriLogWriter
 
@@ -35,7 +35,7 @@ def system_pod(part: str, node: str) -> core_v1.Pod:
     uid = blake2b(f"{name} {__version__}".encode(), digest_size=16).hexdigest()
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
-            name=name, namespace="kube-system", uid=uid, labels={"k8s-app": part}, annotations={HASH: uid}
+            name=name, namespace="kube-system", uid=uid, labels={"k8s-app": part}, annotations={CONFIG_HASH_ANNOTATION: uid}
         ),
         spec=core_v1.PodSpec(
             containers=(core_v1.Container(name=part, image=f"edgekube:{__version__}"),), host_network=True,
@@ -61,7 +61,7 @@ class SystemPods:
 
     def log_of(self, pod: core_v1.Pod) -> Path | None:
         """Return the log of the part that a pod shows; None for other pods."""
-        return self._logs.get(key_of(pod)) if HASH in pod.metadata.annotations else None
+        return self._logs.get(key_of(pod)) if CONFIG_HASH_ANNOTATION in pod.metadata.annotations else None
 
     async def run(self, part: str, loop: Loop) -> None:
         """Run a part until cancelled, again when it fails."""

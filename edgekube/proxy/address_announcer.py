@@ -1,18 +1,21 @@
 """Announces load balancer addresses that the cloud controller assigned to this node."""
 
+from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.reconcile import Controller
 from edgekube.network.announce import AddressAnnouncer
 from edgekube.proxy.endpoints import FAMILIES
-from edgekube.proxy.service_plan import ANNOUNCED_BY
 
 _KEY = "addresses"
 
 
 def announced_addresses(service: core_v1.Service, node_name: str) -> tuple[str, ...]:
     """Return the addresses of a Service that the node is to announce."""
-    if service.spec.type != "LoadBalancer" or service.metadata.annotations.get(ANNOUNCED_BY) != node_name:
+    if (
+        service.spec.type != "LoadBalancer"
+        or service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION) != node_name
+    ):
         return ()
     ingress = service.status.load_balancer.ingress if service.status.load_balancer else ()
     given = [item.ip for item in ingress]

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.network.base import (
     ANY_IPV4,
@@ -17,8 +18,6 @@ from edgekube.network.base import (
 )
 from edgekube.proxy.endpoints import FAMILIES, IPFamily
 
-_ENDED = {"Succeeded", "Failed"}
-
 
 def plan_host_ports(pod: core_v1.Pod, *addresses: str) -> dict[Frontend, ForwardingRule]:
     """
@@ -26,7 +25,7 @@ def plan_host_ports(pod: core_v1.Pod, *addresses: str) -> dict[Frontend, Forward
 
     hostIP narrows a port to one address of the node. ::1 cannot be forwarded from: left out.
     """
-    if pod.spec.host_network or pod.status.phase in _ENDED:
+    if pod.spec.host_network or pod.status.phase in TERMINAL_PHASES:
         return {}
     places = {family: found[0] for family in FAMILIES if (found := family.of(addresses))}
     rules: dict[Frontend, ForwardingRule] = {}

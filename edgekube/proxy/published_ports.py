@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from edgekube.api.conditions import has_condition
 from edgekube.api.types import core_v1, networking_v1
 from edgekube.control.events import EventRecorder
 from edgekube.control.object_cache import Lister
@@ -75,7 +76,7 @@ def _node_addresses(nodes: Iterable[core_v1.Node]) -> list[str]:
     """Return the internal addresses of all nodes, with those of Ready nodes first."""
 
     def is_not_ready(node: core_v1.Node) -> bool:
-        return not any(each.type == "Ready" and each.status == "True" for each in node.status.conditions)
+        return not has_condition(node.status.conditions, "Ready")
 
     ordered = sorted(nodes, key=is_not_ready)
     return [each.address for node in ordered for each in node.status.addresses if each.type == "InternalIP"]

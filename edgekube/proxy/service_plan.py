@@ -4,14 +4,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from ipaddress import collapse_addresses
 
+from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
 from edgekube.proxy.endpoints import FAMILIES, IPFamily, PortEndpoints, Slices, select_endpoints
 from edgekube.proxy.reachability import Reachability
 
-ANNOUNCED_BY = "edgekube.io/announced-by"
-"""Annotation of a Service: the node that answers for its load balancer's addresses on the LAN."""
 BALANCE = "edgekube.io/balance"
 """Annotation of a Service: "random" selects backends randomly instead of round-robin."""
 DNS_LISTEN_PORT = 253
@@ -100,7 +99,7 @@ def _plan_family(
         rules |= {Frontend(address, transport, port.port): outside for address in external}
         ranged = replace(outside, source_ranges=_sources(spec, family))
         # Without an announcer it may be a node's address; then the connection goes there, and that node forwards it.
-        unannounced = here.nodes if not service.metadata.annotations.get(ANNOUNCED_BY) else ()
+        unannounced = here.nodes if not service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION) else ()
         rules |= {
             Frontend(address, transport, port.port): replace(ranged, own_address=address in unannounced)
             for address in balanced

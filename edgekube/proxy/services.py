@@ -9,10 +9,10 @@ import logging
 from collections.abc import Iterable
 from dataclasses import replace
 
+from edgekube.api.endpoint_slices import service_key
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.on_demand import service_key
 from edgekube.control.reconcile import Controller
 from edgekube.network.base import ForwardingRule, Frontend, NetworkError, PodNetwork, ServiceRules
 from edgekube.network.sysctl import has_ipv6

@@ -6,13 +6,13 @@ from operator import attrgetter
 
 import msgspec
 
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.scheduler.devices.state import DeviceState
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot, Storage, pod_info, updated_pod_info
 
 _COUNTED = attrgetter("requests", "ports", "owner", "anti_affinity")
-TERMINATED_PHASES = ("Succeeded", "Failed")
 
 
 class SchedulerCache:
@@ -95,7 +95,7 @@ class SchedulerCache:
     def set_pod(self, pod: core_v1.Pod) -> None:
         """Add or update a pod; one that has terminated or has no node uses no resources."""
         uid = pod.metadata.uid
-        if pod.status.phase in TERMINATED_PHASES:
+        if pod.status.phase in TERMINAL_PHASES:
             self.remove_pod(uid)
         elif pod.spec.node_name:
             self._assumed.discard(uid)

@@ -9,11 +9,12 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import resource_v1 as resource
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.node_conditions import lacks_memory_cgroup
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control.informer import Informers
 from edgekube.control.resource_claims import driver_resources
-from edgekube.scheduler.cache import TERMINATED_PHASES, SchedulerCache
+from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.node_info import pod_info
 from edgekube.scheduler.plugins import ClusterEvent
 from edgekube.scheduler.pod_resize import resources_changed
@@ -113,8 +114,8 @@ class EventHandlers:
             self._gone(old)
         if new is None:
             return
-        if new.status.phase in TERMINATED_PHASES:
-            if old is None or old.status.phase not in TERMINATED_PHASES:
+        if new.status.phase in TERMINAL_PHASES:
+            if old is None or old.status.phase not in TERMINAL_PHASES:
                 self._gone(new)
             return
         self._cache.set_pod(new)

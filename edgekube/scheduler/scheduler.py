@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Mapping
 
+from edgekube.api.conditions import find_condition
 from edgekube.api.errors import Conflict, NotFound, StatusError
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.types import core_v1, meta_v1
@@ -181,7 +182,7 @@ class Scheduler:
     async def _update_status(self, pod: PodInfo, message: str, *, nominated: str) -> None:
         """Write the PodScheduled condition and the nominated node to the pod's status."""
         status: dict[str, object] = {}
-        known = next((c for c in pod.pod.status.conditions if c.type == "PodScheduled"), None)
+        known = find_condition(pod.pod.status.conditions, "PodScheduled")
         generation = pod.pod.metadata.generation
         desired = ("False", "Unschedulable", message, generation)
         if known is None or (known.status, known.reason, known.message, known.observed_generation) != desired:

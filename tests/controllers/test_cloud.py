@@ -2,6 +2,7 @@
 
 import pytest
 
+from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
@@ -9,13 +10,7 @@ from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.client.typed import MERGE_PATCH
 from edgekube.cloud.base import CloudNode, InstanceMetadata
 from edgekube.controllers.cloud.cloud_nodes import SHUT_DOWN, labels_to_update, taints_with_shutdown
-from edgekube.controllers.cloud.plan import (
-    ANNOUNCER,
-    FINALIZER,
-    choose_announcer,
-    target_nodes,
-    wants_load_balancer,
-)
+from edgekube.controllers.cloud.plan import FINALIZER, choose_announcer, target_nodes, wants_load_balancer
 
 SERVER = "192.0.2.1"
 """The API server's address, as fixtures have it."""
@@ -81,9 +76,12 @@ def test_the_announcer_stays_while_it_can_and_its_successor_is_the_same_for_all(
     first = choose_announcer(service(), ["192.0.2.100"], NODES)
     assert first == choose_announcer(service(), ["192.0.2.100"], NODES[::-1])
     left = [node for node in NODES if node.name != first]
-    second = choose_announcer(service(annotations={ANNOUNCER: first}), ["192.0.2.100"], left)
+    second = choose_announcer(service(annotations={ANNOUNCED_BY_ANNOTATION: first}), ["192.0.2.100"], left)
     assert second != first
-    assert choose_announcer(service(annotations={ANNOUNCER: second}), ["192.0.2.100"], NODES) == second
+    assert (
+        choose_announcer(service(annotations={ANNOUNCED_BY_ANNOTATION: second}), ["192.0.2.100"], NODES)
+        == second
+    )
     assert choose_announcer(service(), ["192.0.2.100"], []) == ""
     spread = {choose_announcer(service(f"s{number}"), ["192.0.2.100"], NODES) for number in range(50)}
     assert len(spread) > 5
@@ -146,7 +144,7 @@ async def test_a_service_from_pool_to_deletion(world):
     # The pool's first address is the server's.
     first = await got(world, "a", "192.0.2.2")
     assert FINALIZER in first.metadata.finalizers
-    speaker = first.metadata.annotations[ANNOUNCER]
+    speaker = first.metadata.annotations[ANNOUNCED_BY_ANNOTATION]
     await create(world, service("b"))
     await got(world, "b", "192.0.2.3")
     await create(world, service("c"))
@@ -158,7 +156,7 @@ async def test_a_service_from_pool_to_deletion(world):
     await world.eventually(refused)
     silent = {"conditions": [{"type": "Ready", "status": "False"}]}
     await world.client.patch(core.NODES, Key("", speaker), {"status": silent}, subresource="status")
-    await got(world, "a", "192.0.2.2", **{ANNOUNCER: ({"n1", "n2"} - {speaker}).pop()})
+    await got(world, "a", "192.0.2.2", **{ANNOUNCED_BY_ANNOTATION: ({"n1", "n2"} - {speaker}).pop()})
     await world.client.delete(core.SERVICES, Key("default", "b"))
 
     async def gone():
@@ -180,7 +178,10 @@ async def test_a_service_from_pool_to_deletion(world):
 
     async def released():
         now = await world.client.get(core.SERVICES, key_of(plain))
-        return FINALIZER not in now.metadata.finalizers and ANNOUNCER not in now.metadata.annotations
+        return (
+            FINALIZER not in now.metadata.finalizers
+            and ANNOUNCED_BY_ANNOTATION not in now.metadata.annotations
+        )
 
     await world.eventually(released)
 
@@ -189,7 +190,7 @@ async def test_without_a_pool_the_nodes_addresses(world):
     await add(world, node("n1", address="192.0.2.101"))
     await create(world, service("a"))
     made = await got(world, "a", "192.0.2.101")
-    assert ANNOUNCER not in made.metadata.annotations
+    assert ANNOUNCED_BY_ANNOTATION not in made.metadata.annotations
     await add(world, node("n2", address="192.0.2.102"))
     await got(world, "a", "192.0.2.101", "192.0.2.102")
 
@@ -258,6 +259,6 @@ async def test_a_service_without_its_finalizer_gives_its_address_back(world):
     await got(world, "a", "192.0.2.2")
     patch = {"metadata": {"finalizers": None}, "spec": {"type": "ClusterIP"}}
     await world.client.patch(core.SERVICES, Key("default", "a"), patch, kind=MERGE_PATCH)
-    await got(world, "a", **{ANNOUNCER: None})
+    await got(world, "a", **{ANNOUNCED_BY_ANNOTATION: None})
     await create(world, service("b"))
     await got(world, "b", "192.0.2.2")

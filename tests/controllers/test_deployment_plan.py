@@ -84,7 +84,7 @@ class Cluster:
 
     @property
     def total(self):
-        return sum(map(replica_counts.spec_replicas, self.sets))
+        return sum(map(desired_replicas, self.sets))
 
     @property
     def available(self):

@@ -7,9 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.controllers.endpoints.mirroring import MANAGER, plan, should_mirror
-from edgekube.controllers.endpoints.plan import MANAGED_BY, MAX_ENDPOINTS_PER_SLICE, SERVICE_NAME, SKIP_MIRROR
+from edgekube.controllers.endpoints.plan import MAX_ENDPOINTS_PER_SLICE, SKIP_MIRROR
 
 META = meta_v1.ObjectMeta(name="s", namespace="default", uid="u", labels={"own": "x"})
 PLAIN = core_v1.Service(metadata=META)
@@ -60,7 +61,7 @@ def test_a_slice_for_each_family_and_set_of_ports():
     }  # fmt: skip
     assert len(found.create) == 3
     for piece in found.create:
-        assert piece.metadata.labels == {"own": "x", SERVICE_NAME: "s", MANAGED_BY: MANAGER}
+        assert piece.metadata.labels == {"own": "x", SERVICE_NAME_LABEL: "s", MANAGED_BY_LABEL: MANAGER}
         assert piece.metadata.owner_references[0].kind == "Endpoints"
 
 

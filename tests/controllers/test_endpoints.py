@@ -5,16 +5,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from edgekube.api.annotations import MIRROR_ANNOTATION
+from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
 from edgekube.api.types import core_v1, discovery_v1
-from edgekube.control.mirror_pods import MIRROR_ANNOTATION
-from edgekube.controllers.endpoints.plan import (
-    HEADLESS,
-    MANAGED_BY,
-    MAX_ENDPOINTS_PER_SLICE,
-    SERVICE_NAME,
-    endpoints_object,
-    plan,
-)
+from edgekube.controllers.endpoints.plan import HEADLESS, MAX_ENDPOINTS_PER_SLICE, endpoints_object, plan
 from edgekube.controllers.endpoints.pod_endpoints import PodEndpoint, pod_endpoints
 
 replace = msgspec.structs.replace
@@ -137,8 +131,8 @@ def test_one_new_pod_changes_one_slice(make):
 
 def test_labels_say_whose_it_is(make):
     (piece,) = plan(service(make, cluster_ip="None"), many({1}), [], "IPv4").create
-    assert piece.metadata.labels[SERVICE_NAME] == "web"
-    assert MANAGED_BY in piece.metadata.labels
+    assert piece.metadata.labels[SERVICE_NAME_LABEL] == "web"
+    assert MANAGED_BY_LABEL in piece.metadata.labels
     assert HEADLESS in piece.metadata.labels
     assert piece.metadata.owner_references[0].kind == "Service"
 

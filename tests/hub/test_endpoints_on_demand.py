@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.api.endpoint_slices import SERVICE_NAME_LABEL, service_key
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.control.object_cache import ObjectCache
-from edgekube.control.on_demand import SERVICE_NAME, service_key
 from edgekube.hub.endpoint_distribution import CALM_SECONDS, SHARED_CHANGES, EndpointDistribution
 from edgekube.hub.endpoint_plan import SAMPLE_ENDPOINTS
 from edgekube.hub.object_refs import SLICES
@@ -32,7 +32,7 @@ MANY = range(1, 41)
 def slice_of(numbers, *, name="web-1", service="web"):
     """Endpoint number 40 is on n1."""
     return discovery_v1.EndpointSlice(
-        metadata=meta_v1.ObjectMeta(namespace="default", name=name, labels={SERVICE_NAME: service}),
+        metadata=meta_v1.ObjectMeta(namespace="default", name=name, labels={SERVICE_NAME_LABEL: service}),
         address_type="IPv4", ports=(discovery_v1.EndpointPort(port=8080),),
         endpoints=tuple(
             discovery_v1.Endpoint(addresses=(f"10.244.0.{n}",), node_name="n1" if n == 40 else f"far{n % 30}") for n in numbers

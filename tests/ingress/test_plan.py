@@ -6,18 +6,12 @@ import subprocess
 
 import pytest
 
+from edgekube.api.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1, networking_v1
 from edgekube.ingress.annotations import read_annotations
 from edgekube.ingress.haproxy import ProxyOptions, certificate_list, render
-from edgekube.ingress.plan import (
-    CONTROLLER,
-    DEFAULT_CLASS,
-    LEGACY_CLASS,
-    IngressInputs,
-    is_for_this_controller,
-    plan,
-)
+from edgekube.ingress.plan import CONTROLLER, DEFAULT_CLASS, IngressInputs, is_for_this_controller, plan
 
 WEB = Key("default", "web")
 REDIRECT = "ingress.kubernetes.io/ssl-redirect"
@@ -90,7 +84,7 @@ def world(*ingresses, secrets=None):
         (ingress(cls="unknown"), [klass()], False),
         (ingress(cls=None), [klass()], False),
         (ingress(cls=None), [klass(**{DEFAULT_CLASS: "true"})], True),
-        (ingress(cls=None, annotations={LEGACY_CLASS: "edgekube"}), [klass()], True),
+        (ingress(cls=None, annotations={INGRESS_CLASS_ANNOTATION: "edgekube"}), [klass()], True),
     ],
 )
 def test_whose_ingress_it_is(made, classes, true):

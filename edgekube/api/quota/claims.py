@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from edgekube.api import quantity
+from edgekube.api.annotations import STORAGE_CLASS_ANNOTATION
 from edgekube.api.quota.pods import selects_class
 
 CLASS_SUFFIX = ".storageclass.storage.k8s.io/"
-CLASS_ANNOTATION = "volume.beta.kubernetes.io/storage-class"
 _NAMES = frozenset({"persistentvolumeclaims", "count/persistentvolumeclaims", "requests.storage"})
 _OF_CLASS = tuple(CLASS_SUFFIX + name for name in ("persistentvolumeclaims", "requests.storage"))
 
@@ -22,7 +22,7 @@ def claim_usage(claim: Mapping[str, Any], _now: float) -> dict[str, str]:
     spec = claim.get("spec") or {}
     usage = {"persistentvolumeclaims": "1", "count/persistentvolumeclaims": "1"}
     annotations = claim["metadata"].get("annotations") or {}
-    storage_class = annotations.get(CLASS_ANNOTATION) or spec.get("storageClassName") or ""
+    storage_class = annotations.get(STORAGE_CLASS_ANNOTATION) or spec.get("storageClassName") or ""
     if storage_class:
         usage[f"{storage_class}{CLASS_SUFFIX}persistentvolumeclaims"] = "1"
     sizes = [

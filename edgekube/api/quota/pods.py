@@ -4,11 +4,11 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from edgekube.api import quantity
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.pod_resources import texts_of_pod
 from edgekube.lib.clock import parse_time
 
 Tree = Mapping[str, Any]
-ENDED = frozenset({"Succeeded", "Failed"})
 _COMPUTE = ("cpu", "memory", "ephemeral-storage")
 _NAMES = frozenset({
     "pods", "count/pods", *_COMPUTE, *(f"{side}.{name}" for side in ("requests", "limits") for name in _COMPUTE)
@@ -53,7 +53,7 @@ def pod_usage(pod: Tree, now: float) -> dict[str, str]:
 
 def uses_resources(pod: Tree, now: float) -> bool:
     """Whether a pod still uses resources: not when it has ended, or should have been deleted long ago."""
-    if (pod.get("status") or {}).get("phase") in ENDED:
+    if (pod.get("status") or {}).get("phase") in TERMINAL_PHASES:
         return False
     since = pod["metadata"].get("deletionTimestamp")
     grace = pod["metadata"].get("deletionGracePeriodSeconds")

@@ -3,6 +3,7 @@
 from typing import Any
 
 from edgekube.api import quantity
+from edgekube.api.annotations import STORAGE_CLASS_ANNOTATION
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors
 from edgekube.api.validation.label_selector import label_selector
@@ -11,7 +12,6 @@ Tree = dict[str, Any]
 
 _ACCESS_MODES = ("ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod")
 _MODES = ("Block", "Filesystem")
-_CLASS = "volume.beta.kubernetes.io/storage-class"
 _FROZEN = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims"
 _RESIZE_STATES = (
     "ControllerResizeInProgress", "ControllerResizeInfeasible", "NodeResizeInProgress", "NodeResizeInfeasible",
@@ -61,16 +61,21 @@ def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     spec, before, status = tree.get("spec", {}), old.get("spec", {}), old.get("status", {})
     notes, had_notes = (each.get("metadata", {}).get("annotations") or {} for each in (tree, old))
     free = {name for name in ("volumeName", "storageClassName") if name not in before}
-    if _CLASS in had_notes and spec.get("storageClassName") != had_notes[_CLASS]:
+    if (
+        STORAGE_CLASS_ANNOTATION in had_notes
+        and spec.get("storageClassName") != had_notes[STORAGE_CLASS_ANNOTATION]
+    ):
         free.discard("storageClassName")
     if status.get("phase") == "Bound":
         free.add("volumeAttributesClassName")
         spec, before = _without_size(spec), _without_size(before)
     if any(spec.get(name) != before.get(name) for name in (spec.keys() | before.keys()) - free):
         errors.forbidden("spec", _FROZEN)
-    named, was = (each.get(_CLASS) or spec.get("storageClassName") for each in (notes, had_notes))
+    named, was = (
+        each.get(STORAGE_CLASS_ANNOTATION) or spec.get("storageClassName") for each in (notes, had_notes)
+    )
     if named != was:
-        errors.invalid(f"metadata.annotations[{_CLASS}]", named, "field is immutable")
+        errors.invalid(f"metadata.annotations[{STORAGE_CLASS_ANNOTATION}]", named, "field is immutable")
     # An expansion that failed may be tried again with less (KEP-1790).
     wanted, had = _requested(tree), _requested(old)
     if wanted < had and wanted <= quantity.value(status.get("capacity", {}).get("storage", str(had))):

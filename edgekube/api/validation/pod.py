@@ -2,12 +2,11 @@
 
 from typing import Any
 
+from edgekube.api.annotations import MIRROR_ANNOTATION
 from edgekube.api.validation.edge_annotations import when_cut_off
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.pod_extras import apparmor_annotations
 from edgekube.api.validation.pod_spec import pod_spec
-
-MIRROR = "kubernetes.io/config.mirror"
 
 
 def pod(tree: dict[str, Any], errors: FieldErrors) -> None:
@@ -16,19 +15,23 @@ def pod(tree: dict[str, Any], errors: FieldErrors) -> None:
     annotations = tree.get("metadata", {}).get("annotations", {})
     apparmor_annotations(annotations, spec, "metadata.annotations", errors=errors)
     when_cut_off(annotations, "metadata.annotations", errors)
-    mirror = annotations.get(MIRROR)
+    mirror = annotations.get(MIRROR_ANNOTATION)
     if mirror is not None and not spec.get("nodeName"):
         why = "must set spec.nodeName if mirror pod annotation is set"
-        errors.invalid(f"metadata.annotations[{MIRROR}]", mirror, why)
+        errors.invalid(f"metadata.annotations[{MIRROR_ANNOTATION}]", mirror, why)
     pod_spec(spec, "spec", errors)
 
 
 def mirror_unchanged(tree: dict[str, Any], old: dict[str, Any], errors: FieldErrors) -> None:
     """Check that no pod becomes a mirror pod or ceases to be one: drains, evictions and Services go by that."""
-    now, before = ((each.get("metadata", {}).get("annotations") or {}).get(MIRROR) for each in (tree, old))
+    now, before = (
+        (each.get("metadata", {}).get("annotations") or {}).get(MIRROR_ANNOTATION) for each in (tree, old)
+    )
     if now != before:
         deed = "add" if before is None else "remove or update"
-        errors.forbidden(f"metadata.annotations[{MIRROR}]", f"may not {deed} mirror pod annotation")
+        errors.forbidden(
+            f"metadata.annotations[{MIRROR_ANNOTATION}]", f"may not {deed} mirror pod annotation"
+        )
 
 
 def new_pod(tree: dict[str, Any], errors: FieldErrors) -> None:

@@ -2,12 +2,12 @@
 
 from typing import Any
 
+from edgekube.api.annotations import MIRROR_ANNOTATION
 from edgekube.api.qos import qos_class
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.pod_spec import pod_spec
 
 Tree = dict[str, Any]
-_MIRROR = "kubernetes.io/config.mirror"
 _MUTABLE = ("cpu", "memory")
 _LISTS = ("containers", "initContainers")
 
@@ -15,7 +15,7 @@ _LISTS = ("containers", "initContainers")
 def resize(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     """Check a resize: CPU and memory of containers, and never another class of service."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
-    if _MIRROR in old.get("metadata", {}).get("annotations", {}):
+    if MIRROR_ANNOTATION in old.get("metadata", {}).get("annotations", {}):
         errors.forbidden("", "static pods cannot be resized")
         return
     if (was := qos_class(before)) != qos_class(spec):

@@ -3,11 +3,14 @@
 from collections.abc import Iterator
 from typing import Any
 
+from edgekube.api.annotations import (
+    INGRESS_CLASS_ANNOTATION,
+    TOPOLOGY_HINTS_ANNOTATION,
+    TOPOLOGY_MODE_ANNOTATION,
+)
 from edgekube.api.warnings.addresses import address, network
 
 Tree = dict[str, Any]
-HINTS, MODE = "service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"
-INGRESS_CLASS = "kubernetes.io/ingress.class"
 
 
 def _notes(tree: Tree) -> Tree:
@@ -18,8 +21,8 @@ def _notes(tree: Tree) -> Tree:
 def service(tree: Tree) -> Iterator[str]:
     """Yield the warnings of a Service."""
     spec = tree.get("spec", {})
-    if HINTS in _notes(tree):
-        yield f"annotation {HINTS} is deprecated, please use {MODE} instead"
+    if TOPOLOGY_HINTS_ANNOTATION in _notes(tree):
+        yield f"annotation {TOPOLOGY_HINTS_ANNOTATION} is deprecated, please use {TOPOLOGY_MODE_ANNOTATION} instead"
     headless = spec.get("clusterIP") == "None"
     for index, one in enumerate(() if headless else spec.get("clusterIPs", ())):
         yield from address(f"spec.clusterIPs[{index}]", one)
@@ -57,8 +60,8 @@ def policy(tree: Tree) -> Iterator[str]:
 
 def ingress(tree: Tree) -> Iterator[str]:
     """Yield the warnings of an Ingress."""
-    if INGRESS_CLASS in _notes(tree):
-        yield f"annotation \"{INGRESS_CLASS}\" is deprecated, please use 'spec.ingressClassName' instead"
+    if INGRESS_CLASS_ANNOTATION in _notes(tree):
+        yield f"annotation \"{INGRESS_CLASS_ANNOTATION}\" is deprecated, please use 'spec.ingressClassName' instead"
 
 
 def endpoint_slice(tree: Tree) -> Iterator[str]:

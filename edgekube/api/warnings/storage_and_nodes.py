@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+from edgekube.api.annotations import MOUNTABLE_SECRETS_ANNOTATION
 from edgekube.api.warnings import pods
 from edgekube.api.warnings.addresses import network
 from edgekube.api.warnings.fractional_bytes import fractions
@@ -13,7 +14,6 @@ VOLUME_NOTES = {
     "volume.beta.kubernetes.io/storage-class": 'deprecated since v1.8; use "storageClassName" attribute instead',
     "volume.beta.kubernetes.io/mount-options": 'deprecated since v1.31; use "mountOptions" attribute instead',
 }
-MOUNTABLE = "kubernetes.io/enforce-mountable-secrets"
 
 
 def _notes(tree: Tree) -> Tree:
@@ -57,9 +57,9 @@ def stateful_set(tree: Tree) -> Iterator[str]:
 
 def account(tree: Tree) -> Iterator[str]:
     """Yield the warnings of a ServiceAccount."""
-    if MOUNTABLE in _notes(tree):
+    if MOUNTABLE_SECRETS_ANNOTATION in _notes(tree):
         yield (
-            f"metadata.annotations[{MOUNTABLE}]: deprecated in v1.32+; prefer separate namespaces to isolate access to "
+            f"metadata.annotations[{MOUNTABLE_SECRETS_ANNOTATION}]: deprecated in v1.32+; prefer separate namespaces to isolate access to "
             "mounted secrets"
         )
 

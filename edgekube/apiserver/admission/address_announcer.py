@@ -4,10 +4,9 @@ ServiceAddressAnnouncer: which node answers for a load balancer's addresses is t
 Nodes believe the annotation: by it a user could have a node answer ARP for the addresses of all others.
 """
 
+from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.authn.user import MASTERS
-
-ANNOUNCED_BY = "edgekube.io/announced-by"
 
 
 class ServiceAddressAnnouncer:
@@ -20,16 +19,20 @@ class ServiceAddressAnnouncer:
         if MASTERS in attributes.user.groups:
             return
         metadata = attributes.obj["metadata"]
-        before = ((attributes.old or {}).get("metadata", {}).get("annotations") or {}).get(ANNOUNCED_BY)
+        before = ((attributes.old or {}).get("metadata", {}).get("annotations") or {}).get(
+            ANNOUNCED_BY_ANNOTATION
+        )
         annotations = dict(metadata.get("annotations") or {})
-        asked = annotations.pop(ANNOUNCED_BY, None)
+        asked = annotations.pop(ANNOUNCED_BY_ANNOTATION, None)
         if asked == before:
             return
         if before is not None:
-            annotations[ANNOUNCED_BY] = before
+            annotations[ANNOUNCED_BY_ANNOTATION] = before
         metadata["annotations"] = annotations
         if asked is not None:
-            attributes.warnings.append(f"metadata.annotations[{ANNOUNCED_BY}]: set by the cluster; ignored")
+            attributes.warnings.append(
+                f"metadata.annotations[{ANNOUNCED_BY_ANNOTATION}]: set by the cluster; ignored"
+            )
 
     async def readmit(self, attributes: Attributes) -> None:
         """Do it again, after webhooks and policies."""

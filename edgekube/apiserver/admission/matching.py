@@ -7,6 +7,7 @@ import msgspec
 
 from edgekube.api.selectors import LabelMatcher, label_matcher
 from edgekube.api.types import meta_v1
+from edgekube.api.wildcards import matches_value
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.request import Tree
 
@@ -42,17 +43,13 @@ def _rule_matches(rule: Tree, attributes: Attributes, versions: frozenset[str]) 
         return False
     allowed = rule.get("apiVersions") or ()
     return (
-        _has(rule.get("operations") or (), attributes.operation)
-        and _has(rule.get("apiGroups") or (), row.group)
+        matches_value(rule.get("operations") or (), attributes.operation)
+        and matches_value(rule.get("apiGroups") or (), row.group)
         and ("*" in allowed or bool(versions & set(allowed)))
         and any(
             _resource_matches(one, row.plural, attributes.subresource) for one in rule.get("resources") or ()
         )
     )
-
-
-def _has(allowed: Iterable[str], one: str) -> bool:
-    return one in allowed or "*" in allowed
 
 
 def _resource_matches(allowed: str, plural: str, subresource: str) -> bool:

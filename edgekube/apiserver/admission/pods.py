@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.annotations import MIRROR_ANNOTATION, MOUNTABLE_SECRETS_ANNOTATION
 from edgekube.api.kinds.core_v1 import SERVICE_ACCOUNTS
 from edgekube.api.pod_references import pod_secret_names, projected_sources
 from edgekube.api.resource import Key
@@ -21,9 +22,6 @@ TOKEN_SECONDS = 3607
 """One hour and seven seconds: recognisable as the default (serviceaccount admission in Kubernetes)."""
 ACCOUNT_ATTEMPTS, ACCOUNT_RETRY_SECONDS = 50, 0.1
 """How often, and after how many seconds, the default account of a new namespace is looked for."""
-MIRROR_ANNOTATION = "kubernetes.io/config.mirror"
-"""Marks the API's image of a static pod: it can have nothing that only the API knows."""
-MOUNTABLE_SECRETS_ANNOTATION = "kubernetes.io/enforce-mountable-secrets"
 TOLERATION_SECONDS = 300
 TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 

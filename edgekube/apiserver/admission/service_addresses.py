@@ -18,6 +18,7 @@ from edgekube.api.errors import Cause, InternalError, Invalid
 from edgekube.api.resource import Key
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.service import addressing
+from edgekube.api.validation.service_traffic import needs_health_port
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.ipallocator import ip_families
 from edgekube.apiserver.ipallocator.allocator import AllocationMap, RangeAllocator, static_port_band
@@ -27,7 +28,6 @@ from edgekube.apiserver.ipallocator.service_fields import (
     HEADLESS,
     addresses_of,
     canonical,
-    needs_health_port,
     needs_node_ports,
     ports_of,
 )

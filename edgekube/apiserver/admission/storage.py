@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from edgekube.api import quantity
+from edgekube.api.annotations import INGRESS_CLASS_ANNOTATION, STORAGE_CLASS_ANNOTATION
 from edgekube.api.kinds.networking_v1 import INGRESS_CLASSES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key
@@ -21,8 +22,6 @@ DEFAULT_CLASS_ANNOTATIONS = (
     "storageclass.beta.kubernetes.io/is-default-class",
 )
 DEFAULT_INGRESS_CLASS_ANNOTATIONS = ("ingressclass.kubernetes.io/is-default-class",)
-CLASS_ANNOTATION = "volume.beta.kubernetes.io/storage-class"
-INGRESS_CLASS_ANNOTATION = "kubernetes.io/ingress.class"
 
 
 class StorageProtection:
@@ -55,7 +54,7 @@ class ClaimResize:
             return
         name = attributes.obj["spec"].get("storageClassName") or (
             attributes.obj["metadata"].get("annotations") or {}
-        ).get(CLASS_ANNOTATION)
+        ).get(STORAGE_CLASS_ANNOTATION)
         found = await self._storage.find(STORAGE_CLASSES, Key("", name)) if name else None
         if not (found or {}).get("allowVolumeExpansion"):
             raise attributes.forbid(
@@ -80,7 +79,7 @@ class DefaultStorageClass:
     async def admit(self, attributes: Attributes) -> None:
         """Set spec.storageClassName when absent; "" means no class."""
         obj = attributes.obj
-        if "storageClassName" in obj.get("spec", {}) or CLASS_ANNOTATION in (
+        if "storageClassName" in obj.get("spec", {}) or STORAGE_CLASS_ANNOTATION in (
             obj["metadata"].get("annotations") or {}
         ):
             return

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from edgekube.api.wildcards import matches_url
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.lib.errors import EdgekubeError
@@ -94,7 +95,7 @@ def _matches(rule: Tree, user: User, access: AccessRequest) -> bool:
     if rule.get("namespaces") or rule.get("resources"):
         return bool(access.plural) and _resource(rule, access)
     if urls := rule.get("nonResourceURLs"):
-        return not access.plural and any(_path(url, access.path) for url in urls)
+        return not access.plural and any(matches_url(url, access.path) for url in urls)
     return True
 
 
@@ -117,7 +118,3 @@ def _group(tree: Tree, access: AccessRequest) -> bool:
         {ALL, full, f"{access.plural}/*", f"*/{access.subresource}"} if access.subresource else {ALL, full}
     )
     return bool(others & set(wanted))
-
-
-def _path(url: str, path: str) -> bool:
-    return url in {ALL, path} or (url.endswith(ALL) and path.startswith(url.removesuffix(ALL)))

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
 
+from edgekube.api.wildcards import matches_url, matches_value
 from edgekube.apiserver.authn.user import SERVICE_ACCOUNT_PREFIX, User
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.flowcontrol.queueset import QueuingConfig
@@ -100,27 +101,19 @@ def _subject(subject: Tree, user: User) -> bool:
 def _request(rule: Tree, access: AccessRequest) -> bool:
     if not access.plural:
         return any(
-            _has(each["verbs"], access.verb)
-            and any(_path(url, access.path) for url in each["nonResourceURLs"])
+            matches_value(each["verbs"], access.verb)
+            and any(matches_url(url, access.path) for url in each["nonResourceURLs"])
             for each in rule.get("nonResourceRules") or ()
         )
     resource = f"{access.plural}/{access.subresource}" if access.subresource else access.plural
     return any(
-        _has(each["verbs"], access.verb)
-        and _has(each["apiGroups"], access.group)
-        and _has(each["resources"], resource)
+        matches_value(each["verbs"], access.verb)
+        and matches_value(each["apiGroups"], access.group)
+        and matches_value(each["resources"], resource)
         and (
-            _has(each.get("namespaces") or (), access.namespace)
+            matches_value(each.get("namespaces") or (), access.namespace)
             if access.namespace
             else each.get("clusterScope")
         )
         for each in rule.get("resourceRules") or ()
     )
-
-
-def _has(values: Sequence[str], wanted: str) -> bool:
-    return ALL in values or wanted in values
-
-
-def _path(url: str, path: str) -> bool:
-    return url in {ALL, path} or (url.endswith(ALL) and path.startswith(url.removesuffix(ALL)))

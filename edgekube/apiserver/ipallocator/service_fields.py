@@ -41,8 +41,3 @@ def needs_node_ports(spec: Tree) -> bool:
     """Whether every port gets a node port."""
     kind = spec.get("type")
     return kind == "NodePort" or (kind == "LoadBalancer" and spec.get("allocateLoadBalancerNodePorts", True))
-
-
-def needs_health_port(spec: Tree) -> bool:
-    """Whether load balancers have to ask which nodes have endpoints (KEP-2086's older sibling for outside traffic)."""
-    return spec.get("type") == "LoadBalancer" and spec.get("externalTrafficPolicy") == "Local"

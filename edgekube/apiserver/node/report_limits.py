@@ -4,9 +4,9 @@ import asyncio
 
 import msgspec
 
+from edgekube.api.annotations import MIRROR_ANNOTATION
 from edgekube.api.devices import INVENTORY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PODS
-from edgekube.api.validation.pod import MIRROR
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.request import Tree
 from edgekube.lib.rate_limit import TokenBucket
@@ -33,7 +33,7 @@ _SHARED = frozenset(row.group_resource for row in (NODES, PODS, PERSISTENT_VOLUM
 
 def is_mirror(pod: Tree) -> bool:
     """Tell whether a pod is a mirror pod."""
-    return MIRROR in _part(pod, "metadata", "annotations")
+    return MIRROR_ANNOTATION in _part(pod, "metadata", "annotations")
 
 
 def check_report(attributes: Attributes, node: str) -> None:

@@ -6,6 +6,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 import msgspec
 
 from edgekube.api import budgets
+from edgekube.api.annotations import MIRROR_ANNOTATION
 from edgekube.api.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
 from edgekube.api.cut_off import CUT_OFF
 from edgekube.api.kinds.core_v1 import NODES, PODS
@@ -19,7 +20,6 @@ from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.report_limits import BroadcastBudgets, check_report
 from edgekube.apiserver.request import Tree
 
-MIRROR = "kubernetes.io/config.mirror"
 CLIENT_SIGNER = "kubernetes.io/kube-apiserver-client-kubelet"
 SERVING_SIGNER = "kubernetes.io/kubelet-serving"
 CLAIM_STATUS = frozenset({
@@ -173,7 +173,7 @@ def _is_node(owner: Tree, node: str, uid: str | None) -> bool:
 def _mirror(attributes: Attributes, node: str) -> None:
     pod = attributes.obj
     spec = pod.get("spec") or {}
-    if MIRROR not in (pod["metadata"].get("annotations") or {}):
+    if MIRROR_ANNOTATION not in (pod["metadata"].get("annotations") or {}):
         raise attributes.forbid(f'node "{node}" can only create mirror pods')
     if spec.get("nodeName") != node:
         raise attributes.forbid(f'node "{node}" can only create pods with spec.nodeName set to itself')

@@ -129,11 +129,6 @@ def level_cells(level: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def lease_cells(lease: Tree, now: datetime) -> list[Any]:
-    """Return a Lease's cells."""
-    return [name(lease), spec(lease).get("holderIdentity", ""), age(lease, now)]
-
-
 def component_cells(component: Tree, _now: datetime) -> list[Any]:
     """Return a ComponentStatus' cells."""
     healthy: Tree = next(iter(component.get("conditions") or ()), {})
@@ -177,5 +172,4 @@ PRINTERS = {
     f"prioritylevelconfigurations.{_FLOW}": Printer(
         columns("Type", "NominalConcurrencyShares", "Queues", "HandSize", "QueueLengthLimit", AGE), level_cells
     ),
-    "leases.coordination.k8s.io": Printer(columns("Holder", AGE), lease_cells),
 }  # fmt: skip

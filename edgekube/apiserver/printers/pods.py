@@ -5,6 +5,7 @@ from types import GenericAlias
 from typing import Any, NamedTuple, TypedDict, cast
 
 from edgekube.api.node_conditions import NODE_NOT_READY
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.apiserver.printers.base import (
     AGE,
@@ -21,7 +22,6 @@ from edgekube.apiserver.printers.base import (
 from edgekube.apiserver.request import Tree
 
 WIDE = ("IP", "Node", "Nominated Node", "Readiness Gates")
-TERMINAL = ("Failed", "Succeeded")
 
 
 class _Tally(NamedTuple):
@@ -127,7 +127,7 @@ def _tally(pod: Tree) -> _Tally:
     if "deletionTimestamp" in pod["metadata"]:
         if status(pod).get("reason") == "NodeLost":
             return tally._replace(reason="Unknown")
-        if phase not in TERMINAL:
+        if phase not in TERMINAL_PHASES:
             return tally._replace(reason="Terminating")
     return tally
 

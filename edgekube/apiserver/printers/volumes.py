@@ -4,11 +4,11 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 
+from edgekube.api.annotations import STORAGE_CLASS_ANNOTATION
 from edgekube.apiserver.printers.base import AGE, UNSET, Printer, age, columns, name, spec, status
 from edgekube.apiserver.request import Tree
 
 MODES = {"ReadWriteOnce": "RWO", "ReadOnlyMany": "ROX", "ReadWriteMany": "RWX", "ReadWriteOncePod": "RWOP"}
-OLD_CLASS = "volume.beta.kubernetes.io/storage-class"
 
 
 def _modes(modes: Iterable[str] | None) -> str:
@@ -17,7 +17,7 @@ def _modes(modes: Iterable[str] | None) -> str:
 
 def _class(obj: Tree) -> str:
     annotations = obj["metadata"].get("annotations") or {}
-    return str(annotations.get(OLD_CLASS) or spec(obj).get("storageClassName") or "")
+    return str(annotations.get(STORAGE_CLASS_ANNOTATION) or spec(obj).get("storageClassName") or "")
 
 
 def volume_cells(volume: Tree, now: datetime) -> list[Any]:

@@ -16,6 +16,7 @@ from multidict import CIMultiDict
 
 from edgekube.api.errors import BadRequest, NotFound, ServiceUnavailable
 from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key
 from edgekube.apiserver.admission.connect import connect
 from edgekube.apiserver.authn.authenticator import PROTOCOLS_HEADER, TOKEN_SUBPROTOCOL
@@ -133,7 +134,7 @@ class ProxyHandler:
         ip = (stored.get("status") or {}).get("podIP")
         if not ip:
             raise ServiceUnavailable(f"pod {target.name} has no address yet")
-        if stored["status"].get("phase") in {"Succeeded", "Failed"}:
+        if stored["status"].get("phase") in TERMINAL_PHASES:
             raise ServiceUnavailable(f"pod {target.name} has ended; its address may be another pod's")
         ports = [p for c in stored["spec"]["containers"] for p in c.get("ports") or ()]
         named = {p.get("name"): p["containerPort"] for p in ports}

@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 
+from edgekube.api.endpoint_slices import SERVICE_NAME_LABEL
 from edgekube.api.errors import NotFound, ServiceUnavailable
 from edgekube.api.kinds.core_v1 import NODES, SERVICES
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
@@ -28,7 +29,6 @@ CONNECT_TIMEOUT_SECONDS = 0.5
 MAX_TRIED = 3
 """Pods of one Service that are tried at once: one that is silent says nothing of the others."""
 CHUNK = 64 * 1024
-SERVICE_LABEL = "kubernetes.io/service-name"
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class ServiceDialer:
         found = [
             endpoint
             for piece in await self._storage.list(ENDPOINT_SLICES, namespace)
-            if (piece["metadata"].get("labels") or {}).get(SERVICE_LABEL) == name
+            if (piece["metadata"].get("labels") or {}).get(SERVICE_NAME_LABEL) == name
             for endpoint in _ready(piece, wanted.get("name", ""), namespace)
         ]
         if not found:

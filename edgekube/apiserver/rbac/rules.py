@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
 
 from edgekube.api.types.rbac_v1 import PolicyRule
+from edgekube.api.wildcards import matches_url, matches_value
 from edgekube.apiserver.authz import AccessRequest
 
 ALL = "*"
@@ -12,19 +13,15 @@ LONG_WORD = 256
 
 def allows(rule: PolicyRule, access: AccessRequest) -> bool:
     """Whether a rule allows a request."""
-    if not _has(rule.verbs, access.verb):
+    if not matches_value(rule.verbs, access.verb):
         return False
     if not access.plural:
-        return any(_path(url, access.path) for url in rule.non_resource_urls)
+        return any(matches_url(url, access.path) for url in rule.non_resource_urls)
     return (
-        _has(rule.api_groups, access.group)
+        matches_value(rule.api_groups, access.group)
         and _resource(rule.resources, access.plural, access.subresource)
         and (not rule.resource_names or access.name in rule.resource_names)
     )
-
-
-def _has(values: Sequence[str], wanted: str) -> bool:
-    return ALL in values or wanted in values
 
 
 def _resource(resources: Sequence[str], plural: str, subresource: str) -> bool:
@@ -32,10 +29,6 @@ def _resource(resources: Sequence[str], plural: str, subresource: str) -> bool:
     return (
         ALL in resources or full in resources or (bool(subresource) and f"{ALL}/{subresource}" in resources)
     )
-
-
-def _path(url: str, path: str) -> bool:
-    return url in {ALL, path} or (url.endswith(ALL) and path.startswith(url.removesuffix(ALL)))
 
 
 def uncovered_rules(owned: Sequence[PolicyRule], wanted: Iterable[PolicyRule]) -> list[PolicyRule]:
@@ -77,16 +70,18 @@ def _singles(rule: PolicyRule) -> Iterator[PolicyRule]:
 
 
 def _covers(own: PolicyRule, single: PolicyRule) -> bool:
-    if not _has(own.verbs, single.verbs[0]):
+    if not matches_value(own.verbs, single.verbs[0]):
         return False
     if single.non_resource_urls:
-        return any(_path(url, single.non_resource_urls[0]) for url in own.non_resource_urls)
+        return any(matches_url(url, single.non_resource_urls[0]) for url in own.non_resource_urls)
     plural, _, subresource = single.resources[0].partition("/")
     named = not own.resource_names or bool(
         single.resource_names and single.resource_names[0] in own.resource_names
     )
     return (
-        named and _has(own.api_groups, single.api_groups[0]) and _resource(own.resources, plural, subresource)
+        named
+        and matches_value(own.api_groups, single.api_groups[0])
+        and _resource(own.resources, plural, subresource)
     )
 
 

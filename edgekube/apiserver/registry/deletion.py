@@ -12,6 +12,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from edgekube.api.errors import BadRequest, Cause, Invalid
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import format_time, parse_datetime
@@ -147,7 +148,7 @@ def _set(fields: Tree, name: str, value: object) -> None:
 def _pod_grace(pod: Tree, options: DeleteOptions) -> int:
     """A pod that no kubelet runs needs no grace (pod strategy CheckGracefulDelete)."""
     spec, fields = pod["spec"], pod["metadata"]
-    if not spec.get("nodeName") or (pod.get("status") or {}).get("phase") in {"Failed", "Succeeded"}:
+    if not spec.get("nodeName") or (pod.get("status") or {}).get("phase") in TERMINAL_PHASES:
         return 0
     own = spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE)
     asked = _seconds(int(own)) if options.grace is None else options.grace

@@ -7,7 +7,7 @@ with the old type, unless the client changed them too; what was allocated stays 
 
 from collections.abc import Callable, Mapping
 
-from edgekube.apiserver.ipallocator.service_fields import needs_health_port
+from edgekube.api.validation.service_traffic import needs_health_port
 from edgekube.apiserver.request import Tree
 
 Has = Callable[[Tree], bool]

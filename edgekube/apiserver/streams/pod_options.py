@@ -2,11 +2,10 @@
 
 from multidict import MultiMapping
 
+from edgekube.api.annotations import DEFAULT_CONTAINER_ANNOTATION
 from edgekube.api.errors import BadRequest
 from edgekube.api.types import core_v1
 from edgekube.transport.base import StreamRequest
-
-DEFAULT = "kubectl.kubernetes.io/default-container"
 
 
 def request_of(kind: str, pod: core_v1.Pod, query: MultiMapping[str]) -> StreamRequest:
@@ -68,8 +67,8 @@ def _container(pod: core_v1.Pod, name: str) -> str:
         if name not in every:
             raise BadRequest(f"container {name} is not valid for pod {meta.name}")
         return name
-    if meta.annotations.get(DEFAULT) in every:
-        return meta.annotations[DEFAULT]
+    if meta.annotations.get(DEFAULT_CONTAINER_ANNOTATION) in every:
+        return meta.annotations[DEFAULT_CONTAINER_ANNOTATION]
     if len(spec.containers) == 1:
         return spec.containers[0].name
     choices = " ".join(c.name for c in spec.containers)

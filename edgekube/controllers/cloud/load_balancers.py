@@ -5,11 +5,13 @@ from dataclasses import replace
 
 import msgspec
 
+from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.api.endpoint_slices import service_keys
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.resource import Key, key_of
-from edgekube.api.types import core_v1, discovery_v1
+from edgekube.api.types import core_v1
 from edgekube.cloud.base import (
     AddressUnavailable,
     CloudError,
@@ -23,7 +25,6 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter, metadata_patch
 from edgekube.controllers.cloud.config import CloudConfig
 from edgekube.controllers.cloud.plan import (
-    ANNOUNCER,
     FINALIZER,
     choose_announcer,
     cloud_node,
@@ -36,7 +37,6 @@ from edgekube.controllers.cloud.plan import (
 )
 from edgekube.controllers.context import ControllerContext
 
-SERVICE_NAME = "kubernetes.io/service-name"
 KUBERNETES = Key("default", "kubernetes")
 RETRY_SECONDS = 30.0
 """Time until a Service without an address, or without a node to announce it, is tried again."""
@@ -53,7 +53,7 @@ class LoadBalancerReconciler:
         self.slices = context.informers.of(discovery.ENDPOINT_SLICES)
         self.config = CloudConfig(context, cloud)
         self._writer = ObjectWriter(context.client, self.services)
-        self._slices_of = Index(self.slices, _service_of)
+        self._slices_of = Index(self.slices, service_keys)
         self._events = context.events.recorder("service-controller")
         self._cloud, self._balancers = cloud, balancers
         self._server_ports = context.options.server_ports
@@ -132,8 +132,8 @@ class LoadBalancerReconciler:
         """Write the announcing node and the addresses if they changed; return the node."""
         meta = service.metadata
         speaker = choose_announcer(service, assigned.addresses, nodes) if assigned.announced else ""
-        if meta.annotations.get(ANNOUNCER, "") != speaker:
-            patch = metadata_patch(meta.uid, annotations={ANNOUNCER: speaker or None})
+        if meta.annotations.get(ANNOUNCED_BY_ANNOTATION, "") != speaker:
+            patch = metadata_patch(meta.uid, annotations={ANNOUNCED_BY_ANNOTATION: speaker or None})
             service = await self._writer.patch(key_of(service), patch)
         desired = load_balancer_status(assigned)
         if (service.status.load_balancer or core_v1.LoadBalancerStatus()) != desired:
@@ -164,11 +164,6 @@ class LoadBalancerReconciler:
         self._events.normal(service, "DeletedLoadBalancer", "Deleted load balancer")
 
 
-def _service_of(item: discovery_v1.EndpointSlice) -> Iterable[Key]:
-    name = item.metadata.labels.get(SERVICE_NAME)
-    return [Key(item.metadata.namespace, name)] if name else []
-
-
 def build(context: ControllerContext) -> Controller[Key]:
     """Return the controller; idle if the provider has no load balancers."""
     cloud = context.options.cloud
@@ -177,7 +172,7 @@ def build(context: ControllerContext) -> Controller[Key]:
     logic = LoadBalancerReconciler(context, cloud, cloud.load_balancers)
     controller = Controller("service", logic)
     controller.watch(logic.services, logic.keys)
-    controller.watch(logic.slices, _service_of)
+    controller.watch(logic.slices, service_keys)
     controller.watch(logic.nodes, logic.every_key, size=lambda _key: len(logic.nodes))
     controller.watch(logic.config.maps, logic.every_key)
     return controller

@@ -6,6 +6,7 @@ from hashlib import blake2b
 from ipaddress import ip_address, ip_network
 from typing import Any
 
+from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.machine_ports import MACHINE_PORTS
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.api.validation.service_traffic import SOURCE_RANGES
@@ -15,8 +16,6 @@ from edgekube.controllers.nodes.health import is_node_ready
 
 FINALIZER = "service.kubernetes.io/load-balancer-cleanup"
 VOLUME_FINALIZER = "cloud.edgekube.io/volume"
-ANNOUNCER = "edgekube.io/announced-by"
-"""Annotation of a Service: name of the node that answers ARP and NDP for its addresses."""
 CLASS_PREFIX = "edgekube.io/"
 EXCLUDED = "node.kubernetes.io/exclude-from-external-load-balancers"
 _ORDER = {"ExternalIP": 0, "InternalIP": 1}
@@ -119,7 +118,7 @@ def choose_announcer(service: core_v1.Service, addresses: Sequence[str], nodes: 
     """
     neighbours = [node for node in nodes if _is_on_same_lan(node, addresses)] or list(nodes)
     names = {node.name for node in neighbours}
-    now = service.metadata.annotations.get(ANNOUNCER, "")
+    now = service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION, "")
     if now in names:
         return now
     uid = service.metadata.uid

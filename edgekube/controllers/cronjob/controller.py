@@ -20,7 +20,7 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
     controller_reference,
-    get_controller_of,
+    is_controlled_by,
     owner_keys,
     owner_or_namespace,
 )
@@ -84,7 +84,7 @@ class CronJobReconciler:
                 # The cache is stale, or another owner's Job has the name.
                 name = Key(owner.metadata.namespace, job_name(owner, decided.start))
                 found = await self._job_writer.get_live(name)
-                if found is None or not _controls(owner, found):
+                if found is None or not is_controlled_by(found, owner):
                     raise
                 job = found
             status = with_started_job(status, job, decided.start)
@@ -99,11 +99,6 @@ class CronJobReconciler:
     async def _write(self, owner: batch_v1.CronJob, status: batch_v1.CronJobStatus) -> None:
         if status != owner.status:
             await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
-
-
-def _controls(owner: batch_v1.CronJob, job: batch_v1.Job) -> bool:
-    reference = get_controller_of(job)
-    return reference is not None and reference.uid == owner.metadata.uid
 
 
 def _job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.Job:

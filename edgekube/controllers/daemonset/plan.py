@@ -5,10 +5,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from edgekube.api.intstr import scaled
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 from edgekube.controllers.daemonset.daemon_pods import NodeFit, node_fit, target_node
-from edgekube.controllers.pods import TERMINATED_PHASES, available_at, ready_since
+from edgekube.controllers.pods import available_at, ready_since, seconds_until_next_available
 from edgekube.lib.clock import ParseTime, parse_time
 
 ON_DELETE = "OnDelete"
@@ -53,7 +54,11 @@ class _DaemonNode:
 
 def plan(facts: ObservedDaemonSet) -> Plan:
     """Plan the next step."""
-    decided = Plan(requeue_after=_next_available(facts))
+    decided = Plan(
+        requeue_after=seconds_until_next_available(
+            facts.pods, facts.owner.spec.min_ready_seconds or 0, now=facts.now, parse=facts.parse
+        )
+    )
     if facts.owner.metadata.deletion_timestamp:
         return decided
     nodes = _daemon_nodes(facts)
@@ -97,7 +102,7 @@ def _daemon_nodes(facts: ObservedDaemonSet) -> list[_DaemonNode]:
 def _manage(facts: ObservedDaemonSet, decided: Plan, node: _DaemonNode) -> None:
     """Create a node's missing pod, delete surplus ones."""
     going = [pod for pod in node.pods if pod.metadata.deletion_timestamp]
-    failed = [pod for pod in node.pods if pod.status.phase in TERMINATED_PHASES and pod not in going]
+    failed = [pod for pod in node.pods if pod.status.phase in TERMINAL_PHASES and pod not in going]
     running = [pod for pod in node.pods if pod not in going and pod not in failed]
     if not node.node_fit.may_stay:
         decided.delete += [*running, *failed]
@@ -162,12 +167,6 @@ def _max_unavailable(facts: ObservedDaemonSet, nodes: int) -> int:
 def _rolling(facts: ObservedDaemonSet) -> apps_v1.RollingUpdateDaemonSet:
     strategy = facts.owner.spec.update_strategy
     return (strategy and strategy.rolling_update) or apps_v1.RollingUpdateDaemonSet()
-
-
-def _next_available(facts: ObservedDaemonSet) -> float | None:
-    patience = facts.owner.spec.min_ready_seconds or 0
-    times = [available_at(pod, patience, parse=facts.parse) for pod in facts.pods]
-    return min((at - facts.now for at in times if at is not None and at > facts.now), default=None)
 
 
 def status(facts: ObservedDaemonSet, collisions: int) -> apps_v1.DaemonSetStatus:

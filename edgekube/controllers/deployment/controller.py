@@ -9,6 +9,7 @@ import msgspec
 from edgekube.api.errors import AlreadyExists, StatusError
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.control.index import Index, namespace_of
@@ -18,11 +19,11 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import claim_objects, get_controller_of, owner_or_namespace
 from edgekube.controllers.deployment.plan import plan
-from edgekube.controllers.deployment.replica_counts import REVISION, spec_replicas
+from edgekube.controllers.deployment.replica_counts import REVISION
 from edgekube.controllers.deployment.rollout import is_recreate
 from edgekube.controllers.deployment.status import PROGRESSING, Conditions
 from edgekube.controllers.pod_creation import reporting_refusal
-from edgekube.controllers.pods import TERMINATED_PHASES
+from edgekube.controllers.pods import desired_replicas
 from edgekube.controllers.template_hash import is_same_template
 
 WORKERS = 4
@@ -80,7 +81,7 @@ class DeploymentReconciler:
             return None
         for old, new in decided.updates:
             await self._set_writer.update(new)
-            self._record_scaling(found, new, spec_replicas(old))
+            self._record_scaling(found, new, desired_replicas(old))
         await self._write_status(found, decided.status, revision=decided.revision)
         for rs in decided.delete:
             await self._set_writer.delete(rs, propagation="Background")
@@ -111,7 +112,7 @@ class DeploymentReconciler:
                 status = msgspec.structs.replace(owner.status, collision_count=count)
                 await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
             return False
-        if spec_replicas(rs):
+        if desired_replicas(rs):
             self._record_scaling(owner, rs, 0)
         return True
 
@@ -128,9 +129,9 @@ class DeploymentReconciler:
             await self._writer.update(msgspec.structs.replace(owner, status=status), subresource="status")
 
     def _record_scaling(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet, before: int) -> None:
-        if spec_replicas(rs) != before:
-            way = "up" if spec_replicas(rs) > before else "down"
-            message = f"Scaled {way} replica set {rs.metadata.name} from {before} to {spec_replicas(rs)}"
+        if desired_replicas(rs) != before:
+            way = "up" if desired_replicas(rs) > before else "down"
+            message = f"Scaled {way} replica set {rs.metadata.name} from {before} to {desired_replicas(rs)}"
             self._events.normal(owner, "ScalingReplicaSet", message)
 
     def _candidates(self, owner: apps_v1.Deployment) -> Sequence[apps_v1.ReplicaSet]:
@@ -142,7 +143,7 @@ class DeploymentReconciler:
         counts: Counter[str] = Counter()
         for rs in sets:
             uid = rs.metadata.uid
-            counts[uid] = sum(pod.status.phase not in TERMINATED_PHASES for pod in self._pods_of.of(uid))
+            counts[uid] = sum(pod.status.phase not in TERMINAL_PHASES for pod in self._pods_of.of(uid))
         return counts
 
 

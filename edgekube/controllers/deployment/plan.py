@@ -9,6 +9,7 @@ from edgekube.api.types import apps_v1, meta_v1
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.deployment import replica_counts, rollout, status
 from edgekube.controllers.deployment.status import Conditions
+from edgekube.controllers.pods import desired_replicas
 from edgekube.controllers.template_hash import HASH_LABEL, is_same_template, template_hash, with_hash_label
 from edgekube.lib.clock import ParseTime, parse_time
 
@@ -133,8 +134,8 @@ def _step(
             return _Step(sizes)
         if any(replica_counts.status_replicas(rs) or running.get(rs.metadata.uid) for rs in olds):
             return _Step({})
-    size = replica_counts.spec_replicas(new) if new else 0
-    total = size + sum(map(replica_counts.spec_replicas, olds))
+    size = desired_replicas(new) if new else 0
+    total = size + sum(map(desired_replicas, olds))
     goal = rollout.scale_up_new(deployment, size, total)
     if new is None:
         return _Step({}, create=goal)
@@ -162,7 +163,7 @@ def _draft(
 
 
 def _sizing(deployment: apps_v1.Deployment) -> dict[str, str]:
-    goal = replica_counts.desired_replicas(deployment)
+    goal = desired_replicas(deployment)
     return {
         replica_counts.DESIRED_REPLICAS: str(goal),
         replica_counts.MAX_REPLICAS: str(goal + replica_counts.max_surge(deployment)),
@@ -208,7 +209,7 @@ def _replica_sets_to_delete(
 def _idle(rs: apps_v1.ReplicaSet) -> bool:
     seen = (rs.status.observed_generation or 0) if rs.status else 0
     return (
-        replica_counts.spec_replicas(rs) == 0
+        desired_replicas(rs) == 0
         and replica_counts.status_replicas(rs) == 0
         and (rs.metadata.generation or 0) <= seen
     )

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 
 from edgekube.api.intstr import scaled
 from edgekube.api.types import apps_v1
+from edgekube.controllers.pods import desired_replicas
 
 REVISION = "deployment.kubernetes.io/revision"
 DESIRED_REPLICAS = "deployment.kubernetes.io/desired-replicas"
@@ -13,16 +14,6 @@ NOT_COPIED = frozenset({
     "kubectl.kubernetes.io/last-applied-configuration", "deprecated.deployment.rollback.to",
 })  # fmt: skip
 """Annotations of a Deployment that are not copied to its ReplicaSets."""
-
-
-def desired_replicas(deployment: apps_v1.Deployment) -> int:
-    """Return spec.replicas of a Deployment (default 1)."""
-    return 1 if deployment.spec.replicas is None else deployment.spec.replicas
-
-
-def spec_replicas(rs: apps_v1.ReplicaSet) -> int:
-    """Return spec.replicas of a ReplicaSet (default 1)."""
-    return 1 if rs.spec.replicas is None else rs.spec.replicas
 
 
 def available_replicas(rs: apps_v1.ReplicaSet) -> int:
@@ -69,7 +60,7 @@ def max_unavailable(deployment: apps_v1.Deployment) -> int:
 
 def active_replica_sets(sets: Iterable[apps_v1.ReplicaSet]) -> list[apps_v1.ReplicaSet]:
     """Return the ReplicaSets with spec.replicas above 0."""
-    return [rs for rs in sets if spec_replicas(rs) > 0]
+    return [rs for rs in sets if desired_replicas(rs) > 0]
 
 
 def _age(rs: apps_v1.ReplicaSet) -> tuple[str, str]:

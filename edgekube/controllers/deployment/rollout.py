@@ -16,15 +16,14 @@ from edgekube.api.types import apps_v1
 from edgekube.controllers.deployment.replica_counts import (
     active_replica_sets,
     available_replicas,
-    desired_replicas,
     desired_replicas_annotation,
     max_replicas_annotation,
     max_surge,
     max_unavailable,
     newest_first,
     oldest_first,
-    spec_replicas,
-)  # fmt: skip
+)
+from edgekube.controllers.pods import desired_replicas
 
 Sizes = Mapping[str, int]
 RECREATE = "Recreate"
@@ -51,13 +50,13 @@ def scale_down_old(
     """Return smaller sizes for old ReplicaSets: first their unavailable pods, then as maxUnavailable allows."""
     targets = oldest_first(active_replica_sets(olds))
     floor = desired_replicas(deployment) - max_unavailable(deployment)
-    total = spec_replicas(new) + sum(map(spec_replicas, targets))
+    total = desired_replicas(new) + sum(map(desired_replicas, targets))
     # Pods that may go now. New pods that are not available yet do not count, or the rollout could go on with
     # a broken template until no working pod is left.
-    spare = total - floor - (spec_replicas(new) - available_replicas(new))
+    spare = total - floor - (desired_replicas(new) - available_replicas(new))
     if not targets or spare <= 0:
         return {}
-    sizes = {rs.metadata.name: spec_replicas(rs) for rs in targets}
+    sizes = {rs.metadata.name: desired_replicas(rs) for rs in targets}
     # Pods that are not available serve nobody: they go first, and cost no availability.
     for rs in targets:
         broken = min(spare, max(0, sizes[rs.metadata.name] - available_replicas(rs)))
@@ -72,7 +71,7 @@ def scale_down_old(
     return {
         rs.metadata.name: sizes[rs.metadata.name]
         for rs in targets
-        if sizes[rs.metadata.name] != spec_replicas(rs)
+        if sizes[rs.metadata.name] != desired_replicas(rs)
     }
 
 
@@ -99,7 +98,7 @@ def scale_proportionally(
         return {alone.metadata.name: goal}
     if (
         new is not None
-        and spec_replicas(new) == goal == desired_replicas_annotation(new, -1)
+        and desired_replicas(new) == goal == desired_replicas_annotation(new, -1)
         and available_replicas(new) == goal
     ):
         return scale_to_zero(olds)
@@ -107,11 +106,11 @@ def scale_proportionally(
         return {}
     sets = active_replica_sets([*olds, *([new] if new else [])])
     allowed = goal + max_surge(deployment) if goal > 0 else 0
-    add = allowed - sum(map(spec_replicas, sets))
+    add = allowed - sum(map(desired_replicas, sets))
     if add == 0:
-        return {rs.metadata.name: spec_replicas(rs) for rs in sets}
+        return {rs.metadata.name: desired_replicas(rs) for rs in sets}
     ordered = newest_first(sets) if add > 0 else oldest_first(sets)
-    return _distribute(deployment, sorted(ordered, key=spec_replicas, reverse=True), add)
+    return _distribute(deployment, sorted(ordered, key=desired_replicas, reverse=True), add)
 
 
 def _distribute(deployment: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet], add: int) -> Sizes:
@@ -122,7 +121,7 @@ def _distribute(deployment: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSe
         left = add - added
         share = _fraction(deployment, rs)
         share = min(share, left) if add > 0 else max(share, left)
-        sizes[rs.metadata.name] = spec_replicas(rs) + share
+        sizes[rs.metadata.name] = desired_replicas(rs) + share
         added += share
     largest = sets[0].metadata.name
     sizes[largest] = max(0, sizes[largest] + add - added)
@@ -133,12 +132,12 @@ def _fraction(deployment: apps_v1.Deployment, rs: apps_v1.ReplicaSet) -> int:
     """Return the change that keeps the ReplicaSet's share of all replicas, maxSurge included."""
     goal = desired_replicas(deployment)
     if goal == 0:
-        return -spec_replicas(rs)
+        return -desired_replicas(rs)
     before = max_replicas_annotation(rs, deployment.status.replicas or 0)
     if before <= 0:
         return 0
-    ideal = spec_replicas(rs) * (goal + max_surge(deployment)) / before
-    return math.floor(ideal + 0.5) - spec_replicas(rs)
+    ideal = desired_replicas(rs) * (goal + max_surge(deployment)) / before
+    return math.floor(ideal + 0.5) - desired_replicas(rs)
 
 
 def _active_or_latest(

@@ -7,12 +7,11 @@ import msgspec
 from edgekube.api.types import apps_v1
 from edgekube.controllers.deployment.replica_counts import (
     available_replicas,
-    desired_replicas,
     max_unavailable,
     ready_replicas,
-    spec_replicas,
     status_replicas,
 )
+from edgekube.controllers.pods import desired_replicas
 from edgekube.lib.clock import ParseTime, format_time, parse_time
 
 Condition = apps_v1.DeploymentCondition
@@ -81,7 +80,7 @@ def count_replicas(
         updated_replicas=(status_replicas(new) if new else 0) or None,
         ready_replicas=sum(map(ready_replicas, sets)) or None,
         available_replicas=up or None,
-        unavailable_replicas=max(0, sum(map(spec_replicas, sets)) - up) or None,
+        unavailable_replicas=max(0, sum(map(desired_replicas, sets)) - up) or None,
         terminating_replicas=sum(one.status.terminating_replicas or 0 for one in sets if one.status),
         collision_count=deployment.status.collision_count,
         conditions=conditions.all(),

@@ -2,6 +2,7 @@
 
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import resource_v1
 from edgekube.control.reconcile import Controller
@@ -52,7 +53,7 @@ class ResourceClaimReconciler:
 
     def _lives(self, claim: resource_v1.ResourceClaim, name: str, uid: str) -> bool:
         pod = self.pods.get(Key(claim.metadata.namespace, name))
-        if pod is None or pod.metadata.uid != uid or pod.status.phase in {"Succeeded", "Failed"}:
+        if pod is None or pod.metadata.uid != uid or pod.status.phase in TERMINAL_PHASES:
             return False
         return bool(pod.spec.node_name) or not pod.metadata.deletion_timestamp
 

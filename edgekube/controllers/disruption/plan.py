@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from edgekube.api.conditions import find_condition
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1, meta_v1, policy_v1
 from edgekube.controllers.pods import ready_since
@@ -121,7 +122,7 @@ def _conditions(
 def _condition(
     budget: policy_v1.PodDisruptionBudget, status: str, reason: str, *, message: str, now: float
 ) -> meta_v1.Condition:
-    before = next((c for c in budget.status.conditions if c.type == ALLOWED), None)
+    before = find_condition(budget.status.conditions, ALLOWED)
     same = before is not None and before.status == status
     since = before.last_transition_time if before is not None and same else format_time(now)
     return meta_v1.Condition(

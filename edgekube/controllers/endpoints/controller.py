@@ -5,11 +5,12 @@ from collections.abc import Sequence
 
 import msgspec
 
+from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, service_keys
 from edgekube.api.errors import AlreadyExists
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.resource import Key, key_of
-from edgekube.api.types import core_v1, discovery_v1
+from edgekube.api.types import core_v1
 from edgekube.control.index import Index
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
@@ -18,15 +19,13 @@ from edgekube.controllers.endpoints import topology_hints
 from edgekube.controllers.endpoints.plan import (
     ENDPOINTS_MANAGED_BY,
     ENDPOINTS_MANAGER,
-    MANAGED_BY,
     MANAGER,
     MAX_ENDPOINTS,
     MAX_ENDPOINTS_PER_SLICE,
-    SERVICE_NAME,
     Plan,
     endpoints_object,
     plan,
-)  # fmt: skip
+)
 from edgekube.controllers.endpoints.pod_endpoints import PodEndpoint
 from edgekube.controllers.endpoints.selected_pods import SelectedPods
 
@@ -49,12 +48,12 @@ class EndpointSliceReconciler:
         self.selected = SelectedPods(context.informers)
         self._tick = context.tick
         self._mirror_due: dict[Key, float] = {}
-        self._slices_of = Index(self.slices, _service_of)
+        self._slices_of = Index(self.slices, service_keys)
 
     async def reconcile(self, key: Key) -> float | None:
         """Update the slices of one Service."""
         service = self.services.get(key)
-        existing = [s for s in self._slices_of.of(key) if s.metadata.labels.get(MANAGED_BY) == MANAGER]
+        existing = [s for s in self._slices_of.of(key) if s.metadata.labels.get(MANAGED_BY_LABEL) == MANAGER]
         if service is None:
             await self._forget(key)
             return None
@@ -118,11 +117,6 @@ class EndpointSliceReconciler:
             await self._endpoints_writer.delete(left)
 
 
-def _service_of(piece: discovery_v1.EndpointSlice) -> Sequence[Key]:
-    name = piece.metadata.labels.get(SERVICE_NAME)
-    return [Key(piece.metadata.namespace, name)] if name else []
-
-
 def build(context: ControllerContext) -> Controller[Key]:
     """Return the controller."""
     logic = EndpointSliceReconciler(context)
@@ -130,7 +124,7 @@ def build(context: ControllerContext) -> Controller[Key]:
     controller.watch(logic.services, lambda service: [key_of(service)])
     selected = logic.selected
     controller.watch(logic.pods, selected.services_of, size=selected.count)
-    controller.watch(logic.slices, _service_of, size=selected.count)
+    controller.watch(logic.slices, service_keys, size=selected.count)
     controller.watch(logic.endpoints, lambda endpoints: [key_of(endpoints)], size=selected.count)
     controller.wait_for(logic.nodes)
 

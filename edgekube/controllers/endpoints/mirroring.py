@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.resource import Key, key_of
@@ -17,14 +18,7 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import controller_reference
-from edgekube.controllers.endpoints.plan import (
-    MANAGED_BY,
-    SERVICE_NAME,
-    SKIP_MIRROR,
-    Plan,
-    Slice,
-    pack_slices,
-)
+from edgekube.controllers.endpoints.plan import SKIP_MIRROR, Plan, Slice, pack_slices
 from edgekube.controllers.endpoints.pod_endpoints import Ports
 
 MANAGER = "endpointslicemirroring-controller.k8s.io"
@@ -95,7 +89,11 @@ def plan(endpoints: core_v1.Endpoints, existing: Sequence[Slice]) -> Plan:
 
 
 def _filled(piece: Slice, endpoints: core_v1.Endpoints, fill: tuple[discovery_v1.Endpoint, ...]) -> Slice:
-    labels = {**endpoints.metadata.labels, SERVICE_NAME: endpoints.metadata.name, MANAGED_BY: MANAGER}
+    labels = {
+        **endpoints.metadata.labels,
+        SERVICE_NAME_LABEL: endpoints.metadata.name,
+        MANAGED_BY_LABEL: MANAGER,
+    }
     meta = msgspec.structs.replace(piece.metadata, labels=labels)
     return msgspec.structs.replace(piece, metadata=meta, endpoints=fill)
 
@@ -130,9 +128,9 @@ class EndpointSliceMirroringReconciler:
 def slices_key(piece: Slice) -> Iterable[Key]:
     """Return the key of the Endpoints that a slice mirrors."""
     labels = piece.metadata.labels
-    if labels.get(MANAGED_BY) != MANAGER or SERVICE_NAME not in labels:
+    if labels.get(MANAGED_BY_LABEL) != MANAGER or SERVICE_NAME_LABEL not in labels:
         return []
-    return [Key(piece.metadata.namespace, labels[SERVICE_NAME])]
+    return [Key(piece.metadata.namespace, labels[SERVICE_NAME_LABEL])]
 
 
 def build(context: ControllerContext) -> Controller[Key]:

@@ -7,6 +7,7 @@ from operator import attrgetter
 
 import msgspec
 
+from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.endpoints.pod_endpoints import PodEndpoint, Ports
@@ -15,8 +16,6 @@ MAX_ENDPOINTS_PER_SLICE = 100
 """Endpoints in a slice at most (--max-endpoints-per-slice)."""
 MAX_ENDPOINTS = 1000
 """Addresses in an Endpoints object at most."""
-SERVICE_NAME = "kubernetes.io/service-name"
-MANAGED_BY = "endpointslice.kubernetes.io/managed-by"
 MANAGER = "endpointslice-controller.k8s.io"
 HEADLESS = "service.kubernetes.io/headless"
 SKIP_MIRROR = "endpointslice.kubernetes.io/skip-mirror"
@@ -127,7 +126,7 @@ def is_headless(service: core_v1.Service) -> bool:
 
 def slice_labels(service: core_v1.Service) -> dict[str, str]:
     """Return the labels of a Service's slices."""
-    found = {**service.metadata.labels, SERVICE_NAME: service.metadata.name, MANAGED_BY: MANAGER}
+    found = {**service.metadata.labels, SERVICE_NAME_LABEL: service.metadata.name, MANAGED_BY_LABEL: MANAGER}
     found.pop(HEADLESS, None)
     return {**found, HEADLESS: ""} if is_headless(service) else found
 

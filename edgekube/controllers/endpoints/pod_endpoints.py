@@ -4,11 +4,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.api.validation.service_traffic import special_address
 from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.selectors import has_labels
-from edgekube.controllers.pods import TERMINATED_PHASES, ready_since
+from edgekube.controllers.pods import ready_since
 
 Ports = tuple[discovery_v1.EndpointPort, ...]
 _shared_ports = lru_cache(64)(tuple[discovery_v1.EndpointPort, ...])
@@ -32,7 +33,7 @@ def pod_endpoints(
     for pod in pods:
         if (
             not has_labels(service.spec.selector, pod.metadata.labels)
-            or pod.status.phase in TERMINATED_PHASES
+            or pod.status.phase in TERMINAL_PHASES
             or is_mirror_pod(pod)
         ):
             continue

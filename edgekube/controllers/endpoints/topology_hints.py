@@ -13,12 +13,11 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from edgekube.api import quantity
+from edgekube.api.annotations import TOPOLOGY_HINTS_ANNOTATION, TOPOLOGY_MODE_ANNOTATION
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.controllers.endpoints.pod_endpoints import ZONE, PodEndpoint
 from edgekube.controllers.nodes.health import is_node_ready
 
-MODE = "service.kubernetes.io/topology-mode"
-OLD_MODE = "service.kubernetes.io/topology-aware-hints"
 AUTO = frozenset({"Auto", "auto"})
 OVERLOAD_THRESHOLD = 1.2
 """Load that an endpoint may get, relative to an even distribution."""
@@ -29,7 +28,7 @@ CONTROL_PLANE_LABELS = ("node-role.kubernetes.io/control-plane", "node-role.kube
 def is_topology_aware(service: core_v1.Service) -> bool:
     """Tell whether the Service has topology-mode Auto, which takes precedence over trafficDistribution."""
     annotations = service.metadata.annotations
-    return annotations.get(MODE, annotations.get(OLD_MODE, "")) in AUTO
+    return annotations.get(TOPOLOGY_MODE_ANNOTATION, annotations.get(TOPOLOGY_HINTS_ANNOTATION, "")) in AUTO
 
 
 def zone_cpu_ratios(nodes: Iterable[core_v1.Node]) -> Mapping[str, float]:

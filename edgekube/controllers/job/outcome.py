@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.api.conditions import has_condition
 from edgekube.api.types import batch_v1
 from edgekube.controllers.job import policy
 from edgekube.controllers.job.pod_tracking import PodCounts
@@ -103,7 +104,7 @@ def _succeeded(job: batch_v1.Job, counts: PodCounts) -> JobOutcome | None:
 
 
 def _with(status: batch_v1.JobStatus, said: JobOutcome, kind: str, now: float) -> batch_v1.JobStatus:
-    if any(c.type == kind and c.status == "True" for c in status.conditions):
+    if has_condition(status.conditions, kind):
         return status
     new = batch_v1.JobCondition(
         type=kind, status="True", reason=said.reason, message=said.message,

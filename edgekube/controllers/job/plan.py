@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from edgekube.api.conditions import find_condition, has_condition
 from edgekube.api.types import batch_v1, core_v1
 from edgekube.controllers.job.indexes import format_indexes, free_indexes, index_of
 from edgekube.controllers.job.outcome import JobOutcome, is_finished, job_outcome
@@ -78,7 +79,7 @@ def plan(
 
 def _started(job: batch_v1.Job, now: float, *, suspended: bool) -> str:
     """Return status.startTime: when the Job started or was resumed."""
-    resumed = any(c.type == "Suspended" and c.status == "True" for c in job.status.conditions)
+    resumed = has_condition(job.status.conditions, "Suspended")
     if suspended:
         return ""
     if job.status.start_time and not resumed:
@@ -234,7 +235,7 @@ def _status(
 def _suspended_condition(job: batch_v1.Job, now: float) -> tuple[batch_v1.JobCondition, ...]:
     """Return the conditions with Suspended updated."""
     conditions, desired = job.status.conditions, bool(job.spec.suspend)
-    old = next((c for c in conditions if c.type == "Suspended"), None)
+    old = find_condition(conditions, "Suspended")
     if (old is not None and old.status == "True") == desired:
         return conditions
     words = ("JobSuspended", "Job suspended") if desired else ("JobResumed", "Job resumed")

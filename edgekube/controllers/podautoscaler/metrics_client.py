@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api import quantity
+from edgekube.api.conditions import has_condition
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds.metrics_v1beta1 import POD_METRICS
 from edgekube.api.resource import Resource
@@ -56,9 +57,7 @@ class ScaleTarget:
     @property
     def ready(self) -> int:
         """Number of ready pods."""
-        return sum(
-            any(c.type == "Ready" and c.status == "True" for c in pod.status.conditions) for pod in self.pods
-        )
+        return sum(has_condition(pod.status.conditions, "Ready") for pod in self.pods)
 
     def target(self, desired: v2.MetricTarget, *, resource: str = "", container: str = "") -> MetricTarget:
         """Return the target value of a per-pod metric."""

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
+from edgekube.api.conditions import find_condition
 from edgekube.api.types import autoscaling_v2 as v2
 from edgekube.controllers.podautoscaler.behavior import (
     ReplicaDecision,
@@ -75,7 +76,7 @@ class _Conditions:
 
     def set(self, kind: str, status: str, reason: str, message: str) -> None:
         """Set a condition."""
-        before = next((c for c in self.old if c.type == kind), None)
+        before = find_condition(self.old, kind)
         since = before.last_transition_time if before and before.status == status else format_time(self.now)
         self.found[kind] = v2.HorizontalPodAutoscalerCondition(
             type=kind, status=status, reason=reason, message=message, last_transition_time=since

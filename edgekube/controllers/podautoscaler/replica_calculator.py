@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from edgekube.api import quantity
+from edgekube.api.conditions import find_condition
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import EdgekubeError
@@ -155,7 +156,7 @@ def group_pods(
 
 def _is_initializing(pod: core_v1.Pod, sample: PodMetric, now: float) -> bool:
     """Tell whether to ignore the pod's CPU metric because it is still starting."""
-    condition = next((c for c in pod.status.conditions if c.type == "Ready"), None)
+    condition = find_condition(pod.status.conditions, "Ready")
     started = parse_time(pod.status.start_time)
     if condition is None or not started:
         return True

@@ -7,12 +7,19 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.cut_off import REPLACEABLE, RETURNED, RETURNING
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import apps_v1, core_v1, meta_v1
 from edgekube.control.cut_off import cut_off_reason
 from edgekube.control.selectors import has_labels
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.pod_creation import BURST, creatable
-from edgekube.controllers.pods import available_at, is_active, max_restart_count, ready_since
+from edgekube.controllers.pods import (
+    available_at,
+    desired_replicas,
+    is_active,
+    max_restart_count,
+    ready_since,
+)
 from edgekube.lib.clock import ParseTime, format_time, parse_time
 
 POD_DELETION_COST = "controller.kubernetes.io/pod-deletion-cost"
@@ -60,7 +67,7 @@ def plan(
         doomed = tuple(oldest_first[desired_replicas(replica_set) :][:BURST])
     status, again = _status(replica_set, running, now, parse=parse)
     going = (pod for pod in pods if pod.metadata.deletion_timestamp)
-    terminating = sum(pod.status.phase not in {"Succeeded", "Failed"} for pod in going)
+    terminating = sum(pod.status.phase not in TERMINAL_PHASES for pod in going)
     status = msgspec.structs.replace(status, terminating_replicas=terminating)
     return Plan(creatable(missing, running), doomed, status, again)
 
@@ -73,11 +80,6 @@ def _without_needed_copies(ranked: Sequence[core_v1.Pod], surplus: int) -> tuple
         for index, pod in enumerate(ranked[:surplus])
         if index < surplus - unsure or ready_since(pod) is None
     )
-
-
-def desired_replicas(replica_set: apps_v1.ReplicaSet) -> int:
-    """Return spec.replicas (default 1)."""
-    return 1 if replica_set.spec.replicas is None else replica_set.spec.replicas
 
 
 def new_pod(replica_set: apps_v1.ReplicaSet) -> core_v1.Pod:

@@ -14,8 +14,8 @@ import msgspec
 
 from edgekube.api import quantity
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.quota import evaluation
-from edgekube.api.quota.pods import ENDED
 from edgekube.api.resource import AnyResource, Key, Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.index import Index, namespace_of
@@ -153,7 +153,7 @@ def _may_free_quota(old: Object | None, new: Object | None) -> bool:
     if old is None or new is None:
         return new is None
     if isinstance(old, core_v1.Pod) and isinstance(new, core_v1.Pod):
-        ended = new.status.phase in ENDED and old.status.phase not in ENDED
+        ended = new.status.phase in TERMINAL_PHASES and old.status.phase not in TERMINAL_PHASES
         return ended or _charged_by(old.spec) != _charged_by(new.spec)
     if isinstance(new, PartialObject):
         return False

@@ -9,6 +9,7 @@ import msgspec
 from edgekube.api.errors import AlreadyExists, Conflict, StatusError
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.control.index import Index, namespace_of
@@ -27,11 +28,11 @@ from edgekube.controllers.controller_refs import (
 )
 from edgekube.controllers.controller_revisions import ControllerRevisions, RevisionHistory, revision_template
 from edgekube.controllers.pod_creation import create_in_batches, reporting_refusal
+from edgekube.controllers.pods import desired_replicas
 from edgekube.controllers.statefulset.plan import ObservedStatefulSet, Plan, plan, revision_of, status
 from edgekube.controllers.statefulset.pods import (
     claim_owners,
     claims_for_ordinal,
-    desired_replicas,
     new_pod,
     ordinal_of,
     pods_by_ordinal,
@@ -185,7 +186,7 @@ class StatefulSetReconciler:
                     await self._claim_writer.patch(key_of(found), references_patch(found, owners))
 
     async def _delete(self, owner: apps_v1.StatefulSet, pod: core_v1.Pod) -> None:
-        if pod.status.phase in {"Failed", "Succeeded"}:
+        if pod.status.phase in TERMINAL_PHASES:
             which = f"{owner.metadata.namespace}/{owner.metadata.name}"
             text = f"StatefulSet {which} is recreating {pod.status.phase.lower()} Pod {pod.metadata.name}"
             self._events.warning(owner, "RecreatingFailedPod", text)

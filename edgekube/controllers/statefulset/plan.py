@@ -12,11 +12,17 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from edgekube.api.intstr import scaled
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 from edgekube.controllers.pod_creation import creatable
-from edgekube.controllers.pods import TERMINATED_PHASES, available_at, ready_since
-from edgekube.controllers.statefulset.pods import desired_replicas, pods_by_ordinal, start_ordinal
+from edgekube.controllers.pods import (
+    available_at,
+    desired_replicas,
+    ready_since,
+    seconds_until_next_available,
+)
+from edgekube.controllers.statefulset.pods import pods_by_ordinal, start_ordinal
 from edgekube.lib.clock import ParseTime, parse_time
 
 PARALLEL, ON_DELETE = "Parallel", "OnDelete"
@@ -51,7 +57,11 @@ class Plan:
 
 def plan(facts: ObservedStatefulSet) -> Plan:
     """Plan the next step."""
-    decided = Plan(requeue_after=_next_available(facts))
+    decided = Plan(
+        requeue_after=seconds_until_next_available(
+            facts.pods, facts.owner.spec.min_ready_seconds or 0, now=facts.now, parse=facts.parse
+        )
+    )
     if facts.owner.metadata.deletion_timestamp:
         return decided
     found = pods_by_ordinal(facts.owner, facts.pods)
@@ -124,7 +134,7 @@ def _create_all(
 
 
 def _is_terminated(pod: core_v1.Pod) -> bool:
-    return pod.status.phase in TERMINATED_PHASES and not pod.metadata.deletion_timestamp
+    return pod.status.phase in TERMINAL_PHASES and not pod.metadata.deletion_timestamp
 
 
 def _revision_for(facts: ObservedStatefulSet, index: int) -> str:
@@ -191,12 +201,6 @@ def _rolling_update(facts: ObservedStatefulSet, decided: Plan, pods: Sequence[co
         decided.delete.append(pod)
         if allowed == 1:
             return
-
-
-def _next_available(facts: ObservedStatefulSet) -> float | None:
-    patience = facts.owner.spec.min_ready_seconds or 0
-    times = [available_at(pod, patience, parse=facts.parse) for pod in facts.pods]
-    return min((at - facts.now for at in times if at is not None and at > facts.now), default=None)
 
 
 def status(facts: ObservedStatefulSet, collisions: int) -> apps_v1.StatefulSetStatus:

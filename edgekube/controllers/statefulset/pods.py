@@ -13,11 +13,6 @@ POD_INDEX = "apps.kubernetes.io/pod-index"
 RETAIN = "Retain"
 
 
-def desired_replicas(owner: apps_v1.StatefulSet) -> int:
-    """Return spec.replicas (default 1)."""
-    return 1 if owner.spec.replicas is None else owner.spec.replicas
-
-
 def start_ordinal(owner: apps_v1.StatefulSet) -> int:
     """Return spec.ordinals.start: the first ordinal."""
     return (owner.spec.ordinals.start or 0) if owner.spec.ordinals else 0

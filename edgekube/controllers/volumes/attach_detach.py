@@ -8,8 +8,10 @@ without their server: they are taken from it only by the taint node.kubernetes.i
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
+from edgekube.api.conditions import has_condition
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.pod_references import has_volume_claims, pod_claims
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, storage_v1
@@ -17,11 +19,9 @@ from edgekube.control.csi import attachable, attachment_name, unique_volume_name
 from edgekube.control.index import Index, node_of
 from edgekube.control.persistent_volumes import is_bound_to_claim
 from edgekube.control.reconcile import Controller
+from edgekube.control.taints import OUT_OF_SERVICE
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
-from edgekube.controllers.pods import TERMINATED_PHASES
-
-OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 
 
 class Plan(NamedTuple):
@@ -107,14 +107,14 @@ class AttachDetach:
         return [
             pod
             for pod in self._pods.of(key)
-            if pod.spec.node_name and pod.status.phase not in TERMINATED_PHASES
+            if pod.spec.node_name and pod.status.phase not in TERMINAL_PHASES
         ]
 
     def _uses(self, name: str, source: core_v1.CSIPersistentVolumeSource) -> bool:
         node = self._nodes.get(Key("", name))
         if node is None or any(taint.key == OUT_OF_SERVICE for taint in node.spec.taints):
             return False
-        away = any((each.type, each.status) == ("Ready", "Unknown") for each in node.status.conditions)
+        away = has_condition(node.status.conditions, "Ready", status="Unknown")
         return away or unique_volume_name(source.driver, source.volume_handle) in node.status.volumes_in_use
 
 

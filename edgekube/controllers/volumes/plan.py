@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.pod_references import pod_claims
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
@@ -191,7 +192,6 @@ def is_claim_in_use(pods: Sequence[core_v1.Pod], claim: Claim) -> bool:
     return any(
         key == key_of(claim) and (not ephemeral or rules.is_made_for(claim, pod))
         for pod in pods
-        if pod.spec.node_name
-        and (pod.status.phase not in {"Succeeded", "Failed"} or pod.metadata.deletion_timestamp)
+        if pod.spec.node_name and (pod.status.phase not in TERMINAL_PHASES or pod.metadata.deletion_timestamp)
         for key, ephemeral in pod_claims(pod)
     )

@@ -4,13 +4,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from edgekube.api import quantity
+from edgekube.api.annotations import CONFIG_SOURCE_ANNOTATION, MIRROR_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.node.eviction.plan import Observation
 from edgekube.node.eviction.settings import Threshold
 from edgekube.node.pod.spec import all_containers, is_sidecar
 
 SYSTEM_CRITICAL = 2_000_000_000
-SOURCE, MIRROR = "kubernetes.io/config.source", "kubernetes.io/config.mirror"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,7 +51,7 @@ TOTALS: Mapping[str, Callable[[ContainerUse], int]] = {
 def is_critical(pod: core_v1.Pod) -> bool:
     """Tell whether the node never evicts a pod: static ones, and those of system priority."""
     marks = pod.metadata.annotations
-    static = MIRROR in marks or marks.get(SOURCE, "api") != "api"
+    static = MIRROR_ANNOTATION in marks or marks.get(CONFIG_SOURCE_ANNOTATION, "api") != "api"
     return static or priority_of(pod) >= SYSTEM_CRITICAL
 
 

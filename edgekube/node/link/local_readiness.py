@@ -4,11 +4,12 @@ import asyncio
 
 from msgspec.structs import replace
 
+from edgekube.api.conditions import has_condition
+from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.control.cluster_cache import ClusterCache
 
-SERVICE_NAME, MANAGED_BY = "kubernetes.io/service-name", "endpointslice.kubernetes.io/managed-by"
 CONTROLLER = "endpointslice-controller.k8s.io"
 
 
@@ -26,7 +27,7 @@ class LocalReadiness:
 
     def observe(self, uid: str, status: core_v1.PodStatus) -> None:
         """Take a pod's status."""
-        ready = any((each.type, each.status) == ("Ready", "True") for each in status.conditions)
+        ready = has_condition(status.conditions, "Ready")
         if self._ready.get(uid) != ready:
             self._ready[uid] = ready
             self._apply_soon()
@@ -42,7 +43,7 @@ class LocalReadiness:
             self._slices.discard(key_of(old))
         if (
             new is not None
-            and new.metadata.labels.get(MANAGED_BY) == CONTROLLER
+            and new.metadata.labels.get(MANAGED_BY_LABEL) == CONTROLLER
             and any(each.node_name == self._node for each in new.endpoints)
         ):
             self._slices.add(key_of(new))
@@ -58,7 +59,7 @@ class LocalReadiness:
         self._is_due, slices = False, self._cache.endpoint_slices
         for found in filter(None, [slices.get(key) for key in self._slices]):
             meta = found.metadata
-            service = self._cache.services.get(Key(meta.namespace, meta.labels.get(SERVICE_NAME, "")))
+            service = self._cache.services.get(Key(meta.namespace, meta.labels.get(SERVICE_NAME_LABEL, "")))
             endpoints = tuple(map(self._corrected, found.endpoints))
             if service and not service.spec.publish_not_ready_addresses and endpoints != found.endpoints:
                 slices.set(replace(found, endpoints=endpoints, metadata=replace(meta, resource_version="")))

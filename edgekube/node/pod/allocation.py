@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from edgekube.api import quantity
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.pod_resources import of_pod
 from edgekube.api.types import core_v1
 from edgekube.node import container_labels
@@ -26,7 +27,6 @@ GrantedResources = dict[str, core_v1.ResourceRequirements]
 WHOLE_POD = ""
 """Among names and ids of containers: the pod itself, if it has resources of its own (KEP-2837)."""
 NOTHING = core_v1.ResourceRequirements()
-ENDED = ("Succeeded", "Failed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class Allocations:
         } | self._kept(pod)
         grant = {name: known.get(name) or own for name, own in requested_resources(pod).items()}
         self._known[pod.metadata.uid] = grant
-        if WHOLE_POD in grant and WHOLE_POD not in known and pod.status.phase not in ENDED:
+        if WHOLE_POD in grant and WHOLE_POD not in known and pod.status.phase not in TERMINAL_PHASES:
             # Labels do not tell which limits are the pod's. Without the file the next agent grants them anew.
             with suppress(OSError):
                 self.keep(pod, grant)
@@ -130,7 +130,7 @@ class Allocations:
             "cpu": quantity.milli(allocatable.get("cpu", "0")),
             "memory": quantity.value(allocatable.get("memory", "0")),
         }
-        live = {pod.metadata.uid: pod for pod in pods if pod.status.phase not in ENDED}
+        live = {pod.metadata.uid: pod for pod in pods if pod.status.phase not in TERMINAL_PHASES}
         had = {
             one: requests_of(with_granted_resources(pod, self._known.get(one, {})))
             for one, pod in live.items()

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.node import container_labels
 from edgekube.node.pod import backoff, resize
@@ -44,7 +45,6 @@ from edgekube.runtime.base import ContainerPhase
 DEADLINE = PodOutcome(
     "Failed", "DeadlineExceeded", "Pod was active on the node longer than the specified deadline"
 )
-TERMINAL_PHASES = ("Succeeded", "Failed")
 
 
 @dataclass(slots=True)

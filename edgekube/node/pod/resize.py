@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import msgspec
 
 from edgekube.api.types import core_v1
+from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.node.container_labels import IMAGE
 from edgekube.node.pod.allocation import (
     NOTHING,
@@ -43,7 +44,7 @@ def pending_resize(seen: PodSnapshot) -> PendingResize | None:
     room = seen.observed.room
     if not is_resize_requested(seen) or room is None:
         return None
-    if "kubernetes.io/config.mirror" in seen.pod.metadata.annotations:
+    if is_mirror_pod(seen.pod):
         return PendingResize("Infeasible", "In-place resize of static-pods is not supported")
     desired, had = requests_of(seen.pod), requests_of(with_granted_resources(seen.pod, seen.memory.granted))
     for name in reversed(RESIZABLE):

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.pod_resources import texts_of_pod
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import format_time
@@ -145,7 +146,7 @@ def _conditions(seen: PodSnapshot, before: core_v1.PodStatus, phase: str) -> tup
         verdicts["AllContainersRestarting"] = (False, "", "")
     if memory.termination is not None and memory.termination.disrupted:
         verdicts["DisruptionTarget"] = (True, "TerminationByKubelet", memory.termination.message)
-    if phase not in ("Succeeded", "Failed"):
+    if phase not in TERMINAL_PHASES:
         verdicts |= resize.conditions(seen)
     old = {condition.type: condition for condition in before.conditions}
     # Conditions of others (PodScheduled, readiness gates) are theirs to keep.
@@ -188,7 +189,7 @@ def _init_condition(rows: Sequence[ContainerView], phase: str) -> tuple[bool, st
 
 
 def _containers_ready(rows: Sequence[ContainerView], phase: str) -> tuple[bool, str, str]:
-    if phase in ("Succeeded", "Failed"):
+    if phase in TERMINAL_PHASES:
         return False, "PodCompleted" if phase == "Succeeded" else "PodFailed", ""
     unready = [
         row.name for row in rows if row.role in (ContainerRole.MAIN, ContainerRole.SIDECAR) and not row.ready

@@ -8,6 +8,8 @@ import asyncio
 import logging
 from dataclasses import replace
 
+from edgekube.api.conditions import has_condition
+from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.control.recorded_times import STEP_SECONDS, RecordedTimes
 from edgekube.lib.aio import unless
@@ -20,7 +22,7 @@ from edgekube.node.pod.allocation import FreeResources, requested_resources
 from edgekube.node.pod.container_view import ContainerView, container_views
 from edgekube.node.pod.device_health import device_health
 from edgekube.node.pod.executor import PodExecutor
-from edgekube.node.pod.plan import TERMINAL_PHASES, plan
+from edgekube.node.pod.plan import plan
 from edgekube.node.pod.resize import IN_PROGRESS, resize_message
 from edgekube.node.pod.spec import DEFAULT_GRACE, container_named, full_name, grace_of
 from edgekube.node.pod.state import (
@@ -182,7 +184,7 @@ class PodWorker:
     def ready(self) -> bool:
         """Whether its Ready condition is True."""
         conditions = self.memory.status.conditions if self.memory.status else ()
-        return any((each.type, each.status) == ("Ready", "True") for each in conditions)
+        return has_condition(conditions, "Ready")
 
     def sources_changed(self) -> None:
         """A ConfigMap or Secret the pod uses changed."""

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from ipaddress import AddressValueError, IPv4Address, IPv6Address, ip_address
 from itertools import islice
 
+from edgekube.api.endpoint_slices import service_key
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
-from edgekube.control.on_demand import service_key
 from edgekube.proxy.dns.message import Answer, Name, Record, ResponseCode, Type, pack_name
 from edgekube.proxy.endpoints import is_ready
 
