@@ -14,10 +14,10 @@ def qos_class(spec: dict[str, Any]) -> str:
         resources = holder.get("resources") or {}
         requests, limits = resources.get("requests") or {}, resources.get("limits") or {}
         for name in ("cpu", "memory"):
-            limit = limits.get(name, "0")
-            asked = requests.get(name, limit)
-            any_set = any_set or asked != "0" or limit != "0"
-            guaranteed = guaranteed and limit != "0" and (asked == limit or parse(asked) == parse(limit))
+            limit = parse(limits[name]) if name in limits else 0
+            request = parse(requests[name]) if name in requests else limit
+            any_set = any_set or request > 0 or limit > 0
+            guaranteed = guaranteed and limit > 0 and request == limit
     if not any_set:
         return "BestEffort"
     return "Guaranteed" if guaranteed else "Burstable"

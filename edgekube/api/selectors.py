@@ -7,16 +7,16 @@ that parses to an equal matcher.
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from edgekube.api.errors import BadRequest
+from edgekube.api.selector_operators import ABSENT, INTEGER, OF_KIND, PRESENT
 from edgekube.api.types import meta_v1
 
 LABEL_NAME = re.compile(r"([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]")
 LABEL_VALUE = re.compile(r"(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?")
 SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
-INTEGER = re.compile(r"[+-]?[0-9]+")
 NAME_LENGTH, PREFIX_LENGTH = 63, 253
 MAX_REQUIREMENTS, MAX_COMMAS = 256, 4096
 """Of a selector in a query, which is tried on every object of a list and on every event of a watch."""
@@ -40,31 +40,7 @@ VALUE_RULE = (
 TOKEN = re.compile(r"\s*(==|!=|[=!(),<>]|[^\s=!(),<>]+|$)")
 SYMBOLS = frozenset({"==", "!=", "=", "!", "(", ")", ",", "<", ">", ""})
 OPERATORS = {"=": "=", "==": "=", "!=": "!=", "in": "in", "notin": "notin", ">": ">", "<": "<"}
-OF_KIND = {"In": "in", "NotIn": "notin", "Exists": "exists", "DoesNotExist": "!"}
 EXPECTED_OPERATORS = "in, notin, =, ==, !=, gt, lt"
-
-
-def _greater(value: str, values: tuple[str, ...]) -> bool:
-    return INTEGER.fullmatch(value) is not None and int(value) > int(values[0])
-
-
-def _less(value: str, values: tuple[str, ...]) -> bool:
-    return INTEGER.fullmatch(value) is not None and int(value) < int(values[0])
-
-
-PRESENT: Mapping[str, Callable[[str, tuple[str, ...]], bool]] = {
-    "=": lambda value, values: value == values[0],
-    "!=": lambda value, values: value != values[0],
-    "in": lambda value, values: value in values,
-    "notin": lambda value, values: value not in values,
-    "exists": lambda _value, _values: True,
-    "!": lambda _value, _values: False,
-    ">": _greater,
-    "<": _less,
-}
-"""What an operator says of a label that is there."""
-ABSENT = frozenset({"!=", "notin", "!"})
-"""Operators that hold for a label that is not there."""
 
 
 @dataclass(frozen=True, slots=True)

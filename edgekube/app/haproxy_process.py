@@ -6,7 +6,7 @@ import logging
 import os
 import shutil
 import signal
-from asyncio.subprocess import DEVNULL, PIPE, Process
+from asyncio.subprocess import DEVNULL, Process
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +17,7 @@ from edgekube.ingress.plan import RoutingTable
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.files import private_folder, write_atomic, write_changed
+from edgekube.lib.programs import run_program
 
 log = logging.getLogger(__name__)
 
@@ -66,11 +67,8 @@ class HaProxy:
         self._checked = None
         trial = replace(self._options, directory=self._options.directory / "trial")
         await asyncio.to_thread(_write, table, trial)
-        process = await asyncio.create_subprocess_exec(
-            PROGRAM, "-c", "-f", str(trial.directory / CONFIG), stdin=DEVNULL, stdout=PIPE, stderr=PIPE
-        )
-        out, err = await process.communicate()
-        if process.returncode:
+        exit_code, out, err = await run_program(PROGRAM, "-c", "-f", str(trial.directory / CONFIG))
+        if exit_code:
             return (err or out).decode(errors="replace").strip() or "no reason given"
         self._checked = replace(table, problems=())
         return ""

@@ -11,10 +11,10 @@ import ssl
 import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from subprocess import PIPE
 
 from edgekube.app.paths import AgentPaths
 from edgekube.lib.files import write_atomic
+from edgekube.lib.programs import run_program
 from edgekube.node.link import NodeLink
 from edgekube.node.link.requests import Requests
 from edgekube.transport.base import Disconnected
@@ -58,9 +58,8 @@ def due(certificate: bytes, now: datetime) -> bool:
 async def renew(requests: Requests, paths: AgentPaths) -> None:
     """Have the board's key certified anew; raises Disconnected. The next connection uses it."""
     program = (sys.executable, "-m", __name__, str(paths.key))
-    process = await asyncio.create_subprocess_exec(*program, stdout=PIPE)
-    request, _ = await process.communicate()
-    if process.returncode:
+    exit_code, request, _ = await run_program(*program, capture_stderr=False)
+    if exit_code:
         raise Disconnected("no certificate request could be made")
     save_certificates(await requests.certificate(request), paths)
     log.info("renewed the node's certificates")

@@ -1,7 +1,8 @@
 """Match nodes by a pod's nodeSelector and required node affinity (component-helpers: nodeaffinity)."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 
+from edgekube.api.selector_operators import expression_matches
 from edgekube.api.types import core_v1
 
 
@@ -38,24 +39,5 @@ def required_node_affinity(spec: core_v1.PodSpec) -> core_v1.NodeSelector | None
     return affinity.required_during_scheduling_ignored_during_execution if affinity else None
 
 
-def _compare(have: str | None, values: Sequence[str]) -> int:
-    """Return the sign of `have` minus the one value; 0 when either is no number."""
-    try:
-        left, right = int(have or ""), int(values[0])
-    except (ValueError, IndexError):
-        return 0
-    return (left > right) - (left < right)
-
-
-_OPERATORS: dict[str, Callable[[str | None, Sequence[str]], bool]] = {
-    "In": lambda have, values: have is not None and have in values,
-    "NotIn": lambda have, values: have not in values,
-    "Exists": lambda have, _: have is not None,
-    "DoesNotExist": lambda have, _: have is None,
-    "Gt": lambda have, values: _compare(have, values) > 0,
-    "Lt": lambda have, values: _compare(have, values) < 0,
-}
-
-
 def _holds(want: core_v1.NodeSelectorRequirement, have: str | None) -> bool:
-    return _OPERATORS[want.operator](have, want.values)
+    return expression_matches(want.operator, want.values, label=have)

@@ -1,23 +1,11 @@
 """Label selectors over typed objects (metav1.LabelSelector)."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 
+from edgekube.api.selector_operators import expression_matches
 from edgekube.api.types import meta_v1
 
 Labels = Mapping[str, str]
-_Test = Callable[[Labels, str, Sequence[str]], bool]
-
-
-def _not_in(labels: Labels, key: str, values: Sequence[str]) -> bool:
-    return labels.get(key) not in values
-
-
-_OPERATORS: dict[str, _Test] = {
-    "In": lambda labels, key, values: key in labels and labels[key] in values,
-    "NotIn": _not_in,
-    "Exists": lambda labels, key, _values: key in labels,
-    "DoesNotExist": lambda labels, key, _values: key not in labels,
-}
 
 
 def matches(selector: meta_v1.LabelSelector | None, labels: Labels) -> bool:
@@ -25,7 +13,8 @@ def matches(selector: meta_v1.LabelSelector | None, labels: Labels) -> bool:
     if selector is None or not has_labels(selector.match_labels, labels):
         return False
     return not selector.match_expressions or all(
-        _OPERATORS[want.operator](labels, want.key, want.values) for want in selector.match_expressions
+        expression_matches(want.operator, want.values, label=labels.get(want.key))
+        for want in selector.match_expressions
     )
 
 

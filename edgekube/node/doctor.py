@@ -1,12 +1,12 @@
 """Runs all of the board's checks for `edgekube doctor --fleet`, in a process of their own: they block, and load much."""
 
 import asyncio
-import contextlib
 import sys
 
 import msgspec
 
 from edgekube.api.errors import ServiceUnavailable
+from edgekube.lib.programs import run_program
 from edgekube.transport.base import STDERR, STDOUT, Stream
 
 COMMAND = (sys.executable, "-m", "edgekube.cli.main", "board", "check", "-o", "json")
@@ -17,7 +17,7 @@ async def send_checks(stream: Stream, turn: asyncio.Lock) -> None:
     """Send the results as an HTTP answer, its head on STDERR; one run at a time. Raises ServiceUnavailable."""
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS), turn:
-            output, errors = await _run()
+            _, output, errors = await run_program(*COMMAND)
     except OSError as error:
         raise ServiceUnavailable(f"the checks did not finish: {error.strerror or 'timed out'}") from error
     if not output:
@@ -26,16 +26,3 @@ async def send_checks(stream: Stream, turn: asyncio.Lock) -> None:
         STDERR, msgspec.json.encode({"code": 200, "headers": {"Content-Type": "application/json"}})
     )
     await stream.send(STDOUT, output)
-
-
-async def _run() -> tuple[bytes, bytes]:
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        *COMMAND, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe
-    )
-    try:
-        return await process.communicate()
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-        await process.wait()

@@ -5,6 +5,7 @@ import base64
 import contextlib
 from collections.abc import Callable, Container, Iterable, Sequence
 
+from edgekube.api.pull_policy import default_pull_policy
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
@@ -26,7 +27,7 @@ from edgekube.runtime.base import (
     RegistryCredentials,
     RegistryUnavailable,
 )
-from edgekube.runtime.registry.reference import parse_reference
+from edgekube.runtime.registry.reference import names_registry, parse_reference
 
 INVALID_RETRY = 60.0
 WARM = 2.0
@@ -48,10 +49,7 @@ class ImageUnavailable(EdgekubeError):
 
 def pull_policy(container: core_v1.Container) -> str:
     """Return Always, IfNotPresent or Never; without one, :latest means Always."""
-    if container.image_pull_policy:
-        return container.image_pull_policy
-    _, _, tag = container.image.rpartition("/")[2].partition(":")
-    return "Always" if tag in ("", "latest") and "@" not in container.image else "IfNotPresent"
+    return container.image_pull_policy or default_pull_policy(container.image)
 
 
 class NodeImages:
@@ -263,9 +261,7 @@ def logins_for(image: str, secrets: Iterable[core_v1.Secret]) -> list[PullLogin]
 
 
 def _matches(image: str, host: str, registry: str) -> bool:
-    first, slash, _ = image.partition("/")
-    named = slash and ("." in first or ":" in first or first == "localhost")
-    if not named:
+    if not names_registry(image):
         return registry.rstrip("/") == DOCKER_HUB.rstrip("/") or host in ("docker.io", "index.docker.io")
     return image == host or image.startswith(host + "/")
 

@@ -22,6 +22,7 @@ from typing import Generic, TypeVar
 
 from edgekube.api.node_conditions import SHUTTING_DOWN
 from edgekube.api.types import core_v1
+from edgekube.lib.programs import run_program
 from edgekube.node.eviction.manager import EvictablePod
 from edgekube.node.eviction.rank import is_critical
 from edgekube.node.pod.spec import grace_of
@@ -122,19 +123,8 @@ async def is_machine_shutting_down(
     if await asyncio.to_thread((run_dir / MARKER).exists):
         return True
     try:
-        process = await asyncio.create_subprocess_exec(
-            *command,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,
-        )
-    except OSError:
-        return False
-    try:
         async with asyncio.timeout(ASK):
-            output, _ = await process.communicate()
-    except TimeoutError:
-        process.kill()
-        await process.wait()
+            result = await run_program(*command)
+    except (OSError, TimeoutError):
         return False
-    return output.strip() == b"stopping"
+    return result.stdout.strip() == b"stopping"

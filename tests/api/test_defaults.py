@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from edgekube.api import defaults
-from edgekube.api.defaults.container import pull_policy
+from edgekube.api.pull_policy import default_pull_policy
 from edgekube.api.schema import Schemas
 from edgekube.api.scheme import Scheme
 
@@ -197,7 +197,7 @@ def test_slices_and_volumes():
     ],
 )  # fmt: skip
 def test_pull_policy(image, policy):
-    assert pull_policy(image) == policy
+    assert default_pull_policy(image) == policy
 
 
 @settings(max_examples=60)

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from edgekube.api.types import apps_v1
 from edgekube.controllers.deployment import replica_counts, rollout
 from edgekube.controllers.deployment.plan import plan
+from edgekube.controllers.pods import desired_replicas
 from edgekube.controllers.template_hash import HASH_LABEL, is_same_template, template_hash, with_hash_label
 
 NOW = 1_000_000.0
@@ -48,7 +49,7 @@ class Cluster:
     def settle(self, *, ready=None):
         """Pods are made and removed; `ready` limits how many new ones become ready."""
         for number, rs in enumerate(self.sets):
-            size = replica_counts.spec_replicas(rs)
+            size = desired_replicas(rs)
             up = min(replica_counts.available_replicas(rs), size)
             more = size - up if ready is None else min(ready, size - up)
             if ready is not None:
@@ -71,7 +72,7 @@ class Cluster:
         self.reconcile()
         status = self.deployment.status
         return status.updated_replicas == status.replicas == status.available_replicas and (
-            (status.replicas or 0) == replica_counts.desired_replicas(self.deployment)
+            (status.replicas or 0) == desired_replicas(self.deployment)
         )
 
     def image(self, image):
@@ -117,16 +118,13 @@ def test_no_step_of_a_rollout_exceeds_surge_or_drops_below_availability(
             assert cluster.total <= max(ceiling, replicas)
             # Pods go the moment their ReplicaSet shrinks: what stays must be enough.
             assert (
-                sum(
-                    min(replica_counts.available_replicas(rs), replica_counts.spec_replicas(rs))
-                    for rs in cluster.sets
-                )
+                sum(min(replica_counts.available_replicas(rs), desired_replicas(rs)) for rs in cluster.sets)
                 >= floor
             )
             cluster.settle(ready=next(steps, 1))
     cluster.finish()
     assert cluster.total == cluster.available == replicas
-    live = [rs for rs in cluster.sets if replica_counts.spec_replicas(rs)]
+    live = [rs for rs in cluster.sets if desired_replicas(rs)]
     assert all(is_same_template(rs.spec.template, cluster.deployment.spec.template) for rs in live)
 
 
@@ -176,7 +174,7 @@ def test_going_back_to_an_old_template_reuses_its_replica_set_with_a_new_revisio
     cluster.finish()
     assert len(cluster.sets) == 2
     assert [replica_counts.revision_number(rs) for rs in cluster.sets] == [3, 2]
-    assert [replica_counts.spec_replicas(rs) for rs in cluster.sets] == [3, 0]
+    assert [desired_replicas(rs) for rs in cluster.sets] == [3, 0]
     assert cluster.deployment.metadata.annotations[replica_counts.REVISION] == "3"
 
 
@@ -194,11 +192,11 @@ def test_recreate_waits_for_the_last_old_pod(make):
     cluster = Cluster(make, make.deployment(strategy=strategy))
     cluster.finish()
     cluster.image("web:2")
-    assert [replica_counts.spec_replicas(new) for _, new in cluster.reconcile().updates] == [0]
+    assert [desired_replicas(new) for _, new in cluster.reconcile().updates] == [0]
     old = cluster.sets[0].metadata.uid
     gone = [replace(rs, status=apps_v1.ReplicaSetStatus(replicas=0)) for rs in cluster.sets]
     assert plan(cluster.deployment, gone, {old: 1}, NOW).create is None
-    assert replica_counts.spec_replicas(plan(cluster.deployment, gone, {}, NOW).create) == 3
+    assert desired_replicas(plan(cluster.deployment, gone, {}, NOW).create) == 3
 
 
 def test_a_paused_deployment_scales_but_does_not_roll(make):
@@ -209,7 +207,7 @@ def test_a_paused_deployment_scales_but_does_not_roll(make):
     cluster.scale(5)
     decided = cluster.reconcile()
     assert decided.create is None
-    assert [replica_counts.spec_replicas(rs) for rs in cluster.sets] == [5]
+    assert [desired_replicas(rs) for rs in cluster.sets] == [5]
     assert cluster.condition("Progressing").reason == "DeploymentPaused"
     cluster.deployment = replace(cluster.deployment, spec=replace(cluster.deployment.spec, paused=False))
     assert cluster.reconcile().create is not None
@@ -222,11 +220,11 @@ def test_scaling_in_mid_rollout_is_shared_in_proportion(make):
     cluster.reconcile()
     cluster.settle(ready=0)
     cluster.reconcile()
-    sizes = [replica_counts.spec_replicas(rs) for rs in cluster.sets]
+    sizes = [desired_replicas(rs) for rs in cluster.sets]
     assert sizes == [8, 3]
     cluster.scale(20)
     cluster.reconcile()
-    after = [replica_counts.spec_replicas(rs) for rs in cluster.sets]
+    after = [desired_replicas(rs) for rs in cluster.sets]
     assert sum(after) == 23
     assert all(now > before for now, before in zip(after, sizes, strict=True))
 

@@ -7,12 +7,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from edgekube.api.types import core_v1
+from edgekube.api.types import core_v1, meta_v1
 from edgekube.node.allocatable import allocatable_resources
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.node_images import logins_for, pull_policy
 from edgekube.node.pod.container_spec import image_identity
 from edgekube.node.pod.limits import limits_of, security_of
+from edgekube.node.pod.spec import qos_class
 from edgekube.runtime.base import ImageInfo
 
 GIB = 1 << 30
@@ -139,3 +140,12 @@ def test_allocatable():
     capacity = {"cpu": "4", "memory": "1048576Ki", "pods": "110"}
     found = allocatable_resources(capacity, [{"cpu": "250m", "memory": "24Mi", "other": "1"}])
     assert found == {"cpu": "3750m", "memory": "1000Mi", "pods": "110"}
+
+
+@pytest.mark.parametrize(("cpu_request", "expected"), [("1", "Guaranteed"), ("0", "Burstable")])
+def test_a_request_of_zero_does_not_default_to_the_limit_in_the_qos_class(cpu_request, expected):
+    resources = core_v1.ResourceRequirements(
+        requests={"cpu": cpu_request, "memory": "1Gi"}, limits={"cpu": "1", "memory": "1Gi"}
+    )
+    spec = core_v1.PodSpec(containers=(core_v1.Container(name="app", resources=resources),))
+    assert qos_class(core_v1.Pod(metadata=meta_v1.ObjectMeta(name="web"), spec=spec)) == expected

@@ -1,6 +1,7 @@
 """Defaults of containers: image pull policy, probes, ports, environment."""
 
 from edgekube.api.defaults.fill import Tree, fill, fill_empty, items, present
+from edgekube.api.pull_policy import default_pull_policy
 
 _TERMINATION = {"terminationMessagePath": "/dev/termination-log", "terminationMessagePolicy": "File"}
 _PROBE = {"timeoutSeconds": 1, "periodSeconds": 10, "successThreshold": 1, "failureThreshold": 3}
@@ -12,7 +13,7 @@ def container(tree: Tree) -> None:
     """Set the defaults of a container, init container or ephemeral container."""
     tree.setdefault("resources", {})
     fill_empty(tree, _TERMINATION)
-    fill_empty(tree, {"imagePullPolicy": pull_policy(tree.get("image", ""))})
+    fill_empty(tree, {"imagePullPolicy": default_pull_policy(tree.get("image", ""))})
     for port in items(tree, "ports"):
         fill_empty(port, {"protocol": "TCP"})
     for probe in present(tree, _PROBES):
@@ -30,14 +31,6 @@ def references(source: Tree) -> None:
         fill_empty(source["fieldRef"], {"apiVersion": "v1"})
     if "resourceFieldRef" in source:
         fill_empty(source["resourceFieldRef"], {"divisor": "0"})
-
-
-def pull_policy(image: str) -> str:
-    """Return Always for the tag `latest` or no tag at all, else IfNotPresent."""
-    if not image or "@" in image:
-        return "IfNotPresent"
-    tag = image.rpartition("/")[2].partition(":")[2]
-    return "Always" if tag in ("", "latest") else "IfNotPresent"
 
 
 def limits_as_requests(tree: Tree) -> None:

@@ -2,8 +2,9 @@
 
 from typing import Any
 
-from edgekube.api.defaults.container import pull_policy, references
+from edgekube.api.defaults.container import references
 from edgekube.api.defaults.fill import Tree, fill, fill_empty, items
+from edgekube.api.pull_policy import default_pull_policy
 
 FILE_MODE = 0o644
 _BY_SOURCE: dict[str, dict[str, Any]] = {
@@ -29,7 +30,7 @@ def volume(tree: Tree) -> None:
     for source in items(tree.get("projected", {}), "sources"):
         _projection(source)
     if "image" in tree:
-        fill_empty(tree["image"], {"pullPolicy": pull_policy(tree["image"].get("reference", ""))})
+        fill_empty(tree["image"], {"pullPolicy": default_pull_policy(tree["image"].get("reference", ""))})
     if "ephemeral" in tree:
         claim = tree["ephemeral"].get("volumeClaimTemplate", {})
         fill(claim.setdefault("spec", {}), {"volumeMode": "Filesystem"})

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from edgekube.api.selector_operators import expression_matches
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import FieldErrors
 
@@ -37,13 +38,9 @@ def matches(selector: Tree, labels: Tree) -> bool:
     wanted = selector.get("matchLabels", {}).items()
     if any(labels.get(key) != value for key, value in wanted):
         return False
-    return all(_holds(term, labels) for term in selector.get("matchExpressions", ()))
-
-
-def _holds(term: Tree, labels: Tree) -> bool:
-    key, operator = term.get("key", ""), term.get("operator")
-    if operator == "Exists":
-        return key in labels
-    if operator == "DoesNotExist":
-        return key not in labels
-    return (labels.get(key) in term.get("values", ())) == (operator == "In")
+    return all(
+        expression_matches(term["operator"], term.get("values", ()), label=labels.get(term.get("key", "")))
+        for term in selector.get("matchExpressions", ())
+        # `label_selector` reports an unknown operator.
+        if term.get("operator") in (*_WITH_VALUES, *_WITHOUT_VALUES)
+    )

@@ -22,7 +22,10 @@ def service(tree: Tree) -> Iterator[str]:
     """Yield the warnings of a Service."""
     spec = tree.get("spec", {})
     if TOPOLOGY_HINTS_ANNOTATION in _notes(tree):
-        yield f"annotation {TOPOLOGY_HINTS_ANNOTATION} is deprecated, please use {TOPOLOGY_MODE_ANNOTATION} instead"
+        yield (
+            f"annotation {TOPOLOGY_HINTS_ANNOTATION} is deprecated, "
+            f"please use {TOPOLOGY_MODE_ANNOTATION} instead"
+        )
     headless = spec.get("clusterIP") == "None"
     for index, one in enumerate(() if headless else spec.get("clusterIPs", ())):
         yield from address(f"spec.clusterIPs[{index}]", one)

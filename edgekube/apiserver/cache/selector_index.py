@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Literal
 
-from edgekube.api.selectors import ABSENT
+from edgekube.api.selector_operators import ABSENT
 from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.cache.watcher import WatchFilter
 

@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 from edgekube.api.errors import Forbidden, NotFound, StatusError, Unauthorized
 from edgekube.cli.status.report import Problem
 from edgekube.client.errors import Unreachable
+from edgekube.lib import hosts
 
-LOOPBACK = frozenset({"127.0.0.1", "::1", "localhost"})
 CHECK_SERVER = "sudo edgekube status --local"
 # The verification errors of OpenSSL, from its x509_vfy.h.
 NOT_YET_VALID = 9
@@ -65,7 +65,7 @@ def _unreachable(error: Unreachable, server: str) -> Problem:
 
 def is_loopback(server: str) -> bool:
     """Return whether the URL of an API server points to this machine."""
-    return _host(server) in LOOPBACK
+    return hosts.is_loopback(_host(server))
 
 
 def _host(server: str) -> str:

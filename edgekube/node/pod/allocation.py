@@ -17,6 +17,7 @@ from edgekube.api import quantity
 from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.pod_resources import of_pod
 from edgekube.api.types import core_v1
+from edgekube.lib.files import write_unsynced
 from edgekube.node import container_labels
 from edgekube.node.pod.spec import qos_class
 from edgekube.node.pod_folder import PodFolder
@@ -113,11 +114,7 @@ class Allocations:
 
     def keep(self, pod: core_v1.Pod, grant: GrantedResources) -> None:
         """Remember a grant, on disk too; raises OSError."""
-        path = self._path(pod)
-        path.parent.mkdir(parents=True, exist_ok=True)
-        fresh = path.with_suffix(".new")
-        fresh.write_bytes(msgspec.json.encode(grant))
-        fresh.rename(path)
+        write_unsynced(self._path(pod), msgspec.json.encode(grant))
         self._known[pod.metadata.uid] = grant
 
     def forget(self, uid: str) -> None:

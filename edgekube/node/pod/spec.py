@@ -2,7 +2,9 @@
 
 from collections.abc import Iterator
 
-from edgekube.api import quantity
+import msgspec
+
+from edgekube.api import qos
 from edgekube.api.types import core_v1
 
 DEFAULT_GRACE = 30.0
@@ -65,22 +67,7 @@ def qos_class(pod: core_v1.Pod) -> str:
     if own is not None and pod.status.qos_class:
         # Older servers did not count a pod's own resources, and its cgroup cannot move.
         return pod.status.qos_class
-    guaranteed, anything = True, False
-    for given in (own,) if own else (container.resources for container in all_containers(pod)):
-        resources = given or core_v1.ResourceRequirements()
-        limits = _positive(resources.limits)
-        wanted = {**limits, **_positive(resources.requests)}
-        anything = anything or bool(wanted)
-        if set(limits) != {"cpu", "memory"} or wanted != limits:
-            guaranteed = False
-    if not anything:
-        return "BestEffort"
-    return "Guaranteed" if guaranteed else "Burstable"
-
-
-def _positive(amounts: dict[str, str]) -> dict[str, int]:
-    found = {name: quantity.milli(amounts[name]) for name in ("cpu", "memory") if name in amounts}
-    return {name: amount for name, amount in found.items() if amount > 0}
+    return qos.qos_class(msgspec.to_builtins(pod.spec))
 
 
 def grace_of(pod: core_v1.Pod) -> float:

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from edgekube.api.types import core_v1
+from edgekube.lib.files import write_unsynced
 
 log = logging.getLogger(__name__)
 
@@ -30,12 +31,8 @@ class StatusCheckpoint:
 
     def keep(self, uid: str, status: core_v1.PodStatus) -> None:
         """Remember a status."""
-        path = self._path(uid)
-        fresh = path.with_suffix(".new")
         try:
-            self._folder.mkdir(parents=True, exist_ok=True)
-            fresh.write_bytes(msgspec.json.encode(status))
-            fresh.rename(path)
+            write_unsynced(self._path(uid), msgspec.json.encode(status))
         except OSError as error:
             log.warning("cannot write a pod's status checkpoint: %s", error)
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from edgekube.api.types import core_v1
 from edgekube.lib.decoding import decode_json
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.programs import run_program
 from edgekube.transport.base import Disconnected
 from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
@@ -71,8 +72,7 @@ class PodCertificates:
     async def _new_request(self, key_type: str) -> tuple[str, str]:
         async with self._making_key:
             program = (sys.executable, "-m", "edgekube.lib.pod_pki", key_type)
-            process = await asyncio.create_subprocess_exec(*program, stdout=asyncio.subprocess.PIPE)
-            output, _ = await process.communicate()
-        if process.returncode:
+            exit_code, output, _ = await run_program(*program, capture_stderr=False)
+        if exit_code:
             raise KeyNotMade(f"no key of the type {key_type} could be made")
         return decode_json(output, tuple[str, str])

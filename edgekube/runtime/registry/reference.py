@@ -31,7 +31,7 @@ def parse_reference(image: str) -> ImageReference:
     """Parse an image name: grafana/grafana is docker.io/grafana/grafana:latest, whatever registries.conf says."""
     name, _, digest = image.partition("@")
     host, _, path = name.partition("/")
-    if not _names_registry(name):
+    if not names_registry(name):
         host, path = DOCKER_HUB, name
     if host in {DOCKER_HUB, f"index.{DOCKER_HUB}"}:
         host, path = DOCKER_HUB, path if "/" in path else f"library/{path}"
@@ -47,10 +47,11 @@ def local_names(image: str) -> tuple[str, ...]:
     So `myapp` can mean `docker.io/library/myapp:latest` or `localhost/myapp:latest`.
     """
     name = parse_reference(image).exact
-    return (name,) if _names_registry(image) else (name, parse_reference(f"localhost/{image}").exact)
+    return (name,) if names_registry(image) else (name, parse_reference(f"localhost/{image}").exact)
 
 
-def _names_registry(image: str) -> bool:
+def names_registry(image: str) -> bool:
+    """Return whether an image reference starts with the host of a registry."""
     host, slash, _ = image.partition("/")
     return bool(slash) and ("." in host or ":" in host or host == "localhost")
 

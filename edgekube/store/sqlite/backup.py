@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 
+from edgekube.lib.files import sync_folder
 from edgekube.store.base import Record, RecordPage, StoreError, StoreUnavailable
 from edgekube.store.sqlite import rows
 from edgekube.store.sqlite.database_file import lock, path_of
@@ -165,8 +166,4 @@ def _settle(partial: Path, path: Path) -> None:
     with partial.open("rb") as file:
         os.fsync(file.fileno())
     partial.replace(path)
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_folder(path.parent)

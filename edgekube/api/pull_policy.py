@@ -1,0 +1,9 @@
+"""The default of `imagePullPolicy`. The agent imports this without the rest of `api.defaults`."""
+
+
+def default_pull_policy(image: str) -> str:
+    """Return Always for an image with the tag `latest` or with no tag or digest, and IfNotPresent otherwise."""
+    if not image or "@" in image:
+        return "IfNotPresent"
+    tag = image.rpartition("/")[2].partition(":")[2]
+    return "Always" if tag in ("", "latest") else "IfNotPresent"

@@ -1,0 +1,48 @@
+"""The operators of label selectors and node selectors. The agent imports them without the selector parser."""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+
+INTEGER = re.compile(r"[+-]?[0-9]+")
+OF_KIND = {"In": "in", "NotIn": "notin", "Exists": "exists", "DoesNotExist": "!"}
+_EXPRESSION_OPERATORS = {**OF_KIND, "Gt": ">", "Lt": "<"}
+
+
+def _are_integers(value: str, values: Sequence[str]) -> bool:
+    return bool(values and INTEGER.fullmatch(value) and INTEGER.fullmatch(values[0]))
+
+
+def _greater(value: str, values: Sequence[str]) -> bool:
+    return _are_integers(value, values) and int(value) > int(values[0])
+
+
+def _less(value: str, values: Sequence[str]) -> bool:
+    return _are_integers(value, values) and int(value) < int(values[0])
+
+
+PRESENT: Mapping[str, Callable[[str, Sequence[str]], bool]] = {
+    "=": lambda value, values: value == values[0],
+    "!=": lambda value, values: value != values[0],
+    "in": lambda value, values: value in values,
+    "notin": lambda value, values: value not in values,
+    "exists": lambda _value, _values: True,
+    "!": lambda _value, _values: False,
+    ">": _greater,
+    "<": _less,
+}
+"""What an operator says of a label that is there."""
+ABSENT = frozenset({"!=", "notin", "!"})
+"""Operators that hold for a label that is not there."""
+
+
+def expression_matches(operator: str, values: Sequence[str], *, label: str | None) -> bool:
+    """
+    Return whether a label satisfies one entry of `matchExpressions`.
+
+    Args:
+        operator: In, NotIn, Exists or DoesNotExist. Node selectors may also use Gt and Lt.
+        values: The values of the expression.
+        label: The value of the label that the expression names, or None if the object does not have it.
+    """
+    symbol = _EXPRESSION_OPERATORS[operator]
+    return symbol in ABSENT if label is None else PRESENT[symbol](label, values)
