@@ -9,12 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.network import arp, ndp, netns
 from edgekube.network.address_claims import PacketKind
 from edgekube.network.announce import AddressAnnouncer, MemoryLan
 from edgekube.network.neighbour_socket import DualStackSocket, dual_stack_socket
-from edgekube.proxy.address_announcer import ANNOUNCED_BY, announced_addresses
+from edgekube.proxy.address_announcer import announced_addresses
 
 ADDRESS, ADDRESS6 = "192.0.2.200", "2001:db8::200"
 
@@ -343,7 +344,7 @@ def test_the_addresses_of_both_families_are_the_announcers():
     def service(*given, by="here", kind="LoadBalancer"):
         ingress = tuple(core_v1.LoadBalancerIngress(ip=address) for address in given)
         return core_v1.Service(
-            metadata=meta_v1.ObjectMeta(annotations={ANNOUNCED_BY: by}),
+            metadata=meta_v1.ObjectMeta(annotations={ANNOUNCED_BY_ANNOTATION: by}),
             spec=core_v1.ServiceSpec(type=kind),
             status=core_v1.ServiceStatus(load_balancer=core_v1.LoadBalancerStatus(ingress=ingress)),
         )
