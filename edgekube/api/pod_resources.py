@@ -23,8 +23,7 @@ def amounts(texts: Mapping[str, str] | None) -> Amounts:
 def text(amount: Decimal, *like: str) -> str:
     """Write an amount; in powers of 1024 when one of the quantities `like` is."""
     if amount == amount.to_integral_value() and any("i" in other for other in like):
-        units = int(amount)
-        return str(units) if units % 1024 else quantity.canonical(f"{units // 1024}Ki")
+        return quantity.format_binary(int(amount))
     return quantity.canonical(format(amount.normalize(), "f"))
 
 

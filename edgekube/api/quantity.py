@@ -50,13 +50,22 @@ def value(text: str) -> int:
     return -(-_read(text)[0] // _NANO)
 
 
+def format_binary(units: int) -> str:
+    """Format a whole amount with the largest binary suffix that keeps it exact, such as `3Mi` or `1500`."""
+    power = 0
+    while units and units % 1024 == 0 and power < 60:
+        units //= 1024
+        power += 10
+    return f"{units}{_BINARY_NAMES.get(power, '')}"
+
+
 @lru_cache(maxsize=1024)
 def _canonical(text: str) -> str:
     nanos, family = _read(text)
     if nanos == 0:
         return "0"
     if family == "binary" and abs(nanos) >= 1024 * _NANO and nanos % _NANO == 0:
-        return _with_suffix_of_1024(nanos // _NANO)
+        return format_binary(nanos // _NANO)
     power = -9
     while nanos % 1000 == 0 and power < 18:
         nanos //= 1000
@@ -64,14 +73,6 @@ def _canonical(text: str) -> str:
     if family == "exponent":
         return f"{nanos}e{power}" if power else str(nanos)
     return f"{nanos}{_DECIMAL_NAMES[power]}"
-
-
-def _with_suffix_of_1024(units: int) -> str:
-    power = 0
-    while units % 1024 == 0 and power < 60:
-        units //= 1024
-        power += 10
-    return f"{units}{_BINARY_NAMES.get(power, '')}"
 
 
 @lru_cache(maxsize=1024)

@@ -98,7 +98,10 @@ def _name(pod: core_v1.Pod) -> str:
 def message(threshold: Threshold, seen: Observation, use: PodUse) -> str:
     """Return the kubelet's message to an evicted pod."""
     resource = threshold.resource
-    limit, left = binary(threshold.amount.of(seen.capacity)), binary(seen.available)
+    limit, left = (
+        quantity.format_binary(threshold.amount.of(seen.capacity)),
+        quantity.format_binary(seen.available),
+    )
     text = f"The node was low on resource: {resource}. Threshold quantity: {limit}, available: {left}. "
     if resource in ("inodes", "pids"):
         return text
@@ -107,7 +110,7 @@ def message(threshold: Threshold, seen: Observation, use: PodUse) -> str:
         used, wanted = (TOTALS[resource](known) if known else 0), _request(container, resource)
         if used > wanted:
             text += (
-                f"Container {container.name} was using {binary(used)}, request is {binary(wanted)}, "
+                f"Container {container.name} was using {quantity.format_binary(used)}, request is {quantity.format_binary(wanted)}, "
                 f"has larger consumption of {resource}. "
             )
     return text
@@ -122,11 +125,11 @@ def exceeded_limit(use: PodUse) -> str:
     limits = {c.name: _disk_limit(c) for c in all_containers(use.pod)}
     total = sum(limits[container.name] for container in use.pod.spec.containers)
     if total and use.total("ephemeral-storage") > total:
-        return f"Pod ephemeral local storage usage exceeds the total limit of containers {binary(total)}. "
+        return f"Pod ephemeral local storage usage exceeds the total limit of containers {quantity.format_binary(total)}. "
     for name, known in use.containers.items():
         own = limits.get(name, 0)
         if own and known.disk > own:
-            return f'Container {name} exceeded its local ephemeral storage limit "{binary(own)}". '
+            return f'Container {name} exceeded its local ephemeral storage limit "{quantity.format_binary(own)}". '
     return ""
 
 
@@ -144,8 +147,3 @@ def limits_layers(pod: core_v1.Pod) -> bool:
 def _disk_limit(container: core_v1.Container) -> int:
     limits = container.resources.limits if container.resources else {}
     return quantity.value(limits.get("ephemeral-storage", "0"))
-
-
-def binary(amount: int) -> str:
-    """Return a number as Kubernetes writes amounts of memory."""
-    return quantity.canonical(f"{amount // 1024}Ki") if amount and amount % 1024 == 0 else str(amount)
