@@ -3,7 +3,7 @@ What master and nodes say to each other: msgpack arrays, `[version, epoch, seq, 
 
 `epoch` names one run of a sender, `seq` counts its messages to one receiver from 1, so that a gap,
 a restart or a duplicate can be told. Bodies are msgpack too, zlib-compressed above 1 KiB (`kind`
-is then negative). An unknown kind is skipped and counted: version skew of one minor release works.
+is then negative). A message of an unknown kind is counted and dropped.
 """
 
 from enum import IntEnum
@@ -17,7 +17,7 @@ _Label = Annotated[str, msgspec.Meta(max_length=63)]
 
 
 class MessageKind(IntEnum):
-    """Message kinds; numbers are for ever."""
+    """The kinds of messages, with the numbers that identify them on the wire."""
 
     OBJECTS = 1
     """hub → node, hub → all: objects that changed or went away."""
@@ -105,27 +105,25 @@ class SnapshotEnd(msgspec.Struct, array_like=True, frozen=True):
     """Body of SNAPSHOT_END: everything the node should have, `{path/namespace/name: version}`."""
 
     digest: dict[str, str]
-    equal_buckets: bytes = b""
+    equal_buckets: bytes
     """Numbers of the buckets (`transport.digest`) whose objects are right as they are, and not in `digest`."""
-    broadcast_seq: int | None = None
-    """The last broadcast that it covers. None: from a hub that knows neither USED_SERVICES nor BUNDLE."""
+    broadcast_seq: int
+    """The sequence number of the last broadcast that the snapshot includes."""
 
 
 class UsedServices(msgspec.Struct, array_like=True, frozen=True):
     """Body of USED_SERVICES: namespaces and names; None: all."""
 
-    services: (
-        Annotated[tuple[tuple[_Label, _Label], ...], msgspec.Meta(max_length=MAX_USED_SERVICES)] | None
-    ) = None
+    services: Annotated[tuple[tuple[_Label, _Label], ...], msgspec.Meta(max_length=MAX_USED_SERVICES)] | None
 
 
 class Resync(msgspec.Struct, array_like=True, frozen=True):
     """Body of RESYNC: everything the node has, `{path/namespace/name: version}`."""
 
     digest: dict[str, str]
-    checksums: bytes = b""
+    checksums: bytes
     """Of its buckets (`transport.digest`), whose objects are not in `digest` then."""
-    used: UsedServices = UsedServices()
+    used: UsedServices
 
 
 class Bundle(msgspec.Struct, array_like=True, frozen=True):

@@ -15,6 +15,7 @@ from edgekube.api.kinds.batch_v1 import CRON_JOBS
 from edgekube.api.resource import Key
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.node.identity import node_user
+from edgekube.board.clock import FakeClock
 from edgekube.board.fake import FakeBoard
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
@@ -171,7 +172,7 @@ class Cluster:
         transport = MemoryTransport(self.broker, client_id="hub", will=Message(TOPICS.hub_will, b""))
         hub = self.hub = Hub(
             transport, self.client, informers, TOPICS, epoch=f"hub-{now()}", clock=self.clock,
-            clients=lambda name: Client(self.api.local(node_user(name))),
+            clients=lambda name: Client(self.api.local(node_user(name))), system_clock=FakeClock(synchronized=True),
         )  # fmt: skip
         options = ControllerOptions(
             clock=self.clock, tick=now, is_connected=hub.is_connected, pod_lease_age=hub.pod_leases.age

@@ -63,8 +63,8 @@ def text_of(function):
 
 BODIES = {
     wire.MessageKind.OBJECTS: wire.Objects((wire.ObjectDelta("v1/pods", "default", "a", "1", b"{}"),)),
-    wire.MessageKind.SNAPSHOT_END: wire.SnapshotEnd({"v1/pods/default/a": "1"}),
-    wire.MessageKind.RESYNC: wire.Resync({"v1/pods/default/a": "1"}),
+    wire.MessageKind.SNAPSHOT_END: wire.SnapshotEnd({"v1/pods/default/a": "1"}, b"", 0),
+    wire.MessageKind.RESYNC: wire.Resync({"v1/pods/default/a": "1"}, b"", wire.UsedServices(None)),
     wire.MessageKind.ACK: wire.Ack("epoch", 3, 4),
     wire.MessageKind.POD_STATUS: wire.PodStatusReport("default", "a", "uid", b'{"phase":"Running"}'),
     wire.MessageKind.REQUEST: wire.Request(1, wire.TOKEN_REQUEST, b"x"),

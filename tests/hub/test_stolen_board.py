@@ -17,7 +17,7 @@ from edgekube.hub.uplink import Uplink
 from edgekube.transport.base import Message
 from edgekube.transport.sequence import SequenceSender
 from edgekube.transport.tunnel_messages import TunnelRequest
-from edgekube.transport.wire import MessageKind, MirrorPod, PodTerminated, Resync
+from edgekube.transport.wire import MessageKind, MirrorPod, PodTerminated, Resync, UsedServices
 from hub.conftest import until
 from hub.test_uplink import node_object, node_of
 
@@ -165,9 +165,12 @@ def heard_of(kind, body, senders):
 
 @pytest.mark.parametrize(
     ("kind", "body", "sent"),
-    [(MessageKind.POD_TERMINATED, PodTerminated("a", "x" * 4_000_000, "u"), 8), (MessageKind.RESYNC, Resync({}), 200)],
+    [
+        (MessageKind.POD_TERMINATED, PodTerminated("a", "x" * 4_000_000, "u"), 8),
+        (MessageKind.RESYNC, Resync({}, b"", UsedServices(None)), 200),
+    ],
     ids=["inflates", "asks for everything"],
-)  # fmt: skip
+)
 async def test_small_messages_that_cost_much_use_up_the_nodes_own_budget(kind, body, sent, monkeypatch):
     monkeypatch.setattr("edgekube.hub.uplink.KIB_PER_SECOND", 1.0)
     heard = heard_of(kind, body, ["n1"] * sent + ["n2"])

@@ -137,5 +137,5 @@ def test_drops_repeats_and_overtaking_end_in_agreement(changes, random):
         missing = [k for k, v in truth.items() if node.have.get(k) != v]
         deltas = tuple(ObjectDelta(*key.rsplit("/", 2), truth[key], b"{}") for key in missing)
         node.take(sender.encode(MessageKind.OBJECTS, Objects(deltas)))
-        node.take(sender.encode(MessageKind.SNAPSHOT_END, SnapshotEnd(truth)))
+        node.take(sender.encode(MessageKind.SNAPSHOT_END, SnapshotEnd(truth, b"", 0)))
     assert node.have == truth

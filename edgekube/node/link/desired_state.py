@@ -69,7 +69,7 @@ class DesiredState:
         """Tell whether objects of a complete digest are missing here."""
         return any(self.digest.get(key) != version for key, version in digest.items())
 
-    def surplus(self, digest: dict[str, str], equal_buckets: bytes = b"") -> tuple[ObjectDelta, ...]:
+    def surplus(self, digest: dict[str, str], equal_buckets: bytes) -> tuple[ObjectDelta, ...]:
         """Return deletions of the objects that a complete digest lacks, but for those of the buckets it leaves out."""
         kept = set(equal_buckets)
         return tuple(_removal(key) for key in self.digest if key not in digest and bucket_of(key) not in kept)
@@ -86,7 +86,7 @@ class DesiredState:
     def _show(self, delta: ObjectDelta) -> None:
         row = KINDS.get(delta.path)
         if row is None:
-            return  # A newer hub's; kept, so that a newer agent finds it.
+            return  # The object stays in the digest. Otherwise, every resync would request it again.
         attribute, shape = row
         copy = self._copy(attribute)
         if not delta.raw:

@@ -42,7 +42,7 @@ class Inbound:
         self._disk = DesiredStateFile(directory)
         self._unsaved: list[Record] = []
         self._dirty = asyncio.Event()
-        self._owed = self.hub_takes_bundles = False
+        self._owed = False
         self.switch.register(MessageKind.OBJECTS, Objects, lambda _e, body: self._take(body.deltas))
         self.switch.register(MessageKind.SNAPSHOT_END, SnapshotEnd, self._compare)
         stored = self._disk.load()
@@ -122,16 +122,12 @@ class Inbound:
 
     def _compare(self, envelope: Envelope, end: SnapshotEnd) -> None:
         """Take the hub's list of everything: drop what is not on it, ask again for what is missing here."""
-        took_bundles, self.hub_takes_bundles = self.hub_takes_bundles, end.broadcast_seq is not None
-        if took_bundles and not self.hub_takes_bundles:
-            self._hub_changed()
-        if end.broadcast_seq is not None:
-            if self._broadcast.epoch == envelope.epoch and self._broadcast.seq > end.broadcast_seq:
-                log.info("requesting a resync: a broadcast has overtaken the answer")
-                self._want()
-                return
-            # So the next broadcast is no new hub's, and shows whether one was lost.
-            self._broadcast.receive(msgspec.structs.replace(envelope, seq=end.broadcast_seq))
+        if self._broadcast.epoch == envelope.epoch and self._broadcast.seq > end.broadcast_seq:
+            log.info("requesting a resync: a broadcast has overtaken the answer")
+            self._want()
+            return
+        # So the next broadcast is no new hub's, and shows whether one was lost.
+        self._broadcast.receive(msgspec.structs.replace(envelope, seq=end.broadcast_seq))
         removed = self.desired.apply(self.desired.surplus(end.digest, end.equal_buckets))
         if self.desired.missing(end.digest):
             self._store(Record(removed))

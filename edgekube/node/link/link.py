@@ -27,7 +27,7 @@ from edgekube.node.link.event_rate_limit import EventRateLimit
 from edgekube.node.link.inbound import Inbound
 from edgekube.node.link.local_readiness import LocalReadiness
 from edgekube.node.link.outbox import Outbox
-from edgekube.node.link.requests import Requests, UnknownSubject
+from edgekube.node.link.requests import Requests
 from edgekube.node.link.tokens import Tokens
 from edgekube.transport.base import ConnectionState, Disconnected, Message, StreamHandler, Transport
 from edgekube.transport.digest import shorten
@@ -113,7 +113,7 @@ class NodeLink:
             MessageKind.STATS_WANTED, StatsWanted, lambda _e, _body: self._send_whole_stats()
         )
         self.switch.register(MessageKind.POD_STATUS_WANTED, PodStatusWanted, self._repeat_pod_status)
-        self._sent_summary, self._used = b"", UsedServices()
+        self._sent_summary, self._used = b"", UsedServices(None)
         self.refused = asyncio.Event()
         """Set when the hub says that another agent runs with this key, and was there first."""
         self.cache.pods.subscribe(self._pod_changed)
@@ -220,10 +220,7 @@ class NodeLink:
         """Report the Services whose endpoints this node needs; None: all."""
         is_listed = services is not None and len(services) <= MAX_USED_SERVICES
         self._used = UsedServices(tuple(sorted(services or ())) if is_listed else None)
-        if self._inbound.hub_takes_bundles:
-            self._put("services", MessageKind.USED_SERVICES, self._used)
-        elif self._asking:
-            self._want()
+        self._put("services", MessageKind.USED_SERVICES, self._used)
 
     async def service_account_token(
         self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
@@ -239,8 +236,6 @@ class NodeLink:
         """Return the uids of the pods with `when-cut-off: stop` that may run on; raises Disconnected."""
         try:
             return decode_msgpack(await self.requests.request(POD_LEASE_REQUEST, b""), frozenset[str])
-        except UnknownSubject:
-            return [pod.metadata.uid for pod in self.cache.pods]  # An older server, which did answer.
         except MalformedData as error:
             raise Disconnected(f"the pods' leases are malformed: {error}") from error
 
@@ -285,7 +280,7 @@ class NodeLink:
                 messages.append(sender.wrap(kind, msgspec.msgpack.encode(body)))
                 self._outbox.sent(slot, sender.seq, asyncio.get_running_loop().time())
         are_small = all(len(each.body) <= MAX_BUNDLED_BYTES for each in messages)
-        if len(messages) > 1 and are_small and self._inbound.hub_takes_bundles:
+        if len(messages) > 1 and are_small:
             return [encode(sender.epoch, sender.seq, MessageKind.BUNDLE, Bundle(tuple(messages)))]
         return [
             encode(each.epoch, each.seq, MessageKind(each.kind), msgspec.Raw(each.body)) for each in messages

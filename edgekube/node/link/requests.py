@@ -25,10 +25,6 @@ TIMEOUT = 10.0
 """Seconds to wait for the hub's answer."""
 
 
-class UnknownSubject(Disconnected):
-    """The hub is older than this kind of request."""
-
-
 class Requests:
     """Pending requests; `send` publishes a request and raises Disconnected."""
 
@@ -52,8 +48,7 @@ class Requests:
         finally:
             del self._waiting[number]
         if reply.error:
-            kind = UnknownSubject if reply.error.startswith("unknown subject") else Disconnected
-            raise kind(f"no {subject}: {reply.error}")
+            raise Disconnected(f"no {subject}: {reply.error}")
         return reply.body
 
     def answer(self, reply: Reply) -> None:
@@ -74,11 +69,11 @@ class Requests:
             raise Disconnected(f"the server's time is malformed: {error}") from error
 
     async def deliver(self, subject: str, body: bytes = b"") -> bool:
-        """Make a request; tell whether the hub answered, be it that it does not know the subject."""
+        """Send a request, and return whether the hub answered it without an error."""
         try:
             await self.request(subject, body)
-        except Disconnected as error:
-            return isinstance(error, UnknownSubject)
+        except Disconnected:
+            return False
         return True
 
     async def tunnel(self, request: TunnelRequest) -> TunnelGrant:

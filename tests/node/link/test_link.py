@@ -15,6 +15,7 @@ from edgekube.transport.sequence import SequenceSender, decode, decode_body
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import (
     Ack,
+    Bundle,
     MessageKind,
     ObjectDelta,
     Objects,
@@ -42,7 +43,13 @@ class Master:
         self.broker = MemoryBroker()
         self.transport = MemoryTransport(self.broker, client_id="hub")
         self.sender, self.heard = SequenceSender("hub"), asyncio.Queue()
-        self.transport.subscribe(TOPICS.from_node("+"), lambda m: self.heard.put_nowait(decode(m.payload)))
+        self.transport.subscribe(TOPICS.from_node("+"), self._receive)
+
+    def _receive(self, message):
+        envelope = decode(message.payload)
+        is_bundle = envelope.kind == MessageKind.BUNDLE
+        for each in decode_body(envelope, Bundle).messages if is_bundle else (envelope,):
+            self.heard.put_nowait(each)
 
     async def say(self, kind, body):
         await self.transport.publish(Message(TOPICS.to_node("n1"), self.sender.encode(kind, body)))
@@ -93,7 +100,7 @@ def make(master, tmp_path):
 async def fill(master, *deltas):
     assert (await master.count_event(MessageKind.RESYNC, Resync)).digest == {}
     await master.say(MessageKind.OBJECTS, Objects(deltas))
-    await master.say(MessageKind.SNAPSHOT_END, SnapshotEnd({d.key: d.version for d in deltas}))
+    await master.say(MessageKind.SNAPSHOT_END, SnapshotEnd({d.key: d.version for d in deltas}, b"", 0))
     while (await master.count_event(MessageKind.ACK, Ack)).node_seq < master.sender.seq:
         pass
 
@@ -145,12 +152,12 @@ async def test_an_unchanged_resync_writes_nothing(master, make, tmp_path):
     before = path.read_bytes()
     async with running(make()):
         assert (await master.count_event(MessageKind.RESYNC, Resync)).digest == {"v1/pods/default/a": "1"}
-        await master.say(MessageKind.SNAPSHOT_END, SnapshotEnd({"v1/pods/default/a": "1"}))
+        await master.say(MessageKind.SNAPSHOT_END, SnapshotEnd({"v1/pods/default/a": "1"}, b"", 0))
         await master.count_event(MessageKind.ACK, Ack)
     assert path.read_bytes() == before
 
 
-async def test_objects_of_a_newer_hub_are_kept_unseen(master, make):
+async def test_objects_of_an_unknown_resource_stay_in_the_digest(master, make):
     strange = ObjectDelta("v9/widgets", "default", "w", "1", b"{}")
     async with running(make()):
         await fill(master, strange, delta())
@@ -200,7 +207,7 @@ async def test_a_full_disk_is_no_acknowledgement(master, make, tmp_path):
 
 
 async def test_a_late_message_takes_no_pod_away_after_a_reconnect(master, make):
-    late = master.sender.encode(MessageKind.SNAPSHOT_END, SnapshotEnd({}))
+    late = master.sender.encode(MessageKind.SNAPSHOT_END, SnapshotEnd({}, b"", 0))
     async with running(make()) as link:
         await master.count_event(MessageKind.RESYNC, None)
         await master.say(MessageKind.OBJECTS, Objects((delta(),)))
