@@ -148,15 +148,17 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
             service_cidr6=facts.service_cidr6, cluster_cidr6=facts.cluster_cidr6,
         )
     )  # fmt: skip
-    usage = ServiceUsage(link.cache, link, node_name=name, file=paths.desired_state / "used-services.json")
+    usage = ServiceUsage(
+        link.cache, link.service_usage, node_name=name, file=paths.desired_state / "used-services.json"
+    )
     proxy = ServiceProxy(
         link.cache, rules, name, network=policies.open_network, own_addresses=own, health_port=proxy_health.PORT,
         status_port=proxy_health.STATUS_PORT,
-        guard=PortGuard(name, servers=_servers(options, facts), reporter=link), usage=usage,
+        guard=PortGuard(name, servers=_servers(options, facts), reporter=link.reporter), usage=usage,
     )  # fmt: skip
     config = network.announce(_kubelet(options, facts, name, network.node_ips))
     kubelet = Kubelet(
-        cache=link.cache, reporter=link, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=images),
+        cache=link.cache, reporter=link.reporter, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=images),
         config=config,
     )  # fmt: skip
     kubelet.meter.beyond_lan = network.bytes_beyond_lan
@@ -170,7 +172,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     )
     announcer = AddressAnnouncer(dual_stack_socket())
     diagnosis = NetworkProblemDetector(
-        link, name, rules, NftablesForeignRules(), sample_packets=network.sample_packets
+        link.reporter, name, rules, NftablesForeignRules(), sample_packets=network.sample_packets
     )
     itself = asyncio.current_task()
     assert itself is not None

@@ -32,7 +32,7 @@ def connect(
 
     link.serve_streams(kubelet.stream_handler)
     link.cache.nodes.subscribe(follow_metering)
-    kubelet.enable_fencing(FencePorts(link.renew_pod_leases, start_guard))
+    kubelet.enable_fencing(FencePorts(link.requests.renew_pod_leases, start_guard))
     kubelet.services_ready = proxy.programmed
     autonomy = Autonomy(link, kubelet)
     local_api = partial(

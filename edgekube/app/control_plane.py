@@ -125,11 +125,11 @@ class ControlPlane:
 
     def is_connected(self, node: str) -> bool:
         """Tell whether this server's hub has a connection to a node."""
-        return self.leader is not None and self.leader.hub.is_connected(node)
+        return self.leader is not None and self.leader.hub.presence.is_connected(node)
 
     def own_summary_of(self, node: str) -> bytes | None:
         """Return the metrics summary that this server's hub has of a node, or None if the node is offline."""
-        return self.leader.hub.current_summary(node) if self.leader else None
+        return self.leader.hub.summaries.current(node) if self.leader else None
 
     async def furnish(self) -> None:
         """Make the objects that a cluster always has; the API must be ready."""

@@ -68,15 +68,15 @@ class Leader:
             informers,
             replace(
                 controller_options(options, secret, api.scheme),
-                is_connected=hub.is_connected,
+                is_connected=hub.presence.is_connected,
                 pod_lease_age=hub.pod_leases.age,
             ),
         )
         self._queues = [*(part for part in controllers if isinstance(part, Controller)), *hub.controllers]
         self._health = LeaderTasks(informers)
         self.dashboards = Dashboards(api, informers, options=options)
-        hub.on_request(HISTORY_REQUEST, self.dashboards.history.fill_in)
-        hub.on_summary(self.dashboards.controller.observe_summary)
+        hub.requests.register(HISTORY_REQUEST, self.dashboards.history.fill_in)
+        hub.summaries.subscribe(self.dashboards.controller.observe_summary)
         self.parts: list[Runnable] = [*controllers, self._scheduler, hub, relay, self.dashboards, informers]
 
     async def run(self) -> None:

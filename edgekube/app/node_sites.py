@@ -59,7 +59,7 @@ class SiteRoutes:
     async def run(self) -> None:
         """Work until cancelled."""
         link, sites = self._parts.link, self.sites
-        link.switch.register(
+        link.dispatcher.register(
             MessageKind.TUNNEL_CHANGED, TunnelChanged, lambda _e, _body: sites.tunnel.refresh()
         )
         self._parts.transport.on_connection_change(
@@ -106,7 +106,7 @@ class SiteRoutes:
 
     def _warn(self, reason: str, message: str) -> None:
         log.warning("%s", message)
-        self._parts.link.event(
+        self._parts.link.reporter.event(
             NodeEvent("v1/nodes", Key("", self._name), self._name, "Warning", reason, message)
         )
 

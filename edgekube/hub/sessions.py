@@ -1,31 +1,33 @@
-"""Sessions of nodes: connectivity and sequence numbers, in memory only."""
+"""The hub's state for each node: connectivity, sequence numbers and queued messages. It is only in memory."""
 
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, auto
 
+from edgekube.hub import resync_state
 from edgekube.hub.cells import OtherCells
 from edgekube.hub.duplicates import DuplicateDetector
 from edgekube.hub.flap_damping import FlapDamper
 from edgekube.hub.object_refs import ObjectRef
+from edgekube.hub.resync_state import NodeSync
 from edgekube.transport.sequence import SequenceReceiver, SequenceSender
-from edgekube.transport.wire import MessageKind, Resync
+from edgekube.transport.wire import MessageKind
 
 
 class NodeConnectivity(Enum):
-    """Whether a node has a connection."""
+    """Whether a node is connected to the broker."""
 
-    CONNECTED = "present"
-    LOST = "gone"
-    """Its connection broke."""
-    DISCONNECTED = "left"
-    """It said goodbye."""
+    CONNECTED = auto()
+    LOST = auto()
+    """The connection broke."""
+    DISCONNECTED = auto()
+    """The agent shut down and sent DISCONNECT."""
 
 
 @dataclass(slots=True)
 class NodeSession:
-    """Session of one node."""
+    """The hub's state for one node."""
 
     sender: SequenceSender
     receiver: SequenceReceiver = field(default_factory=SequenceReceiver)
@@ -33,30 +35,33 @@ class NodeSession:
     flaps: FlapDamper = field(default_factory=FlapDamper)
     connectivity: NodeConnectivity = NodeConnectivity.CONNECTED
     has_reported: bool = False
-    """Whether it said anything since our own connection came up."""
-    is_synced: bool = False
-    """Whether `known` is what it has; else nothing is sent until it asks for a resync."""
-    known_versions: Mapping[ObjectRef, str] = field(default_factory=dict)
-    """Versions of the objects it got from its own topic."""
-    resync: Resync | None = None
-    """A resync that is not answered yet."""
-    pending_replies: list[tuple[MessageKind, object]] = field(default_factory=list)
-    written_seqs: set[int] = field(default_factory=set)
-    """Numbers of its messages that are written and not confirmed yet."""
-    required_ack: int = 0
-    """The last number it has to acknowledge."""
-    last_ack: int = 0
+    """Whether the node has sent a message since the hub last connected to the broker."""
     lost_at: float = -math.inf
     """The monotonic time at which the broker last reported that the node's connection was lost."""
-    sent_at: float = 0.0
-    ack_timeout: float = 0.0
+    sync: NodeSync = field(default_factory=NodeSync)
+    known_versions: Mapping[ObjectRef, str] = field(default_factory=dict)
+    """The versions of the objects that were sent on the node's topic. They are valid while it is synced."""
+    pending_replies: list[tuple[MessageKind, object]] = field(default_factory=list)
+    written_seqs: set[int] = field(default_factory=set)
+    """The sequence numbers of the node's reports that have been written but not confirmed yet."""
+
+    def disconnect(self, connectivity: NodeConnectivity) -> None:
+        """Record that the node is no longer connected. `connectivity` is LOST or DISCONNECTED."""
+        self.connectivity = connectivity
+        self.sync = resync_state.connection_lost(self.sync)
 
 
 class NodeSessions:
-    """Sessions by node name. `epoch` names the run of our connection; `renew` begins the next one."""
+    """
+    The sessions of all nodes, by node name.
+
+    Args:
+        epoch: A value that is unique to this run of the hub. `start_epoch` appends a connection number to it.
+    """
 
     def __init__(self, epoch: str) -> None:
-        self._base, self._generation = epoch, 0
+        self._hub_id = epoch
+        self._connection_number = 0
         self.epoch = epoch
         self.broadcast_sender = SequenceSender(epoch)
         self.elsewhere = OtherCells()
@@ -66,35 +71,36 @@ class NodeSessions:
         return iter(tuple(self._sessions.items()))
 
     def get(self, node: str) -> NodeSession | None:
-        """Return the session of a node that was heard of."""
+        """Return a node's session, or None if the node has never sent a message to this hub."""
         return self._sessions.get(node)
 
     def get_or_create(self, node: str) -> NodeSession:
-        """Return the session, made at need."""
+        """Return a node's session, and create it if necessary."""
         session = self._sessions.get(node)
         if session is None:
-            session = self._sessions[node] = NodeSession(SequenceSender(self.epoch))
+            session = NodeSession(SequenceSender(self.epoch))
+            self._sessions[node] = session
         return session
 
     def remove(self, node: str) -> None:
-        """Take a node that was deleted for lost; its numbers go on, should it come back."""
+        """Treat a deleted node as offline. Its session stays, so that the sequence numbers can continue."""
         session = self._sessions.get(node)
         if session is not None:
-            session.connectivity, session.is_synced = NodeConnectivity.LOST, False
-            session.resync, session.pending_replies = None, []
+            session.connectivity = NodeConnectivity.LOST
+            session.sync = resync_state.node_deleted(session.sync)
+            session.pending_replies = []
 
     def is_connected(self, node: str) -> bool:
-        """Tell whether a node has a connection."""
+        """Return whether a node is connected to this hub's broker."""
         session = self._sessions.get(node)
         return session is not None and session.connectivity is NodeConnectivity.CONNECTED
 
     def start_epoch(self) -> None:
-        """Begin anew: what was sent before may be lost, so every node has to resync."""
-        self._generation += 1
-        self.epoch = f"{self._base}.{self._generation}"
+        """Restart all sequences under a new epoch, which makes every node request a resync."""
+        self._connection_number += 1
+        self.epoch = f"{self._hub_id}.{self._connection_number}"
         self.broadcast_sender = SequenceSender(self.epoch)
         for session in self._sessions.values():
             session.sender = SequenceSender(self.epoch)
-            session.is_synced = session.has_reported = False
-            session.resync = None
-            session.last_ack = session.required_ack = 0
+            session.has_reported = False
+            session.sync = resync_state.epoch_started(session.sync)

@@ -210,7 +210,7 @@ class Fleet:
         service = {"metadata": {"name": "web"}, "spec": {"selector": {"app": "web"}, "ports": [{"port": 80}]}}
         await self.client.post(core.SERVICES, Key("default", ""), "", service)
         for board in self.boards[::100]:
-            board.link.used_services([Key("default", "web")])
+            board.link.service_usage.used_services([Key("default", "web")])
         await asyncio.sleep(self.options.seconds)
         await self.idle()
         await self.churn()

@@ -23,7 +23,7 @@ from edgekube.control.reporter import NodeEvent
 from edgekube.lib import pki
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time
-from edgekube.node.link import NodeLink, desired_state, inbound
+from edgekube.node.link import NodeLink, desired_state, desired_state_writer
 from edgekube.node.system_pods import DNS, METRICS, system_pod
 from edgekube.transport import digest
 from edgekube.transport.base import ConnectionState, Disconnected, Message
@@ -45,7 +45,7 @@ def hollow_out():
         await asyncio.sleep(0.01)  # About what a card takes.
         return True
 
-    inbound.Inbound._write = written
+    desired_state_writer.DesiredStateWriter._write = written
     digest.checksum_of, digest.bucket_of = cache(digest.checksum_of), cache(digest.bucket_of)
     desired_state.bucket_of = digest.bucket_of
     for path in desired_state.KINDS.keys() - {"v1/pods"}:
@@ -156,7 +156,7 @@ class HollowBoard:
         context = ssl.create_default_context(cafile=tls / "broker-ca.crt")
         context.load_cert_chain(tls / "hollow.pem")
         self.link = NodeLink(LightTransport(self.name, port, context), CLUSTER, self.name, tls / "hollow")
-        self.link.used_services(())
+        self.link.service_usage.used_services(())
         self.link.cache.pods.subscribe(self.pod_changed)
         self.pod_cidr = ""
         self.since, self.started = format_time(time.time()), 0
@@ -164,17 +164,17 @@ class HollowBoard:
     @property
     def is_settled(self):
         """Whether it has all it should have, and the server all that it reported."""
-        return self.link.connected and not self.link._asking and not self.link.unconfirmed
+        return self.link.in_sync and not self.link.unconfirmed
 
     async def run(self):
-        self.link.node_status(msgspec.convert(self.node(), core_v1.Node))
+        self.link.reporter.node_status(msgspec.convert(self.node(), core_v1.Node))
         for part in (DNS, METRICS):
-            self.link.mirror_pod(system_pod(part, self.name))
+            self.link.reporter.mirror_pod(system_pod(part, self.name))
         async with asyncio.TaskGroup() as group:
             group.create_task(self.link.run())
             await asyncio.sleep(random.random() * STATS_SECONDS)
             while True:
-                self.link.stats(msgspec.json.encode(self.summary()))
+                self.link.reporter.stats(msgspec.json.encode(self.summary()))
                 await asyncio.sleep(STATS_SECONDS)
 
     def pod_changed(self, old, pod):
@@ -182,12 +182,16 @@ class HollowBoard:
             return
         key, uid = key_of(pod), pod.metadata.uid
         if pod.metadata.deletion_timestamp:
-            self.link.event(NodeEvent("v1/pods", key, uid, "Normal", "Killing", "Stopping container main"))
-            self.link.pod_gone(key, uid)
+            self.link.reporter.event(
+                NodeEvent("v1/pods", key, uid, "Normal", "Killing", "Stopping container main")
+            )
+            self.link.reporter.pod_gone(key, uid)
         elif old is None:
-            self.link.pod_status(key, uid, msgspec.convert(self.status(pod), core_v1.PodStatus))
+            self.link.reporter.pod_status(key, uid, msgspec.convert(self.status(pod), core_v1.PodStatus))
             for reason in () if pod.spec.host_network else ("Pulled", "Created", "Started"):
-                self.link.event(NodeEvent("v1/pods", key, uid, "Normal", reason, f"{reason} container main"))
+                self.link.reporter.event(
+                    NodeEvent("v1/pods", key, uid, "Normal", reason, f"{reason} container main")
+                )
 
     def status(self, pod):
         self.started += 1

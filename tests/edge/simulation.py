@@ -102,10 +102,10 @@ class Board:
             cgroup_mount=self.folder / "cgroup", labels=self.labels, cluster_dns=("10.43.0.10",),
         )  # fmt: skip
         self.kubelet = Kubelet(
-            cache=link.cache, reporter=link, runtime=FakeRuntime(self.machine), board=self.hardware, config=config,
+            cache=link.cache, reporter=link.reporter, runtime=FakeRuntime(self.machine), board=self.hardware, config=config,
             network=partial(asyncio.sleep, 0, self.network), clock=clock, tmpfs=False,
         )  # fmt: skip
-        self.kubelet.enable_fencing(FencePorts(link.renew_pod_leases, partial(asyncio.sleep, 0)))
+        self.kubelet.enable_fencing(FencePorts(link.requests.renew_pod_leases, partial(asyncio.sleep, 0)))
         self.tasks = [
             asyncio.create_task(part.run()) for part in (Autonomy(link, self.kubelet), link, self.kubelet)
         ]
@@ -172,16 +172,20 @@ class Cluster:
         transport = MemoryTransport(self.broker, client_id="hub", will=Message(TOPICS.hub_will, b""))
         hub = self.hub = Hub(
             transport, self.client, informers, TOPICS, epoch=f"hub-{now()}", clock=self.clock,
-            clients=lambda name: Client(self.api.local(node_user(name))), system_clock=FakeClock(synchronized=True),
+            clients=lambda name: Client(self.api.local(node_user(name))),
+            system_clock=FakeClock(synchronized=True),
         )  # fmt: skip
         options = ControllerOptions(
-            clock=self.clock, tick=now, is_connected=hub.is_connected, pod_lease_age=hub.pod_leases.age
+            clock=self.clock,
+            tick=now,
+            is_connected=hub.presence.is_connected,
+            pod_lease_age=hub.pod_leases.age,
         )
         parts = [*build_controllers(self.client, informers, options), Scheduler(self.client, informers), hub]
         boards = self.dashboard = BoardController(informers, clock=self.clock)
         self.history = UsageHistory(boards.boards, clock=self.clock)
-        hub.on_summary(boards.observe_summary)
-        hub.on_request(HISTORY_REQUEST, self.history.fill_in)
+        hub.summaries.subscribe(boards.observe_summary)
+        hub.requests.register(HISTORY_REQUEST, self.history.fill_in)
         self.tasks = [
             asyncio.create_task(part.run()) for part in (*parts, boards, self.history, transport, informers)
         ]

@@ -30,7 +30,7 @@ async def test_over_budget_large_pulls_and_telemetry_wait_and_control_goes_on(cl
     await barn.reboot()
     await asyncio.sleep(3)
     summaries = []
-    cluster.hub.on_summary(lambda _node, summary: summaries.extend(json.loads(summary)["pods"]))
+    cluster.hub.summaries.subscribe(lambda _node, summary: summaries.extend(json.loads(summary)["pods"]))
     barn.machine.download_bytes["example.org/large"] = 10**8
     for name in ("large", "small"):
         await cluster.create(core.PODS, name, **template(name, image=f"example.org/{name}"))

@@ -71,18 +71,18 @@ async def test_workloads_count_no_pod_of_an_offline_node_until_it_reconnects(clu
     await asyncio.sleep(1)
     await until(lambda: counts() == {1})
     starts = list(barn.starts)
-    assert barn.name in cluster.hub.stats and cluster.hub.current_summary("barn")
+    assert barn.name in cluster.hub.summaries.by_node and cluster.hub.summaries.current("barn")
 
     barn.cut_off()
     await until(lambda: counts() == {0}, 5)
     assert printed(cluster.pods("web")[0]) == ["0/1", "NodeNotReady"]
-    assert cluster.hub.current_summary("barn") is None
+    assert cluster.hub.summaries.current("barn") is None
     assert ready_endpoints(barn.link.cache.endpoint_slices) == 1
 
     barn.reconnect()
     await until(lambda: counts() == {1}, 4)
     assert printed(cluster.pods("web")[0]) == ["1/1", "Running"]
-    assert cluster.hub.current_summary("barn")
+    assert cluster.hub.summaries.current("barn")
     assert barn.starts == starts
 
 
@@ -168,7 +168,7 @@ async def test_report_of_a_node_that_is_not_ready_does_not_make_a_pod_ready(clus
     assert barn.condition()[1] == "LinkFlapping"
     seen = record_readiness(cluster)
     report = msgspec.structs.replace(pod.status, message="changed")
-    barn.link.pod_status(Key("default", pod.metadata.name), pod.metadata.uid, report)
+    barn.link.reporter.pod_status(Key("default", pod.metadata.name), pod.metadata.uid, report)
     await until(lambda: cluster.pods()[0].status.message == "changed")
     assert set(seen) == {"False"}
     assert ready_endpoints(barn.link.cache.endpoint_slices) == 1

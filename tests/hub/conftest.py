@@ -119,7 +119,9 @@ class World:
     def settled(self, *nodes):
         """Tell whether these nodes have acknowledged all they were sent."""
         sessions = [self.hub.sessions.get(node) for node in nodes]
-        return all(s is not None and s.is_synced and s.required_ack == s.last_ack for s in sessions)
+        return all(
+            s is not None and s.sync.is_tracked and s.sync.required_ack == s.sync.last_ack for s in sessions
+        )
 
     async def pod(self, name, node="n1", *, spec=None, **meta):
         fields = {

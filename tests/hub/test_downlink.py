@@ -225,11 +225,11 @@ async def test_one_message_without_acknowledgement_leaves_no_node_deaf(world, wh
 
 
 async def test_a_lost_last_message_is_noticed_by_its_missing_acknowledgement(world, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.hub.LEASE_RENEW_SECONDS", 0.05)
-    monkeypatch.setattr("edgekube.hub.hub.ACK_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr("edgekube.hub.supervisor.CHECK_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("edgekube.hub.resync_state.ACK_TIMEOUT_SECONDS", 0.1)
     async with world.hub_running(), world.node_running() as link:
         await until(link.cache.pods.synced.is_set)
-        await until(lambda: world.hub.sessions.get("n1").last_ack)
+        await until(lambda: world.hub.sessions.get("n1").sync.last_ack)
         world.broker.drops = lambda _message: True
         await world.pod("a")
         await until(lambda: world.hub.sessions.get("n1").known_versions)
@@ -242,7 +242,9 @@ async def test_what_a_node_reports_of_a_pod_is_not_sent_back(world):
     async with world.hub_running(), world.node_running() as link:
         await until(lambda: world.settled("n1"))
         world.said.clear()
-        link.pod_status(POD_A, pod.metadata.uid, core_v1.PodStatus(phase="Running", pod_ip="10.0.0.1"))
+        link.reporter.pod_status(
+            POD_A, pod.metadata.uid, core_v1.PodStatus(phase="Running", pod_ip="10.0.0.1")
+        )
         await until(lambda: link.unconfirmed == 0)
         assert (await world.get("a")).status.phase == "Running"
         assert sorted(kind for _, kind, _ in world.said) == [MessageKind.POD_STATUS, MessageKind.WRITTEN]

@@ -53,7 +53,7 @@ async def board(world, name="n1"):
     async with world.node_running(name) as link:
         link.rules, link.dns = MemoryServiceRules(), loopback()
         usage = service_usage.ServiceUsage(
-            link.cache, link, node_name=name, file=world.tmp_path / f"{name}.json"
+            link.cache, link.service_usage, node_name=name, file=world.tmp_path / f"{name}.json"
         )
         proxy = ServiceProxy(link.cache, link.rules, name, usage=usage, gather=0)
         async with running(

@@ -21,8 +21,8 @@ async def test_reports_of_one_moment_are_one_message(world):
     async with world.hub_running(), world.node_running() as link:
         await until(lambda: world.settled("n1"))
         world.said.clear()
-        link.pod_status(POD_A, uid, RUNNING)
-        link.event(NodeEvent("v1/pods", POD_A, uid, "Normal", "Started", "Started container main"))
+        link.reporter.pod_status(POD_A, uid, RUNNING)
+        link.reporter.event(NodeEvent("v1/pods", POD_A, uid, "Normal", "Started", "Started container main"))
         await until(lambda: not link.unconfirmed)
         assert set(world.kinds(TOPICS.from_node("n1"))) - {MessageKind.RESYNC, MessageKind.ACK} == {
             MessageKind.BUNDLE
@@ -86,14 +86,14 @@ async def test_a_board_that_went_to_another_cell_is_not_called_lost(world, monke
     monkeypatch.setattr("edgekube.hub.cells.SILENCE_SECONDS", 3600)
     async with world.hub_running() as hub:
         async with world.node_running() as link:
-            link.node_status(node_object())
+            link.reporter.node_status(node_object())
             await until(lambda: not link.unconfirmed)
-            hub.sessions.elsewhere.answer(CellReport("other", frozenset({"n1"})), hub.is_connected)
+            hub.sessions.elsewhere.answer(CellReport("other", frozenset({"n1"})), hub.presence.is_connected)
         await until(lambda: not hub.sessions.is_connected("n1"))
         await until(
             lambda: not any(each.queue.metrics.queued or each.queue.metrics.taken for each in hub.controllers)
         )
-        assert hub.is_connected("n1")
+        assert hub.presence.is_connected("n1")
         assert (await node_of(world)).status.conditions[0].status == "True"
 
 

@@ -30,9 +30,9 @@ async def there(world, key=KEY):
 
 
 async def mirrored(world, link, pod):
-    link.node_status(node_object())
+    link.reporter.node_status(node_object())
     await until(lambda: link.unconfirmed == 0)
-    link.mirror_pod(pod)
+    link.reporter.mirror_pod(pod)
     return await until(lambda: there(world), "the mirror pod is there")
 
 
@@ -50,7 +50,7 @@ async def test_a_mirror_is_made_bound_owned_and_sent_back(world):
         assert made.spec.service_account_name == ""
         assert made.spec.priority == 2_000_001_000
         await until(lambda: link.cache.pods.get(KEY) is not None)
-        link.pod_status(KEY, made.metadata.uid, RUNNING)
+        link.reporter.pod_status(KEY, made.metadata.uid, RUNNING)
         await until(lambda: link.unconfirmed == 0)
         assert (await there(world)).status.phase == "Running"
 
@@ -60,7 +60,7 @@ async def test_a_static_pod_that_ended_with_its_machine_runs_again(world):
     async with world.hub_running(), world.node_running() as link:
         made = await mirrored(world, link, static_pod())
         for status in (failed, RUNNING):
-            link.pod_status(KEY, made.metadata.uid, status)
+            link.reporter.pod_status(KEY, made.metadata.uid, status)
             await until(lambda: link.unconfirmed == 0)
         now = (await there(world)).status
         assert (now.phase, now.reason) == ("Running", "")
@@ -69,7 +69,7 @@ async def test_a_static_pod_that_ended_with_its_machine_runs_again(world):
 async def test_a_mirror_goes_when_its_node_says_so(world):
     async with world.hub_running(), world.node_running() as link:
         made = await mirrored(world, link, static_pod())
-        link.pod_gone(KEY, made.metadata.uid)
+        link.reporter.pod_gone(KEY, made.metadata.uid)
         await until(lambda: link.unconfirmed == 0)
         assert await there(world) is None
 
@@ -80,15 +80,15 @@ async def test_an_ordinary_pod_of_that_name_is_left_alone(world):
         made = await mirrored(world, link, static_pod())
         await until(lambda: link.unconfirmed == 0)
         assert made.metadata.uid == other.metadata.uid
-        link.pod_gone(KEY, other.metadata.uid)
+        link.reporter.pod_gone(KEY, other.metadata.uid)
         await until(lambda: link.unconfirmed == 0)
         assert await there(world) is not None
 
 
 async def test_without_its_namespace_there_is_no_mirror_and_the_hub_goes_on(world):
     async with world.hub_running(), world.node_running() as link:
-        link.node_status(node_object())
+        link.reporter.node_status(node_object())
         await until(lambda: link.unconfirmed == 0)
-        link.mirror_pod(static_pod(namespace="nowhere"))
+        link.reporter.mirror_pod(static_pod(namespace="nowhere"))
         await until(lambda: link.unconfirmed == 0)
         assert await there(world, Key("nowhere", "web-n1")) is None

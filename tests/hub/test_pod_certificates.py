@@ -82,7 +82,7 @@ async def test_a_certificate_is_waited_for_and_serves_until_the_next_is_issued(w
                 link.cache,
                 clock=lambda: 0,
                 tmpfs=False,
-                certificates=PodCertificates(link.pod_certificate),
+                certificates=PodCertificates(link.reporter.pod_certificate),
             )
             return partial(manager.make, pod, PodPlacement("10.244.0.5", "10.0.0.1"), None)
 
@@ -117,12 +117,12 @@ async def test_a_node_orders_only_what_its_own_pods_mount(world):
             {"source": -1},
         ):
             with pytest.raises(Disconnected, match="that its pods mount"):
-                await link.pod_certificate(replace(order, **wrong))
+                await link.reporter.pod_certificate(replace(order, **wrong))
         with pytest.raises(Disconnected, match="waits"):
-            await link.pod_certificate(order)
+            await link.reporter.pod_certificate(order)
         request = await answer(world, lambda _stub: verdict("Denied"))
         with pytest.raises(Disconnected, match="Denied: Test: so"):
-            await link.pod_certificate(order)
+            await link.reporter.pod_certificate(order)
     with pytest.raises(Forbidden):
         await world.clients("n1").create(POD_CERTIFICATE_REQUESTS, request)
     meta = {"name": "m-n1", "namespace": "default", "annotations": {"kubernetes.io/config.mirror": "x"}}

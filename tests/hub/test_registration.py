@@ -14,7 +14,7 @@ async def test_taints_are_taken_from_the_first_report_only(world):
     async with world.hub_running(), world.node_running() as link:
         for key in ("first", "second"):
             spec = core_v1.NodeSpec(taints=(core_v1.Taint(key=key, effect="NoSchedule"),))
-            link.node_status(msgspec.structs.replace(node_object(), spec=spec))
+            link.reporter.node_status(msgspec.structs.replace(node_object(), spec=spec))
             await until(lambda: link.unconfirmed == 0)
         taints = (await world.client.get(core.NODES, Key("", "n1"))).spec.taints
         assert {taint.key for taint in taints} & {"first", "second"} == {"first"}
@@ -56,7 +56,9 @@ async def test_taints_do_not_pile_up_by_first_reports(world):
     async with world.hub_running(), world.node_running() as link:
         for turn in range(4):
             taints = tuple(core_v1.Taint(key=f"t{turn}-{n}", effect="NoSchedule") for n in range(MAX_TAINTS))
-            link.node_status(msgspec.structs.replace(node_object(), spec=core_v1.NodeSpec(taints=taints)))
+            link.reporter.node_status(
+                msgspec.structs.replace(node_object(), spec=core_v1.NodeSpec(taints=taints))
+            )
             await until(lambda: link.unconfirmed == 0)
             node = await world.client.patch(core.NODES, Key("", "n1"), forget)
         assert len(node.spec.taints) < 2 * MAX_TAINTS

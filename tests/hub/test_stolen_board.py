@@ -67,8 +67,8 @@ async def test_a_mirror_pod_brings_nothing_of_a_namespace(shop, spec):
         spec=core_v1.PodSpec(**{"containers": (CONTAINER,), **spec}),
     )
     async with shop.hub_running(), shop.node_running() as link:
-        await said(link, lambda: link.node_status(node_object()))
-        await said(link, lambda: link.mirror_pod(pod))
+        await said(link, lambda: link.reporter.node_status(node_object()))
+        await said(link, lambda: link.reporter.mirror_pod(pod))
         with pytest.raises(NotFound):
             await shop.client.get(core.PODS, Key("shop", "m-n1"))
         assert not list(link.cache.secrets)
@@ -88,7 +88,7 @@ async def test_events_are_of_the_node_and_its_own_pods(shop, monkeypatch):
             for path, keys in about.items()
             for key in keys
         ]
-        await said(link, *(lambda event=event: link.event(event) for event in events))
+        await said(link, *(lambda event=event: link.reporter.event(event) for event in events))
         found = [
             event.involved_object.name
             for namespace in ("default", "shop")
@@ -112,8 +112,8 @@ async def test_usage_of_other_nodes_pods_is_not_taken(shop, summaries):
     ]
     async with shop.hub_running(), shop.node_running() as link:
         await until(lambda: link.cache.pods.get(Key("default", "own")))
-        shop.hub.on_summary(summaries.__setitem__)
-        link.stats(msgspec.json.encode({"node": usage, "pods": pods}))
+        shop.hub.summaries.subscribe(summaries.__setitem__)
+        link.reporter.stats(msgspec.json.encode({"node": usage, "pods": pods}))
 
         async def names():
             return [pod["metadata"]["name"] for pod in await listed(shop, POD_METRICS)]
@@ -145,10 +145,10 @@ async def listed(world, resource):
 )  # fmt: skip
 async def test_labels_that_administrators_place_pods_by_are_not_the_nodes(shop, label):
     async with shop.hub_running(), shop.node_running() as link:
-        await said(link, lambda: link.node_status(node_object()))
+        await said(link, lambda: link.reporter.node_status(node_object()))
         lie = node_object(**{label: "n2"})
         status = msgspec.structs.replace(lie.status, capacity={"cpu": "8"})
-        await said(link, lambda: link.node_status(msgspec.structs.replace(lie, status=status)))
+        await said(link, lambda: link.reporter.node_status(msgspec.structs.replace(lie, status=status)))
         node = await node_of(shop)
         assert node.metadata.labels == {"kubernetes.io/hostname": "n1"}
         assert node.status.capacity == {"cpu": "8"}, "the rest of the report counts"

@@ -74,10 +74,10 @@ async def test_status_is_written_once_and_confirmed(world, api_carrier):
     async with world.hub_running(), world.node_running() as link:
         await until(lambda: len(link.cache.pods))
         api_carrier.writes.clear()
-        link.pod_status(POD_A, pod.metadata.uid, RUNNING)
+        link.reporter.pod_status(POD_A, pod.metadata.uid, RUNNING)
         await until(lambda: link.unconfirmed == 0)
         assert (await world.get("a")).status.pod_ip == "10.0.0.1"
-        link.pod_status(POD_A, pod.metadata.uid, RUNNING)
+        link.reporter.pod_status(POD_A, pod.metadata.uid, RUNNING)
         assert link.unconfirmed == 0
         assert [w for w in api_carrier.writes if w[1] == "pods"] == [("patch", "pods", "a", "status")]
 
@@ -90,7 +90,7 @@ async def test_status_said_while_the_master_is_away_arrives_later_and_only_the_n
         world.said.clear()
         world.broker.stop()
         for number in range(50):
-            link.pod_status(
+            link.reporter.pod_status(
                 POD_A, pod.metadata.uid, msgspec.structs.replace(RUNNING, pod_ip=f"10.0.0.{number}")
             )
         world.broker.start()
@@ -109,7 +109,7 @@ async def test_a_status_that_the_server_lost_is_told_again_by_a_node_that_missed
     async with world.node_running() as link:
         async with world.hub_running():
             await until(link.cache.pods.synced.is_set)
-            link.pod_status(key, pod.metadata.uid, core_v1.PodStatus(phase="Running"))
+            link.reporter.pod_status(key, pod.metadata.uid, core_v1.PodStatus(phase="Running"))
             await until(lambda: not link.unconfirmed)
         world.broker.refused_clients.add("n1")
         world.broker.disconnect("n1")
@@ -125,8 +125,8 @@ async def test_a_node_cannot_write_another_nodes_pod(world):
     pod = await world.pod("a", node="n2")
     async with world.hub_running(), world.node_running() as link:
         await until(link.cache.pods.synced.is_set)
-        link.pod_status(POD_A, pod.metadata.uid, RUNNING)
-        link.pod_gone(POD_A, pod.metadata.uid)
+        link.reporter.pod_status(POD_A, pod.metadata.uid, RUNNING)
+        link.reporter.pod_gone(POD_A, pod.metadata.uid)
         await until(lambda: link.unconfirmed == 0)
         assert (await world.get("a")).status.phase == "Pending"
 
@@ -138,7 +138,7 @@ async def test_an_ended_pod_is_deleted(world):
         await world.client.delete(core.PODS, POD_A)
         await until(lambda: link.cache.pods.get(POD_A).metadata.deletion_timestamp)
         assert await world.get("a")
-        link.pod_gone(POD_A, pod.metadata.uid)
+        link.reporter.pod_gone(POD_A, pod.metadata.uid)
         await until(lambda: not len(link.cache.pods))
         with pytest.raises(NotFound):
             await world.get("a")
@@ -150,19 +150,19 @@ async def test_a_namesake_of_a_former_pod_is_left_alone(world):
     await world.pod("a")
     async with world.hub_running(), world.node_running() as link:
         await until(lambda: len(link.cache.pods))
-        link.pod_status(POD_A, old.metadata.uid, RUNNING)
-        link.pod_gone(POD_A, old.metadata.uid)
+        link.reporter.pod_status(POD_A, old.metadata.uid, RUNNING)
+        link.reporter.pod_gone(POD_A, old.metadata.uid)
         await until(lambda: link.unconfirmed == 0)
         assert (await world.get("a")).status.phase == "Pending"
 
 
 async def test_a_node_registers_updates_and_loses_labels(world):
     async with world.hub_running(), world.node_running() as link:
-        link.node_status(node_object(**{"edgekube.io/gpu": "v3d"}))
+        link.reporter.node_status(node_object(**{"edgekube.io/gpu": "v3d"}))
         await until(lambda: is_ready(world, "True", "KubeletReady"))
         await world.client.patch(core.NODES, Key("", "n1"), {"metadata": {"labels": {"mine": "1"}}})
         await until(lambda: link.unconfirmed == 0)
-        link.node_status(node_object(**{"edgekube.io/camera": "true"}))
+        link.reporter.node_status(node_object(**{"edgekube.io/camera": "true"}))
         await until(lambda: link.unconfirmed == 0)
         labels = (await node_of(world)).metadata.labels
         assert labels == {"kubernetes.io/hostname": "n1", "edgekube.io/camera": "true", "mine": "1"}
@@ -172,12 +172,12 @@ async def test_a_node_registers_updates_and_loses_labels(world):
 async def test_a_vanished_node_is_unknown_at_once_and_ready_when_it_is_back(world):
     async with world.hub_running():
         async with world.node_running() as link:
-            link.node_status(node_object())
+            link.reporter.node_status(node_object())
             await until(lambda: is_ready(world, "True", "KubeletReady"))
             world.broker.refused_clients.add("n1")
             world.broker.disconnect("n1")
             await until(lambda: is_ready(world, "Unknown", "NodeStatusUnknown"))
-            assert not world.hub.is_connected("n1")
+            assert not world.hub.presence.is_connected("n1")
             world.broker.refused_clients.clear()
             await until(lambda: is_ready(world, "True", "KubeletReady"))
         await until(lambda: is_ready(world, "False", "KubeletStopped"))
@@ -185,7 +185,7 @@ async def test_a_vanished_node_is_unknown_at_once_and_ready_when_it_is_back(worl
 
 async def test_a_node_that_was_called_lost_and_is_there_is_ready_again_at_once(world):
     async with world.hub_running(), world.node_running() as link:
-        await said(link, lambda: link.node_status(node_object()))
+        await said(link, lambda: link.reporter.node_status(node_object()))
         lost = {"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}
         await world.client.patch(
             core.NODES, Key("", "n1"), {"status": {"conditions": [lost]}}, subresource="status"
@@ -195,7 +195,7 @@ async def test_a_node_that_was_called_lost_and_is_there_is_ready_again_at_once(w
 
 async def test_a_short_interruption_does_not_touch_the_node(world, api_carrier):
     async with world.hub_running(), world.node_running() as link:
-        link.node_status(node_object())
+        link.reporter.node_status(node_object())
         await until(lambda: is_ready(world, "True", "KubeletReady"))
         await until(lambda: link.unconfirmed == 0)
         api_carrier.writes.clear()
@@ -205,7 +205,7 @@ async def test_a_short_interruption_does_not_touch_the_node(world, api_carrier):
 
 
 async def test_the_lease_is_renewed_while_the_node_is_there(world, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.hub.LEASE_RENEW_SECONDS", 0.02)
+    monkeypatch.setattr("edgekube.hub.supervisor.CHECK_INTERVAL_SECONDS", 0.02)
 
     async def renewed():
         try:
@@ -215,14 +215,14 @@ async def test_the_lease_is_renewed_while_the_node_is_there(world, monkeypatch):
 
     async with world.hub_running():
         async with world.node_running() as link:
-            link.node_status(node_object())
+            link.reporter.node_status(node_object())
             first = await until(renewed)
 
             async def moved():
                 return await renewed() > first
 
             await until(moved)
-        await until(lambda: not world.hub.is_connected("n1"))
+        await until(lambda: not world.hub.presence.is_connected("n1"))
         last = await renewed()
         await asyncio.sleep(0.2)
         assert await renewed() == last
@@ -230,7 +230,7 @@ async def test_the_lease_is_renewed_while_the_node_is_there(world, monkeypatch):
 
 async def test_leases_are_not_renewed_one_after_the_other(world, monkeypatch):
     """With a thousand nodes and a busy store that takes longer than a Lease is good for."""
-    monkeypatch.setattr("edgekube.hub.hub.LEASE_RENEW_SECONDS", 0.02)
+    monkeypatch.setattr("edgekube.hub.supervisor.CHECK_INTERVAL_SECONDS", 0.02)
     names, waiting, together = {"n1", "n2", "n3"}, set(), asyncio.Event()
 
     class Slow:
@@ -267,7 +267,7 @@ async def test_events_are_counted(world):
         event = NodeEvent(
             "v1/pods", POD_A, pod.metadata.uid, "Warning", "BackOff", "restarting", "spec.containers{x}"
         )
-        link.event(event)
+        link.reporter.event(event)
         await until(lambda: link.unconfirmed == 0)
         found = await world.client.list(core.EVENTS, namespace="default")
         (made,) = (e for e in found.items if e.reason == "BackOff")
@@ -279,7 +279,7 @@ async def test_events_of_one_second_are_listed_as_they_happened(world):
         pod = await world.pod("a")
         reasons = ["Pulling", "Pulled", "Created", "Started", "Killing"]
         for reason in reasons:
-            link.event(NodeEvent("v1/pods", POD_A, pod.metadata.uid, "Normal", reason, "x"))
+            link.reporter.event(NodeEvent("v1/pods", POD_A, pod.metadata.uid, "Normal", reason, "x"))
         await until(lambda: link.unconfirmed == 0)
         found = await world.client.list(core.EVENTS, namespace="default")
         assert [event.reason for event in found.items if event.reason in reasons] == reasons
@@ -287,17 +287,17 @@ async def test_events_of_one_second_are_listed_as_they_happened(world):
 
 async def test_stats_are_kept_in_memory(world):
     async with world.hub_running() as hub, world.node_running() as link:
-        link.stats(b"{}")
-        await until(lambda: hub.stats.get("n1") == b"{}")
+        link.reporter.stats(b"{}")
+        await until(lambda: hub.summaries.by_node.get("n1") == b"{}")
 
 
 async def test_stats_travel_as_differences_and_whole_to_a_hub_that_missed_some(world):
     async with world.hub_running() as hub, world.node_running() as link:
         for summary, is_lost in ((b'{"a":1}', False), (b'{"a":2}', True), (b'{"a":3}', False)):
-            link.stats(summary)
-            await until(lambda summary=summary: hub.stats.get("n1") == summary)
+            link.reporter.stats(summary)
+            await until(lambda summary=summary: hub.summaries.by_node.get("n1") == summary)
             if is_lost:
-                hub.stats["n1"] = b'{"a":1}'
+                hub.summaries.by_node["n1"] = b'{"a":1}'
 
 
 async def test_tokens_only_for_pods_of_the_node(world):
@@ -305,7 +305,7 @@ async def test_tokens_only_for_pods_of_the_node(world):
         await until(link.cache.pods.synced.is_set)
         foreign = await world.pod("a", node="n2")
         with pytest.raises(Disconnected, match="forbidden"):
-            await link.service_account_token(Key("default", "default"), "", 3600, foreign)
+            await link.reporter.service_account_token(Key("default", "default"), "", 3600, foreign)
 
 
 async def test_a_node_gets_a_new_certificate_in_its_own_name(world):
@@ -319,11 +319,11 @@ async def test_a_node_gets_a_new_certificate_in_its_own_name(world):
 async def test_a_report_makes_no_node_and_a_board_without_one_is_told_nothing(world):
     """`kubectl delete node` would be undone by the next report."""
     async with world.hub_running() as hub, world.node_running() as link:
-        await said(link, lambda: link.node_status(node_object()))
+        await said(link, lambda: link.reporter.node_status(node_object()))
         await world.client.delete(core.NODES, Key("", "n1"))
-        await until(lambda: not hub.is_connected("n1"))
+        await until(lambda: not hub.presence.is_connected("n1"))
         world.said.clear()
-        await said(link, lambda: link.node_status(node_object(a="b")))
+        await said(link, lambda: link.reporter.node_status(node_object(a="b")))
         assert await node_of(world) is None
         with pytest.raises(Disconnected, match="there is no node n1"):
             await link.requests.certificate(b"a key")
@@ -346,7 +346,7 @@ async def test_garbage_is_counted_and_dropped(world):
             await link.transport.publish(Message(TOPICS.from_node("n1"), payload))
             await link.transport.publish(Message(TOPICS.to_node("n1"), payload))
         await until(lambda: hub.uplink.malformed == 3)
-        await until(lambda: link.switch.malformed == 3)
+        await until(lambda: link.dispatcher.malformed == 3)
         await world.pod("a")
         await until(lambda: len(link.cache.pods) == 1)
 
@@ -393,7 +393,7 @@ async def test_whatever_a_bad_board_says_others_go_on_and_nothing_is_tried_for_e
                 )
         pod = await world.pod("a")
         await until(lambda: len(link.cache.pods) == 1)
-        link.pod_status(POD_A, pod.metadata.uid, RUNNING)
+        link.reporter.pod_status(POD_A, pod.metadata.uid, RUNNING)
         await until(lambda: link.unconfirmed == 0)
         assert (await world.get("a")).status.phase == "Running"
         assert hub.uplink.malformed > 20
@@ -420,7 +420,7 @@ async def test_resources_that_others_give_a_node_can_be_had_by_pods(world):
     async with world.hub_running(), world.node_running() as link:
         told = node_object()
         status = msgspec.structs.replace(told.status, allocatable={"cpu": "3"})
-        link.node_status(msgspec.structs.replace(told, status=status))
+        link.reporter.node_status(msgspec.structs.replace(told, status=status))
         await until(lambda: link.unconfirmed == 0)
 
         async def has(amount):
@@ -456,7 +456,7 @@ async def test_a_status_has_the_mounts_of_the_spec_unless_it_would_be_too_large(
     main = core_v1.ContainerStatus(name="main", image="localhost/x", image_id="", ready=True, restart_count=0)
     async with world.hub_running(), world.node_running() as link:
         await until(lambda: len(link.cache.pods))
-        link.pod_status(POD_A, pod.metadata.uid, core_v1.PodStatus(container_statuses=(main,)))
+        link.reporter.pod_status(POD_A, pod.metadata.uid, core_v1.PodStatus(container_statuses=(main,)))
         await until(lambda: link.unconfirmed == 0)
     (written,) = (await world.get("a")).status.container_statuses
     assert [each.name for each in written.volume_mounts].count("v") == shown

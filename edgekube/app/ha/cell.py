@@ -58,13 +58,13 @@ class Cell:
             downward=downward,
         )
         for subject in LEADERS_SUBJECTS:
-            hub.on_request(subject, partial(_forward, leader, subject))
+            hub.requests.register(subject, partial(_forward, leader, subject))
         log.info("serving the boards of this server's cell")
         await race(self._report(hub, leader), informers.run(), hub.run(), upward.run(), downward.run())
 
     async def _report(self, hub: Hub, leader: PeerConnection) -> None:
         fresh: dict[str, bytes] = {}
-        hub.on_summary(fresh.__setitem__)
+        hub.summaries.subscribe(fresh.__setitem__)
         while True:
             await asyncio.sleep(REPORT_SECONDS)
             known = frozenset(node for node, _session in hub.sessions)
@@ -77,14 +77,14 @@ class Cell:
                 fresh.update(report.summaries | fresh)
                 continue
             for node, kind in answer.notices:
-                hub.notify(node, (kind, ()))
+                hub.messenger.notify(node, (kind, ()))
             hub.sessions.elsewhere.update("", answer.elsewhere)
 
     async def _take_report(self, _peer: PeerConnection, report: CellReport) -> CellAnswer:
         hub = self._leading_hub()
         for node, summary in report.summaries.items():
-            hub.observe_summary(node, summary)
-        return hub.sessions.elsewhere.answer(report, hub.is_connected)
+            hub.summaries.observe(node, summary)
+        return hub.sessions.elsewhere.answer(report, hub.presence.is_connected)
 
     def _leading_hub(self) -> Hub:
         if self._plane.leader is None:

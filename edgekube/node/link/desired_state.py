@@ -74,8 +74,8 @@ class DesiredState:
         kept = set(equal_buckets)
         return tuple(_removal(key) for key in self.digest if key not in digest and bucket_of(key) not in kept)
 
-    def is_synced(self) -> None:
-        """Tell the cache's readers that it is complete."""
+    def mark_synced(self) -> None:
+        """Signal to the readers of the cache that it is complete."""
         for attribute, _ in KINDS.values():
             self._copy(attribute).synced.set()
 

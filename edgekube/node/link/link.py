@@ -1,397 +1,204 @@
-"""
-The agent's end of the wire.
-
-The cluster cache is filled from this node's disk at start and from the hub's deltas later; a delta counts
-as received once it is on disk. Whatever may have been missed (a reconnect, a gap in the numbers, a
-new hub) is made good by a resync: we send what we have, the hub sends the difference.
-"""
+"""Composes and runs the parts of the agent's connection to the hub. See the package docstring."""
 
 import asyncio
-import logging
 import secrets
 import time
-from collections.abc import Collection, Hashable, Iterable
+from functools import partial
 from pathlib import Path
 
-import msgspec
-
 from edgekube.api.resource import Key
-from edgekube.api.types import core_v1
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.cron_pods import is_offline_run
 from edgekube.control.reporter import NodeEvent
 from edgekube.lib.clock import Clock
-from edgekube.lib.decoding import MalformedData, decode_msgpack
+from edgekube.node.link.connection import HubConnection
+from edgekube.node.link.desired_state import DesiredState
+from edgekube.node.link.desired_state_file import DesiredStateFile
+from edgekube.node.link.desired_state_writer import DesiredStateWriter
 from edgekube.node.link.event_journal import EventJournal
-from edgekube.node.link.event_rate_limit import EventRateLimit
+from edgekube.node.link.hub_sequences import HubSequences
 from edgekube.node.link.inbound import Inbound
-from edgekube.node.link.local_readiness import LocalReadiness
 from edgekube.node.link.outbox import Outbox
+from edgekube.node.link.report_sender import ReportSender
+from edgekube.node.link.reporter import NodeReporter, UsedServicesReporter
 from edgekube.node.link.requests import Requests
-from edgekube.node.link.tokens import Tokens
-from edgekube.transport.base import ConnectionState, Disconnected, Message, StreamHandler, Transport
-from edgekube.transport.digest import shorten
-from edgekube.transport.sequence import MessageDispatcher, SequenceSender, encode
-from edgekube.transport.stats_delta import encode_delta
+from edgekube.node.link.resync import ResyncLoop
+from edgekube.node.link.resync_state import ResyncEvent, ResyncState
+from edgekube.transport.base import ConnectionState, StreamHandler, Transport
+from edgekube.transport.sequence import MessageDispatcher
 from edgekube.transport.streams import StreamServer
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import (
-    MAX_BUNDLED,
-    MAX_USED_SERVICES,
-    POD_LEASE_REQUEST,
-    Ack,
-    Bundle,
     DuplicateAgent,
     Envelope,
     MessageKind,
-    MirrorPod,
-    NodeStatusReport,
-    PodCertificate,
-    PodCertificateOrder,
-    PodStatusReport,
     PodStatusWanted,
-    PodTerminated,
     Reply,
-    Request,
-    Resync,
-    StatsReport,
     StatsWanted,
-    UsedServices,
-    VolumeDeleted,
     Written,
 )
 
-log = logging.getLogger(__name__)
-
-ASK_AGAIN = 5.0
-"""Seconds without an answer after which a resync is asked for again, doubled up to ASK_LIMIT."""
-ASK_LIMIT = 60.0
-ASK_PAUSE = 0.5
-"""Seconds between two resyncs, whatever happens."""
-MAX_BUNDLED_BYTES = 16 << 10
-"""A larger report travels alone."""
-GOODBYE_TIMEOUT = 2.0
+DUPLICATE_AGENT_MESSAGE = (
+    "A second board connected with a copy of this node's key, and is refused. See: edgekube board list"
+)
 
 
 class NodeLink:
     """
-    Fills `cache`, implements `control.reporter.Reporter`. `run` also runs the transport.
+    The agent's connection to the hub.
 
-    The transport's will should be an empty message on `Topics(cluster).gone(node)`.
+    Args:
+        transport: The connection to the broker, which `run` runs. Its MQTT will message should be an empty
+            message on `Topics(cluster).node_will(node)`.
+        cluster: The name of the cluster.
+        node: The name of this node.
+        directory: The directory of the desired state. The constructor loads it into `cache`.
+        clock: Returns the Unix time in seconds.
+
+    Attributes:
+        cache: The objects that the hub has sent to this node.
+        reporter: Reports the status of pods and the node, events and metrics.
+        service_usage: Reports the Services that this node uses.
+        requests: Sends requests that the hub answers.
+        events: The recent and the unconfirmed events of this node.
+        dispatcher: Calls the handlers of the hub's messages. Other components can register their own.
+        refused: Set when the hub refuses this agent, because another agent with the same key connected first.
     """
 
     name = "link"
 
     def __init__(
-        self, transport: Transport, cluster: str, node: str, directory: Path, *, clock: Clock = time.time,
-        epoch: str = "",
-    ) -> None:  # fmt: skip
-        topics = Topics(cluster)
-        self._transport, self._topics, self._node = transport, topics, node
-        self._sender = SequenceSender(epoch or secrets.token_hex(6))
-        self._outbox, self._talk = Outbox(), EventRateLimit(clock)
-        self.events = EventJournal(self._outbox, node)
-        self.requests = Requests(self._request)
-        self._tokens = Tokens(self.requests.request, clock)
-        self._told, self._ask, self._up = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._asking = self._unasked = False
-        self._acceptor: StreamServer | None = None
-        self._inbound = Inbound(
-            directory,
-            want=self._want,
-            satisfied=self._satisfied,
-            acknowledge=self._acknowledge,
-            hub_changed=self._report_again,
-        )
-        self._inbound.subscribe(transport, topics, node)
-        self.switch.register(MessageKind.WRITTEN, Written, lambda _e, body: self._confirmed(body))
-        self.switch.register(MessageKind.REPLY, Reply, lambda _e, body: self.requests.answer(body))
-        self.switch.register(
-            MessageKind.DUPLICATE_AGENT, DuplicateAgent, lambda _e, body: self._duplicate_found(body)
-        )
-        self.switch.register(
-            MessageKind.STATS_WANTED, StatsWanted, lambda _e, _body: self._send_whole_stats()
-        )
-        self.switch.register(MessageKind.POD_STATUS_WANTED, PodStatusWanted, self._repeat_pod_status)
-        self._sent_summary, self._used = b"", UsedServices(None)
+        self,
+        transport: Transport,
+        cluster: str,
+        node: str,
+        directory: Path,
+        *,
+        clock: Clock = time.time,
+    ) -> None:
+        self._transport = transport
+        self._topics = Topics(cluster)
+        self._node = node
+        self._streams: StreamServer | None = None
         self.refused = asyncio.Event()
-        """Set when the hub says that another agent runs with this key, and was there first."""
-        self.cache.pods.subscribe(self._pod_changed)
-        self._readiness = LocalReadiness(self.cache, node)
-        transport.on_connection_change(self._state)
 
-    @property
-    def cache(self) -> ClusterCache:
-        """What this node may know."""
-        return self._inbound.desired.cache
+        file = DesiredStateFile(directory)
+        stored = file.load()
+        desired = DesiredState()
+        desired.apply(stored.deltas)
+        if stored.complete:
+            desired.mark_synced()
+        self.cache = desired.cache
 
-    @property
-    def switch(self) -> MessageDispatcher:
-        """Counts malformed messages and unknown kinds."""
-        return self._inbound.switch
+        self._connection = HubConnection(transport, self._topics.from_node(node), epoch=secrets.token_hex(6))
+        self._outbox = Outbox()
+        self._sender = ReportSender(self._connection, self._outbox, node=node)
+        self.events = EventJournal(self._outbox, node)
+        self.requests = Requests(self._sender.send_request)
+        self.service_usage = UsedServicesReporter(self._connection, self._sender)
+        self.reporter = NodeReporter(
+            self._sender,
+            self._outbox,
+            cache=self.cache,
+            events=self.events,
+            requests=self.requests,
+            node=node,
+            clock=clock,
+        )
+
+        self._sequences = HubSequences()
+        self._resync = ResyncLoop(
+            self._connection, desired, sequences=self._sequences, used_services=self.service_usage
+        )
+        self._writer = DesiredStateWriter(
+            file, self._sequences, is_complete=stored.complete, send_ack=self._sender.send_ack
+        )
+        self.dispatcher = MessageDispatcher()
+        self._register_handlers()
+        inbound = Inbound(
+            self.dispatcher,
+            desired,
+            sequences=self._sequences,
+            writer=self._writer,
+            resync=self._resync,
+            repeat_reports=self._sender.repeat_all,
+        )
+        transport.subscribe(self._topics.to_node(node), partial(inbound.receive, is_broadcast=False))
+        transport.subscribe(self._topics.broadcast, partial(inbound.receive, is_broadcast=True))
+        transport.on_connection_change(self._connection_changed)
 
     @property
     def connected(self) -> bool:
-        """Whether there is a broker now."""
-        return self._up.is_set()
+        """Whether the agent is connected to a broker."""
+        return self._connection.connected.is_set()
 
     @property
     def in_sync(self) -> bool:
-        """Whether there is a broker, and the hub behind it has answered."""
-        return self.connected and not self._asking
-
-    @property
-    def reported_node(self) -> bytes:
-        """The Node as last reported (JSON); empty before that."""
-        item = self._outbox.get("node")
-        return item.body.raw if item and isinstance(item.body, NodeStatusReport) else b""
+        """Whether the agent is connected to a broker, and the hub has completed the last resync."""
+        return self.connected and self._resync.state is ResyncState.IN_SYNC
 
     @property
     def unconfirmed(self) -> int:
-        """How many reports the hub has not confirmed."""
+        """The number of reports that the hub has not confirmed."""
         return len(self._outbox)
 
     async def wait_connected(self) -> None:
-        """Return when there is a broker."""
-        await self._up.wait()
+        """Wait until the agent is connected to a broker."""
+        await self._connection.connected.wait()
 
     def serve_streams(self, handler: StreamHandler) -> None:
-        """Serve logs, exec, attach and port-forward with `handler`; call before `run`."""
-        self._acceptor = StreamServer(self._transport, self._topics, self._node, handler)
+        """Serve logs, exec, attach and port-forward with `handler`. Call this before `run`."""
+        self._streams = StreamServer(self._transport, self._topics, self._node, handler)
 
     async def run(self) -> None:
-        """Keep cache and hub up to date until cancelled; says goodbye then."""
-        # The transport outlives the other tasks by a moment, for the goodbye.
-        carrier = asyncio.create_task(self._transport.run(), name="transport")
+        """Exchange messages with the hub until canceled, and then announce the shutdown."""
+        # The transport runs outside the group, because it must send DISCONNECT after the group exits.
+        transport_task = asyncio.create_task(self._transport.run(), name="transport")
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(_follow(carrier), name="link-transport")
-                group.create_task(self._inbound.save(), name="link-disk")
-                group.create_task(self._tell(), name="link-reports")
-                group.create_task(self._resync(), name="link-resync")
-                if self._acceptor is not None:
-                    group.create_task(self._acceptor.run(), name="link-streams")
+                group.create_task(_propagate_failure(transport_task), name="link-transport")
+                group.create_task(self._writer.run(), name="link-disk")
+                group.create_task(self._sender.run(), name="link-reports")
+                group.create_task(self._resync.run(), name="link-resync")
+                if self._streams is not None:
+                    group.create_task(self._streams.run(), name="link-streams")
         finally:
-            await self._goodbye()
-            carrier.cancel()
-            await asyncio.wait((carrier,))
+            await self._connection.announce_shutdown()
+            transport_task.cancel()
+            await asyncio.wait((transport_task,))
 
-    # --- Reporter
+    def _register_handlers(self) -> None:
+        register = self.dispatcher.register
+        register(MessageKind.WRITTEN, Written, lambda _, body: self._sender.confirm(body))
+        register(MessageKind.REPLY, Reply, lambda _, body: self.requests.answer(body))
+        register(MessageKind.DUPLICATE_AGENT, DuplicateAgent, self._duplicate_agent_found)
+        register(MessageKind.STATS_WANTED, StatsWanted, lambda _, _body: self._sender.repeat_full_stats())
+        register(
+            MessageKind.POD_STATUS_WANTED,
+            PodStatusWanted,
+            lambda _, body: self.reporter.repeat_pod_status(body.uids),
+        )
 
-    def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
-        """Report a pod's status; only the newest of a pod matters."""
-        self._readiness.observe(uid, status)
-        if (pod := self.cache.pods.get(key)) is not None and is_offline_run(pod):
-            return
-        report = PodStatusReport(key.namespace, key.name, uid, msgspec.json.encode(status))
-        self._put(("pod", uid), MessageKind.POD_STATUS, report, kept=True)
-
-    def pod_gone(self, key: Key, uid: str) -> None:
-        """Report that a pod being deleted has ended and left nothing behind."""
-        self._outbox.drop([("pod", uid)])
-        self._put(("gone", uid), MessageKind.POD_TERMINATED, PodTerminated(key.namespace, key.name, uid))
-
-    def volume_gone(self, name: str, uid: str) -> None:
-        """Report that the data of a volume being deleted are removed."""
-        self._put(("volume", uid), MessageKind.VOLUME_DELETED, VolumeDeleted(name, uid))
-
-    def mirror_pod(self, pod: core_v1.Pod) -> None:
-        """Ask for a mirror of a static pod; harmless when there is one."""
-        self._put(("mirror", pod.metadata.uid), MessageKind.MIRROR_POD, MirrorPod(msgspec.json.encode(pod)))
-
-    def node_status(self, node: core_v1.Node) -> None:
-        """Report labels, annotations, taints and status of this node."""
-        self._put("node", MessageKind.NODE_STATUS, NodeStatusReport(msgspec.json.encode(node)), kept=True)
-
-    def event(self, event: NodeEvent) -> None:
-        """Report an event; repeats are counted, the rate is bounded."""
-        heard = self._talk.count_event(event)
-        if heard is not None:
-            report, wait = heard
-            due = asyncio.get_running_loop().time() + wait
-            self.events.add(report, due=None if self.events.is_local(event) else due)
-            self._told.set()
-
-    def stats(self, summary: bytes) -> None:
-        """Report resource usage; an older report that was not sent yet is forgotten."""
-        self._put("stats", MessageKind.STATS, StatsReport(summary), kept=True, confirmed=False)
-
-    def used_services(self, services: Collection[Key] | None) -> None:
-        """Report the Services whose endpoints this node needs; None: all."""
-        is_listed = services is not None and len(services) <= MAX_USED_SERVICES
-        self._used = UsedServices(tuple(sorted(services or ())) if is_listed else None)
-        self._put("services", MessageKind.USED_SERVICES, self._used)
-
-    async def service_account_token(
-        self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
-    ) -> tuple[str, str]:
-        """Return a token for ServiceAccount `key` bound to `pod`, and its expiry; raises Disconnected."""
-        return await self._tokens.get(key, audience, seconds, pod)
-
-    async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
-        """Return the certificate for a pod's key; raises Disconnected, also while it is not issued."""
-        return await self.requests.pod_certificate(order)
-
-    async def renew_pod_leases(self) -> Collection[str]:
-        """Return the uids of the pods with `when-cut-off: stop` that may run on; raises Disconnected."""
-        try:
-            return decode_msgpack(await self.requests.request(POD_LEASE_REQUEST, b""), frozenset[str])
-        except MalformedData as error:
-            raise Disconnected(f"the pods' leases are malformed: {error}") from error
-
-    # --- Sending
-
-    def _put(
-        self, slot: Hashable, kind: MessageKind, body: object, *, kept: bool = False, confirmed: bool = True,
-    ) -> None:  # fmt: skip
-        self._outbox.put(slot, kind, body, kept=kept, confirmed=confirmed)
-        self._told.set()
-
-    def _acknowledge(self, ack: Ack) -> None:
-        self._put("ack", MessageKind.ACK, ack, confirmed=False)
-
-    def _request(self, request: Request) -> None:
-        if not self.connected:
-            raise Disconnected(self._node)
-        self._put(("request", request.id), MessageKind.REQUEST, request, confirmed=False)
-
-    async def _tell(self) -> None:
-        """Send what is due, while there is a connection."""
-        loop = asyncio.get_running_loop()
-        while True:
-            await self._up.wait()
-            self._told.clear()
-            slots = self._outbox.due(loop.time())[:MAX_BUNDLED]
-            if slots:
-                await asyncio.gather(*map(self._send, self._encode(slots)))
-                continue
-            try:
-                async with asyncio.timeout_at(self._outbox.next_due()):
-                    await self._told.wait()
-            except TimeoutError:
-                continue
-
-    def _encode(self, slots: Iterable[Hashable]) -> list[bytes]:
-        """Return the messages that tell these slots; one for all costs fewer bytes, and the hub less time."""
-        sender, messages = self._sender, []
-        for slot in slots:
-            if item := self._outbox.get(slot):
-                kind, body = self._shortened(item.kind, item.body)
-                messages.append(sender.wrap(kind, msgspec.msgpack.encode(body)))
-                self._outbox.sent(slot, sender.seq, asyncio.get_running_loop().time())
-        are_small = all(len(each.body) <= MAX_BUNDLED_BYTES for each in messages)
-        if len(messages) > 1 and are_small:
-            return [encode(sender.epoch, sender.seq, MessageKind.BUNDLE, Bundle(tuple(messages)))]
-        return [
-            encode(each.epoch, each.seq, MessageKind(each.kind), msgspec.Raw(each.body)) for each in messages
-        ]
-
-    async def _send(self, payload: bytes) -> None:
-        try:
-            await self._transport.publish(Message(self._topics.from_node(self._node), payload))
-        except Disconnected as error:
-            log.debug("not sent: %s", error)  # What matters is due again later.
-
-    def _shortened(self, kind: MessageKind, body: object) -> tuple[MessageKind, object]:
-        """Return a report as it travels: statistics as their difference to those sent before."""
-        if not isinstance(body, StatsReport):
-            return kind, body
-        delta, self._sent_summary = encode_delta(self._sent_summary, body.summary), body.summary
-        return (kind, body) if delta is None else (MessageKind.STATS_DELTA, delta)
-
-    def _send_whole_stats(self) -> None:
-        if item := self._outbox.get("stats"):
-            self._sent_summary, item.done, item.due = b"", False, 0.0
-            self._told.set()
-
-    def _repeat_pod_status(self, _envelope: Envelope, body: PodStatusWanted) -> None:
-        self._outbox.repeat(("pod", uid) for uid in body.uids)
-        self._told.set()
-
-    def _confirmed(self, body: Written) -> None:
-        if body.epoch == self._sender.epoch:
-            self._outbox.confirm(body.seqs)
-
-    def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
-        if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
-            uid = old.metadata.uid
-            self._outbox.drop([("pod", uid), ("gone", uid)])
-            self._tokens.forget(uid)
-            self._readiness.forget(uid)
-
-    # --- Presence and resync
-
-    def _state(self, state: ConnectionState) -> None:
+    def _connection_changed(self, state: ConnectionState) -> None:
         if state is ConnectionState.DISCONNECTED:
-            self._up.clear()
+            self._connection.connected.clear()
             return
-        self._inbound.restart()
-        self._up.set()
-        self._outbox.again(everything=False)
-        self._told.set()
-        self._want()
+        self._sequences.restart()
+        self._connection.connected.set()
+        self._sender.repeat_unconfirmed()
+        self._resync.handle(ResyncEvent.RESYNC_NEEDED)
 
-    def _duplicate_found(self, body: DuplicateAgent) -> None:
-        if body.epoch == self._sender.epoch:
+    def _duplicate_agent_found(self, _envelope: Envelope, duplicate: DuplicateAgent) -> None:
+        if duplicate.epoch == self._connection.sequence.epoch:
             self.refused.set()
             return
-        message = "A second board connected with a copy of this node's key, and is refused. See: edgekube board list"
-        self.event(
-            NodeEvent("v1/nodes", Key("", self._node), self._node, "Warning", "DuplicateBoard", message)
+        key = Key("", self._node)
+        self.reporter.event(
+            NodeEvent("v1/nodes", key, self._node, "Warning", "DuplicateBoard", DUPLICATE_AGENT_MESSAGE)
         )
-        # The other one has reported in our name.
-        self._report_again()
-        self._want()
-
-    def _report_again(self) -> None:
-        """A new hub's store may lack what the old one confirmed: after a power cut, or a restore."""
-        self._outbox.again(everything=True)
-        self._told.set()
-
-    def _want(self) -> None:
-        self._asking = self._unasked = True
-        self._ask.set()
-
-    def _satisfied(self) -> None:
-        # An answer to an earlier question may not cover why we want to ask once more.
-        self._asking = self._unasked
-        self._ask.set()
-
-    async def _resync(self) -> None:
-        """Ask for the difference until a complete answer came."""
-        delay = ASK_AGAIN
-        while True:
-            await self._up.wait()
-            self._ask.clear()
-            if not self._asking:
-                delay = ASK_AGAIN
-                await self._ask.wait()
-                continue
-            self._unasked = False
-            asked = Resync(*shorten(self._inbound.desired.digest), self._used)
-            # In a task, as reports are: it must not overtake those that have their numbers already.
-            await asyncio.gather(self._send(self._sender.encode(MessageKind.RESYNC, asked)))
-            await asyncio.sleep(ASK_PAUSE)
-            try:
-                async with asyncio.timeout(delay):
-                    await self._ask.wait()
-            except TimeoutError:
-                # Perhaps the answer came and was taken for something old.
-                self._inbound.restart()
-                delay = min(delay * 2, ASK_LIMIT)
-                if delay == ASK_LIMIT:
-                    self._inbound.forget_order()
-
-    async def _goodbye(self) -> None:
-        if not self.connected:
-            return
-        payload = self._sender.encode(MessageKind.DISCONNECT)
-        try:
-            async with asyncio.timeout(GOODBYE_TIMEOUT):
-                await self._transport.publish(Message(self._topics.from_node(self._node), payload))
-        except (Disconnected, TimeoutError):
-            log.info("the broker is not reachable: stopping without notice to the hub")
+        # The other agent has sent reports and digests in this node's name, so the hub's view of it is wrong.
+        self._sender.repeat_all()
+        self._resync.handle(ResyncEvent.RESYNC_NEEDED)
 
 
-async def _follow(carrier: "asyncio.Task[None]") -> None:
-    await asyncio.shield(carrier)
+async def _propagate_failure(task: "asyncio.Task[None]") -> None:
+    """Wait for `task` and raise its exception. Canceling this coroutine does not cancel `task`."""
+    await asyncio.shield(task)

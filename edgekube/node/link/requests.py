@@ -1,7 +1,7 @@
 """Requests of the node to the hub; each has a number that its reply repeats."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TypeVar
 
 import msgspec
@@ -12,6 +12,7 @@ from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelGrant, Tunn
 from edgekube.transport.wire import (
     CERTIFICATE_REQUEST,
     POD_CERTIFICATE_REQUEST,
+    POD_LEASE_REQUEST,
     TIME_REQUEST,
     PodCertificate,
     PodCertificateOrder,
@@ -67,6 +68,18 @@ class Requests:
             return decode_msgpack(await self.request(TIME_REQUEST, b""), ServerTime)
         except MalformedData as error:
             raise Disconnected(f"the server's time is malformed: {error}") from error
+
+    async def renew_pod_leases(self) -> Collection[str]:
+        """
+        Return the UIDs of the pods with `when-cut-off: stop` that may keep running.
+
+        Raises:
+            Disconnected: The hub is unreachable, refuses the request, or sends a malformed reply.
+        """
+        try:
+            return decode_msgpack(await self.request(POD_LEASE_REQUEST, b""), frozenset[str])
+        except MalformedData as error:
+            raise Disconnected(f"the pods' leases are malformed: {error}") from error
 
     async def deliver(self, subject: str, body: bytes = b"") -> bool:
         """Send a request, and return whether the hub answered it without an error."""

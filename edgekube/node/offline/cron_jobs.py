@@ -168,9 +168,9 @@ class OfflineCronJobs:
             return False
         status = run.pod.status if run.is_over else worker.memory.status if worker else None
         if shown.metadata.deletion_timestamp and run.is_over:
-            self._link.pod_gone(key_of(shown), run.shown_by)
+            self._link.reporter.pod_gone(key_of(shown), run.shown_by)
         elif status is not None:
-            self._link.pod_status(key_of(shown), run.shown_by, status)
+            self._link.reporter.pod_status(key_of(shown), run.shown_by, status)
         if shown.metadata.deletion_timestamp and worker is not None:
             worker.terminate(TerminationReason(reason="Deleted", message="The pod was deleted"))
         return True

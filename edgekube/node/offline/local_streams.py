@@ -54,7 +54,7 @@ class LocalStreams:
             )
 
     def _node(self) -> Iterator[core_v1.Node]:
-        if raw := self._link.reported_node:
+        if raw := self._link.reporter.reported_node:
             node = msgspec.json.decode(raw, type=core_v1.Node)
             yield replace(self._cache.nodes.get(key_of(node)) or node, status=node.status)
 

@@ -116,7 +116,7 @@ async def test_a_node_boots_from_its_disk_without_master_and_broker(master, make
     assert [pod.metadata.name for pod in again.cache.pods] == ["a"]
     async with running(again):
         with pytest.raises(Disconnected):
-            await again.service_account_token(Key("default", "default"), "", 600, POD)
+            await again.reporter.service_account_token(Key("default", "default"), "", 600, POD)
 
 
 async def test_what_is_acknowledged_is_on_disk(master, make):
@@ -182,13 +182,19 @@ async def test_an_orderly_stop_says_goodbye(master, make):
 async def test_a_token_is_asked_for_once(master, make):
     async with running(make()) as link:
         await fill(master, delta())
-        asking = asyncio.create_task(link.service_account_token(Key("default", "default"), "", 600, POD))
+        asking = asyncio.create_task(
+            link.reporter.service_account_token(Key("default", "default"), "", 600, POD)
+        )
         request = await master.count_event(MessageKind.REQUEST, Request)
         token = Token("secret", "1970-01-01T00:26:40Z")
         await master.say(MessageKind.REPLY, Reply(request.id, "", msgspec.msgpack.encode(token)))
         assert await asyncio.wait_for(asking, WAIT) == ("secret", "1970-01-01T00:26:40Z")
-        assert (await link.service_account_token(Key("default", "default"), "", 600, POD))[0] == "secret"
-        other = asyncio.create_task(link.service_account_token(Key("default", "default"), "x", 600, POD))
+        assert (await link.reporter.service_account_token(Key("default", "default"), "", 600, POD))[
+            0
+        ] == "secret"
+        other = asyncio.create_task(
+            link.reporter.service_account_token(Key("default", "default"), "x", 600, POD)
+        )
         request = await master.count_event(MessageKind.REQUEST, Request)
         await master.say(MessageKind.REPLY, Reply(request.id, "no such account", b""))
         with pytest.raises(Disconnected, match="no such account"):

@@ -1,0 +1,151 @@
+"""
+The hub's side of the resync protocol, as a state machine without I/O. There is one instance for each node.
+
+The hub keeps no durable state, so at first it does not know which objects a node has. It sends no objects on
+the node's topic until the node sends RESYNC with a digest of its objects. The hub answers with a snapshot:
+the objects that differ, followed by SNAPSHOT_END. From then on, it sends only changes.
+
+::
+
+               resync_requested                   snapshot_sent
+    UNSYNCED --------------------> SNAPSHOT_DUE -----------------> SYNCED
+       ^                                ^                          |  ^  |
+       |                connection_lost |        resync_requested  |  |  |
+       |                           RESYNC_DUE <--------------------+  |  |
+       |                                +------- snapshot_sent -------+  |
+       +------------------------- connection_lost -----------------------+
+
+`node_deleted` and `epoch_started` lead from every state to UNSYNCED.
+
+The node starts every resync. It detects a lost message by the gap in the sequence numbers, but
+only when a later message arrives. Therefore, the node acknowledges objects once they are on its disk. If an
+acknowledgment is overdue, the hub sends a probe, which is an empty OBJECTS message that reveals the gap.
+
+`resync` and `downlink` run this state machine. `edgekube.node.link.resync_state` describes the agent's side.
+"""
+
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from edgekube.transport.wire import Resync
+
+ACK_TIMEOUT_SECONDS = 10.0
+"""How long the hub waits for an acknowledgment before it sends a probe. The time doubles with each probe."""
+MAX_ACK_TIMEOUT_SECONDS = 300.0
+
+
+class SyncState(Enum):
+    """What the hub knows about a node's objects, and whether the node is waiting for a snapshot."""
+
+    UNSYNCED = auto()
+    """The hub does not know which objects the node has. This is the initial state."""
+    SNAPSHOT_DUE = auto()
+    """An unsynced node has requested a snapshot."""
+    SYNCED = auto()
+    """The hub knows which objects it has sent to the node, and sends changes."""
+    RESYNC_DUE = auto()
+    """A synced node has requested another snapshot. The hub still expects its acknowledgments."""
+
+
+class SyncAction(Enum):
+    """Which objects the downlink sends to a node next."""
+
+    NOTHING = auto()
+    POSTPONE = auto()
+    """Send no messages at all to the node, and try again shortly."""
+    SEND_SNAPSHOT = auto()
+    SEND_CHANGES = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSync:
+    """The state of the resync protocol for one node."""
+
+    state: SyncState = SyncState.UNSYNCED
+    request: Resync | None = None
+    """The unanswered request in SNAPSHOT_DUE and RESYNC_DUE. It is None in the other states."""
+    required_ack: int = 0
+    """The sequence number of the last message that the node must acknowledge."""
+    sent_at: float = 0.0
+    """When that message was sent, in seconds on the monotonic clock."""
+    last_ack: int = 0
+    ack_timeout_seconds: float = ACK_TIMEOUT_SECONDS
+
+    @property
+    def is_tracked(self) -> bool:
+        """Whether the hub tracks changes and acknowledgments for the node."""
+        return self.state in {SyncState.SYNCED, SyncState.RESYNC_DUE}
+
+
+def resync_requested(sync: NodeSync, request: Resync) -> NodeSync:
+    """Return the state after RESYNC has arrived. The request replaces an earlier one that is unanswered."""
+    state = SyncState.RESYNC_DUE if sync.is_tracked else SyncState.SNAPSHOT_DUE
+    return replace(sync, state=state, request=request)
+
+
+def snapshot_sent(sync: NodeSync) -> NodeSync:
+    """Return the state after the hub has sent a snapshot. If it is lost, the node requests another."""
+    return replace(sync, state=SyncState.SYNCED, request=None)
+
+
+def connection_lost(sync: NodeSync) -> NodeSync:
+    """
+    Return the state after the node has disconnected.
+
+    An unanswered request stays valid. The broker may have reported the end of an old connection after the
+    node sent the request over a new one.
+    """
+    return replace(sync, state=SyncState.UNSYNCED if sync.request is None else SyncState.SNAPSHOT_DUE)
+
+
+def node_deleted(sync: NodeSync) -> NodeSync:
+    """Return the state after the Node object was deleted. The sequence continues if the node returns."""
+    return replace(sync, state=SyncState.UNSYNCED, request=None)
+
+
+def epoch_started(sync: NodeSync) -> NodeSync:
+    """Return the state after the hub has reconnected to the broker, which restarts the sequence numbers."""
+    return replace(sync, state=SyncState.UNSYNCED, request=None, required_ack=0, last_ack=0)
+
+
+def objects_sent(sync: NodeSync, seq: int, *, now: float) -> NodeSync:
+    """Return the state after the hub has sent messages up to `seq` that the node must acknowledge."""
+    return replace(sync, required_ack=seq, sent_at=now)
+
+
+def ack_received(sync: NodeSync, seq: int) -> NodeSync:
+    """Return the state after the node has acknowledged the messages of the current epoch up to `seq`."""
+    return replace(sync, last_ack=max(sync.last_ack, seq), ack_timeout_seconds=ACK_TIMEOUT_SECONDS)
+
+
+def probe_sent(sync: NodeSync) -> NodeSync:
+    """Return the state after the hub has sent a probe."""
+    return replace(sync, ack_timeout_seconds=min(2 * sync.ack_timeout_seconds, MAX_ACK_TIMEOUT_SECONDS))
+
+
+def is_ack_overdue(sync: NodeSync, now: float) -> bool:
+    """Return whether the hub should send a probe. `now` is in seconds on the monotonic clock."""
+    is_waiting = sync.is_tracked and sync.last_ack < sync.required_ack
+    return is_waiting and now - sync.sent_at >= sync.ack_timeout_seconds
+
+
+def plan(sync: NodeSync, *, node_exists: bool, node_is_pending: bool, has_changes: bool) -> SyncAction:
+    """
+    Decide which objects to send to a node.
+
+    Args:
+        sync: The node's state.
+        node_exists: Whether its Node object exists. An agent without one must not receive any objects.
+        node_is_pending: Whether its Node object is waiting for its first broadcast. A snapshot would not
+            contain the Node yet, and the agent would conclude that it has been removed from the cluster.
+        has_changes: Whether the node's objects may have changed since they were last sent.
+    """
+    if not node_exists:
+        return SyncAction.NOTHING
+    match sync.state:
+        case SyncState.SNAPSHOT_DUE | SyncState.RESYNC_DUE:
+            return SyncAction.POSTPONE if node_is_pending else SyncAction.SEND_SNAPSHOT
+        case SyncState.SYNCED if has_changes:
+            return SyncAction.SEND_CHANGES
+        case _:
+            return SyncAction.NOTHING

@@ -1,0 +1,54 @@
+"""Publishes this node's messages to the hub, and tracks whether the agent is connected to a broker."""
+
+import asyncio
+import logging
+
+from edgekube.transport.base import Disconnected, Message, Transport
+from edgekube.transport.sequence import SequenceSender
+from edgekube.transport.wire import MessageKind
+
+log = logging.getLogger(__name__)
+
+DISCONNECT_TIMEOUT_SECONDS = 2.0
+
+
+class HubConnection:
+    """
+    The sending side of the agent's connection.
+
+    Args:
+        transport: The connection to the broker.
+        topic: The topic on which the hub receives this node's messages.
+        epoch: A value that is unique to this run of the agent.
+    """
+
+    def __init__(self, transport: Transport, topic: str, *, epoch: str) -> None:
+        self._transport = transport
+        self._topic = topic
+        self.sequence = SequenceSender(epoch)
+        """Numbers all messages of this node."""
+        self.connected = asyncio.Event()
+        """Set while the agent is connected to a broker. The hub may still be unreachable."""
+
+    async def publish(self, *payloads: bytes) -> None:
+        """Publish encoded messages in order. Failures are only logged, because callers repeat messages."""
+        # Even a single message gets a task. Otherwise, it could overtake messages with lower sequence
+        # numbers whose tasks have not started yet, and the hub would drop those as duplicates.
+        await asyncio.gather(*map(self._publish_one, payloads))
+
+    async def announce_shutdown(self) -> None:
+        """Send DISCONNECT if possible, so that the hub can distinguish a shutdown from a failure."""
+        if not self.connected.is_set():
+            return
+        payload = self.sequence.encode(MessageKind.DISCONNECT)
+        try:
+            async with asyncio.timeout(DISCONNECT_TIMEOUT_SECONDS):
+                await self._transport.publish(Message(self._topic, payload))
+        except (Disconnected, TimeoutError):
+            log.info("the broker is not reachable: stopping without notice to the hub")
+
+    async def _publish_one(self, payload: bytes) -> None:
+        try:
+            await self._transport.publish(Message(self._topic, payload))
+        except Disconnected as error:
+            log.debug("not sent: %s", error)

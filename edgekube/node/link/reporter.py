@@ -1,0 +1,167 @@
+"""The interfaces through which the kubelet, the proxy and DNS report to the hub."""
+
+import asyncio
+from collections.abc import Collection, Iterable
+
+import msgspec
+
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
+from edgekube.control.cluster_cache import ClusterCache
+from edgekube.control.cron_pods import is_offline_run
+from edgekube.control.reporter import NodeEvent
+from edgekube.lib.clock import Clock
+from edgekube.node.link.connection import HubConnection
+from edgekube.node.link.event_journal import EventJournal
+from edgekube.node.link.event_rate_limit import EventRateLimit
+from edgekube.node.link.local_readiness import LocalReadiness
+from edgekube.node.link.outbox import Outbox
+from edgekube.node.link.report_sender import STATS_SLOT, ReportSender
+from edgekube.node.link.requests import Requests
+from edgekube.node.link.tokens import Tokens
+from edgekube.transport.wire import (
+    MAX_USED_SERVICES,
+    MessageKind,
+    MirrorPod,
+    NodeStatusReport,
+    PodCertificate,
+    PodCertificateOrder,
+    PodStatusReport,
+    PodTerminated,
+    StatsReport,
+    UsedServices,
+    VolumeDeleted,
+)
+
+
+class NodeReporter:
+    """
+    Turns the calls of `edgekube.control.reporter.Reporter` into messages in the outbox.
+
+    Reports return immediately and do not need a connection. They wait in the outbox until the hub responds.
+    """
+
+    def __init__(
+        self,
+        sender: ReportSender,
+        outbox: Outbox,
+        *,
+        cache: ClusterCache,
+        events: EventJournal,
+        requests: Requests,
+        node: str,
+        clock: Clock,
+    ) -> None:
+        self._sender = sender
+        self._outbox = outbox
+        self._cache = cache
+        self._events = events
+        self._requests = requests
+        self._event_limit = EventRateLimit(clock)
+        self._tokens = Tokens(requests.request, clock)
+        self._readiness = LocalReadiness(cache, node)
+        cache.pods.subscribe(self._pod_changed)
+
+    @property
+    def reported_node(self) -> bytes:
+        """The JSON of the Node that was reported last. It is empty before the first report."""
+        item = self._outbox.get("node")
+        return item.body.raw if item and isinstance(item.body, NodeStatusReport) else b""
+
+    def pod_status(self, key: Key, uid: str, status: core_v1.PodStatus) -> None:
+        """Report a pod's status. It replaces an earlier status of the pod that is still in the outbox."""
+        self._readiness.observe(uid, status)
+        if (pod := self._cache.pods.get(key)) is not None and is_offline_run(pod):
+            return
+        report = PodStatusReport(key.namespace, key.name, uid, msgspec.json.encode(status))
+        self._sender.send(("pod", uid), MessageKind.POD_STATUS, body=report, kept=True)
+
+    def repeat_pod_status(self, uids: Iterable[str]) -> None:
+        """Send the last status of these pods again, even if the hub has confirmed it."""
+        self._outbox.repeat(("pod", uid) for uid in uids)
+        self._sender.wake()
+
+    def pod_gone(self, key: Key, uid: str) -> None:
+        """Report that a terminating pod has stopped and that its resources have been removed."""
+        self._outbox.drop([("pod", uid)])
+        report = PodTerminated(key.namespace, key.name, uid)
+        self._sender.send(("gone", uid), MessageKind.POD_TERMINATED, body=report)
+
+    def volume_gone(self, name: str, uid: str) -> None:
+        """Report that the data of a deleted volume has been removed."""
+        self._sender.send(("volume", uid), MessageKind.VOLUME_DELETED, body=VolumeDeleted(name, uid))
+
+    def mirror_pod(self, pod: core_v1.Pod) -> None:
+        """Request a mirror pod for a static pod. This has no effect if the mirror pod exists."""
+        report = MirrorPod(msgspec.json.encode(pod))
+        self._sender.send(("mirror", pod.metadata.uid), MessageKind.MIRROR_POD, body=report)
+
+    def node_status(self, node: core_v1.Node) -> None:
+        """Report the labels, annotations, taints and status of this node."""
+        report = NodeStatusReport(msgspec.json.encode(node))
+        self._sender.send("node", MessageKind.NODE_STATUS, body=report, kept=True)
+
+    def event(self, event: NodeEvent) -> None:
+        """Report an event. Repeated events are counted, and events above the rate limit are dropped."""
+        counted = self._event_limit.count_event(event)
+        if counted is None:
+            return
+        report, delay_seconds = counted
+        due = asyncio.get_running_loop().time() + delay_seconds
+        self._events.add(report, due=None if self._events.is_local(event) else due)
+        self._sender.wake()
+
+    def stats(self, summary: bytes) -> None:
+        """Report resource usage as the JSON of a kubelet summary. It replaces an unsent summary."""
+        report = StatsReport(summary)
+        self._sender.send(STATS_SLOT, MessageKind.STATS, body=report, kept=True, confirmed=False)
+
+    async def service_account_token(
+        self, key: Key, audience: str, seconds: int, pod: core_v1.Pod
+    ) -> tuple[str, str]:
+        """
+        Return a token for the ServiceAccount `key` that is bound to `pod`, and its expiry in RFC 3339 format.
+
+        Raises:
+            Disconnected: No token is cached, and the hub is unreachable or refuses the request.
+        """
+        return await self._tokens.get(key, audience, seconds, pod)
+
+    async def pod_certificate(self, order: PodCertificateOrder) -> PodCertificate:
+        """
+        Return the certificate for a pod's key.
+
+        Raises:
+            Disconnected: The hub is unreachable, or the certificate has not been issued yet.
+        """
+        return await self._requests.pod_certificate(order)
+
+    def _pod_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
+        if old is not None and (new is None or new.metadata.uid != old.metadata.uid):
+            uid = old.metadata.uid
+            self._outbox.drop([("pod", uid), ("gone", uid)])
+            self._tokens.forget(uid)
+            self._readiness.forget(uid)
+
+
+class UsedServicesReporter:
+    """Reports the Services whose endpoints this node needs. It implements the proxy's `UsageReporter`."""
+
+    def __init__(self, connection: HubConnection, sender: ReportSender) -> None:
+        self._connection = connection
+        self._sender = sender
+        self.current = UsedServices(None)
+        """The last report. Each RESYNC repeats it, because the hub keeps it only in memory."""
+
+    @property
+    def connected(self) -> bool:
+        """Whether the agent is connected to a broker."""
+        return self._connection.connected.is_set()
+
+    def used_services(self, services: Collection[Key] | None) -> None:
+        """Report the Services that this node uses. None, or too long a list, requests all endpoints."""
+        if services is None or len(services) > MAX_USED_SERVICES:
+            self.current = UsedServices(None)
+        else:
+            self.current = UsedServices(tuple(sorted(services)))
+        self._sender.send("services", MessageKind.USED_SERVICES, body=self.current)

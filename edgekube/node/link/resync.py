@@ -1,0 +1,74 @@
+"""Runs the agent's resync state machine: sends the requests and keeps the timers. See `resync_state`."""
+
+import asyncio
+
+from edgekube.node.link.connection import HubConnection
+from edgekube.node.link.desired_state import DesiredState
+from edgekube.node.link.hub_sequences import HubSequences
+from edgekube.node.link.reporter import UsedServicesReporter
+from edgekube.node.link.resync_state import (
+    FIRST_TIMEOUT_SECONDS,
+    ResyncEvent,
+    ResyncState,
+    plan_retry,
+    transition,
+)
+from edgekube.transport.digest import shorten
+from edgekube.transport.wire import MessageKind, Resync
+
+MIN_INTERVAL_SECONDS = 0.5
+"""The shortest time between two requests, however many reasons for a resync occur."""
+
+
+class ResyncLoop:
+    """Sends RESYNC until a complete snapshot has arrived."""
+
+    def __init__(
+        self,
+        connection: HubConnection,
+        desired: DesiredState,
+        *,
+        sequences: HubSequences,
+        used_services: UsedServicesReporter,
+    ) -> None:
+        self._connection = connection
+        self._desired = desired
+        self._sequences = sequences
+        self._used_services = used_services
+        self._wakeup = asyncio.Event()
+        self.state = ResyncState.REQUEST_DUE
+
+    def handle(self, event: ResyncEvent) -> None:
+        """Apply an event to the state machine, and wake up the loop."""
+        self.state = transition(self.state, event)
+        self._wakeup.set()
+
+    async def run(self) -> None:
+        """Send requests whenever they are due, until canceled."""
+        timeout_seconds = FIRST_TIMEOUT_SECONDS
+        while True:
+            await self._connection.connected.wait()
+            self._wakeup.clear()
+            if self.state is ResyncState.IN_SYNC:
+                timeout_seconds = FIRST_TIMEOUT_SECONDS
+                await self._wakeup.wait()
+                continue
+            await self._send_request()
+            await asyncio.sleep(MIN_INTERVAL_SECONDS)
+            try:
+                async with asyncio.timeout(timeout_seconds):
+                    await self._wakeup.wait()
+            except TimeoutError:
+                self.handle(ResyncEvent.TIMED_OUT)
+                retry = plan_retry(timeout_seconds)
+                timeout_seconds = retry.timeout_seconds
+                # The snapshot may have arrived and been dropped as a duplicate.
+                self._sequences.restart()
+                if retry.accept_stale:
+                    self._sequences.accept_stale()
+
+    async def _send_request(self) -> None:
+        self.state = transition(self.state, ResyncEvent.REQUEST_SENT)
+        digest, checksums = shorten(self._desired.digest)
+        request = Resync(digest, checksums, self._used_services.current)
+        await self._connection.publish(self._connection.sequence.encode(MessageKind.RESYNC, request))

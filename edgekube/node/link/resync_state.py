@@ -1,0 +1,145 @@
+"""
+The agent's side of the resync protocol, as a state machine without I/O.
+
+The hub normally sends only the objects that changed. Messages can be lost, repeated or reordered, and the
+hub does not keep copies of them. Instead, each message carries an epoch, which identifies one broker
+connection of one hub, and a sequence number. Whenever the agent may have missed a message, it resyncs:
+
+1. The agent sends RESYNC with a digest, which contains the version of each object that it has.
+2. The hub sends OBJECTS messages with the objects that differ.
+3. The hub sends SNAPSHOT_END with the digest of the objects that the node should have.
+4. The agent deletes the objects that this digest does not contain. If an object is missing, it starts again.
+
+::
+
+                 RESYNC_NEEDED                     REQUEST_SENT
+    IN_SYNC --------------------> REQUEST_DUE --------------------> AWAITING_SNAPSHOT
+       ^                               ^                                 |     |
+       |                               +--- RESYNC_NEEDED, TIMED_OUT ----+     |
+       +-------------------------- SNAPSHOT_COMPLETE --------------------------+
+
+A resync is needed after each connection to the broker, a gap in the sequence numbers, a new epoch of the hub,
+an unusable snapshot, and the discovery of a second agent with this node's key.
+
+`resync` runs this state machine. `edgekube.hub.resync_state` describes the hub's side.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from edgekube.transport.sequence import ReceiveResult
+from edgekube.transport.wire import Envelope, MessageKind
+
+FIRST_TIMEOUT_SECONDS = 5.0
+"""How long the agent waits for the first snapshot. The time doubles with each retry."""
+MAX_TIMEOUT_SECONDS = 60.0
+
+
+class ResyncState(Enum):
+    """How far the agent is from having the objects that the hub has for it."""
+
+    IN_SYNC = auto()
+    """The last snapshot was complete, and there is no sign that a message was lost since then."""
+    REQUEST_DUE = auto()
+    """The agent must send RESYNC as soon as it is connected. This is the initial state."""
+    AWAITING_SNAPSHOT = auto()
+    """The agent has sent RESYNC and is waiting for SNAPSHOT_END."""
+
+
+class ResyncEvent(Enum):
+    """The inputs of the state machine."""
+
+    RESYNC_NEEDED = auto()
+    REQUEST_SENT = auto()
+    SNAPSHOT_COMPLETE = auto()
+    TIMED_OUT = auto()
+
+
+def transition(state: ResyncState, event: ResyncEvent) -> ResyncState:
+    """
+    Return the state that follows `event`.
+
+    A complete snapshot does not end REQUEST_DUE. It answers an earlier request, so it may not contain the
+    change that made the new request necessary.
+    """
+    match state, event:
+        case (_, ResyncEvent.RESYNC_NEEDED) | (ResyncState.AWAITING_SNAPSHOT, ResyncEvent.TIMED_OUT):
+            return ResyncState.REQUEST_DUE
+        case ResyncState.REQUEST_DUE, ResyncEvent.REQUEST_SENT:
+            return ResyncState.AWAITING_SNAPSHOT
+        case ResyncState.AWAITING_SNAPSHOT, ResyncEvent.SNAPSHOT_COMPLETE:
+            return ResyncState.IN_SYNC
+        case _:
+            return state
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetryPlan:
+    """How to repeat a request that the hub did not answer."""
+
+    timeout_seconds: float
+    accept_stale: bool
+    """Whether to stop dropping messages that seem to be stale, in case the answers are among them."""
+
+
+def plan_retry(timeout_seconds: float) -> RetryPlan:
+    """Decide how to repeat a request for which no snapshot arrived within `timeout_seconds`."""
+    doubled = min(2 * timeout_seconds, MAX_TIMEOUT_SECONDS)
+    return RetryPlan(timeout_seconds=doubled, accept_stale=doubled == MAX_TIMEOUT_SECONDS)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MessagePlan:
+    """What the agent must do about a message's epoch and sequence number, before it handles the body."""
+
+    needs_resync: bool
+    repeat_reports: bool
+    """Whether the hub has changed. A new hub may lack reports that the previous one confirmed."""
+
+
+def plan_message(envelope: Envelope, result: ReceiveResult, *, is_first: bool, hub_epoch: str) -> MessagePlan:
+    """
+    Decide how to react to a message that is not a duplicate.
+
+    Args:
+        envelope: The message.
+        result: How the message relates to the previous one on its topic.
+        is_first: Whether it is the first message on its topic since the agent connected or timed out.
+        hub_epoch: The epoch of the previous message on any topic and connection, or "" if there was none.
+    """
+    # The first message always has a new epoch, and the resync that the agent has already requested covers
+    # everything before it. HELLO is an exception, because a hub that has just connected may have missed
+    # that request.
+    is_hello = envelope.kind == MessageKind.HELLO
+    is_new_hub = result is ReceiveResult.NEW_EPOCH and (is_hello or not is_first)
+    return MessagePlan(
+        needs_resync=is_new_hub or result is ReceiveResult.GAP,
+        # A node that was offline has missed the HELLO of the new hub, so the epochs are compared too.
+        repeat_reports=envelope.epoch != hub_epoch and (is_new_hub or bool(hub_epoch)),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class MessagePosition:
+    """The position of a message among all messages that one hub has sent on a topic."""
+
+    hub: str
+    connection: int
+    seq: int
+
+
+def position_of(envelope: Envelope) -> MessagePosition:
+    """Return the position of a message. The epoch of a hub has the form `HUB.CONNECTION_NUMBER`."""
+    hub, _, connection = envelope.epoch.partition(".")
+    return MessagePosition(hub, int(connection) if connection.isdecimal() else 0, envelope.seq)
+
+
+def is_stale(position: MessagePosition, newest: MessagePosition | None) -> bool:
+    """
+    Return whether this message or a later one of the same hub has already arrived.
+
+    The agent must drop a stale message, because it could delete current pods or restore deleted ones.
+    """
+    if newest is None or newest.hub != position.hub:
+        return False
+    return (position.connection, position.seq) <= (newest.connection, newest.seq)

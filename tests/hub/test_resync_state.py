@@ -1,0 +1,112 @@
+"""The transitions of the hub's resync state machine."""
+
+import pytest
+
+from edgekube.hub import resync_state
+from edgekube.hub.resync_state import NodeSync, SyncAction, SyncState
+from edgekube.transport.wire import Resync, UsedServices
+
+REQUEST = Resync({"v1/pods/default/a": "1"}, b"", UsedServices(None))
+LATER_REQUEST = Resync({"v1/pods/default/a": "2"}, b"", UsedServices(None))
+
+UNSYNCED = NodeSync()
+SNAPSHOT_DUE = NodeSync(state=SyncState.SNAPSHOT_DUE, request=REQUEST)
+SYNCED = NodeSync(state=SyncState.SYNCED)
+RESYNC_DUE = NodeSync(state=SyncState.RESYNC_DUE, request=REQUEST)
+ALL_STATES = [UNSYNCED, SNAPSHOT_DUE, SYNCED, RESYNC_DUE]
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (UNSYNCED, SyncState.SNAPSHOT_DUE),
+        (SNAPSHOT_DUE, SyncState.SNAPSHOT_DUE),
+        (SYNCED, SyncState.RESYNC_DUE),
+        (RESYNC_DUE, SyncState.RESYNC_DUE),
+    ],
+)
+def test_request_makes_a_snapshot_due_and_replaces_an_earlier_request(before, after):
+    assert resync_state.resync_requested(before, LATER_REQUEST) == NodeSync(
+        state=after, request=LATER_REQUEST
+    )
+
+
+@pytest.mark.parametrize("before", [SNAPSHOT_DUE, RESYNC_DUE])
+def test_snapshot_consumes_the_request(before):
+    assert resync_state.snapshot_sent(before) == SYNCED
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(UNSYNCED, UNSYNCED), (SNAPSHOT_DUE, SNAPSHOT_DUE), (SYNCED, UNSYNCED), (RESYNC_DUE, SNAPSHOT_DUE)],
+)
+def test_lost_connection_stops_tracking_but_keeps_an_unanswered_request(before, after):
+    assert resync_state.connection_lost(before) == after
+
+
+@pytest.mark.parametrize("before", ALL_STATES)
+def test_deleted_node_and_new_epoch_discard_the_request(before):
+    assert resync_state.node_deleted(before) == UNSYNCED
+    assert resync_state.epoch_started(before) == UNSYNCED
+
+
+def test_only_a_new_epoch_resets_the_sequence_numbers():
+    sync = NodeSync(state=SyncState.SYNCED, required_ack=7, last_ack=5)
+    assert resync_state.node_deleted(sync) == NodeSync(required_ack=7, last_ack=5)
+    assert resync_state.connection_lost(sync) == NodeSync(required_ack=7, last_ack=5)
+    assert resync_state.epoch_started(sync) == NodeSync(required_ack=0, last_ack=0)
+
+
+@pytest.mark.parametrize(
+    ("sync", "without_changes", "with_changes"),
+    [
+        (UNSYNCED, SyncAction.NOTHING, SyncAction.NOTHING),
+        (SNAPSHOT_DUE, SyncAction.SEND_SNAPSHOT, SyncAction.SEND_SNAPSHOT),
+        (SYNCED, SyncAction.NOTHING, SyncAction.SEND_CHANGES),
+        (RESYNC_DUE, SyncAction.SEND_SNAPSHOT, SyncAction.SEND_SNAPSHOT),
+    ],
+)
+def test_objects_are_sent_according_to_the_state_and_only_if_the_node_exists(
+    sync, without_changes, with_changes
+):
+    plan = resync_state.plan
+    assert plan(sync, node_exists=True, node_is_pending=False, has_changes=False) is without_changes
+    assert plan(sync, node_exists=True, node_is_pending=False, has_changes=True) is with_changes
+    assert plan(sync, node_exists=False, node_is_pending=False, has_changes=True) is SyncAction.NOTHING
+
+
+@pytest.mark.parametrize(
+    ("sync", "action"),
+    [
+        (SNAPSHOT_DUE, SyncAction.POSTPONE),
+        (RESYNC_DUE, SyncAction.POSTPONE),
+        (SYNCED, SyncAction.SEND_CHANGES),
+    ],
+)
+def test_only_snapshots_wait_for_the_first_broadcast_of_the_node(sync, action):
+    assert resync_state.plan(sync, node_exists=True, node_is_pending=True, has_changes=True) is action
+
+
+@pytest.mark.parametrize(
+    ("before", "is_probed"), [(UNSYNCED, False), (SNAPSHOT_DUE, False), (SYNCED, True), (RESYNC_DUE, True)]
+)
+def test_tracked_node_is_probed_after_ten_seconds_without_an_acknowledgment(before, is_probed):
+    sync = resync_state.objects_sent(before, 3, now=100)
+    assert not resync_state.is_ack_overdue(sync, 109)
+    assert resync_state.is_ack_overdue(sync, 110) is is_probed
+
+
+def test_probes_stop_when_the_last_message_is_acknowledged():
+    sync = resync_state.ack_received(resync_state.objects_sent(SYNCED, 3, now=100), 2)
+    assert resync_state.is_ack_overdue(sync, 200)
+    sync = resync_state.ack_received(sync, 3)
+    assert not resync_state.is_ack_overdue(sync, 200)
+    assert resync_state.ack_received(sync, 1).last_ack == 3
+
+
+def test_probe_timeout_doubles_up_to_a_limit_until_an_acknowledgment_arrives():
+    sync = SYNCED
+    for expected in (20, 40, 80, 160, 300, 300):
+        sync = resync_state.probe_sent(sync)
+        assert sync.ack_timeout_seconds == expected
+    assert resync_state.ack_received(sync, 1).ack_timeout_seconds == 10
