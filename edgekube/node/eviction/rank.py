@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from edgekube.api import quantity
 from edgekube.api.annotations import CONFIG_SOURCE_ANNOTATION, MIRROR_ANNOTATION
+from edgekube.api.quantity import format_binary
 from edgekube.api.types import core_v1
 from edgekube.node.eviction.plan import Observation
 from edgekube.node.eviction.settings import Threshold
@@ -98,10 +99,8 @@ def _name(pod: core_v1.Pod) -> str:
 def message(threshold: Threshold, seen: Observation, use: PodUse) -> str:
     """Return the kubelet's message to an evicted pod."""
     resource = threshold.resource
-    limit, left = (
-        quantity.format_binary(threshold.amount.of(seen.capacity)),
-        quantity.format_binary(seen.available),
-    )
+    limit = format_binary(threshold.amount.of(seen.capacity))
+    left = format_binary(seen.available)
     text = f"The node was low on resource: {resource}. Threshold quantity: {limit}, available: {left}. "
     if resource in ("inodes", "pids"):
         return text
@@ -110,7 +109,8 @@ def message(threshold: Threshold, seen: Observation, use: PodUse) -> str:
         used, wanted = (TOTALS[resource](known) if known else 0), _request(container, resource)
         if used > wanted:
             text += (
-                f"Container {container.name} was using {quantity.format_binary(used)}, request is {quantity.format_binary(wanted)}, "
+                f"Container {container.name} was using {format_binary(used)}, "
+                f"request is {format_binary(wanted)}, "
                 f"has larger consumption of {resource}. "
             )
     return text
@@ -125,11 +125,14 @@ def exceeded_limit(use: PodUse) -> str:
     limits = {c.name: _disk_limit(c) for c in all_containers(use.pod)}
     total = sum(limits[container.name] for container in use.pod.spec.containers)
     if total and use.total("ephemeral-storage") > total:
-        return f"Pod ephemeral local storage usage exceeds the total limit of containers {quantity.format_binary(total)}. "
+        return (
+            f"Pod ephemeral local storage usage exceeds the total "
+            f"limit of containers {format_binary(total)}. "
+        )
     for name, known in use.containers.items():
         own = limits.get(name, 0)
         if own and known.disk > own:
-            return f'Container {name} exceeded its local ephemeral storage limit "{quantity.format_binary(own)}". '
+            return f'Container {name} exceeded its local ephemeral storage limit "{format_binary(own)}". '
     return ""
 
 
