@@ -7,6 +7,7 @@ import hmac
 import logging
 import os
 import signal
+import time
 from dataclasses import replace
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -42,12 +43,15 @@ from edgekube.network.nftables.policy_rules import NftablesPolicyRules
 from edgekube.network.nftables.ruleset_events import RulesetMonitor
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
+from edgekube.node.board_devices import BoardDevices
 from edgekube.node.config import KubeletConfig
 from edgekube.node.hardware import HardwareMonitor
-from edgekube.node.kubelet import Kubelet
+from edgekube.node.kubelet import Kubelet, KubeletHooks
 from edgekube.node.link.link import NodeLink
 from edgekube.node.node_address import AddressPreference
-from edgekube.node.offline.guard_process import fencing_kind
+from edgekube.node.offline.autonomy import Autonomy
+from edgekube.node.offline.fencing import FencePorts
+from edgekube.node.offline.guard_process import fencing_kind, start_guard
 from edgekube.node.shutdown import MARKER, is_machine_shutting_down
 from edgekube.node.system_pods import DNS
 from edgekube.node.time_sync import TimeSync
@@ -157,11 +161,16 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         guard=PortGuard(name, servers=_servers(options, facts), reporter=link.reporter), usage=usage,
     )  # fmt: skip
     config = network.announce(_kubelet(options, facts, name, network.node_ips))
-    kubelet = Kubelet(
-        cache=link.cache, reporter=link.reporter, runtime=runtime, network=proxy.open_network, board=LinuxBoard(disk=options.data_dir, images=images),
-        config=config,
-    )  # fmt: skip
-    kubelet.meter.beyond_lan = network.bytes_beyond_lan
+    board_devices = BoardDevices(SystemFiles(Path("/")))
+    kubelet, offline = _compose_kubelet(
+        config,
+        link,
+        runtime=runtime,
+        board=LinuxBoard(disk=options.data_dir, images=images),
+        board_devices=board_devices,
+        proxy=proxy,
+        network=network,
+    )
     dns = DnsServer(
         link.cache,
         addresses=own,
@@ -193,14 +202,16 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         group.create_task(warn_of_ignored_options(options, member), name="ignored-options")
         group.create_task(stop_when_refused(link.refused, paths, agent=itself), name="duplicate")
         group.create_task(
-            autonomy.connect(link, kubelet, proxy=proxy, transport=transport, options=options)(),
+            autonomy.connect(
+                link, kubelet, autonomy=offline, name=name, transport=transport, options=options
+            )(),
             name="autonomy",
         )
         group.create_task(link.run(), name="link")
         group.create_task(nodecertificate.keep(link, paths), name="certificate")
         group.create_task(kubelet.run(), name="kubelet")
         group.create_task(kubelet.image_commands.serve(options.data_dir), name="image-commands")
-        group.create_task(_watch_hardware(options, kubelet), name="hardware")
+        group.create_task(_watch_hardware(options, kubelet, board_devices), name="hardware")
         group.create_task(network.follow_address(kubelet, transport), name="address")
         await network.open()
         group.create_task(
@@ -219,6 +230,39 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         )
         group.create_task(announcer.run(), name="announcer")
         group.create_task(ServiceAddressAnnouncer(link.cache, announcer, name).run(), name="announced")
+
+
+def _compose_kubelet(
+    config: KubeletConfig,
+    link: NodeLink,
+    *,
+    runtime: ContainerRuntime,
+    board: LinuxBoard,
+    board_devices: BoardDevices,
+    proxy: ServiceProxy,
+    network: NodeNetwork,
+) -> tuple[Kubelet, Autonomy]:
+    """Return the kubelet, and the part of the agent that keeps it working while the node is offline."""
+    offline = Autonomy(link, config, facts=board.facts(), clock=time.time)
+    hooks = KubeletHooks(
+        fence=FencePorts(link.requests.renew_pod_leases, start_guard),
+        services_ready=proxy.programmed,
+        offline_run=offline.offline_run,
+        on_summary=offline.backlog.record_usage,
+        on_log_dropped=offline.backlog.record_log_gap,
+        bytes_beyond_lan=network.bytes_beyond_lan,
+        prepare_claimed=board_devices.prepare,
+    )
+    kubelet = Kubelet(
+        cache=link.cache,
+        reporter=link.reporter,
+        runtime=runtime,
+        network=proxy.open_network,
+        board=board,
+        config=config,
+        hooks=hooks,
+    )
+    return kubelet, offline
 
 
 def _runtime(
@@ -240,11 +284,12 @@ def _server_search(options: AgentOptions, transport: MqttTransport, brokers: Bro
     return ServerSearch(options, transport, found=lambda now: brokers.set_joined(_brokers(options, now)))
 
 
-async def _watch_hardware(options: AgentOptions, kubelet: Kubelet) -> None:
+async def _watch_hardware(options: AgentOptions, kubelet: Kubelet, board_devices: BoardDevices) -> None:
     """Run the monitor; its first look comes before the kubelet's loops begin."""
     monitor = HardwareMonitor(
         SystemFiles(Path("/")),
         options.data_dir.resolve(),
+        board_devices=board_devices,
         devices=kubelet.devices,
         report=kubelet.set_hardware,
     )

@@ -13,18 +13,20 @@ from edgekube.lib.aio import Loop, keep_running
 from edgekube.node.kubelet import Kubelet
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.autonomy import Autonomy
-from edgekube.node.offline.fencing import FencePorts
-from edgekube.node.offline.guard_process import start_guard
 from edgekube.node.offline.local_streams import LocalStreams
-from edgekube.proxy.services import ServiceProxy
 from edgekube.transport.mqtt import MqttTransport
 
 
 def connect(
-    link: NodeLink, kubelet: Kubelet, *, proxy: ServiceProxy, transport: MqttTransport, options: AgentOptions
+    link: NodeLink,
+    kubelet: Kubelet,
+    *,
+    autonomy: Autonomy,
+    name: str,
+    transport: MqttTransport,
+    options: AgentOptions,
 ) -> Loop:
     """Connect the parts before they run; return what is to run beside them."""
-    name = kubelet.context.config.node_name
 
     def follow_metering(_old: core_v1.Node | None, node: core_v1.Node | None) -> None:
         if node is not None and node.metadata.name == name:
@@ -32,20 +34,20 @@ def connect(
 
     link.serve_streams(kubelet.stream_handler)
     link.cache.nodes.subscribe(follow_metering)
-    kubelet.enable_fencing(FencePorts(link.requests.renew_pod_leases, start_guard))
-    kubelet.services_ready = proxy.programmed
-    autonomy = Autonomy(link, kubelet)
+    streams = LocalStreams(
+        link, workers=kubelet.workers, kubelet_streams=kubelet.stream_handler, events=kubelet.events
+    )
     local_api = partial(
         serve_on_demand,
         name,
-        LocalStreams(link, kubelet).serve,
+        streams.serve,
         credentials=AgentPaths(options.data_dir).local_credentials,
         run_dir=options.run_dir,
     )
 
     async def run() -> None:
         async with asyncio.TaskGroup() as group:
-            group.create_task(autonomy.run(), name="offline")
+            group.create_task(autonomy.run(kubelet.workers, kubelet.budget), name="offline")
             group.create_task(keep_running(local_api, "local-api"), name="local-api")
             group.create_task(single_heap.keep_trimmed(), name="heap")
 

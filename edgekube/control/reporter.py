@@ -27,6 +27,8 @@ class NodeEvent:
     reason: str
     message: str
     field_path: str = ""
+    is_local: bool = False
+    """Whether the event is kept for the node's local API only, and is not sent to the server."""
 
 
 class Reporter(Protocol):

@@ -19,19 +19,18 @@ UDEV_DATA = "/run/udev/data"
 class BoardDevices:
     """Offers peripherals as extended resources, and prepares those of claims."""
 
-    def __init__(self, files: SystemFiles, manager: DeviceManager) -> None:
-        self._files, self._manager = files, manager
+    def __init__(self, files: SystemFiles) -> None:
+        self._files = files
         self._present: Mapping[str, Peripheral] = {}
-        manager.prepare_claimed = self.prepare
 
-    def offer(self, peripherals: Sequence[Peripheral]) -> None:
-        """Replace the devices."""
+    def offer(self, peripherals: Sequence[Peripheral], manager: DeviceManager) -> None:
+        """Replace the board's devices, and offer them to `manager`."""
         before, self._present = self._present, {each.name: each for each in peripherals}
         for kind in {each.kind for each in (*before.values(), *peripherals)}:
             ids = [each.name for each in peripherals if each.kind == kind]
             if kind in SHARED_KINDS:
                 ids = [f"{name}/{share}" for name in ids for share in range(SHARES)]
-            self._manager.offer(
+            manager.offer(
                 resource_name(kind), DeviceOffer(healthy=tuple(ids), allocate=partial(self._allocate, kind))
             )
 

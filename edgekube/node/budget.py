@@ -6,21 +6,39 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from datetime import date
+from typing import NamedTuple
 
 import msgspec
 
 from edgekube.api.boards import LINK_ANNOTATION
 from edgekube.api.budgets import DATA_BUDGET, FLASH_BUDGET, METERED_HOURS, OVER_BUDGET, Budgets, read_budgets
 from edgekube.api.resource import Key
+from edgekube.api.types import core_v1
 from edgekube.board.base import BoardStats
+from edgekube.control.object_cache import ObjectCache
+from edgekube.lib.clock import Clock
 from edgekube.lib.files import write_atomic
-from edgekube.node.kubelet_context import BudgetStatus, KubeletContext
+from edgekube.node.config import KubeletConfig
 
 log = logging.getLogger(__name__)
 
 SAVE_SECONDS, SAVE_SHARE = 3600.0, 0.1
 """A power cut forgets what was spent in so long at most, and no more than that share of a budget."""
 CONSEQUENCE = "until midnight large image pulls wait and little telemetry is sent"
+
+
+BytesBeyondLan = Callable[[str], Awaitable[Mapping[str, int]]]
+"""Returns an interface's byte counters without the traffic of its LAN. If it returns none, all traffic counts."""
+
+
+class BudgetStatus(NamedTuple):
+    """What the board's budgets demand now."""
+
+    is_over: bool = False
+    is_metered: bool = False
+    pulls_wait: str = ""
+    """Why large images are not pulled; "": they are."""
+    conditions: Mapping[str, tuple[bool, str, str]] = {}
 
 
 class Spending(msgspec.Struct, frozen=True):
@@ -81,13 +99,26 @@ def plan(spent: Spending, budgets: Budgets, *, minute: int, metered: bool) -> Bu
 
 
 class BudgetMeter:
-    """Keeps `context.budget`, and calls `changed` after a change."""
+    """Counts today's spending, keeps `status` current, and calls `changed(before, after)` when it changes."""
 
-    def __init__(self, context: KubeletContext, changed: Callable[[], None]) -> None:
-        self._context, self._changed = context, changed
-        self.beyond_lan: Callable[[str], Awaitable[Mapping[str, int]]] | None = None
-        """Returns counters of an interface that leave out its LAN; where there are none, all its bytes count."""
-        self._file = context.config.data_dir / "spending.json"
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        nodes: ObjectCache[core_v1.Node],
+        boot_id: str,
+        clock: Clock,
+        changed: Callable[[BudgetStatus, BudgetStatus], None],
+        beyond_lan: BytesBeyondLan | None,
+    ) -> None:
+        self._config = config
+        self._nodes = nodes
+        self._boot_id = boot_id
+        self._clock = clock
+        self._changed = changed
+        self._beyond_lan = beyond_lan
+        self.status = BudgetStatus()
+        self._file = config.data_dir / "spending.json"
         try:
             self.spent = msgspec.json.decode(self._file.read_bytes(), type=Spending)
         except (OSError, ValueError, msgspec.DecodeError):
@@ -97,32 +128,27 @@ class BudgetMeter:
     async def count(self, stats: BoardStats) -> None:
         """Take a reading."""
         if (
-            self.beyond_lan
+            self._beyond_lan
             and len(stats.uplinks) == 1
-            and (counters := await self.beyond_lan(stats.uplinks[0]))
+            and (counters := await self._beyond_lan(stats.uplinks[0]))
         ):
             stats = replace(stats, link_bytes={**stats.link_bytes, **counters}, uplinks=tuple(counters))
-        context, local = self._context, time.localtime(self._context.clock())
-        node = context.cache.nodes.get(Key("", context.config.node_name))
+        local = time.localtime(self._clock())
+        node = self._nodes.get(Key("", self._config.node_name))
         notes = node.metadata.annotations if node else {}
         budgets = read_budgets(notes)
-        self.spent = advance(
-            self.spent, stats, day=date(*local[:3]).toordinal(), boot_id=context.facts.boot_id
-        )
+        self.spent = advance(self.spent, stats, day=date(*local[:3]).toordinal(), boot_id=self._boot_id)
         if budgets.data or budgets.flash:
             self.spent = msgspec.structs.replace(self.spent, had_budget=True)
-        before = context.budget
-        context.budget = plan(
+        before = self.status
+        self.status = plan(
             self.spent,
             budgets,
             minute=local.tm_hour * 60 + local.tm_min,
             metered=notes.get(LINK_ANNOTATION) == "metered",
         )
-        if context.budget != before:
-            context.images.defer_large_pulls(context.budget.pulls_wait)
-            self._changed()
-        if context.budget.is_over != before.is_over:
-            context.tell(*context.budget.conditions[OVER_BUDGET][1:], warning=context.budget.is_over)
+        if self.status != before:
+            self._changed(before, self.status)
         await self._save(budgets)
 
     async def _save(self, budgets: Budgets) -> None:

@@ -30,6 +30,7 @@ class KubeletConfig:
 
     node_name: str
     node_ip: str
+    """The node's address when the agent starts. `NetworkState` has the current addresses."""
     other_ip: str = ""
     """The node's address of the other IP family, in dual-stack clusters."""
     data_dir: Path

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node import container_labels
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.container_cache import ContainerCache
 from edgekube.node.log.files import remove_logs
-from edgekube.runtime.base import ContainerInfo, ContainerPhase
+from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerPhase
 
 log = logging.getLogger(__name__)
 
@@ -45,32 +45,36 @@ def removable_containers(
 class ContainerGc:
     """Removes dead containers every minute; `over(uid)` tells that a pod has terminated."""
 
-    def __init__(self, context: KubeletContext, over: Callable[[str], bool]) -> None:
-        self._context, self._over = context, over
+    def __init__(
+        self, *, runtime: ContainerManager, containers: ContainerCache, over: Callable[[str], bool]
+    ) -> None:
+        self._runtime = runtime
+        self._containers = containers
+        self._over = over
 
     async def run(self) -> None:
         """Sweep until cancelled; volumes once, for only who was cut short leaves any."""
-        await self._context.containers.synced.wait()
+        await self._containers.synced.wait()
         volumes = True
         while True:
             await asyncio.sleep(PERIOD)
             try:
                 if volumes:
-                    await self._context.runtime.containers.remove_unused_volumes()
+                    await self._runtime.remove_unused_volumes()
                     volumes = False
-                await self._remove(removable_containers(self._context.containers.all(), over=self._over))
+                await self._remove(removable_containers(self._containers.all(), over=self._over))
             except EdgekubeError as error:
                 log.warning("cannot remove dead containers, retrying: %s", error)
 
     async def delete_unused(self) -> None:
         """Remove every dead container that may go: the disk is short; raises ContainerRuntimeError."""
-        await self._remove(removable_containers(self._context.containers.all(), keep=0, over=self._over))
-        await self._context.runtime.containers.remove_unused_volumes()
+        await self._remove(removable_containers(self._containers.all(), keep=0, over=self._over))
+        await self._runtime.remove_unused_volumes()
 
     async def _remove(self, infos: Iterable[ContainerInfo]) -> None:
         for info in infos:
             log.info("removing dead container %s", info.name)
-            await self._context.runtime.containers.remove(info.id)
-            await self._context.containers.refresh(info.id)
+            await self._runtime.remove(info.id)
+            await self._containers.refresh(info.id)
             if not self._over(info.labels.get(container_labels.POD_UID, "")):
                 await remove_logs(Path(info.labels.get(container_labels.LOG_PATH, "")))

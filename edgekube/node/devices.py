@@ -46,6 +46,10 @@ class DeviceAllocation:
     """Supplementary groups, which may open the devices."""
 
 
+PrepareClaimed = Callable[[Mapping[str, str]], DeviceAllocation]
+"""Returns what a container gets for `ContainerClaims.claimed`. Raises DeviceError."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceOffer:
     """The devices of a resource, by id. `allocate(ids)` is called before each start of a container; raises DeviceError."""
@@ -73,7 +77,13 @@ def choose_devices(
 class DeviceManager:
     """All devices of this node; `changed()` is called when there are others."""
 
-    def __init__(self, config: KubeletConfig, changed: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        config: KubeletConfig,
+        changed: Callable[[], None],
+        *,
+        prepare_claimed: PrepareClaimed | None = None,
+    ) -> None:
         self._pods, self._changed = config.pods_dir, changed
         self._offers: dict[str, DeviceOffer] = {}
         self._file = config.data_dir / "device-resources"
@@ -82,8 +92,7 @@ class DeviceManager:
             set(self._file.read_text(errors="replace").split()) if self._file.exists() else set()
         )
         self._lock = asyncio.Lock()
-        self.prepare_claimed: Callable[[Mapping[str, str]], DeviceAllocation] | None = None
-        """Returns what a container gets for `ContainerClaims.claimed`; raises DeviceError."""
+        self._prepare_claimed = prepare_claimed
 
     def offer(self, resource: str, offer: DeviceOffer) -> None:
         """Replace the devices of an extended resource."""
@@ -150,14 +159,14 @@ class DeviceManager:
         )
 
     async def _claimed(self, claims: ContainerClaims) -> DeviceAllocation:
-        if self.prepare_claimed is None:
+        if self._prepare_claimed is None:
             raise DeviceError("this node has no devices for resource claims")
         async with self._lock:
             # A pod that came past the scheduler may have taken one by its limits.
             taken = await asyncio.to_thread(self._all_assigned)
         if used := taken.intersection(claims.claimed.values()) - claims.admin_access:
             raise DeviceError(f"device {min(used)} is in use by another container; waiting for it")
-        return self.prepare_claimed(claims.claimed)
+        return self._prepare_claimed(claims.claimed)
 
     def _all_assigned(self) -> set[str]:
         found = (_read(PodFolder(folder).volume(ASSIGNED)) for folder in self._pods.iterdir())

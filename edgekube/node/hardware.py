@@ -6,6 +6,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -18,13 +19,22 @@ from edgekube.lib.aio import DaemonThreads
 from edgekube.node.board_devices import BoardDevices
 from edgekube.node.devices import DeviceManager
 from edgekube.node.health_conditions import CHECKS, ConditionState, advance, figures, verdicts
-from edgekube.node.kubelet_context import HardwareStatus
 
 log = logging.getLogger(__name__)
 
 DEVICE_SECONDS, HEALTH_SECONDS = 5.0, 15.0
 HANGING_SECONDS = 60.0
 """After which a reading is given up, as of a disk that has died."""
+
+
+class HardwareStatus(NamedTuple):
+    """What the Node and its stats summary say of the board's health and devices."""
+
+    conditions: Mapping[str, tuple[bool, str, str]] = {}
+    """Status, reason and message by type."""
+    figures: Mapping[str, float] = {}
+    labels: Mapping[str, str] = {}
+    annotations: Mapping[str, str] = {}
 
 
 class HardwareMonitor:
@@ -39,11 +49,14 @@ class HardwareMonitor:
         files: SystemFiles,
         data_dir: Path,
         *,
+        board_devices: BoardDevices,
         devices: DeviceManager,
         report: Callable[[HardwareStatus], None],
     ) -> None:
         self._files, self._report = files, report
-        self._sensors, self._devices = HealthSensors(files, data_dir), BoardDevices(files, devices)
+        self._sensors = HealthSensors(files, data_dir)
+        self._board_devices = board_devices
+        self._devices = devices
         self._threads = DaemonThreads(limit=2)
         self._states = dict.fromkeys(CHECKS, ConditionState())
         self._status, self._marker = HardwareStatus(), object()
@@ -99,7 +112,7 @@ class HardwareMonitor:
         notes = {INVENTORY_ANNOTATION: msgspec.json.encode(inventory).decode(), **_firmware(self._files)}
         self._status = self._status._replace(labels=labels, annotations=notes)
         self._report(self._status)
-        self._devices.offer(found)
+        self._board_devices.offer(found, self._devices)
 
 
 def _firmware(files: SystemFiles) -> dict[str, str]:

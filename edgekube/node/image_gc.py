@@ -14,14 +14,17 @@ from dataclasses import dataclass
 
 from edgekube.api.types import core_v1
 from edgekube.board.base import Board
+from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.config import ImageGcSettings
+from edgekube.node.container_cache import ContainerCache
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.eviction.plan import Observation
-from edgekube.node.eviction.signals import observations
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.eviction.signals import image_disk
+from edgekube.node.imported_images import ImportedImages
 from edgekube.node.pod.spec import image_references
 from edgekube.node.pulled_images import PulledImages
-from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, ImageNotFound
+from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, ImageManager, ImageNotFound
 from edgekube.runtime.registry.reference import parse_reference
 
 log = logging.getLogger(__name__)
@@ -92,13 +95,26 @@ class ImageGc:
 
     def __init__(
         self,
-        context: KubeletContext,
+        *,
+        settings: ImageGcSettings,
         board: Board,
-        pods: Callable[[], Iterable[core_v1.Pod]],
+        images: ImageManager,
+        imported: ImportedImages,
         pulled: PulledImages,
+        containers: ContainerCache,
+        pods: Callable[[], Iterable[core_v1.Pod]],
+        events: EventRecorder,
+        clock: Clock,
     ) -> None:
-        self._context, self._board, self._pods, self._pulled = context, board, pods, pulled
-        self._settings = context.config.image_gc
+        self._settings = settings
+        self._board = board
+        self._images = images
+        self._imported = imported
+        self._pulled = pulled
+        self._containers = containers
+        self._pods = pods
+        self._events = events
+        self._clock = clock
         self._seen: dict[str, ImageRecord] = {}
         self._failed = False
         self._busy = asyncio.Lock()
@@ -112,7 +128,7 @@ class ImageGc:
             except EdgekubeError as error:
                 log.warning("image garbage collection: %s", error)
                 if self._failed:
-                    self._context.tell("ImageGCFailed", str(error), warning=True)
+                    self._events.node_event("ImageGCFailed", str(error), warning=True)
                 self._failed = True
             await asyncio.sleep(PERIOD)
 
@@ -120,12 +136,11 @@ class ImageGc:
         """Remove images if the disk is too full; raises GcFailed, ContainerRuntimeError."""
         async with self._busy:
             found = await self._candidates()
-            now = self._context.clock()
+            now = self._clock()
             old = expired_images(found, self._seen, self._settings, now)
             for image in old:
                 await self._remove(image)
-            usage = observations(self._board.stats(sensors=False), memory=self._context.facts.memory)
-            wanted = bytes_to_free(usage["imagefs.available"], self._settings)
+            wanted = bytes_to_free(image_disk(self._board.stats(sensors=False)), self._settings)
             if wanted <= 0:
                 return
             log.warning("disk usage is over %d %%: freeing %d bytes", self._settings.high, wanted)
@@ -135,20 +150,20 @@ class ImageGc:
                 f"Failed to garbage collect required amount of images. Attempted to free {wanted} bytes, "
                 f"but only found {freed} bytes eligible to free."
             )
-            self._context.tell("FreeDiskSpaceFailed", text, warning=True)
+            self._events.node_event("FreeDiskSpaceFailed", text, warning=True)
             raise ImageGcError(text)
 
     async def delete_unused(self) -> None:
         """Remove every image that may go: the disk is short; raises ContainerRuntimeError."""
         async with self._busy:
-            await self._context.runtime.images.remove_partial_downloads()
+            await self._images.remove_partial_downloads()
             await self._free(await self._candidates(), math.inf)
 
     async def _candidates(self) -> list[ImageInfo]:
-        now = self._context.clock()
-        images = await self._context.runtime.images.list()
-        ids = {info.image_id.removeprefix("sha256:") for info in self._context.containers.all()}
-        ids.update(self._context.images.imported.ids.values())
+        now = self._clock()
+        images = await self._images.list()
+        ids = {info.image_id.removeprefix("sha256:") for info in self._containers.all()}
+        ids.update(self._imported.ids.values())
         names = {image for pod in self._pods() for image in image_references(pod)}
         used = in_use(images, ids, names)
         before = self._seen
@@ -173,7 +188,7 @@ class ImageGc:
     async def _remove(self, image: ImageInfo) -> int:
         """Remove one; return the bytes it had, 0 when it stays."""
         log.info("removing image %s", ", ".join(image.names) or image.id)
-        remaining = self._context.runtime.images
+        remaining = self._images
         try:
             for name in image.names or (image.id,):
                 await remaining.remove(name)

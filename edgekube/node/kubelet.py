@@ -5,86 +5,156 @@ The kubelet part of the agent: a worker for each pod in the cluster cache, and w
 """
 
 import asyncio
-import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
+from edgekube.api.budgets import OVER_BUDGET
 from edgekube.api.pod_references import pod_config_map_names, pod_secret_names
-from edgekube.api.resource import Object, key_of
+from edgekube.api.resource import Key, Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.board.base import Board
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.cut_off import stops_when_cut_off
+from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.recorded_times import RecordedTimes
 from edgekube.control.reporter import Reporter
 from edgekube.control.trust_bundles import bundle_projections
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.lib.clock import Clock
-from edgekube.network.base import NetworkError, PodNetwork
 from edgekube.node import shutdown
-from edgekube.node.budget import BudgetMeter
+from edgekube.node.allocatable import NodeResources
+from edgekube.node.budget import BudgetMeter, BudgetStatus, BytesBeyondLan
 from edgekube.node.check_conditions import memory_cgroup_problem
 from edgekube.node.config import KubeletConfig
 from edgekube.node.container_cache import ContainerCache
 from edgekube.node.container_gc import ContainerGc
-from edgekube.node.devices import DeviceManager
+from edgekube.node.devices import DeviceManager, PrepareClaimed
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.eviction.manager import EvictionManager
+from edgekube.node.eviction.signals import UsageMeter
+from edgekube.node.hardware import HardwareStatus
 from edgekube.node.image_commands import ImageCommands
 from edgekube.node.image_gc import ImageGc
 from edgekube.node.imported_images import ImportedImages
-from edgekube.node.kubelet_context import HardwareStatus, KubeletContext
 from edgekube.node.log.files import Rotation
+from edgekube.node.network_state import NetworkState, OpenNetwork
 from edgekube.node.node_images import NodeImages
 from edgekube.node.offline.boot_order import start_in_order
 from edgekube.node.offline.fencing import FencePorts, PodFence
 from edgekube.node.orphans import OrphanCleaner
 from edgekube.node.plugins.manager import PluginManager
 from edgekube.node.pod.allocation import Allocations
+from edgekube.node.pod.container_spec import ContainerSpecBuilder
+from edgekube.node.pod.container_stopper import ContainerStopper
+from edgekube.node.pod.executor import (
+    ContainerCreator,
+    ContainerFailures,
+    ContainerRunner,
+    PodExecutor,
+    PodImages,
+)
+from edgekube.node.pod.observer import PodObserver
+from edgekube.node.pod.pod_devices import PodDevices
+from edgekube.node.pod.resizer import Resizer
+from edgekube.node.pod.sandbox import PodCleanup, PodTokens, SandboxFailures, SandboxNetwork, SandboxVolumes
+from edgekube.node.pod.state import WorkerState
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
+from edgekube.node.pod.status_reports import StatusReports
 from edgekube.node.pod.worker import PodWorker
 from edgekube.node.pod_admission import PodAdmission
 from edgekube.node.pod_cgroups import PodCgroups
-from edgekube.node.probes.check import ProbeResult, ProbeTarget, check
+from edgekube.node.probes.check import check
 from edgekube.node.probes.prober import Prober
 from edgekube.node.pulled_images import PulledImages
 from edgekube.node.reboot import reboot_command, reboot_on_request
 from edgekube.node.static_pod_manifest import pod_from_api
 from edgekube.node.static_pods import MirrorReporter, StaticPods
-from edgekube.node.stats import StatsLoop
-from edgekube.node.status import NodeStatusLoop
+from edgekube.node.stats import StatsLoop, SummaryBuilder
+from edgekube.node.status import NodeBuilder, NodeConditions, NodeStatusLoop
 from edgekube.node.streams import StreamServer
 from edgekube.node.system_pods import METRICS, SystemPods
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.reclaim import VolumeReclaimer
-from edgekube.runtime.base import ContainerRuntime
+from edgekube.runtime.base import ContainerInfo, ContainerRuntime
 from edgekube.transport.base import StreamHandler
 
-log = logging.getLogger(__name__)
 
-OpenNetwork = Callable[[], Awaitable[PodNetwork]]
-"""Waits until the node's pod CIDR is known and returns the network; raises NetworkError to be asked again."""
-RETRY_NETWORK = 5.0
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KubeletHooks:
+    """Optional features that the agent adds to the kubelet. The defaults turn them off."""
+
+    fence: FencePorts | None = None
+    """Enforces `edgekube.io/when-cut-off: stop`."""
+    services_ready: asyncio.Event | None = None
+    """Set when Services work. After a boot, pods wait for it."""
+    offline_run: Callable[[core_v1.Pod], core_v1.Pod | None] = lambda _pod: None
+    """Returns the pod that did the work of a Job's pod while the node was offline."""
+    on_summary: Callable[[Mapping[str, Any]], None] = lambda _summary: None
+    """Receives the node's part of each stats summary, even if the summary is not sent."""
+    on_log_dropped: Callable[[ContainerInfo], None] = lambda _container: None
+    """Receives each container whose oldest log file was deleted by rotation."""
+    bytes_beyond_lan: BytesBeyondLan | None = None
+    """Excludes LAN traffic from the data budget."""
+    prepare_claimed: PrepareClaimed | None = None
+    """Prepares the board's own devices for resource claims."""
 
 
 class Kubelet:
-    """All pods of this node. `clock` and `tmpfs` are for tests: virtual time, no mounts."""
+    """Runs all pods of this node.
+
+    This class creates the kubelet's parts, gives each one its dependencies, and routes changes between them.
+    `clock` and `tmpfs` let tests use virtual time and avoid mounts.
+    """
 
     def __init__(
-        self, *, cache: ClusterCache, reporter: Reporter, runtime: ContainerRuntime, network: OpenNetwork, board: Board,
-        config: KubeletConfig, clock: Clock = time.time, tmpfs: bool | None = None,
-    ) -> None:  # fmt: skip
-        self._cache, self._runtime, self._config, self._clock = cache, runtime, config, clock
+        self,
+        *,
+        cache: ClusterCache,
+        reporter: Reporter,
+        runtime: ContainerRuntime,
+        network: OpenNetwork,
+        board: Board,
+        config: KubeletConfig,
+        hooks: KubeletHooks,
+        clock: Clock = time.time,
+        tmpfs: bool | None = None,
+    ) -> None:
+        self._cache = cache
+        self._runtime = runtime
         self._open_network = network
+        self._board = board
+        self._config = config
+        self._hooks = hooks
+        self._clock = clock
+        self._facts = board.facts()
         self._workers: dict[str, PodWorker] = {}
         self._group: asyncio.TaskGroup | None = None
+        self._hardware = HardwareStatus()
+        self._status_changed = asyncio.Event()
+        self._network = NetworkState(config.node_ip, config.other_ip)
+        self._resources = NodeResources(config=config, board=board, facts=self._facts)
+        self._reporter = MirrorReporter(reporter, cache)
+        self.budget = BudgetMeter(
+            config=config,
+            nodes=cache.nodes,
+            boot_id=self._facts.boot_id,
+            clock=clock,
+            changed=self._budget_changed,
+            beyond_lan=hooks.bytes_beyond_lan,
+        )
+        self.events = EventRecorder(
+            self._reporter, config.node_name, is_over_budget=lambda: self.budget.status.is_over
+        )
 
-        async def checker(probe: core_v1.Probe, target: ProbeTarget) -> ProbeResult:
-            return await check(probe, target, runtime.sessions)
-
+        # Each part is created after the parts that it uses. These come first, because the pod workers share them.
+        self._containers = ContainerCache(
+            runtime.containers, self._containers_changed, period=config.relist_period
+        )
         pulled = PulledImages(config.pulled_images, clock)
         imported = ImportedImages(
             runtime.images,
@@ -92,67 +162,305 @@ class Kubelet:
             catalog_file=config.imported_images,
             on_loaded=self._images_loaded,
         )
-        self._reporter = MirrorReporter(reporter, cache)
-        self.devices = DeviceManager(config, self._plugins_changed)
-        plugins, facts = PluginManager(config, self.devices, changed=self._plugins_changed), board.facts()
-        self._context = KubeletContext(
-            config=config, cache=cache, reporter=self._reporter, runtime=runtime, facts=facts, plugins=plugins, clock=clock,
-            times=RecordedTimes(clock, asyncio.get_running_loop().time),
-            containers=ContainerCache(runtime.containers, self._containers_changed, period=config.relist_period),
-            images=NodeImages(runtime.images, pulled, imported=imported),
-            volumes=VolumeManager(
-                config, cache, clock=clock, tmpfs=os.geteuid() == 0 if tmpfs is None else tmpfs, drivers=plugins.drivers,
-                boot_id=facts.boot_id, changed=lambda: self._node_status.look(),  # noqa: PLW0108 - made below
-                certificates=PodCertificates(self._reporter.pod_certificate),
-            ),
-            prober=Prober(checker, clock=clock), status_checkpoint=StatusCheckpoint(config.status_dir),
-            allocations=Allocations(config.pods_dir), cgroups=PodCgroups(config), devices=self.devices,
-        )  # fmt: skip
-        self._context.memory_cgroup_problem = memory_cgroup_problem(board.condition_failures())
-        self._dead = ContainerGc(self._context, self._is_over)
-        self._collector = ImageGc(self._context, board, self._pods, pulled)
+        self._images = NodeImages(runtime.images, pulled, imported=imported)
+        self.devices = DeviceManager(config, self._plugins_changed, prepare_claimed=hooks.prepare_claimed)
+        self._plugins = PluginManager(config, self.devices, changed=self._plugins_changed)
+        self._pod_devices = PodDevices(
+            devices=self.devices,
+            dra=self._plugins.dra,
+            claims=cache.resource_claims,
+            node_name=config.node_name,
+            boot_id=self._facts.boot_id,
+        )
+        self._volumes = VolumeManager(
+            config,
+            cache,
+            clock=clock,
+            tmpfs=os.geteuid() == 0 if tmpfs is None else tmpfs,
+            drivers=self._plugins.drivers,
+            boot_id=self._facts.boot_id,
+            changed=self._status_changed.set,
+            certificates=PodCertificates(self._reporter.pod_certificate),
+        )
+        self._specs = ContainerSpecBuilder(
+            config=config,
+            facts=self._facts,
+            cache=cache,
+            volumes=self._volumes,
+            devices=self._pod_devices,
+            network=self._network,
+            resources=self._resources,
+            memory_cgroup_problem=memory_cgroup_problem(board.condition_failures()),
+        )
+        self._times = RecordedTimes(clock, asyncio.get_running_loop().time)
+        self._prober = Prober(lambda probe, target: check(probe, target, runtime.sessions), clock=clock)
+        self._status_checkpoint = StatusCheckpoint(config.status_dir)
+        self._allocations = Allocations(config.pods_dir)
+        self._cgroups = PodCgroups(config)
+
+        self._container_gc = ContainerGc(
+            runtime=runtime.containers, containers=self._containers, over=self._is_over
+        )
+        self._image_gc = ImageGc(
+            settings=config.image_gc,
+            board=board,
+            images=runtime.images,
+            imported=imported,
+            pulled=pulled,
+            containers=self._containers,
+            pods=self._pods,
+            events=self.events,
+            clock=clock,
+        )
         self._evictor = EvictionManager(
-            self._context, board, self._workers.values, changed=self._pressures_changed,
-            reclaim=(self._dead.delete_unused, self._collector.delete_unused),
-        )  # fmt: skip
+            settings=config.eviction,
+            board=board,
+            total_memory=self._facts.memory,
+            pods=self._workers.values,
+            meter=UsageMeter(
+                runtime=runtime.containers, containers=self._containers, pods_dir=config.pods_dir
+            ),
+            containers_synced=self._containers.synced,
+            events=self.events,
+            reclaim=(self._container_gc.delete_unused, self._image_gc.delete_unused),
+            changed=self._status_changed.set,
+        )
+        self._orphans = OrphanCleaner(
+            config=config,
+            runtime=runtime.containers,
+            containers=self._containers,
+            network=self._network,
+            volumes=self._volumes,
+            dra=self._plugins.dra,
+            status_checkpoint=self._status_checkpoint,
+            pods_synced=cache.pods.synced,
+            known=self._known,
+        )
         self._static = StaticPods(
-            config.manifests_dir, config.node_name, self._reporter, cache, clock=clock,
-            changed=self._static_changed, alive=self._is_alive,
-        )  # fmt: skip
-        self._context.static_pod = self._static.get
-        self.system_pods = SystemPods(self._context, self._reporter, self._static)
-        self._context.system_log = self.system_pods.log_of
-        self._node_status = NodeStatusLoop(self._context, board, true=lambda: self._evictor.conditions)
+            config.manifests_dir,
+            config.node_name,
+            self._reporter,
+            cache,
+            clock=clock,
+            changed=self._static_changed,
+            alive=self._is_alive,
+        )
+        self.system_pods = SystemPods(
+            config=config, reporter=self._reporter, static=self._static, network=self._network, clock=clock
+        )
+        self._conditions = NodeConditions(
+            board=board,
+            network=self._network,
+            budget=self.budget,
+            hardware=lambda: self._hardware,
+            pressure=lambda: self._evictor.conditions,
+        )
+        self._node_status = self._new_status_loop()
+        self._stats = self._new_stats_loop()
+        self._gate = PodAdmission(
+            config=config,
+            status=self._node_status,
+            resources=self._resources,
+            devices=self.devices,
+            pods=cache.pods,
+            containers=self._containers,
+            workers=self._workers,
+            pressure=self._evictor.refuses,
+            events=self.events,
+        )
         self.image_commands = ImageCommands(
             runtime.images,
             imported,
             pods=self._pods,
-            containers=self._context.containers.all,
-            on_removed=self._node_status.look,
+            containers=self._containers.all,
+            on_removed=self._status_changed.set,
         )
-        self._context.allocatable = self._node_status.allocatable
-        self._gate = PodAdmission(self._context, self._node_status, self._workers, self._evictor.refuses)
-        self.meter = BudgetMeter(self._context, self._images_loaded)
-        self._stats = StatsLoop(self._context, board, meter=self.meter)
-        self._orphans = OrphanCleaner(self._context, self._known)
-        self._streams = StreamServer(self._context)
-        self._fence: PodFence | None = None
-        self.services_ready: asyncio.Event | None = None
-        """What pods wait for after a boot."""
+        self._streams = StreamServer(
+            config=config,
+            find_pod=self._find_pod,
+            system_log=self.system_pods.log_of,
+            containers=self._containers,
+            sessions=runtime.sessions,
+            network=self._network,
+            status_checkpoint=self._status_checkpoint,
+            clock=clock,
+        )
+        self._fence = None if hooks.fence is None else self._new_fence(hooks.fence)
 
-    @property
-    def context(self) -> KubeletContext:
-        """What the kubelet's parts share."""
-        return self._context
+    def _new_status_loop(self) -> NodeStatusLoop:
+        builder = NodeBuilder(
+            config=self._config,
+            facts=self._facts,
+            network=self._network,
+            resources=self._resources,
+            devices=self.devices,
+            plugins=self._plugins,
+            volumes=self._volumes,
+            hardware=lambda: self._hardware,
+        )
+        return NodeStatusLoop(
+            config=self._config,
+            builder=builder,
+            node_conditions=self._conditions,
+            runtime=self._runtime,
+            nodes=self._cache.nodes,
+            reporter=self._reporter,
+            events=self.events,
+            changed=self._status_changed,
+            clock=self._clock,
+        )
+
+    def _new_stats_loop(self) -> StatsLoop:
+        summaries = SummaryBuilder(
+            node_name=self._config.node_name,
+            meter=self.budget,
+            network=self._network,
+            hardware=lambda: self._hardware,
+        )
+        return StatsLoop(
+            config=self._config,
+            board=self._board,
+            meter=self.budget,
+            runtime=self._runtime.containers,
+            containers=self._containers,
+            summaries=summaries,
+            reporter=self._reporter,
+            on_summary=self._hooks.on_summary,
+            clock=self._clock,
+        )
+
+    def _new_fence(self, ports: FencePorts) -> PodFence:
+        folder = (self._config.run_dir or self._config.data_dir).absolute() / "fence" / self._facts.boot_id
+        return PodFence(ports, folder=folder, containers=self._containers, events=self.events)
+
+    def _new_worker(self, pod: core_v1.Pod) -> PodWorker:
+        memory = WorkerState()
+        observer = PodObserver(
+            memory,
+            containers=self._containers,
+            times=self._times,
+            network=self._network,
+            devices=self._pod_devices,
+            free_resources=lambda uid: self._allocations.room(
+                uid, self._cache.pods, self._resources.allocatable()
+            ),
+            pods_dir=self._config.pods_dir,
+            boot_id=self._facts.boot_id,
+        )
+        return PodWorker(
+            pod,
+            memory,
+            observer=observer,
+            executor=self._new_executor(memory),
+            reports=StatusReports(pod, reporter=self._reporter, checkpoint=self._status_checkpoint),
+            prober=self._prober,
+            allocations=self._allocations,
+            events=self.events,
+            clock=self._clock,
+        )
+
+    def _new_executor(self, memory: WorkerState) -> PodExecutor:
+        """Create the objects that perform the steps of one pod. They share the state of its worker."""
+        tokens = PodTokens(self._reporter)
+        sandbox_failures = SandboxFailures(memory, events=self.events, clock=self._clock)
+        container_failures = ContainerFailures(memory, events=self.events, clock=self._clock)
+        network = SandboxNetwork(
+            memory,
+            node_name=self._config.node_name,
+            network=self._network,
+            containers=self._containers,
+            images=self._images,
+            tokens=tokens,
+            failures=sandbox_failures,
+        )
+        volumes = SandboxVolumes(
+            memory,
+            volumes=self._volumes,
+            devices=self._pod_devices,
+            network=self._network,
+            resources=self._resources,
+            containers=self._containers,
+            tokens=tokens,
+            failures=sandbox_failures,
+        )
+        images = PodImages(
+            images=self._images,
+            runtime=self._runtime.images,
+            secrets=self._cache.secrets,
+            containers=self._containers,
+            architecture=self._facts.architecture,
+            failures=container_failures,
+            events=self.events,
+        )
+        resizer = Resizer(
+            memory,
+            config=self._config,
+            node_memory=self._facts.memory,
+            runtime=self._runtime.containers,
+            containers=self._containers,
+            allocations=self._allocations,
+            cgroups=self._cgroups,
+            events=self.events,
+            clock=self._clock,
+        )
+
+        def before_create(pod: core_v1.Pod) -> None:
+            resizer.fit(pod)
+            network.may_attach.set()
+
+        creator = ContainerCreator(
+            memory,
+            runtime=self._runtime.containers,
+            containers=self._containers,
+            specs=self._specs,
+            images=images,
+            failures=container_failures,
+            before_create=before_create,
+            events=self.events,
+            clock=self._clock,
+        )
+        stopper = ContainerStopper(
+            memory,
+            runtime=self._runtime,
+            containers=self._containers,
+            network=self._network,
+            events=self.events,
+        )
+        runner = ContainerRunner(
+            memory,
+            runtime=self._runtime,
+            containers=self._containers,
+            stopper=stopper,
+            pods_dir=self._config.pods_dir,
+            events=self.events,
+            clock=self._clock,
+        )
+        cleanup = PodCleanup(
+            memory,
+            config=self._config,
+            network=self._network,
+            volumes=self._volumes,
+            devices=self._pod_devices,
+            cgroups=self._cgroups,
+            reporter=self._reporter,
+            events=self.events,
+        )
+        return PodExecutor(
+            network=network,
+            volumes=volumes,
+            images=images,
+            creator=creator,
+            runner=runner,
+            stopper=stopper,
+            resizer=resizer,
+            cleanup=cleanup,
+            containers=self._containers,
+        )
 
     @property
     def workers(self) -> Mapping[str, PodWorker]:
         """The pods' workers, by uid."""
         return self._workers
-
-    def enable_fencing(self, ports: FencePorts) -> None:
-        """Honour `when-cut-off: stop`; call before `run`."""
-        self._fence = PodFence(self._context, ports)
 
     @property
     def stream_handler(self) -> StreamHandler:
@@ -161,45 +469,49 @@ class Kubelet:
 
     def set_node_ip(self, address: str, other: str) -> None:
         """Go by other addresses from now on (`other` is of the other IP family, "" for none); pods' hostIP follows."""
-        self._context.config = replace(self._context.config, node_ip=address, other_ip=other)
+        self._network.set_addresses(address, other)
         self.system_pods.report()
-        self._node_status.look()
+        self._status_changed.set()
         for worker in self._workers.values():
             worker.wake()
 
     def set_hardware(self, status: HardwareStatus) -> None:
         """Report the board's health and devices; new figures alone wait for the next stats summary."""
-        before, self._context.hardware = self._context.hardware, status
+        before = self._hardware
+        self._hardware = status
         if before._replace(figures=status.figures) == status:
             return
-        self._node_status.look()
+        self._status_changed.set()
         for kind, (is_true, reason, message) in status.conditions.items():
             if is_true != before.conditions.get(kind, (False,))[0]:
-                self._context.tell(reason, message if is_true else f"{kind} has ended", warning=is_true)
+                self.events.node_event(reason, message if is_true else f"{kind} has ended", warning=is_true)
 
     def set_network_problem(self, problem: str) -> None:
         """Say in the node's conditions and in an event why others do not reach its pods; "": they do."""
-        self._context.network_problem = problem
-        self._node_status.look()
+        self._network.set_problem(problem)
+        self._status_changed.set()
         if problem:
-            self._context.tell("PodCIDRConflict", problem, warning=True)
+            self.events.node_event("PodCIDRConflict", problem, warning=True)
 
     async def run(self) -> None:
         """Work until cancelled."""
-        host = self._context
         async with asyncio.TaskGroup() as group:
-            group.create_task(host.prober.run(), name="prober")
+            group.create_task(self._prober.run(), name="prober")
             group.create_task(self._bring_up_network(), name="network")
             for name, loop in self._loops().items():
                 group.create_task(keep_running(loop, name), name=name)
             # What runs must be known before anything is decided, or it would be started twice.
-            await host.containers.synced.wait()
+            await self._containers.synced.wait()
             self._group = group
             group.create_task(self._static.run(), name="static-pods")
             self._cache.pods.subscribe(self._bound_changed)
-            group.create_task(
-                start_in_order(host, self._workers.values(), services=self.services_ready), name="boot-order"
+            boot_order = start_in_order(
+                self._workers.values(),
+                self._containers,
+                boot_id=self._facts.boot_id,
+                services=self._hooks.services_ready,
             )
+            group.create_task(boot_order, name="boot-order")
             self._cache.config_maps.subscribe(self._config_map_changed)
             self._cache.resource_claims.subscribe(lambda _old, _new: self._plugins_changed())
             self._cache.secrets.subscribe(self._secret_changed)
@@ -213,10 +525,9 @@ class Kubelet:
 
     def _loops(self) -> Mapping[str, Loop]:
         """Return what goes on for all pods, by name."""
-        host = self._context
         return {
-            "containers": host.containers.run,
-            "images": host.images.imported.run,
+            "containers": self._containers.run,
+            "images": self._images.imported.run,
             "logs": self._rotate_logs,
             "node-status": self._node_status.run,
             "stats": partial(self.system_pods.run, METRICS, self._stats.run),
@@ -224,44 +535,44 @@ class Kubelet:
                 reboot_on_request,
                 self._cache.nodes,
                 self._config.node_name,
-                boot_id=host.facts.boot_id,
+                boot_id=self._facts.boot_id,
                 command=reboot_command(),
-                tell=host.tell,
+                tell=self.events.node_event,
             ),
             "orphans": self._sweep,
-            "plugins": host.plugins.run,
-            "volumes": VolumeReclaimer(self._cache, host.reporter).run,
+            "plugins": self._plugins.run,
+            "volumes": VolumeReclaimer(self._cache, self._reporter).run,
             "eviction": self._evictor.run,
-            "image-gc": self._collector.run,
-            "dead-containers": self._dead.run,
+            "image-gc": self._image_gc.run,
+            "dead-containers": self._container_gc.run,
             **({"fence": self._fence.run} if self._fence else {}),
         }
 
     async def shut_down(self, *, grace: float, critical: float) -> None:
         """End the pods, for the machine is being shut down; seconds as in `shutdown.end`."""
         grace = await shutdown.wait_for_workers(self._static.loaded, grace=grace)
-        self._gate.closed = shutdown.REFUSED
-        self._node_status.trouble = shutdown.READY
-        self._node_status.look()
+        self._gate.close(shutdown.REFUSED)
+        self._conditions.set_not_ready(shutdown.READY)
+        self._status_changed.set()
         workers = tuple(self._workers.values())
         await shutdown.shut_down_pods(workers, grace=grace, critical=min(critical, grace))
         for pod in self._static:
             # They come back with the machine.
-            self._context.status_checkpoint.forget(pod.metadata.uid)
+            self._status_checkpoint.forget(pod.metadata.uid)
 
     async def suspend(self, *, grace: float) -> None:
         """Stop the containers within `grace` seconds, for the machine is being shut down; pods go on after its boot."""
         grace = await shutdown.wait_for_workers(self._static.loaded, grace=grace)
         self._group = None  # Pods that arrive from now on get no worker.
-        self._node_status.trouble = shutdown.READY
-        self._node_status.look()
+        self._conditions.set_not_ready(shutdown.READY)
+        self._status_changed.set()
         await shutdown.suspend_pods(tuple(self._workers.values()), grace=grace)
 
     # --- pods ---
 
     def _bound_changed(self, old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         """Take a change of the pods that the master has for us; mirrors of our own are none."""
-        if new is not None and self._context.offline_run(new) is not None:
+        if new is not None and self._offline_run(new) is not None:
             new = None
         self._pod_changed(pod_from_api(old), pod_from_api(new))
 
@@ -292,7 +603,7 @@ class Kubelet:
         if worker is not None:
             worker.update(new)
         elif self._group is not None:
-            worker = self._workers[new.metadata.uid] = PodWorker(self._context, new)
+            worker = self._workers[new.metadata.uid] = self._new_worker(new)
             if self._fence and stops_when_cut_off(new) and new is not self._static.get(key_of(new)):
                 self._fence.add(worker)
             work = self._work(worker, late=not self._gate.admit(worker))
@@ -323,8 +634,18 @@ class Kubelet:
         worker = self._workers.get(uid)
         return worker is not None and worker.memory.final
 
-    def _pressures_changed(self) -> None:
-        self._node_status.look()
+    def _offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
+        """Return the offline run that replaces a pod. A pod that already has a worker is never replaced."""
+        return None if pod.metadata.uid in self._workers else self._hooks.offline_run(pod)
+
+    def _find_pod(self, key: Key, uid: str) -> core_v1.Pod | None:
+        """Return the pod that runs on this node for a pod of the API. An empty `uid` matches any pod."""
+        pod = self._cache.pods.get(key) or self._static.get(key)
+        if pod is None or (uid and pod.metadata.uid != uid):
+            return None
+        if is_mirror_pod(pod):
+            return self._static.get(key) or pod
+        return self._offline_run(pod) or pod
 
     def _known(self, uid: str) -> bool:
         """Tell whether a pod's things are somebody's business; a finished worker has none left."""
@@ -363,7 +684,7 @@ class Kubelet:
 
     def _plugins_changed(self) -> None:
         """Report other devices, health or drivers; pods that waited for them need not wait for their back-off."""
-        self._node_status.look()
+        self._status_changed.set()
         for worker in self._workers.values():
             if worker.memory.sandbox or worker.memory.failures:
                 worker.sources_changed()
@@ -372,18 +693,20 @@ class Kubelet:
     def _images_loaded(self) -> None:
         for worker in self._workers.values():
             worker.retry_images()
-        self._node_status.look()
+        self._status_changed.set()
+
+    def _budget_changed(self, before: BudgetStatus, after: BudgetStatus) -> None:
+        self._images.defer_large_pulls(after.pulls_wait)
+        self._images_loaded()
+        if after.is_over != before.is_over:
+            _, reason, message = after.conditions[OVER_BUDGET]
+            self.events.node_event(reason, message, warning=after.is_over)
 
     async def _bring_up_network(self) -> None:
-        while self._context.network is None:
-            try:
-                self._context.network = await self._open_network()
-            except NetworkError as error:
-                log.warning("cannot set up the pod network, retrying: %s", error)
-                await asyncio.sleep(RETRY_NETWORK)
+        await self._network.open_pod_network(self._open_network)
         for worker in self._workers.values():
             worker.wake()
-        self._node_status.look()
+        self._status_changed.set()
         self._orphans.look()
 
     async def _rotate_logs(self) -> None:
@@ -392,8 +715,8 @@ class Kubelet:
             self._runtime.sessions,
             max_bytes=config.log_max_bytes,
             max_files=config.log_max_files,
-            dropped=self._context.on_log_dropped,
+            dropped=self._hooks.on_log_dropped,
         )
         while True:
             await asyncio.sleep(config.log_period)
-            await rotation.sweep(self._context.containers.all(), self._clock())
+            await rotation.sweep(self._containers.all(), self._clock())

@@ -8,9 +8,14 @@ from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node import container_labels
 from edgekube.node.cgroups import pod_cgroups, remove_cgroup
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.config import KubeletConfig
+from edgekube.node.container_cache import ContainerCache
+from edgekube.node.network_state import NetworkState
+from edgekube.node.plugins.dra_manager import DraManager
+from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 from edgekube.node.pod_folder import PodFolder
-from edgekube.runtime.base import ContainerInfo, ContainerPhase
+from edgekube.node.volumes.manager import VolumeManager
+from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerPhase
 
 log = logging.getLogger(__name__)
 
@@ -23,8 +28,28 @@ CGROUP_RETRY = 6.0
 class OrphanCleaner:
     """Removes orphans; `known(uid)` tells whether a pod exists."""
 
-    def __init__(self, context: KubeletContext, known: Callable[[str], bool]) -> None:
-        self._context, self._known = context, known
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        runtime: ContainerManager,
+        containers: ContainerCache,
+        network: NetworkState,
+        volumes: VolumeManager,
+        dra: DraManager,
+        status_checkpoint: StatusCheckpoint,
+        pods_synced: asyncio.Event,
+        known: Callable[[str], bool],
+    ) -> None:
+        self._config = config
+        self._runtime = runtime
+        self._containers = containers
+        self._network = network
+        self._volumes = volumes
+        self._dra = dra
+        self._status_checkpoint = status_checkpoint
+        self._pods_synced = pods_synced
+        self._known = known
         self._retry: asyncio.TimerHandle | None = None
         self._wake = asyncio.Event()
         self._wake.set()
@@ -36,8 +61,8 @@ class OrphanCleaner:
 
     async def run(self) -> None:
         """Look whenever asked, until cancelled."""
-        await self._context.cache.pods.synced.wait()
-        await self._context.containers.synced.wait()
+        await self._pods_synced.wait()
+        await self._containers.synced.wait()
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -54,33 +79,31 @@ class OrphanCleaner:
 
     async def _sweep(self) -> None:
         strays = [
-            i
-            for i in self._context.containers.all()
-            if not self._known(i.labels.get(container_labels.POD_UID, ""))
+            i for i in self._containers.all() if not self._known(i.labels.get(container_labels.POD_UID, ""))
         ]
         if strays:
             await asyncio.gather(*(self._end(info) for info in strays))
-        network, dra = self._context.network, self._context.plugins.dra
+        network = self._network.pod_network
         if network is not None:
             for attachment in await network.list():
                 if not self._known(attachment.uid):
                     log.info("removing the network of unknown pod %s", attachment.uid)
                     await network.detach(attachment.uid)
         await self._remove_folders()
-        for uid in self._context.status_checkpoint.uids():
+        for uid in self._status_checkpoint.uids():
             if not self._known(uid):
-                self._context.status_checkpoint.forget(uid)
+                self._status_checkpoint.forget(uid)
         if self._remove_cgroups():
             self._backoff.forget("cgroups")
         else:
             asyncio.get_running_loop().call_later(self._backoff.next("cgroups"), self.look)
-        await asyncio.gather(*(dra.unprepare(uid) for uid in dra.pods() if not self._known(uid)))
+        await asyncio.gather(*(self._dra.unprepare(uid) for uid in self._dra.pods() if not self._known(uid)))
 
     async def _remove_folders(self) -> None:
         for folder in await asyncio.to_thread(self._folders):
             if not self._known(folder.uid):
                 try:
-                    await self._context.volumes.remove(folder, everything=True)
+                    await self._volumes.remove(folder, everything=True)
                 except EdgekubeError as error:
                     # A volume whose driver is gone must not keep other pods' things here.
                     log.warning(
@@ -89,7 +112,7 @@ class OrphanCleaner:
                     self._look_later()
 
     def _remove_cgroups(self) -> bool:
-        config = self._context.config
+        config = self._config
         found = pod_cgroups(config.cgroup_mount, config.cgroup_root)
         strays = [path for path, uid in found.items() if not self._known(uid)]
         removed = [remove_cgroup(config.cgroup_mount, path) for path in strays]
@@ -97,12 +120,12 @@ class OrphanCleaner:
 
     async def _end(self, info: ContainerInfo) -> None:
         log.info("removing container %s of an unknown pod", info.name)
-        containers = self._context.runtime.containers
+        containers = self._runtime
         if info.phase is ContainerPhase.RUNNING:
             await containers.stop(info.id, grace=GRACE)
         await containers.remove(info.id)
-        await self._context.containers.refresh(info.id)
+        await self._containers.refresh(info.id)
 
     def _folders(self) -> list[PodFolder]:
-        root = self._context.config.pods_dir
+        root = self._config.pods_dir
         return [PodFolder(path) for path in root.iterdir() if path.is_dir()] if root.is_dir() else []

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
+from edgekube.control.object_cache import ObjectCache
 from edgekube.node.admission import (
     AFFINITY,
     OUT_OF,
@@ -14,8 +15,12 @@ from edgekube.node.admission import (
     admitted_pods,
     check_admission,
 )
+from edgekube.node.allocatable import NodeResources
+from edgekube.node.config import KubeletConfig
+from edgekube.node.container_cache import ContainerCache
+from edgekube.node.devices import DeviceManager
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.eviction.rank import is_critical
-from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.pod.allocation import with_granted_resources
 from edgekube.node.pod.state import TerminationReason
 from edgekube.node.pod.worker import PodWorker
@@ -30,21 +35,41 @@ class PodAdmission:
     """Admission of pods; `pressure(pod)` returns why a pod is rejected because of node pressure."""
 
     def __init__(
-        self, context: KubeletContext, status: NodeStatusLoop, workers: Mapping[str, PodWorker],
+        self,
+        *,
+        config: KubeletConfig,
+        status: NodeStatusLoop,
+        resources: NodeResources,
+        devices: DeviceManager,
+        pods: ObjectCache[core_v1.Pod],
+        containers: ContainerCache,
+        workers: Mapping[str, PodWorker],
         pressure: Callable[[core_v1.Pod], TerminationReason | None],
-    ) -> None:  # fmt: skip
-        self._context, self._status, self._workers, self._pressure = context, status, workers, pressure
+        events: EventRecorder,
+    ) -> None:
+        self._config = config
+        self._status = status
+        self._resources = resources
+        self._devices = devices
+        self._pods = pods
+        self._containers = containers
+        self._workers = workers
+        self._pressure = pressure
+        self._events = events
         self._requests = Requests()
-        self.closed: TerminationReason | None = None
-        """Why nobody at all may begin any more."""
+        self._closed: TerminationReason | None = None
+
+    def close(self, reason: TerminationReason) -> None:
+        """Reject all new pods from now on, with the given reason."""
+        self._closed = reason
 
     def admit(self, worker: PodWorker) -> bool:
         """Reject a pod that cannot run here; return False while that cannot be decided."""
         pod = worker.pod
-        begun = worker.memory.status is not None or bool(self._context.containers.of_pod(pod.metadata.uid))
+        begun = worker.memory.status is not None or bool(self._containers.of_pod(pod.metadata.uid))
         if begun or pod.metadata.deletion_timestamp or pod.status.phase in TERMINAL_PHASES:
             return True
-        termination = self.closed or self._pressure(pod) or self._refusal(pod)
+        termination = self._closed or self._pressure(pod) or self._refusal(pod)
         if termination is not None and termination.reason == AFFINITY:
             return False
         if termination is not None and termination.reason.startswith(OUT_OF) and is_critical(pod):
@@ -75,7 +100,7 @@ class PodAdmission:
             return found
         for other in found:
             if (worker := self._workers.get(other.metadata.uid)) is not None:
-                self._context.event(worker.pod, PREEMPTED.reason, PREEMPTED.message, warning=True)
+                self._events.pod_event(worker.pod, PREEMPTED.reason, PREEMPTED.message, warning=True)
                 worker.terminate(PREEMPTED)
         return self._refusal(pod)
 
@@ -83,25 +108,28 @@ class PodAdmission:
         return check_admission(pod, self._place(pod))
 
     def _place(self, pod: core_v1.Pod) -> NodeSnapshot:
-        status = self._status
+        # A pod waits for a resource that has no devices, because the device plugin may still be starting.
+        devices = {name: count for name, count in self._devices.allocatable().items() if count != "0"}
         return NodeSnapshot(
-            name=self._context.config.node_name, labels=status.labels(), taints=status.taints(),
-            unsafe_sysctls=self._context.config.unsafe_sysctls,
-            # For devices of which none is here, as while their plug-in starts, a pod waits.
-            allocatable=status.allocatable() | {name: count for name, count in self._context.devices.allocatable().items() if count != "0"},
-            pods=admitted_pods(self._begun(), pod.metadata.uid), requests=self._requests,
-        )  # fmt: skip
+            name=self._config.node_name,
+            labels=self._status.labels(),
+            taints=self._status.taints(),
+            unsafe_sysctls=self._config.unsafe_sysctls,
+            allocatable=self._resources.allocatable() | devices,
+            pods=admitted_pods(self._begun(), pod.metadata.uid),
+            requests=self._requests,
+        )
 
     def _begun(self) -> Iterator[core_v1.Pod]:
         """Yield the pods that have room here: admitted, or running since before we were started."""
         for worker in self._workers.values():
             if worker.active and worker.memory.termination is None:
                 yield with_granted_resources(worker.pod, worker.memory.granted)
-        for pod in self._context.cache.pods:
-            if pod.metadata.uid not in self._workers and self._context.containers.of_pod(pod.metadata.uid):
+        for pod in self._pods:
+            if pod.metadata.uid not in self._workers and self._containers.of_pod(pod.metadata.uid):
                 yield pod
 
     def _refuse(self, worker: PodWorker, termination: TerminationReason) -> None:
         words = termination.message.removeprefix(REJECTED)
-        self._context.event(worker.pod, termination.reason, words, warning=True)
+        self._events.pod_event(worker.pod, termination.reason, words, warning=True)
         worker.terminate(termination)

@@ -2,21 +2,25 @@
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import msgspec
 
 from edgekube.board.base import Board, BoardStats
-from edgekube.lib.clock import format_time
+from edgekube.control.reporter import Reporter
+from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.files import write_unsynced
 from edgekube.network.base import TrafficCounters
 from edgekube.node import container_labels
 from edgekube.node.budget import BudgetMeter
-from edgekube.node.kubelet_context import KubeletContext
-from edgekube.runtime.base import ContainerInfo, ContainerStats
+from edgekube.node.config import KubeletConfig
+from edgekube.node.container_cache import ContainerCache
+from edgekube.node.hardware import HardwareStatus
+from edgekube.node.network_state import NetworkState
+from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerStats
 
 log = logging.getLogger(__name__)
 
@@ -50,60 +54,27 @@ def nano_cores(before: CpuSample | None, now: CpuSample) -> int:
     return int((now.cpu_ns - before.cpu_ns) / (now.at - before.at))
 
 
-class StatsLoop:
-    """Reads the usage every `stats_period`, and sends the summary when that is news or due."""
+class SummaryBuilder:
+    """Formats measurements as the parts of a stats summary."""
 
-    def __init__(self, context: KubeletContext, board: Board, *, meter: BudgetMeter) -> None:
-        self._context, self._board, self._meter = context, board, meter
-        self._readings: dict[str, CpuSample] = {}
-        self._sent: ContainerUse | None = None
-        self._skipped = self._steady = 0
+    def __init__(
+        self,
+        *,
+        node_name: str,
+        meter: BudgetMeter,
+        network: NetworkState,
+        hardware: Callable[[], HardwareStatus],
+    ) -> None:
+        self._node_name = node_name
+        self._meter = meter
+        self._network = network
+        self._hardware = hardware
 
-    async def run(self) -> None:
-        """Report until cancelled."""
-        log.info(
-            "reading the resource usage of node and pods every %.0f s", self._context.config.stats_period
-        )
-        while True:
-            try:
-                await self._report()
-            except EdgekubeError as error:
-                log.warning("stats: %s", error)
-            await asyncio.sleep(self._context.config.stats_period)
-
-    async def _report(self) -> None:
-        now = self._context.clock()
-        usage, was_over = self._board.stats(), self._context.budget.is_over
-        await self._meter.count(usage)
-        used = {item.id: item for item in await self._context.runtime.containers.stats()}
-        infos = [info for info in self._context.containers.all() if info.id in used]
-        readings = {"": CpuSample(now, usage.cpu_ns)} | {
-            i.id: CpuSample(now, used[i.id].cpu_ns) for i in infos
-        }
-        rates = {key: nano_cores(self._readings.get(key), reading) for key, reading in readings.items()}
-        self._steady = self._steady + 1 if readings.keys() <= self._readings.keys() else 0
-        self._readings = readings
-        node, budget = self._node(usage, rates[""], now), self._context.budget
-        self._context.on_summary(node)
-        use = {info.id: (rates[info.id], used[info.id].working_set_bytes) for info in infos}
-        self._skipped += 1
-        if budget.is_over:
-            due = not was_over or self._skipped >= OVER_BUDGET_PERIODS
-        else:
-            due = is_due(self._sent, use, periods=self._skipped, metered=budget.is_metered)
-        if not due and not self._context.config.port:
-            return
-        summary = msgspec.json.encode({"node": node, "pods": await self._pods(infos, used, rates, now=now)})
-        if self._context.config.port:
-            write_unsynced(self._context.config.summary_file, summary)
-        if due:
-            self._sent, self._skipped = use if self._steady >= SETTLING_PERIODS else None, 0
-            self._context.reporter.stats(summary)
-
-    def _node(self, usage: BoardStats, rate: int, now: float) -> dict[str, Any]:
+    def node(self, usage: BoardStats, rate: int, now: float) -> dict[str, Any]:
+        """Return the node's part of the summary. `rate` is its CPU usage in nanocores."""
         time = format_time(now)
         return {
-            "nodeName": self._context.config.node_name,
+            "nodeName": self._node_name,
             "cpu": {"time": time, "usageNanoCores": rate, "usageCoreNanoSeconds": usage.cpu_ns},
             "memory": {
                 "time": time,
@@ -111,7 +82,7 @@ class StatsLoop:
                 "usageBytes": usage.memory_used,
                 "workingSetBytes": usage.memory_working_set,
             },
-            "board": {"temperatureCelsius": usage.temperature, **self._context.hardware.figures},
+            "board": {"temperatureCelsius": usage.temperature, **self._hardware().figures},
             "today": {"dataBytes": self._meter.spent.data, "flashBytes": self._meter.spent.flash},
             "network": {"time": time, "rxBytes": usage.received_bytes, "txBytes": usage.sent_bytes},
             "fs": {
@@ -124,7 +95,7 @@ class StatsLoop:
             },
         }
 
-    async def _pods(
+    async def pods(
         self,
         infos: list[ContainerInfo],
         used: Mapping[str, ContainerStats],
@@ -132,6 +103,7 @@ class StatsLoop:
         *,
         now: float,
     ) -> list[dict[str, Any]]:
+        """Return the pods' part of the summary. `used` and `rates` (in nanocores) are keyed by container ID."""
         by_pod: dict[str, list[ContainerInfo]] = {}
         for info in infos:
             by_pod.setdefault(info.labels.get(container_labels.POD_UID, ""), []).append(info)
@@ -157,13 +129,85 @@ class StatsLoop:
         return found
 
     async def _traffic(self, uid: str) -> TrafficCounters | None:
-        network = self._context.network
+        network = self._network.pod_network
         if network is None:
             return None
         try:
             return await network.traffic(uid)
         except EdgekubeError:
             return None
+
+
+class StatsLoop:
+    """Reads the usage every `stats_period`, and sends the summary when that is news or due."""
+
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        board: Board,
+        meter: BudgetMeter,
+        runtime: ContainerManager,
+        containers: ContainerCache,
+        summaries: SummaryBuilder,
+        reporter: Reporter,
+        on_summary: Callable[[Mapping[str, Any]], None],
+        clock: Clock,
+    ) -> None:
+        self._config = config
+        self._board = board
+        self._meter = meter
+        self._runtime = runtime
+        self._containers = containers
+        self._summaries = summaries
+        self._reporter = reporter
+        self._on_summary = on_summary
+        self._clock = clock
+        self._readings: dict[str, CpuSample] = {}
+        self._sent: ContainerUse | None = None
+        self._skipped = self._steady = 0
+
+    async def run(self) -> None:
+        """Report until cancelled."""
+        log.info("reading the resource usage of node and pods every %.0f s", self._config.stats_period)
+        while True:
+            try:
+                await self._report()
+            except EdgekubeError as error:
+                log.warning("stats: %s", error)
+            await asyncio.sleep(self._config.stats_period)
+
+    async def _report(self) -> None:
+        now = self._clock()
+        usage, was_over = self._board.stats(), self._meter.status.is_over
+        await self._meter.count(usage)
+        used = {item.id: item for item in await self._runtime.stats()}
+        infos = [info for info in self._containers.all() if info.id in used]
+        readings = {"": CpuSample(now, usage.cpu_ns)} | {
+            i.id: CpuSample(now, used[i.id].cpu_ns) for i in infos
+        }
+        rates = {key: nano_cores(self._readings.get(key), reading) for key, reading in readings.items()}
+        self._steady = self._steady + 1 if readings.keys() <= self._readings.keys() else 0
+        self._readings = readings
+        node = self._summaries.node(usage, rates[""], now)
+        budget = self._meter.status
+        self._on_summary(node)
+        use = {info.id: (rates[info.id], used[info.id].working_set_bytes) for info in infos}
+        self._skipped += 1
+        if budget.is_over:
+            due = not was_over or self._skipped >= OVER_BUDGET_PERIODS
+        else:
+            due = is_due(self._sent, use, periods=self._skipped, metered=budget.is_metered)
+        if not due and not self._config.port:
+            return
+        summary = msgspec.json.encode(
+            {"node": node, "pods": await self._summaries.pods(infos, used, rates, now=now)}
+        )
+        if self._config.port:
+            write_unsynced(self._config.summary_file, summary)
+        if due:
+            self._sent, self._skipped = use if self._steady >= SETTLING_PERIODS else None, 0
+            self._reporter.stats(summary)
 
 
 def _container(info: ContainerInfo, usage: ContainerStats, rate: int, *, now: float) -> dict[str, Any]:

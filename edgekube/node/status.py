@@ -11,16 +11,24 @@ from edgekube.api.node_features import DECLARED_FEATURES
 from edgekube.api.node_labels import HOSTNAME
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.board.base import Board, BoardFacts, BoardStats
-from edgekube.lib.clock import format_time
+from edgekube.board.base import Board, BoardFacts
+from edgekube.control.object_cache import ObjectCache
+from edgekube.control.reporter import Reporter
+from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.files import write_atomic
 from edgekube.node import node_events
-from edgekube.node.allocatable import allocatable_resources
+from edgekube.node.allocatable import NodeResources
+from edgekube.node.budget import BudgetMeter
 from edgekube.node.check_conditions import check_verdicts, check_warnings
 from edgekube.node.config import KubeletConfig
+from edgekube.node.devices import DeviceManager
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.eviction.settings import DISK, MEMORY, PIDS
-from edgekube.node.kubelet_context import KubeletContext
-from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, RuntimeInfo
+from edgekube.node.hardware import HardwareStatus
+from edgekube.node.network_state import NetworkState
+from edgekube.node.plugins.manager import PluginManager
+from edgekube.node.volumes.manager import VolumeManager
+from edgekube.runtime.base import ContainerRuntime, ContainerRuntimeError, ImageInfo, RuntimeInfo
 
 log = logging.getLogger(__name__)
 
@@ -51,16 +59,6 @@ PRESSURES: Mapping[str, tuple[tuple[str, str], tuple[str, str]]] = {
 """Condition → reason and message when it is true, and when it is not."""
 
 Verdict = tuple[bool, str, str]
-
-
-def capacity_of(facts: BoardFacts, usage: BoardStats, config: KubeletConfig) -> dict[str, str]:
-    """Return the node's capacity as quantities."""
-    return {
-        "cpu": str(facts.cpus),
-        "memory": f"{facts.memory // 1024}Ki",
-        "ephemeral-storage": f"{usage.disk_capacity // 1024}Ki",
-        "pods": str(config.max_pods),
-    }
 
 
 def pressures(true: frozenset[str]) -> dict[str, Verdict]:
@@ -148,47 +146,162 @@ def node_info(
     )
 
 
-class NodeStatusLoop:
-    """Reports the Node when something about it changed, and every REPEAT_SECONDS."""
+class NodeConditions:
+    """Collects the node's conditions. `pressure()` returns the pressure conditions that are true now."""
 
     def __init__(
-        self, context: KubeletContext, board: Board, *, true: Callable[[], frozenset[str]] = frozenset
+        self,
+        *,
+        board: Board,
+        network: NetworkState,
+        budget: BudgetMeter,
+        hardware: Callable[[], HardwareStatus],
+        pressure: Callable[[], frozenset[str]],
     ) -> None:
-        """`true()` are the pressure conditions that are so now."""
-        self._context, self._board, self._true = context, board, true
-        self._wake = asyncio.Event()
-        self._runtime: RuntimeInfo | None = None
+        self._board = board
+        self._network = network
+        self._budget = budget
+        self._hardware = hardware
+        self._pressure = pressure
+        self._not_ready_message = ""
+
+    def set_not_ready(self, message: str) -> None:
+        """Make the Ready condition false from now on, with the given message."""
+        self._not_ready_message = message
+
+    @property
+    def is_waiting_for_network(self) -> bool:
+        """Whether the pod network is missing, and the node may become ready when it is set up."""
+        return self._network.pod_network is None and not self._not_ready_message
+
+    def verdicts(self, runtime: RuntimeInfo | None) -> dict[str, Verdict]:
+        """Return the status, reason and message of each condition. `runtime` is None if the runtime is down."""
+        has_network = self._network.pod_network is not None
+        return pressures(self._pressure()) | {
+            **check_verdicts(self._board.condition_failures()),
+            **self._hardware().conditions,
+            **self._budget.status.conditions,
+            "Ready": readiness(runtime, network=has_network, trouble=self._not_ready_message),
+            "NetworkUnavailable": connectivity(self._network.problem),
+        }
+
+
+class NodeBuilder:
+    """Builds the Node object that the kubelet reports."""
+
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        facts: BoardFacts,
+        network: NetworkState,
+        resources: NodeResources,
+        devices: DeviceManager,
+        plugins: PluginManager,
+        volumes: VolumeManager,
+        hardware: Callable[[], HardwareStatus],
+    ) -> None:
+        self._config = config
+        self._facts = facts
+        self._network = network
+        self._resources = resources
+        self._devices = devices
+        self._plugins = plugins
+        self._volumes = volumes
+        self._hardware = hardware
+
+    @property
+    def boot_id(self) -> str:
+        """The ID of the current boot."""
+        return self._facts.boot_id
+
+    def own_labels(self) -> dict[str, str]:
+        """Return the labels that come from the hardware and the configuration."""
+        return {**self._hardware().labels, **node_labels(self._facts, self._config)}
+
+    def build(
+        self,
+        runtime: RuntimeInfo | None,
+        *,
+        images: tuple[core_v1.ContainerImage, ...],
+        node_conditions: tuple[core_v1.NodeCondition, ...],
+    ) -> core_v1.Node:
+        """Return the Node as it is now. `runtime` is None if the container runtime is down."""
+        config = self._config
+        capacity = self._resources.measure_capacity()
+        addresses = [core_v1.NodeAddress(type="InternalIP", address=self._network.node_ip)]
+        if self._network.other_ip:
+            addresses.append(core_v1.NodeAddress(type="InternalIP", address=self._network.other_ip))
+        addresses.append(core_v1.NodeAddress(type="Hostname", address=config.node_name))
+        status = core_v1.NodeStatus(
+            addresses=tuple(addresses),
+            capacity=capacity | self._devices.capacity(),
+            allocatable=self._resources.allocatable() | self._devices.allocatable(),
+            daemon_endpoints=core_v1.NodeDaemonEndpoints(
+                kubelet_endpoint=core_v1.DaemonEndpoint(port=config.port)
+            ),
+            conditions=node_conditions,
+            node_info=node_info(self._facts, runtime, config),
+            images=images,
+            declared_features=DECLARED_FEATURES,
+            features=core_v1.NodeFeatures(supplemental_groups_policy=True),
+            volumes_in_use=self._volumes.in_use(),
+        )
+        meta = meta_v1.ObjectMeta(
+            name=config.node_name,
+            labels=self._plugins.labels() | self.own_labels(),
+            annotations={
+                STORAGE_PATH: str(config.data_dir / "storage"),
+                **config.annotations,
+                **self._plugins.annotations(),
+                **self._hardware().annotations,
+            },
+        )
+        taints = tuple(
+            core_v1.Taint(key=key, value=value, effect=effect) for key, value, effect in config.taints
+        )
+        return core_v1.Node(metadata=meta, spec=core_v1.NodeSpec(taints=taints), status=status)
+
+
+class NodeStatusLoop:
+    """Reports the Node when something about it changed, and every REPEAT_SECONDS.
+
+    The loop checks for changes every LOOK_PERIOD, and immediately when another part of the kubelet sets `changed`.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        builder: NodeBuilder,
+        node_conditions: NodeConditions,
+        runtime: ContainerRuntime,
+        nodes: ObjectCache[core_v1.Node],
+        reporter: Reporter,
+        events: EventRecorder,
+        changed: asyncio.Event,
+        clock: Clock,
+    ) -> None:
+        self._config = config
+        self._builder = builder
+        self._node_conditions = node_conditions
+        self._runtime = runtime
+        self._nodes = nodes
+        self._reporter = reporter
+        self._events = events
+        self._changed = changed
+        self._clock = clock
+        self._runtime_info: RuntimeInfo | None = None
         self._runtime_at = -float("inf")
         self._images: tuple[core_v1.ContainerImage, ...] = ()
         self._images_at = -float("inf")
         self._told: core_v1.Node | None = None
         self._told_at = -float("inf")
-        self._allocatable: dict[str, str] | None = None
-        self.trouble = ""
-        """Why the node is not ready besides what is found here; call `look` after a change."""
-
-    def look(self) -> None:
-        """Look again now: network, runtime or images changed."""
-        self._images_at = -float("inf")
-        self._wake.set()
-
-    def allocatable(self) -> dict[str, str]:
-        """Return the node's allocatable resources as quantities."""
-        if self._allocatable is None:
-            capacity = capacity_of(
-                self._context.facts, self._board.stats(sensors=False), self._context.config
-            )
-            self._allocatable = self._of(capacity)
-        return self._allocatable
 
     def labels(self) -> Mapping[str, str]:
         """Return the node's labels: our own, and over them the Node's, by which the scheduler chose it."""
         known = self._known()
-        return {
-            **self._context.hardware.labels,
-            **node_labels(self._context.facts, self._context.config),
-            **(known.metadata.labels if known else {}),
-        }
+        return {**self._builder.own_labels(), **(known.metadata.labels if known else {})}
 
     def taints(self) -> tuple[core_v1.Taint, ...]:
         """Return the node's taints as far as they are known here."""
@@ -196,12 +309,7 @@ class NodeStatusLoop:
         return known.spec.taints if known else ()
 
     def _known(self) -> core_v1.Node | None:
-        return self._context.cache.nodes.get(Key("", self._context.config.node_name))
-
-    def _of(self, capacity: Mapping[str, str]) -> dict[str, str]:
-        config = self._context.config
-        reserved = (config.kube_reserved, config.system_reserved)
-        return allocatable_resources(capacity, reserved, config.eviction.thresholds())
+        return self._nodes.get(Key("", self._config.node_name))
 
     async def run(self) -> None:
         """Report the node's status until canceled."""
@@ -210,48 +318,52 @@ class NodeStatusLoop:
             await self._look()
             try:
                 async with asyncio.timeout(LOOK_PERIOD):
-                    await self._wake.wait()
+                    await self._changed.wait()
             except TimeoutError:
-                pass
-            self._wake.clear()
+                continue
+            # The change may concern images, so list them again.
+            self._images_at = -float("inf")
+            self._changed.clear()
 
     async def _wait_for_network(self) -> None:
         """Delay the first report briefly. Otherwise, each restart of the agent would make its running pods not Ready."""
         with suppress(TimeoutError):
             async with asyncio.timeout(NETWORK_WAIT_SECONDS):
-                while self._context.network is None and not self.trouble:
-                    await self._wake.wait()
-                    self._wake.clear()
+                while self._node_conditions.is_waiting_for_network:
+                    await self._changed.wait()
+                    self._changed.clear()
 
     async def _look(self) -> None:
         now = asyncio.get_running_loop().time()
         await self._ask_runtime(now)
-        node = self._node(self._context.clock())
+        verdicts = self._node_conditions.verdicts(self._runtime_info)
+        node = self._builder.build(
+            self._runtime_info,
+            images=self._images,
+            node_conditions=conditions(verdicts, self._before(), self._clock()),
+        )
         if _same(self._told, node) and now - self._told_at < REPEAT_SECONDS:
             return
         self._announce(node)
         self._told, self._told_at = node, now
-        self._context.reporter.node_status(node)
+        self._reporter.node_status(node)
 
     def _announce(self, node: core_v1.Node) -> None:
         """Report as events what is new."""
         name = node.metadata.name
+        boot_id = self._builder.boot_id
         for reason, message in check_warnings(self._before(), node.status.conditions):
-            self._context.tell(reason, message, warning=True)
-        said = (
-            []
-            if self._told
-            else list(node_events.startup_events(name, self._context.facts.boot_id, self._last_boot()))
-        )
+            self._events.node_event(reason, message, warning=True)
+        said = [] if self._told else list(node_events.startup_events(name, boot_id, self._last_boot(boot_id)))
         for reason, message in (
             *said,
             *node_events.condition_events(name, self._before(), node.status.conditions),
         ):
-            self._context.tell(reason, message, warning=reason == node_events.REBOOTED)
+            self._events.node_event(reason, message, warning=reason == node_events.REBOOTED)
 
-    def _last_boot(self) -> str:
+    def _last_boot(self, boot: str) -> str:
         """Return the boot id of the agent's last start, "" if that is unknown; keep today's. The cache has no status."""
-        file, boot = self._context.config.data_dir / "boot_id", self._context.facts.boot_id
+        file = self._config.data_dir / "boot_id"
         try:
             before = file.read_text(encoding="ascii") if file.exists() else ""
             if before != boot:
@@ -263,59 +375,16 @@ class NodeStatusLoop:
 
     async def _ask_runtime(self, now: float) -> None:
         try:
-            self._runtime = await self._context.runtime.info()
+            self._runtime_info = await self._runtime.info()
             self._runtime_at = now
-            if now - self._images_at >= self._context.config.status_period:
-                self._images = images_of(await self._context.runtime.images.list())
+            if now - self._images_at >= self._config.status_period:
+                self._images = images_of(await self._runtime.images.list())
                 self._images_at = now
         except ContainerRuntimeError as error:
             log.warning("runtime: %s", error)
             # It may be starting again, which takes a second.
             if now - self._runtime_at >= RUNTIME_AWAY:
-                self._runtime = None
-
-    def _node(self, now: float) -> core_v1.Node:
-        host, config = self._context, self._context.config
-        usage = self._board.stats(sensors=False)
-        capacity = capacity_of(host.facts, usage, config)
-        self._allocatable = self._of(capacity)
-        verdicts = pressures(self._true()) | {
-            **check_verdicts(self._board.condition_failures()),
-            **host.hardware.conditions,
-            **host.budget.conditions,
-            "Ready": readiness(self._runtime, network=host.network is not None, trouble=self.trouble),
-            "NetworkUnavailable": connectivity(host.network_problem),
-        }
-        status = core_v1.NodeStatus(
-            addresses=(
-                core_v1.NodeAddress(type="InternalIP", address=config.node_ip),
-                *(
-                    (core_v1.NodeAddress(type="InternalIP", address=config.other_ip),)
-                    if config.other_ip
-                    else ()
-                ),
-                core_v1.NodeAddress(type="Hostname", address=config.node_name),
-            ),
-            capacity=capacity | host.devices.capacity(),
-            allocatable=self._allocatable | host.devices.allocatable(),
-            daemon_endpoints=core_v1.NodeDaemonEndpoints(
-                kubelet_endpoint=core_v1.DaemonEndpoint(port=config.port)
-            ),
-            conditions=conditions(verdicts, self._before(), now),
-            node_info=node_info(host.facts, self._runtime, config),
-            images=self._images,
-            declared_features=DECLARED_FEATURES,
-            features=core_v1.NodeFeatures(supplemental_groups_policy=True),
-            volumes_in_use=host.volumes.in_use(),
-        )
-        meta = meta_v1.ObjectMeta(
-            name=config.node_name, labels={**host.plugins.labels(), **host.hardware.labels} | node_labels(host.facts, config),
-            annotations={STORAGE_PATH: str(config.data_dir / "storage"), **config.annotations, **host.plugins.annotations(), **host.hardware.annotations},
-        )  # fmt: skip
-        taints = tuple(
-            core_v1.Taint(key=key, value=value, effect=effect) for key, value, effect in config.taints
-        )
-        return core_v1.Node(metadata=meta, spec=core_v1.NodeSpec(taints=taints), status=status)
+                self._runtime_info = None
 
     def _before(self) -> Sequence[core_v1.NodeCondition]:
         if self._told is not None:

@@ -4,26 +4,34 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from pathlib import Path
 
 import msgspec
 
 from edgekube.api.errors import BadRequest, NotFound, StatusError
-from edgekube.api.resource import Key, key_of
+from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.lib.aio import drop
-from edgekube.lib.clock import parse_time
+from edgekube.lib.clock import Clock, parse_time
 from edgekube.lib.decoding import decode_json
 from edgekube.network.netns import connect_in
 from edgekube.node import container_labels
 from edgekube.node.config import KubeletConfig
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.container_cache import ContainerCache
 from edgekube.node.log.container_log import read_log
 from edgekube.node.log.files import logged
 from edgekube.node.log.reader import LogOptions
+from edgekube.node.network_state import NetworkState
 from edgekube.node.pod.spec import container_named, every_container
+from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 from edgekube.node.pod_folder import PodFolder
-from edgekube.runtime.base import ContainerInfo, ContainerPhase, ContainerRuntimeError, ProcessSession
+from edgekube.runtime.base import (
+    ContainerInfo,
+    ContainerPhase,
+    ContainerRuntimeError,
+    ProcessSession,
+    SessionManager,
+)
 from edgekube.transport.base import (
     ERROR,
     NODE_CHECKS,
@@ -69,10 +77,32 @@ def exit_status(code: int) -> dict[str, object]:
 
 
 class StreamServer:
-    """Serves streams for users of this node's pods."""
+    """Serves streams for users of this node's pods.
 
-    def __init__(self, context: KubeletContext) -> None:
-        self._context = context
+    `find_pod(key, uid)` returns the pod whose containers serve a request, or None if there is no such pod.
+    `system_log(pod)` returns the log file of a pod that represents a part of the agent, or None for other pods.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        find_pod: Callable[[Key, str], core_v1.Pod | None],
+        system_log: Callable[[core_v1.Pod], Path | None],
+        containers: ContainerCache,
+        sessions: SessionManager,
+        network: NetworkState,
+        status_checkpoint: StatusCheckpoint,
+        clock: Clock,
+    ) -> None:
+        self._config = config
+        self._find_pod = find_pod
+        self._system_log = system_log
+        self._containers = containers
+        self._sessions = sessions
+        self._network = network
+        self._status_checkpoint = status_checkpoint
+        self._clock = clock
         self._log_readers = asyncio.Semaphore(LOG_READERS)
         self._checking = asyncio.Lock()
         self._kinds: dict[str, Callable[[StreamRequest, Stream, core_v1.Pod], Awaitable[None]]] = {
@@ -94,7 +124,7 @@ class StreamServer:
 
                 await _while_open(stream, send_checks(stream, self._checking))
             elif request.kind == NODE_CONFIG:
-                await _send_config(stream, self._context.config)
+                await _send_config(stream, self._config)
             elif kind is None:
                 raise BadRequest(f"unknown stream {request.kind}")
             else:
@@ -108,13 +138,10 @@ class StreamServer:
     # --- finding ---
 
     def _pod(self, request: StreamRequest) -> core_v1.Pod:
-        key = Key(request.namespace, request.pod)
-        pod = self._context.cache.pods.get(key) or self._context.static_pod(key)
-        if pod is None or (request.uid and pod.metadata.uid != request.uid):
+        pod = self._find_pod(Key(request.namespace, request.pod), request.uid)
+        if pod is None:
             raise NotFound(f'pods "{request.pod}" not found', kind="pods", name=request.pod)
-        if is_mirror_pod(pod):
-            return self._context.static_pod(key_of(pod)) or pod
-        return self._context.offline_run(pod) or pod
+        return pod
 
     def _name(self, request: StreamRequest, pod: core_v1.Pod) -> str:
         name = request.container or pod.spec.containers[0].name
@@ -124,13 +151,13 @@ class StreamServer:
         return name
 
     def _attempts(self, pod: core_v1.Pod, name: str) -> list[ContainerInfo]:
-        infos = self._context.containers.of_pod(pod.metadata.uid)
+        infos = self._containers.of_pod(pod.metadata.uid)
         own = [info for info in infos if info.labels.get(container_labels.CONTAINER_NAME) == name]
         return sorted(own, key=lambda info: container_labels.attempt_of(info.labels), reverse=True)
 
     def _running(self, request: StreamRequest, pod: core_v1.Pod) -> tuple[str, core_v1.Container]:
         name = self._name(request, pod)
-        if self._context.system_log(pod):
+        if self._system_log(pod):
             raise BadRequest(
                 f"pod {request.pod} shows a part of the node's agent: it has no container to enter"
             )
@@ -145,15 +172,14 @@ class StreamServer:
 
     async def _exec(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
         identity, _ = self._running(request, pod)
-        sessions = self._context.runtime.sessions
-        session = await sessions.exec(identity, request.command, stdin=request.stdin, tty=request.tty)
+        session = await self._sessions.exec(identity, request.command, stdin=request.stdin, tty=request.tty)
         code = await _carry(session, stream, request)
         await stream.send(ERROR, msgspec.json.encode(exit_status(code)))
 
     async def _attach(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
         identity, container = self._running(request, pod)
         stdin = request.stdin and bool(container.stdin)
-        session = await self._context.runtime.sessions.attach(identity, stdin=stdin, tty=bool(container.tty))
+        session = await self._sessions.attach(identity, stdin=stdin, tty=bool(container.tty))
         if stdin and (container.tty or not container.stdin_once):
             code = await _visit(session, stream, request)
         else:
@@ -164,12 +190,12 @@ class StreamServer:
 
     async def _logs(self, request: StreamRequest, stream: Stream, pod: core_v1.Pod) -> None:
         name = self._name(request, pod)
-        own = self._context.system_log(pod)
+        own = self._system_log(pod)
         attempt = 0 if own else self._attempt(request, pod, name)
-        path = own or PodFolder.of(self._context.config.pods_dir, pod).log(name, attempt)
+        path = own or PodFolder.of(self._config.pods_dir, pod).log(name, attempt)
         since = parse_time(request.since_time)
         if request.since_seconds is not None:
-            since = self._context.clock() - request.since_seconds
+            since = self._clock() - request.since_seconds
         options = LogOptions(
             follow=request.follow and not request.previous,
             timestamps=request.timestamps,
@@ -197,7 +223,7 @@ class StreamServer:
                 if len(begun) > 1
                 else container_labels.attempt_of(begun[0].labels) - 1
             )
-        if not begun and (known := logged(PodFolder.of(self._context.config.pods_dir, pod).root / name)):
+        if not begun and (known := logged(PodFolder.of(self._config.pods_dir, pod).root / name)):
             return known[-1]  # Its container was removed to make room.
         if not begun:
             raise BadRequest(
@@ -207,7 +233,7 @@ class StreamServer:
 
     def _why(self, pod: core_v1.Pod, name: str) -> str:
         # The cache has no status: the server sends none back.
-        known = self._context.status_checkpoint.load(pod.metadata.uid) or pod.status
+        known = self._status_checkpoint.load(pod.metadata.uid) or pod.status
         for status in (*known.init_container_statuses, *known.container_statuses):
             if status.name == name and status.state and status.state.waiting:
                 reason = status.state.waiting.reason or "ContainerCreating"
@@ -245,7 +271,7 @@ class StreamServer:
     async def _netns(self, pod: core_v1.Pod) -> str:
         if pod.spec.host_network:
             return ""
-        network = self._context.network
+        network = self._network.pod_network
         found = () if network is None else await network.list()
         for attachment in found:
             if attachment.uid == pod.metadata.uid:

@@ -15,9 +15,10 @@ from edgekube.api.annotations import CONFIG_HASH_ANNOTATION
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.aio import RESTART_SECONDS, Loop
-from edgekube.lib.clock import format_time
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.lib.clock import Clock, format_time
+from edgekube.node.config import KubeletConfig
 from edgekube.node.log.files import size_of
+from edgekube.node.network_state import NetworkState
 from edgekube.node.static_pods import MirrorReporter, StaticPods
 from edgekube.runtime.cri_log import CriLogWriter
 
@@ -47,9 +48,18 @@ def system_pod(part: str, node: str) -> core_v1.Pod:
 class SystemPods:
     """Runs parts of the agent, and reports them."""
 
-    def __init__(self, context: KubeletContext, reporter: MirrorReporter, static: StaticPods) -> None:
-        self._context, self._reporter = context, reporter
-        config = context.config
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        reporter: MirrorReporter,
+        static: StaticPods,
+        network: NetworkState,
+        clock: Clock,
+    ) -> None:
+        self._reporter = reporter
+        self._network = network
+        self._clock = clock
         self._pods = {part: system_pod(part, config.node_name) for part in config.system_pods}
         self._logs: dict[Key, Path] = {}
         self._states: dict[str, tuple[int, str, str]] = {}
@@ -86,14 +96,12 @@ class SystemPods:
         """Report all parts, with the node's present address."""
         for part, (restarts, since, failure) in self._states.items():
             pod = self._pods[part]
-            status = _status(
-                pod, self._context.config.node_ip, restarts=restarts, since=since, failure=failure
-            )
+            status = _status(pod, self._network.node_ip, restarts=restarts, since=since, failure=failure)
             self._reporter.pod_status(key_of(pod), pod.metadata.uid, status)
 
     def _set(self, part: str, restarts: int, failure: str) -> None:
         if part in self._pods:
-            self._states[part] = (restarts, format_time(self._context.clock()), failure)
+            self._states[part] = (restarts, format_time(self._clock()), failure)
             self.report()
 
 

@@ -27,7 +27,7 @@ from edgekube.hub.hub import Hub
 from edgekube.lib.aio import drop
 from edgekube.network.memory import MemoryPodNetwork
 from edgekube.node.config import KubeletConfig
-from edgekube.node.kubelet import Kubelet
+from edgekube.node.kubelet import Kubelet, KubeletHooks
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.autonomy import Autonomy
 from edgekube.node.offline.fencing import FencePorts
@@ -90,6 +90,7 @@ class Board:
         self.machine.now = cluster.clock
         self.starts = self.machine.starts
         self.labels, self.tasks = {FENCING_LABEL: "process"}, []
+        self.services_ready = None
 
     def start(self):
         clock, name = self.cluster.clock, self.name
@@ -101,14 +102,27 @@ class Board:
             node_name=name, node_ip="127.0.0.1", data_dir=self.folder, run_dir=self.folder / self.hardware.facts().boot_id,
             cgroup_mount=self.folder / "cgroup", labels=self.labels, cluster_dns=("10.43.0.10",),
         )  # fmt: skip
+        autonomy = Autonomy(link, config, facts=self.hardware.facts(), clock=clock)
+        hooks = KubeletHooks(
+            fence=FencePorts(link.requests.renew_pod_leases, partial(asyncio.sleep, 0)),
+            services_ready=self.services_ready,
+            offline_run=autonomy.offline_run,
+            on_summary=autonomy.backlog.record_usage,
+            on_log_dropped=autonomy.backlog.record_log_gap,
+        )
         self.kubelet = Kubelet(
-            cache=link.cache, reporter=link.reporter, runtime=FakeRuntime(self.machine), board=self.hardware, config=config,
-            network=partial(asyncio.sleep, 0, self.network), clock=clock, tmpfs=False,
-        )  # fmt: skip
-        self.kubelet.enable_fencing(FencePorts(link.requests.renew_pod_leases, partial(asyncio.sleep, 0)))
-        self.tasks = [
-            asyncio.create_task(part.run()) for part in (Autonomy(link, self.kubelet), link, self.kubelet)
-        ]
+            cache=link.cache,
+            reporter=link.reporter,
+            runtime=FakeRuntime(self.machine),
+            board=self.hardware,
+            config=config,
+            network=partial(asyncio.sleep, 0, self.network),
+            hooks=hooks,
+            clock=clock,
+            tmpfs=False,
+        )
+        loops = (autonomy.run(self.kubelet.workers, self.kubelet.budget), link.run(), self.kubelet.run())
+        self.tasks = [asyncio.create_task(loop) for loop in loops]
 
     async def stop(self):
         await end(self.tasks)

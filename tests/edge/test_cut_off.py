@@ -114,8 +114,8 @@ async def test_after_a_boot_pods_start_by_priority(cluster):
     slow = [{"name": "main", "image": "fake/sleep", "readinessProbe": probe}]
     await cluster.deploy("db", priorityClassName="system-cluster-critical", containers=slow)
     barn.cut_off()
+    services = barn.services_ready = asyncio.Event()
     await barn.reboot()
-    services = barn.kubelet.services_ready = asyncio.Event()
     await asyncio.sleep(5)
     assert not barn.running()
     services.set()

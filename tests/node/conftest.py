@@ -17,7 +17,7 @@ from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.reporter import NodeEvent
 from edgekube.network.memory import MemoryPodNetwork
 from edgekube.node.config import KubeletConfig
-from edgekube.node.kubelet import Kubelet
+from edgekube.node.kubelet import Kubelet, KubeletHooks
 from edgekube.runtime.fake import FakeMachine, FakeRuntime
 from edgekube.transport.base import Disconnected
 
@@ -90,6 +90,7 @@ class Rig:
     notes: Notebook = field(default_factory=Notebook)
     board: FakeBoard = field(default_factory=lambda: FakeBoard(FACTS, USAGE))
     settings: dict = field(default_factory=dict)
+    hooks: KubeletHooks = field(default_factory=KubeletHooks)
     ahead: float = 0.0
     """Seconds by which the wall clock was set since the start."""
     kubelet: Kubelet | None = None
@@ -125,9 +126,16 @@ class Rig:
             return self.network_wrapper(self.network)
 
         self.kubelet = Kubelet(
-            cache=self.cache, reporter=self.notes, runtime=self.runtime_wrapper(FakeRuntime(self.machine)),
-            network=open_network, board=self.board, config=self.config(), clock=self.now, tmpfs=self.tmpfs,
-        )  # fmt: skip
+            cache=self.cache,
+            reporter=self.notes,
+            runtime=self.runtime_wrapper(FakeRuntime(self.machine)),
+            network=open_network,
+            board=self.board,
+            config=self.config(),
+            clock=self.now,
+            tmpfs=self.tmpfs,
+            hooks=self.hooks,
+        )
         self.task = asyncio.ensure_future(self.kubelet.run())
 
     async def stop(self):

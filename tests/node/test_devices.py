@@ -6,6 +6,7 @@ from edgekube.api.types import meta_v1
 from edgekube.control.resource_claims import ClaimedDevices
 from edgekube.node.config import KubeletConfig
 from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
+from edgekube.node.kubelet import KubeletHooks
 
 STICK = "example.com/stick"
 WANTS = {"resources": {"limits": {STICK: "1"}}}
@@ -40,9 +41,9 @@ async def test_a_device_stays_with_its_pod_and_none_starts_without(tmp_path, pod
 
 
 async def test_a_status_follows_the_health_of_devices(rig, pod_of):
+    rig.hooks = KubeletHooks(prepare_claimed=lambda _names: DeviceAllocation())
     rig.start()
     devices = rig.kubelet.devices
-    devices.prepare_claimed = lambda _names: DeviceAllocation()
     devices.offer(STICK, DeviceOffer(healthy=("a",), allocate=allocate))
     devices.offer("edgekube.io/camera", DeviceOffer(healthy=("eye",), allocate=allocate))
     meta = meta_v1.ObjectMeta(name="c", namespace="default")

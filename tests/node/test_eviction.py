@@ -153,7 +153,7 @@ async def test_a_full_disk_is_freed_before_anybody_is_evicted(rig, pod_of):
     rig.start()
     pod = pod_of()
     await running(rig, pod)
-    await rig.kubelet._context.images.ensure(
+    await rig.kubelet._images.ensure(
         core_v1.Container(name="x", image="example.org/big:1", image_pull_policy="Always"),
         (),
         lambda *_: None,
@@ -376,7 +376,7 @@ async def test_images_on_a_disk_of_their_own_go_only_when_that_is_short(rig, sho
     rig.start()
     await asyncio.sleep(1)
     container = core_v1.Container(name="x", image="example.org/big:1", image_pull_policy="Always")
-    await rig.kubelet._context.images.ensure(container, (), lambda *_: None)
+    await rig.kubelet._images.ensure(container, (), lambda *_: None)
     await asyncio.sleep(200)
     rig.board.set_stats(**short)
     await asyncio.sleep(60)

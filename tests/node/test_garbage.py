@@ -139,7 +139,7 @@ def test_nothing_that_runs_and_no_newest_attempt_goes(rows, keep):
 
 async def pull(rig, name):
     container = core_v1.Container(name="x", image=name, image_pull_policy="Always")
-    await rig.kubelet._context.images.ensure(container, (), lambda *_: None)
+    await rig.kubelet._images.ensure(container, (), lambda *_: None)
 
 
 def names(rig):
@@ -191,7 +191,7 @@ async def test_an_image_with_two_names_goes_whole(rig):
         item, info=replace(item.info, names=("example.org/one:1", "example.org/one:2"))
     )
     await asyncio.sleep(300)
-    await rig.kubelet._collector.delete_unused()
+    await rig.kubelet._image_gc.delete_unused()
     assert key not in rig.machine.images
 
 

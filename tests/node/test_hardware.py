@@ -11,8 +11,10 @@ from edgekube.board.disk_health import DiskWear, parse_smart
 from edgekube.board.health import HealthSample, HealthSensors
 from edgekube.board.system_files import SystemFiles
 from edgekube.control.resource_claims import ClaimedDevices
+from edgekube.node.board_devices import BoardDevices
 from edgekube.node.hardware import HardwareMonitor
 from edgekube.node.health_conditions import CHECKS, ConditionState, advance, figures
+from edgekube.node.kubelet import KubeletHooks
 
 WORD, CARD = "sys/devices/platform/soc/soc:firmware/get_throttled", "sys/devices/mmc0/mmcblk0"
 COOLING, EXT4 = "sys/class/thermal/cooling_device0", "sys/fs/ext4/mmcblk0p2"
@@ -80,9 +82,15 @@ def test_a_temperature_around_the_limit_does_not_flap():
 
 
 def start(rig, pi):
+    board_devices = BoardDevices(SystemFiles(pi))
+    rig.hooks = KubeletHooks(prepare_claimed=board_devices.prepare)
     rig.start()
     return HardwareMonitor(
-        SystemFiles(pi), Path("/data"), devices=rig.kubelet.devices, report=rig.kubelet.set_hardware
+        SystemFiles(pi),
+        Path("/data"),
+        board_devices=board_devices,
+        devices=rig.kubelet.devices,
+        report=rig.kubelet.set_hardware,
     )
 
 

@@ -104,7 +104,7 @@ async def test_import_list_replace_and_remove(node, machine, image, pod_of, tmp_
     assert await image("rm", "--force", name) == (0, f"Removed {name}:latest\n")
     assert list(node.config().images_dir.iterdir()) == []
     node.delete(first, grace=0)
-    await node.until(lambda: not node.kubelet.context.containers.of_pod("first"))
+    await node.until(lambda: not node.kubelet._containers.of_pod("first"))
     assert await image("rm", old[:12]) == (0, f"Removed {old[:12]}\n")
     assert old not in machine.podman("images", "--quiet", "--no-trunc")
     assert "no such image" in (await image("rm", old[:12]))[1]

@@ -41,7 +41,7 @@ def put(rig, pod_of):
 async def image_id_of(rig, pod):
     """Wait until the pod runs, which must take less time than the shortest back-off."""
     await rig.until(lambda: runs(rig, pod), seconds=5)
-    [container] = rig.kubelet.context.containers.of_pod(pod.metadata.uid)
+    [container] = rig.kubelet._containers.of_pod(pod.metadata.uid)
     return container.image_id
 
 
@@ -157,9 +157,9 @@ async def test_import_and_private_pull_of_the_same_content_keep_their_own_access
     rig.machine.private[private] = login.credentials
     rig.start()
     same = await import_image(rig, "localhost/first:1")
-    await rig.kubelet._collector._pulled.begin(private)
+    await rig.kubelet._image_gc._pulled.begin(private)
     rig.machine.tag(same, private)
-    await rig.kubelet._collector._pulled.add(private, same, login)
+    await rig.kubelet._image_gc._pulled.add(private, same, login)
     assert await import_image(rig, "localhost/second:1", file="second.tar") == same
     assert await image_id_of(rig, put("localhost/first:1", "Never")) == same
     without_secret = put(private, "Never")
@@ -183,8 +183,8 @@ async def test_garbage_collection_removes_only_the_replaced_version(rig):
     newest = await import_image(rig, "app:1", b"new")
     assert len(rig.machine.images) == 2
     # Even an imported image that a pod has also pulled must stay.
-    await rig.kubelet._collector._pulled.add("example.org/same:1", newest, None)
+    await rig.kubelet._image_gc._pulled.add("example.org/same:1", newest, None)
     await asyncio.sleep(601)
-    await rig.kubelet._collector.delete_unused()
+    await rig.kubelet._image_gc.delete_unused()
     assert list(rig.machine.images) == [newest]
     assert len(list(rig.config().images_dir.iterdir())) == 1

@@ -36,9 +36,9 @@ async def test_unused_images_go_and_use_is_measured(node, pod_of, tmp_path):
     await node.until(lambda: "uid-web" in node.notes.statuses and node.notes.last().phase == "Running")
     await node.until(lambda: node.notes.last().container_statuses[0].ready)
     kubelet = node.kubelet
-    images = kubelet._context.runtime.images
+    images = kubelet._runtime.images
     await images.load(tmp_path / "other.tar")
-    collector = kubelet._collector
+    collector = kubelet._image_gc
     await collector.delete_unused()
     assert (await images.inspect("localhost/other:2")).names == ("localhost/other:2",)
     for image in await images.list():
@@ -47,7 +47,10 @@ async def test_unused_images_go_and_use_is_measured(node, pod_of, tmp_path):
     await collector.delete_unused()
     assert [image.names for image in await images.list()] == [(IMAGE,)]
 
-    [use] = await UsageMeter(kubelet._context).measure([pod], disk=True)
+    meter = UsageMeter(
+        runtime=kubelet._runtime.containers, containers=kubelet._containers, pods_dir=kubelet._config.pods_dir
+    )
+    [use] = await meter.measure([pod], disk=True)
     container = use.containers["main"]
     assert container.disk >= 5_000_000
     assert use.volumes["e"] >= 3_000_000

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol
 
 from edgekube.api.types import core_v1
@@ -12,6 +12,7 @@ from edgekube.board.base import Board
 from edgekube.control.taints import tolerates
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.admission import rejection
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.eviction import plan
 from edgekube.node.eviction.rank import (
     PodUse,
@@ -22,9 +23,8 @@ from edgekube.node.eviction.rank import (
     message,
     rank,
 )
-from edgekube.node.eviction.settings import DISK, MEMORY, Threshold
+from edgekube.node.eviction.settings import DISK, MEMORY, EvictionSettings, Threshold
 from edgekube.node.eviction.signals import UsageMeter, observations
-from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.pod.spec import qos_class
 from edgekube.node.pod.state import TerminationReason
 
@@ -74,13 +74,28 @@ class EvictionManager:
     """
 
     def __init__(
-        self, context: KubeletContext, board: Board, pods: Pods, *, reclaim: Iterable[Reclaim], changed: Callable[[], None]
-    ) -> None:  # fmt: skip
-        self._context, self._board, self._pods = context, board, pods
-        self._reclaim, self._changed = tuple(reclaim), changed
-        self._settings = context.config.eviction
+        self,
+        *,
+        settings: EvictionSettings,
+        board: Board,
+        total_memory: int,
+        pods: Pods,
+        meter: UsageMeter,
+        containers_synced: asyncio.Event,
+        events: EventRecorder,
+        reclaim: Sequence[Reclaim],
+        changed: Callable[[], None],
+    ) -> None:
+        self._settings = settings
+        self._board = board
+        self._total_memory = total_memory
+        self._pods = pods
+        self._meter = meter
+        self._containers_synced = containers_synced
+        self._events = events
+        self._reclaim = reclaim
+        self._changed = changed
         self._thresholds = self._settings.thresholds()
-        self._meter = UsageMeter(context)
         self._state = plan.EvictionState()
         self._limits_at = -math.inf
         self._free_memory = 0
@@ -106,7 +121,7 @@ class EvictionManager:
 
     async def run(self) -> None:
         """Look until cancelled."""
-        await self._context.containers.synced.wait()
+        await self._containers_synced.wait()
         while True:
             wait = self._settings.period
             try:
@@ -117,7 +132,7 @@ class EvictionManager:
 
     async def _rest(self, seconds: float) -> None:
         """Wait, but not while memory runs out."""
-        limits = [t.amount.of(self._context.facts.memory) for t in self._thresholds if t.resource == "memory"]
+        limits = [t.amount.of(self._total_memory) for t in self._thresholds if t.resource == "memory"]
         distance = self._free_memory - max(limits, default=0)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -139,7 +154,7 @@ class EvictionManager:
 
     def _observe(self) -> plan.Observations:
         """Look at the board and take over what follows from it."""
-        seen = observations(self._board.stats(sensors=False), memory=self._context.facts.memory)
+        seen = observations(self._board.stats(sensors=False), memory=self._total_memory)
         self._free_memory = seen["memory.available"].available
         before = self._state
         self._state = plan.update_state(
@@ -160,7 +175,7 @@ class EvictionManager:
     async def _act(self, threshold: Threshold) -> bool:
         """Free space, or evict one pod; False when nothing could be done."""
         resource = threshold.resource
-        self._context.tell("EvictionThresholdMet", f"Attempting to reclaim {resource}", warning=True)
+        self._events.node_event("EvictionThresholdMet", f"Attempting to reclaim {resource}", warning=True)
         if self._may_free(threshold) and await self._free():
             return False
         seen = self._observe()
@@ -199,7 +214,7 @@ class EvictionManager:
     async def _evict(self, victim: EvictablePod, text: str, grace: float) -> None:
         pod = victim.pod
         log.warning("evicting pod %s/%s: %s", pod.metadata.namespace, pod.metadata.name, text)
-        self._context.event(pod, EVICTED, text, warning=True)
+        self._events.pod_event(pod, EVICTED, text, warning=True)
         victim.terminate(TerminationReason(reason=EVICTED, message=text, grace=grace, disrupted=True))
         for _ in range(int((PATIENCE + grace) / POLL)):
             if victim.settled:

@@ -8,27 +8,32 @@ from edgekube.api.types import core_v1
 from edgekube.board.base import BoardStats
 from edgekube.lib.disk_usage import DiskUsage, disk_usage
 from edgekube.node import container_labels
+from edgekube.node.container_cache import ContainerCache
 from edgekube.node.eviction.plan import Observation
 from edgekube.node.eviction.rank import ContainerUse, PodUse
-from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.log.files import generations, size_of
 from edgekube.node.pod_folder import PodFolder
-from edgekube.runtime.base import ContainerInfo, ContainerStats
+from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerStats
+
+
+def image_disk(usage: BoardStats) -> Observation:
+    """Return the available and total bytes of the disk that holds the images."""
+    if usage.image_disk_capacity:
+        return Observation(usage.image_disk_available, usage.image_disk_capacity)
+    return Observation(usage.disk_available, usage.disk_capacity)
 
 
 def observations(usage: BoardStats, *, memory: int) -> dict[str, Observation]:
     """Return what there is of each signal; `memory` is the machine's, in bytes. What is not known is left out."""
-    images = (
-        usage.image_disk_available, usage.image_disk_capacity, usage.image_inodes_free, usage.image_inodes,
-    ) if usage.image_disk_capacity else (
-        usage.disk_available, usage.disk_capacity, usage.inodes_free, usage.inodes,
-    )  # fmt: skip
+    image_inodes = Observation(usage.inodes_free, usage.inodes)
+    if usage.image_disk_capacity:
+        image_inodes = Observation(usage.image_inodes_free, usage.image_inodes)
     found = {
         "memory.available": Observation(usage.memory_available, memory),
         "nodefs.available": Observation(usage.disk_available, usage.disk_capacity),
         "nodefs.inodesFree": Observation(usage.inodes_free, usage.inodes),
-        "imagefs.available": Observation(*images[:2]),
-        "imagefs.inodesFree": Observation(*images[2:]),
+        "imagefs.available": image_disk(usage),
+        "imagefs.inodesFree": image_inodes,
     }
     if usage.processes_limit:
         left = usage.processes_limit - usage.processes
@@ -39,20 +44,21 @@ def observations(usage: BoardStats, *, memory: int) -> dict[str, Observation]:
 class UsageMeter:
     """Measures pods. Memory and processes cost one call of the runtime; disks are walked, so only when asked for."""
 
-    def __init__(self, context: KubeletContext) -> None:
-        self._context = context
+    def __init__(self, *, runtime: ContainerManager, containers: ContainerCache, pods_dir: Path) -> None:
+        self._runtime = runtime
+        self._containers = containers
+        self._pods_dir = pods_dir
 
     async def measure(
         self, pods: Iterable[core_v1.Pod], *, disk: bool, layers_too: bool = True
     ) -> list[PodUse]:
         """Return what each pod uses, `layers_too` what it wrote besides its volumes; raises ContainerRuntimeError."""
-        host = self._context
-        used = {item.id: item for item in await host.runtime.containers.stats()}
-        layers = await host.runtime.containers.writable_layer_sizes() if disk and layers_too else {}
+        used = {item.id: item for item in await self._runtime.stats()}
+        layers = await self._runtime.writable_layer_sizes() if disk and layers_too else {}
         found = []
         for pod in pods:
-            infos = host.containers.of_pod(pod.metadata.uid)
-            folder = PodFolder.of(host.config.pods_dir, pod)
+            infos = self._containers.of_pod(pod.metadata.uid)
+            folder = PodFolder.of(self._pods_dir, pod)
             volumes = await asyncio.to_thread(volumes_of, pod, folder) if disk else {}
             containers = await asyncio.to_thread(_containers, infos, used, layers)
             sizes = {name: space.size for name, space in volumes.items()}

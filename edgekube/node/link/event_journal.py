@@ -1,9 +1,10 @@
 """The node's events: all that the hub has not confirmed, within a limit of bytes, and the newest others. Pure."""
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Hashable, Iterator
 
 import msgspec
 
+from edgekube.control.cron_pods import OFFLINE_UID_PREFIX
 from edgekube.control.reporter import NodeEvent
 from edgekube.node.link.outbox import Outbox
 from edgekube.transport.wire import EventReport, MessageKind
@@ -18,6 +19,11 @@ def _slot(report: EventReport) -> Hashable:
     return "event", report.uid, report.field_path, report.reason, report.message, report.first
 
 
+def stays_on_node(event: NodeEvent) -> bool:
+    """Return whether an event is kept from the server. The server does not know the pods of offline CronJob runs."""
+    return event.is_local or event.uid.startswith(OFFLINE_UID_PREFIX)
+
+
 class EventJournal:
     """Puts events into the outbox, and takes the oldest out again when they are too many; one event marks that gap."""
 
@@ -27,8 +33,6 @@ class EventJournal:
         """With their bytes, oldest first."""
         self._bytes = 0
         self._gap: EventReport | None = None
-        self.is_local: Callable[[NodeEvent], bool] = lambda _event: False
-        """Tells which events stay on the board."""
 
     def __iter__(self) -> Iterator[EventReport]:
         yield from [self._gap] if self._gap else ()

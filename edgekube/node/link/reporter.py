@@ -12,7 +12,7 @@ from edgekube.control.cron_pods import is_offline_run
 from edgekube.control.reporter import NodeEvent
 from edgekube.lib.clock import Clock
 from edgekube.node.link.connection import HubConnection
-from edgekube.node.link.event_journal import EventJournal
+from edgekube.node.link.event_journal import EventJournal, stays_on_node
 from edgekube.node.link.event_rate_limit import EventRateLimit
 from edgekube.node.link.local_readiness import LocalReadiness
 from edgekube.node.link.outbox import Outbox
@@ -108,7 +108,7 @@ class NodeReporter:
             return
         report, delay_seconds = counted
         due = asyncio.get_running_loop().time() + delay_seconds
-        self._events.add(report, due=None if self._events.is_local(event) else due)
+        self._events.add(report, due=None if stays_on_node(event) else due)
         self._sender.wake()
 
     def stats(self, summary: bytes) -> None:

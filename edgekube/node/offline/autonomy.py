@@ -1,44 +1,75 @@
 """Joins link and kubelet for the time without a server: backlog, and CronJobs on the nodes that have some."""
 
 import asyncio
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING
 
-from edgekube.control.cron_pods import OFFLINE_UID_PREFIX
-from edgekube.control.reporter import NodeEvent
-from edgekube.lib.aio import Loop, keep_running
-from edgekube.node.kubelet import Kubelet
+from edgekube.api.types import core_v1
+from edgekube.board.base import BoardFacts
+from edgekube.lib.aio import keep_running
+from edgekube.lib.clock import Clock
+from edgekube.node.budget import BudgetMeter
+from edgekube.node.config import KubeletConfig
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.backlog import Backlog
+from edgekube.node.pod.worker import PodWorker
+
+if TYPE_CHECKING:
+    from edgekube.node.offline.cron_jobs import OfflineRuns
 
 
 class Autonomy:
-    """Make it before link and kubelet run."""
+    """Keeps the backlog and runs pinned CronJobs while the node is offline.
 
-    def __init__(self, link: NodeLink, kubelet: Kubelet) -> None:
-        self._link, self._kubelet = link, kubelet
-        self._backlog = Backlog(kubelet.context, link)
-        self._cron_file = kubelet.context.config.data_dir / "cron-jobs.json"
-        self._cron_jobs = self._load_cron_jobs() if self._cron_file.exists() else None
-        link.events.is_local = self._is_local
+    Create it before the link and the kubelet run. The kubelet gets `offline_run` and the backlog's `record_*`
+    methods as hooks. Few nodes have pinned CronJobs, so the code for them is imported on first use.
+    """
 
-    async def run(self) -> None:
-        """Work until cancelled."""
+    def __init__(self, link: NodeLink, config: KubeletConfig, *, facts: BoardFacts, clock: Clock) -> None:
+        self._link = link
+        self._node_name = config.node_name
+        self._clock = clock
+        self._events = EventRecorder(link.reporter, config.node_name)
+        self.backlog = Backlog(
+            link, file=config.data_dir / "backlog", facts=facts, events=self._events, clock=clock
+        )
+        self._runs_file = config.data_dir / "cron-jobs.json"
+        self._runs = self._load_runs() if self._runs_file.exists() else None
+
+    def offline_run(self, pod: core_v1.Pod) -> core_v1.Pod | None:
+        """Return the pod that did the work of a Job's pod while the node was offline, or None if there is none."""
+        return None if self._runs is None else self._runs.run_shown_by(pod)
+
+    async def run(self, workers: Mapping[str, PodWorker], budget: BudgetMeter) -> None:
+        """Run until canceled.
+
+        Args:
+            workers: A live view of the kubelet's pod workers, keyed by pod UID.
+            budget: The kubelet's budget meter.
+        """
         async with asyncio.TaskGroup() as group:
-            group.create_task(keep_running(self._backlog.run, "backlog"), name="backlog")
-            if self._cron_jobs is None:
+            group.create_task(keep_running(partial(self.backlog.run, budget), "backlog"), name="backlog")
+            if self._runs is None:
                 wanted = asyncio.Event()
                 self._link.cache.cron_pods.subscribe(lambda _old, _new: wanted.set())
                 await wanted.wait()
-            await keep_running(self._cron_jobs or self._load_cron_jobs(), "cron-jobs")
+                self._runs = self._load_runs()
+            from edgekube.node.offline.cron_jobs import OfflineCronJobs  # noqa: PLC0415 - see the class
 
-    def _load_cron_jobs(self) -> Loop:
-        from edgekube.node.offline.cron_jobs import OfflineCronJobs  # noqa: PLC0415 - few nodes have any
+            cron_jobs = OfflineCronJobs(
+                self._runs,
+                self._link,
+                workers=workers,
+                node_name=self._node_name,
+                events=self._events,
+                clock=self._clock,
+            )
+            await keep_running(cron_jobs.run, "cron-jobs")
 
-        return OfflineCronJobs(
-            self._kubelet.context, self._link, workers=self._kubelet.workers, file=self._cron_file
-        ).run
+    def _load_runs(self) -> "OfflineRuns":
+        from edgekube.node.offline.cron_jobs import OfflineRuns  # noqa: PLC0415 - see the class
 
-    def _is_local(self, event: NodeEvent) -> bool:
-        is_routine = (event.type, event.path) == ("Normal", "v1/pods")
-        return event.uid.startswith(OFFLINE_UID_PREFIX) or (
-            is_routine and self._kubelet.context.budget.is_over
-        )
+        cache = self._link.cache
+        return OfflineRuns(self._runs_file, pods=cache.pods, templates=cache.cron_pods, clock=self._clock)

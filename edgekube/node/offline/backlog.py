@@ -9,16 +9,19 @@ import logging
 import zlib
 from collections import deque
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from edgekube.api.resource import Key
-from edgekube.lib.clock import format_time
+from edgekube.board.base import BoardFacts
+from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.decoding import MalformedData, decode_msgpack, inflate
 from edgekube.lib.files import write_atomic
 from edgekube.node import container_labels as labels
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.budget import BudgetMeter
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
 from edgekube.node.link.event_journal import MAX_BYTES
 from edgekube.runtime.base import ContainerInfo
@@ -53,35 +56,45 @@ class StoredBacklog(msgspec.Struct, array_like=True, frozen=True):
 class Backlog:
     """Takes up what the agent before left; make it before the link runs."""
 
-    def __init__(self, context: KubeletContext, link: NodeLink) -> None:
-        self._context, self._link = context, link
-        self._file, self._now = context.config.data_dir / "backlog", asyncio.get_running_loop().time
+    def __init__(
+        self, link: NodeLink, *, file: Path, facts: BoardFacts, events: EventRecorder, clock: Clock
+    ) -> None:
+        self._link = link
+        self._file = file
+        self._facts = facts
+        self._events = events
+        self._clock = clock
+        self._now = asyncio.get_running_loop().time
         self._stored, self._stored_at, self._pause = self._load(), self._now(), 0.0
         self._samples, self._sample_due = deque(self._stored.samples, SAMPLES), self._now() + LOOK_SECONDS
         for report in self._stored.events:
             link.events.add(report)
         if not self._stored.is_whole:
             since = format_time(self._stored.time) or "the node was cut off"
-            context.tell(
+            self._events.node_event(
                 "RecordsLost",
                 f"Events and statistics since {since} may be missing: the agent ended abruptly",
                 warning=True,
             )
-        context.on_summary, context.on_log_dropped = self._sample, self._mark_log_gap
 
-    async def run(self) -> None:
-        """Store or forward until cancelled."""
+    async def run(self, budget: BudgetMeter) -> None:
+        """Store or forward until canceled. The file is written less often while the node is over `budget`."""
         try:
             while True:
                 await asyncio.sleep(LOOK_SECONDS)
-                await (self._forward() if self._link.in_sync else self._store())
+                await (
+                    self._forward()
+                    if self._link.in_sync
+                    else self._store(is_over_budget=budget.status.is_over)
+                )
         finally:
             last = self._snapshot(whole=True)
             if last.events or last.samples or self._stored.time:
                 self._write(last)
 
-    def _sample(self, node: Mapping[str, Any]) -> None:
-        now, facts = self._now(), self._context.facts
+    def record_usage(self, node: Mapping[str, Any]) -> None:
+        """Keep a sample of the node's part of a stats summary, if the node is offline and a sample is due."""
+        now, facts = self._now(), self._facts
         if self._link.in_sync or now < self._sample_due:
             return
         self._sample_due, heat = now + SAMPLE_SECONDS - 1, node["board"]["temperatureCelsius"]
@@ -92,15 +105,14 @@ class Backlog:
             _percent(node["fs"]["usedBytes"], node["fs"]["capacityBytes"]),
             None if heat is None else round(heat),
         )
-        self._samples.append(UsageSample(int(self._context.clock()), facts.boot_id, int(now), usage))
+        self._samples.append(UsageSample(int(self._clock()), facts.boot_id, int(now), usage))
 
-    def _mark_log_gap(self, info: ContainerInfo) -> None:
-        pod = self._context.cache.pods.get(
-            Key(info.labels[labels.POD_NAMESPACE], info.labels[labels.POD_NAME])
-        )
+    def record_log_gap(self, info: ContainerInfo) -> None:
+        """Record an event if rotation dropped part of a container's log while the node is offline."""
+        pod = self._link.cache.pods.get(Key(info.labels[labels.POD_NAMESPACE], info.labels[labels.POD_NAME]))
         if pod is not None and not self._link.in_sync:
             text = "The oldest part of the log was dropped while the node was cut off; see --container-log-max-size"
-            self._context.event(
+            self._events.pod_event(
                 pod, "LogDropped", text, warning=True, container=info.labels[labels.CONTAINER_NAME]
             )
 
@@ -117,13 +129,13 @@ class Backlog:
             await asyncio.to_thread(self._file.unlink, missing_ok=True)
 
     def _age(self, sample: UsageSample) -> int:
-        is_this_boot = sample.boot_id == self._context.facts.boot_id
-        return round(self._now() - sample.monotonic if is_this_boot else self._context.clock() - sample.time)
+        is_this_boot = sample.boot_id == self._facts.boot_id
+        return round(self._now() - sample.monotonic if is_this_boot else self._clock() - sample.time)
 
-    async def _store(self) -> None:
+    async def _store(self, *, is_over_budget: bool) -> None:
         found = self._snapshot(whole=False)
         # No budget holds the first write back: without a file, nothing would tell of what a power cut took.
-        is_sparing = self._context.budget.is_over and not self._stored.is_whole
+        is_sparing = is_over_budget and not self._stored.is_whole
         has_news = found.events != self._stored.events and not is_sparing
         if self._now() - self._stored_at >= (self._pause if has_news else IDLE_SAVE_SECONDS):
             self._stored, self._stored_at = found, self._now()
@@ -131,9 +143,7 @@ class Backlog:
             await asyncio.to_thread(self._write, found)
 
     def _snapshot(self, *, whole: bool) -> StoredBacklog:
-        return StoredBacklog(
-            self._context.clock(), whole, self._link.events.unconfirmed(), list(self._samples)
-        )
+        return StoredBacklog(self._clock(), whole, self._link.events.unconfirmed(), list(self._samples))
 
     def _write(self, backlog: StoredBacklog) -> None:
         try:

@@ -6,8 +6,8 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
+from edgekube.node.container_cache import ContainerCache
 from edgekube.node.container_labels import BOOT_ID
-from edgekube.node.kubelet_context import KubeletContext
 from edgekube.node.pod.worker import PodWorker
 
 HOLDER = "boot"
@@ -17,13 +17,13 @@ POLL_SECONDS = 0.2
 
 
 def start_in_order(
-    context: KubeletContext, workers: Iterable[PodWorker], *, services: asyncio.Event | None
+    workers: Iterable[PodWorker], containers: ContainerCache, *, boot_id: str, services: asyncio.Event | None
 ) -> Coroutine[Any, Any, None]:
     """Suspend the pods that a boot interrupted, before their workers run; return what resumes them."""
     groups: dict[int, list[PodWorker]] = {}
     for worker in workers:
-        boots = {info.labels.get(BOOT_ID) for info in context.containers.of_pod(worker.pod.metadata.uid)}
-        if boots and context.facts.boot_id not in boots and not worker.running:
+        boots = {info.labels.get(BOOT_ID) for info in containers.of_pod(worker.pod.metadata.uid)}
+        if boots and boot_id not in boots and not worker.running:
             groups.setdefault(worker.pod.spec.priority or 0, []).append(worker)
     ordered = [groups[priority] for priority in sorted(groups, reverse=True)]
     for group in ordered if services else ordered[1:]:

@@ -16,8 +16,10 @@ from edgekube.api.cron import CronError
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.cron_pods import JOB_NAME_LABELS, is_offline_run
+from edgekube.control.object_cache import ObjectCache
+from edgekube.lib.clock import Clock
 from edgekube.lib.files import write_atomic
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.cron_plan import (
     CronRecord,
@@ -47,49 +49,116 @@ GIVEN_UP = TerminationReason(
 )
 
 
-class OfflineCronJobs:
-    """Make it before the kubelet runs if `file` exists: the containers of its runs would be taken for orphans."""
+class OfflineRuns:
+    """The runs that this node started without the server, as they are stored in `file`.
+
+    If the file exists, create this object before the kubelet runs. Otherwise, the kubelet would remove the
+    containers of the runs as orphans.
+
+    Attributes:
+        records: The record of each CronJob, keyed by the CronJob's UID.
+    """
 
     def __init__(
-        self, context: KubeletContext, link: NodeLink, *, workers: Mapping[str, PodWorker], file: Path
+        self, file: Path, *, pods: ObjectCache[core_v1.Pod], templates: ObjectCache[core_v1.Pod], clock: Clock
     ) -> None:
-        self._context, self._link, self._workers, self._file = context, link, workers, file
-        self._pods, self._now = context.cache.pods, asyncio.get_running_loop().time
+        self._file = file
+        self._pods = pods
+        self._templates = templates
+        self._clock = clock
         try:
-            self._records = msgspec.json.decode(file.read_bytes(), type=dict[str, CronRecord])
-            """By the uids of CronJobs."""
+            self.records = msgspec.json.decode(file.read_bytes(), type=dict[str, CronRecord])
         except (OSError, msgspec.DecodeError):
-            self._records = {}
-        self._saved, self._started = msgspec.json.encode(self._records), self._now()
+            self.records = {}
+        self._saved = msgspec.json.encode(self.records)
+        self.update_cache()
+        pods.subscribe(self._pod_changed)
+
+    async def save(self) -> None:
+        """Write the records to the file if they have changed. Raises OSError."""
+        if (state := msgspec.json.encode(self.records)) != self._saved:
+            await asyncio.to_thread(write_atomic, self._file, state)
+            self._saved = state
+
+    def _runs(self) -> Iterator[OfflineRun]:
+        return (run for record in self.records.values() for run in record.runs)
+
+    def update_cache(self) -> None:
+        """Add the pods of new runs to the cluster cache, and remove the pods of deleted runs."""
+        wanted = {key_of(run.pod): run.pod for run in self._runs()}
+        for pod in self._pods:
+            if is_offline_run(pod) and key_of(pod) not in wanted:
+                self._pods.delete(key_of(pod))
+        for key, pod in wanted.items():
+            if self._pods.get(key) is None:
+                self._pods.set(pod)
+
+    def run_shown_by(self, pod: core_v1.Pod) -> core_v1.Pod | None:
+        """Return the run that a pod of the server stands for: the first of its Job does, a later one is a retry."""
+        uid = pod.metadata.uid
+        for run in () if is_offline_run(pod) else self._runs():
+            if run.shown_by in {"", uid} and _job_of(run.pod) == _job_of(pod):
+                run.shown_by = uid
+                return run.pod
+        return None
+
+    def _pod_changed(self, _old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
+        for template in self._templates:
+            record, due = (
+                self.records.get(template.metadata.uid),
+                scheduled_time(template, new) if new else None,
+            )
+            # A Job that a person named may end in any number.
+            if record and due and record.last < due < self._clock() + 86400:
+                record.last = due
+
+
+class OfflineCronJobs:
+    """Starts the runs that are due, and reports their results when the server is reachable again."""
+
+    def __init__(
+        self,
+        runs: OfflineRuns,
+        link: NodeLink,
+        *,
+        workers: Mapping[str, PodWorker],
+        node_name: str,
+        events: EventRecorder,
+        clock: Clock,
+    ) -> None:
+        self._runs = runs
+        self._link = link
+        self._workers = workers
+        self._node_name = node_name
+        self._events = events
+        self._clock = clock
+        self._pods = link.cache.pods
+        self._now = asyncio.get_running_loop().time
+        self._started = self._now()
         self._seen: dict[str, float] = {}
         self._ended: dict[str, float] = {}
         """When each CronJob was last known, and when a run of it last ended (monotonic)."""
-        self._show_runs()
-        context.offline_run = self._run_shown_by
-        self._pods.subscribe(self._pod_changed)
 
     async def run(self) -> None:
         """Work until cancelled; raises OSError."""
         while True:
-            for template in self._context.cache.cron_pods:
+            for template in self._link.cache.cron_pods:
                 self._seen[template.metadata.uid] = self._now()
-                record = self._records.setdefault(template.metadata.uid, CronRecord(self._context.clock()))
+                record = self._runs.records.setdefault(template.metadata.uid, CronRecord(self._clock()))
                 if self._now() - self._started >= SERVER_SECONDS and not self._is_cordoned():
                     await self._schedule(template, record)
-            for uid, record in tuple(self._records.items()):
+            for uid, record in tuple(self._runs.records.items()):
                 self._follow(uid, record)
-            if (state := msgspec.json.encode(self._records)) != self._saved:
-                await asyncio.to_thread(write_atomic, self._file, state)
-                self._saved = state
-            self._show_runs()
+            await self._runs.save()
+            self._runs.update_cache()
             await asyncio.sleep(LOOK_SECONDS)
 
     def _is_cordoned(self) -> bool:
-        node = self._context.cache.nodes.get(Key("", self._context.config.node_name))
+        node = self._link.cache.nodes.get(Key("", self._node_name))
         return node is not None and bool(node.spec.unschedulable)
 
     async def _schedule(self, template: core_v1.Pod, record: CronRecord) -> None:
-        spec, now = schedule_of(template), self._context.clock()
+        spec, now = schedule_of(template), self._clock()
         try:
             due = due_time(spec, record.last, now=now)
         except CronError as error:
@@ -124,7 +193,7 @@ class OfflineCronJobs:
         }
         pause = min(backoff.FIRST * 2 ** min(run.attempt, 8), backoff.LIMIT)
         if has_failed and run.attempt < schedule_of(template).backoff_limit and waited >= pause:
-            record.runs[-1] = new_run(template, run.due, now=self._context.clock(), attempt=run.attempt + 1)
+            record.runs[-1] = new_run(template, run.due, now=self._clock(), attempt=run.attempt + 1)
 
     def _follow(self, uid: str, record: CronRecord) -> None:
         """Note how runs have ended, tell it to the server's pods, and drop what is needed no more."""
@@ -138,7 +207,7 @@ class OfflineCronJobs:
                 gone.append(run)
         record.runs = [run for run in record.runs if run not in gone]
         if is_orphan and not record.runs:
-            del self._records[uid]
+            del self._runs.records[uid]
             self._seen.pop(uid, None)
             self._ended.pop(uid, None)
 
@@ -150,7 +219,7 @@ class OfflineCronJobs:
         if worker.memory.final:
             run.pod = msgspec.structs.replace(run.pod, status=status)
             name = str(key_of(run.pod)).rsplit("-", 2)[0]
-            self._context.tell(
+            self._events.node_event(
                 "OfflineRun",
                 f"CronJob {name} ran without the server: {status.phase}",
                 warning=status.phase == "Failed",
@@ -174,37 +243,6 @@ class OfflineCronJobs:
         if shown.metadata.deletion_timestamp and worker is not None:
             worker.terminate(TerminationReason(reason="Deleted", message="The pod was deleted"))
         return True
-
-    def _runs(self) -> Iterator[OfflineRun]:
-        return (run for record in self._records.values() for run in record.runs)
-
-    def _show_runs(self) -> None:
-        wanted = {key_of(run.pod): run.pod for run in self._runs()}
-        for pod in self._pods:
-            if is_offline_run(pod) and key_of(pod) not in wanted:
-                self._pods.delete(key_of(pod))
-        for key, pod in wanted.items():
-            if self._pods.get(key) is None:
-                self._pods.set(pod)
-
-    def _run_shown_by(self, pod: core_v1.Pod) -> core_v1.Pod | None:
-        """Return the run that a pod of the server stands for: the first of its Job does, a later one is a retry."""
-        uid = pod.metadata.uid
-        for run in () if is_offline_run(pod) or uid in self._workers else self._runs():
-            if run.shown_by in {"", uid} and _job_of(run.pod) == _job_of(pod):
-                run.shown_by = uid
-                return run.pod
-        return None
-
-    def _pod_changed(self, _old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
-        for template in self._context.cache.cron_pods:
-            record, due = (
-                self._records.get(template.metadata.uid),
-                scheduled_time(template, new) if new else None,
-            )
-            # A Job that a person named may end in any number.
-            if record and due and record.last < due < self._context.clock() + 86400:
-                record.last = due
 
 
 def _job_of(pod: core_v1.Pod) -> tuple[str, str | None]:

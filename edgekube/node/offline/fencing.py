@@ -16,7 +16,8 @@ from edgekube.api.cut_off import STOP, WHEN_CUT_OFF
 from edgekube.control.cut_off import lease_seconds
 from edgekube.lib.aio import race
 from edgekube.lib.files import write_unsynced
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.container_cache import ContainerCache
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.pod.spec import grace_of
 from edgekube.node.pod.state import TerminationReason
 from edgekube.node.pod.worker import PodWorker
@@ -39,13 +40,15 @@ class FencePorts(NamedTuple):
 
 
 class PodFence:
-    """Renews leases, and suspends the pods that have none."""
+    """Renews leases, and suspends the pods that have none. The deadline files are in `folder`."""
 
-    def __init__(self, context: KubeletContext, ports: FencePorts) -> None:
-        self._context, self._ports = context, ports
-        self._folder = (
-            (context.config.run_dir or context.config.data_dir).absolute() / "fence" / context.facts.boot_id
-        )
+    def __init__(
+        self, ports: FencePorts, *, folder: Path, containers: ContainerCache, events: EventRecorder
+    ) -> None:
+        self._ports = ports
+        self._folder = folder
+        self._containers = containers
+        self._events = events
         self._deadlines: dict[PodWorker, float] = {}
         """When the guard kills each."""
         self._added, self._renewed = asyncio.Event(), asyncio.Event()
@@ -91,7 +94,7 @@ class PodFence:
             return False
         except OSError as error:
             for worker in workers:
-                self._context.event(
+                self._events.pod_event(
                     worker.pod, "FailedFencing", f"Cannot guard the pod: {error}", warning=True
                 )
             return False
@@ -116,8 +119,8 @@ class PodFence:
             worker.resume(HOLDER)
             return max(left, 0.01)
         elif HOLDER not in worker.holds:
-            if self._context.containers.of_pod(pod.metadata.uid):
-                self._context.event(pod, "CutOff", MESSAGE, warning=True)
+            if self._containers.of_pod(pod.metadata.uid):
+                self._events.pod_event(pod, "CutOff", MESSAGE, warning=True)
             if worker.running and pod.spec.restart_policy in {"Never", "OnFailure"}:
                 # A program that exits with 0 on SIGTERM has not done its work.
                 worker.terminate(

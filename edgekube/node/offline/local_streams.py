@@ -1,17 +1,26 @@
 """The agent's side of the local API: the node's objects as they are now, restarts, and the kubelet's streams."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.node.kubelet import Kubelet
+from edgekube.node.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
 from edgekube.node.pod.spec import grace_of
-from edgekube.transport.base import NODE_OBJECTS, RESTART, STDOUT, Stream, StreamClosed, StreamRequest
+from edgekube.node.pod.worker import PodWorker
+from edgekube.transport.base import (
+    NODE_OBJECTS,
+    RESTART,
+    STDOUT,
+    Stream,
+    StreamClosed,
+    StreamHandler,
+    StreamRequest,
+)
 
 LOOK_SECONDS, POLL_SECONDS = 0.5, 0.1
 HOLDER = "restart"
@@ -20,8 +29,19 @@ HOLDER = "restart"
 class LocalStreams:
     """Serves the streams of the local API's process."""
 
-    def __init__(self, link: NodeLink, kubelet: Kubelet) -> None:
-        self._link, self._kubelet, self._cache = link, kubelet, link.cache
+    def __init__(
+        self,
+        link: NodeLink,
+        *,
+        workers: Mapping[str, PodWorker],
+        kubelet_streams: StreamHandler,
+        events: EventRecorder,
+    ) -> None:
+        self._link = link
+        self._workers = workers
+        self._kubelet_streams = kubelet_streams
+        self._events = events
+        self._cache = link.cache
 
     async def serve(self, request: StreamRequest, stream: Stream) -> None:
         """Serve one stream; raises StreamClosed with the reason of a refusal."""
@@ -30,7 +50,7 @@ class LocalStreams:
         elif request.kind == RESTART:
             await self._restart(Key(request.namespace, request.pod))
         else:
-            await self._kubelet.stream_handler(request, stream)
+            await self._kubelet_streams(request, stream)
 
     async def _send_objects(self, stream: Stream) -> None:
         """Send lines of JSON, each with all objects of the resources in which something changed."""
@@ -46,7 +66,7 @@ class LocalStreams:
             await asyncio.sleep(LOOK_SECONDS)
 
     def _pods(self) -> Iterator[core_v1.Pod]:
-        workers = {key_of(each.pod): each for each in self._kubelet.workers.values() if not each.finished}
+        workers = {key_of(each.pod): each for each in self._workers.values() if not each.finished}
         for key, worker in workers.items():
             # Streams know a static pod by its mirror's uid, if it has one.
             yield replace(
@@ -61,11 +81,11 @@ class LocalStreams:
     async def _restart(self, key: Key) -> None:
         """Stop a pod's containers, and have them start again."""
         worker = next(
-            (each for each in self._kubelet.workers.values() if each.active and key_of(each.pod) == key), None
+            (each for each in self._workers.values() if each.active and key_of(each.pod) == key), None
         )
         if worker is None or worker.pod.spec.restart_policy != "Always":
             raise StreamClosed("only running pods with restartPolicy Always can be restarted on the board")
-        self._kubelet.context.event(worker.pod, "Restarting", "Restarting the pod, as requested on the board")
+        self._events.pod_event(worker.pod, "Restarting", "Restarting the pod, as requested on the board")
         worker.suspend(grace_of(worker.pod), holder=HOLDER)
         try:
             while worker.running and HOLDER in worker.holds:  # noqa: ASYNC110 - rare and short

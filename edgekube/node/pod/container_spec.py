@@ -6,23 +6,27 @@ from dataclasses import replace
 from edgekube.api.node_conditions import has_memory_limit
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
+from edgekube.board.base import BoardFacts
+from edgekube.control.cluster_cache import ClusterCache
+from edgekube.node.allocatable import NodeResources
 from edgekube.node.config import KubeletConfig
-from edgekube.node.container_claims import container_claims
 from edgekube.node.container_labels import IMAGE_ID, container_labels, runtime_name
 from edgekube.node.env.downward import UnknownField
 from edgekube.node.env.environment import ConfigError, Sources, environment
 from edgekube.node.env.expand import TooLong, expand_all
 from edgekube.node.env.services import service_environment
-from edgekube.node.kubelet_context import KubeletContext
-from edgekube.node.log.pod_logs import make_log_folder
+from edgekube.node.log.pod_logs import link_container_log, make_log_folder
+from edgekube.node.network_state import NetworkState
 from edgekube.node.pod.allocation import effective_resources, label_of
 from edgekube.node.pod.limits import limits_of, security_of
+from edgekube.node.pod.pod_devices import PodDevices
 from edgekube.node.pod.size import excess
 from edgekube.node.pod.spec import qos_class
 from edgekube.node.pod.state import WorkerState
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes.base import VolumeError
 from edgekube.node.volumes.etc import pod_fqdn, pod_hostname
+from edgekube.node.volumes.manager import VolumeManager
 from edgekube.runtime.base import ImageInfo
 from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.spec import ContainerSpec
@@ -34,72 +38,145 @@ LABEL_BYTES = 256 << 10
 """Most that an image's labels may have: each look at the node's containers repeats them for each of them."""
 
 
-async def container_spec(
-    context: KubeletContext, pod: core_v1.Pod, container: core_v1.Container, *, attempt: int, image: ImageInfo, memory: WorkerState,
-    pid_of: str,
-) -> ContainerSpec:  # fmt: skip
-    """Return the specification of one attempt; raises ConfigError."""
-    if context.memory_cgroup_problem and has_memory_limit(pod.spec):
-        # Bound without the scheduler, or before the reboot that lost the controller.
-        raise ConfigError(context.memory_cgroup_problem)
-    if too_many := excess(pod):
-        # Ephemeral containers come after the sandbox.
-        raise ConfigError(too_many)
-    if image.label_bytes > LABEL_BYTES:
-        raise ConfigError(
-            f'image "{container.image}" has {image.label_bytes >> 10} KiB of labels, more than {LABEL_BYTES >> 10} KiB'
+class ContainerSpecBuilder:
+    """Builds container specifications, and prepares the mounts, devices and log folders that they refer to.
+
+    `memory_cgroup_problem` is the reason why memory limits cannot be set until the next boot, or "" if they can.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        facts: BoardFacts,
+        cache: ClusterCache,
+        volumes: VolumeManager,
+        devices: PodDevices,
+        network: NetworkState,
+        resources: NodeResources,
+        memory_cgroup_problem: str,
+    ) -> None:
+        self._config = config
+        self._facts = facts
+        self._cache = cache
+        self._volumes = volumes
+        self._devices = devices
+        self._network = network
+        self._resources = resources
+        self._memory_cgroup_problem = memory_cgroup_problem
+
+    async def build(
+        self,
+        pod: core_v1.Pod,
+        container: core_v1.Container,
+        *,
+        attempt: int,
+        image: ImageInfo,
+        memory: WorkerState,
+        pid_of: str,
+    ) -> ContainerSpec:
+        """Return the specification of one attempt; raises ConfigError."""
+        if self._memory_cgroup_problem and has_memory_limit(pod.spec):
+            # Bound without the scheduler, or before the reboot that lost the controller.
+            raise ConfigError(self._memory_cgroup_problem)
+        if too_many := excess(pod):
+            # Ephemeral containers come after the sandbox.
+            raise ConfigError(too_many)
+        if image.label_bytes > LABEL_BYTES:
+            raise ConfigError(
+                f'image "{container.image}" has {image.label_bytes >> 10} KiB of labels, more than {LABEL_BYTES >> 10} KiB'
+            )
+        if image.unsafe:
+            raise ConfigError(f'image "{container.image}" has {image.unsafe}; build it without')
+        config = self._config
+        address = (
+            self._network.node_ip
+            if pod.spec.host_network
+            else memory.attachment.address
+            if memory.attachment
+            else ""
         )
-    if image.unsafe:
-        raise ConfigError(f'image "{container.image}" has {image.unsafe}; build it without')
-    config = context.config
-    address = (
-        config.node_ip if pod.spec.host_network else memory.attachment.address if memory.attachment else ""
-    )
-    try:
-        files = await context.volumes.env_files(pod, container)
-        env = environment(pod, container, _sources(context, pod, address, memory, files=files))
-        command, args = expand_all(container.command, env), expand_all(container.args, env)
-        mounts = await context.volumes.mounts(pod, container, env, attempt=attempt)
-        devices = context.volumes.devices(pod, container)
-    except (UnknownField, VolumeError, TooLong) as error:
-        raise ConfigError(str(error)) from error
-    claims = container_claims(pod, container, claims=context.cache.resource_claims)
-    allocated = await context.devices.allocate(pod, container, claims=claims)
-    devices = (*devices, *context.plugins.dra.devices(claims.requests))
-    security = security_of(pod, container, image, profiles=config.seccomp_dir)
-    folder = PodFolder.of(config.pods_dir, pod)
-    log_path = folder.log(container.name, attempt)
-    make_log_folder(config.pod_logs_dir, folder, container.name)
-    spec = pod.spec
-    return ContainerSpec(
-        name=runtime_name(pod, container.name, attempt=attempt),
-        image=container.image,
-        image_id=image.id,
-        command=command or None,
-        args=args or None,
-        env={"HOSTNAME": _hostname(pod, config), **allocated.env, **env},
-        working_dir=container.working_dir,
-        labels=container_labels(
-            pod, container, attempt=attempt, boot_id=context.facts.boot_id, log_path=str(log_path)
+        try:
+            files = await self._volumes.env_files(pod, container)
+            env = environment(pod, container, self._sources(pod, address, memory, files=files))
+            command, args = expand_all(container.command, env), expand_all(container.args, env)
+            mounts = await self._volumes.mounts(pod, container, env, attempt=attempt)
+            devices = self._volumes.devices(pod, container)
+        except (UnknownField, VolumeError, TooLong) as error:
+            raise ConfigError(str(error)) from error
+        allocated, dra_devices = await self._devices.allocate(pod, container)
+        devices = (*devices, *dra_devices)
+        security = security_of(pod, container, image, profiles=config.seccomp_dir)
+        folder = PodFolder.of(config.pods_dir, pod)
+        log_path = folder.log(container.name, attempt)
+        make_log_folder(config.pod_logs_dir, folder, container.name)
+        spec = pod.spec
+        return ContainerSpec(
+            name=runtime_name(pod, container.name, attempt=attempt),
+            image=container.image,
+            image_id=image.id,
+            command=command or None,
+            args=args or None,
+            env={"HOSTNAME": _hostname(pod, config), **allocated.env, **env},
+            working_dir=container.working_dir,
+            labels=container_labels(
+                pod, container, attempt=attempt, boot_id=self._facts.boot_id, log_path=str(log_path)
+            )
+            | label_of(effective_resources(container.resources, spec.resources))
+            | {IMAGE_ID: image_identity(container.image, image)},
+            mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
+            devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),
+            limits=limits_of(pod, container, node_memory=self._facts.memory),
+            security=replace(security, groups=tuple(dict.fromkeys((*security.groups, *allocated.groups)))),
+            stdin=bool(container.stdin),
+            stdin_once=bool(container.stdin_once),
+            tty=bool(container.tty),
+            netns="" if memory.attachment is None else memory.attachment.netns,
+            pid_of=pid_of,
+            ipc_of="host" if spec.host_ipc else "",
+            hostname="" if spec.host_network else _hostname(pod, config),
+            cgroup_parent=pod_cgroup(config, pod),
+            log_path=log_path,
+            stop_signal=container.lifecycle.stop_signal if container.lifecycle else "",
+            handler=self._handler(pod),
         )
-        | label_of(effective_resources(container.resources, spec.resources))
-        | {IMAGE_ID: image_identity(container.image, image)},
-        mounts=tuple({mount.target: mount for mount in (*allocated.mounts, *mounts)}.values()),
-        devices=tuple({device.target: device for device in (*allocated.devices, *devices)}.values()),
-        limits=limits_of(pod, container, node_memory=context.facts.memory),
-        security=replace(security, groups=tuple(dict.fromkeys((*security.groups, *allocated.groups)))),
-        stdin=bool(container.stdin),
-        stdin_once=bool(container.stdin_once),
-        tty=bool(container.tty),
-        netns="" if memory.attachment is None else memory.attachment.netns,
-        pid_of=pid_of,
-        ipc_of="host" if spec.host_ipc else "",
-        hostname="" if spec.host_network else _hostname(pod, config),
-        cgroup_parent=pod_cgroup(config, pod),
-        log_path=log_path,
-        stop_signal=container.lifecycle.stop_signal if container.lifecycle else "",
-        handler=_handler(context, pod),
-    )
+
+    def link_log(self, pod: core_v1.Pod, spec: ContainerSpec, *, container_id: str) -> None:
+        """Link a created container's log into the folder that log collectors read, if the node has one."""
+        if self._config.pod_logs_dir:
+            link_container_log(self._config.pod_logs_dir, pod, container_id=container_id, file=spec.log_path)
+
+    def _sources(
+        self,
+        pod: core_v1.Pod,
+        address: str,
+        memory: WorkerState,
+        *,
+        files: Mapping[tuple[str, str], Mapping[str, str]],
+    ) -> Sources:
+        links = pod.spec.enable_service_links is not False
+        services = tuple(self._cache.services)
+        return Sources(
+            config_map=self._cache.config_maps.get,
+            secret=self._cache.secrets.get,
+            services=service_environment(services, pod.metadata.namespace, links=links),
+            place=self._network.placement(
+                address, memory.attachment, allocatable=self._resources.allocatable()
+            ),
+            files=files,
+        )
+
+    def _handler(self, pod: core_v1.Pod) -> str:
+        """Return the OCI runtime that the pod's RuntimeClass names; raises ConfigError."""
+        name = pod.spec.runtime_class_name
+        if not name:
+            return ""
+        found = self._cache.runtime_classes.get(Key("", name))
+        if found is None:
+            raise ConfigError(
+                f'failed to get runtime class "{name}": runtimeclass.node.k8s.io "{name}" not found'
+            )
+        return found.handler
 
 
 def image_identity(name: str, image: ImageInfo) -> str:
@@ -127,35 +204,3 @@ def _hostname(pod: core_v1.Pod, config: KubeletConfig) -> str:
             )
         return full
     return pod_hostname(pod, config.node_name)
-
-
-def _sources(
-    context: KubeletContext,
-    pod: core_v1.Pod,
-    address: str,
-    memory: WorkerState,
-    *,
-    files: Mapping[tuple[str, str], Mapping[str, str]],
-) -> Sources:
-    links = pod.spec.enable_service_links is not False
-    services = tuple(context.cache.services)
-    return Sources(
-        config_map=context.cache.config_maps.get,
-        secret=context.cache.secrets.get,
-        services=service_environment(services, pod.metadata.namespace, links=links),
-        place=context.place(address, memory.attachment),
-        files=files,
-    )
-
-
-def _handler(context: KubeletContext, pod: core_v1.Pod) -> str:
-    """Return the OCI runtime that the pod's RuntimeClass names; raises ConfigError."""
-    name = pod.spec.runtime_class_name
-    if not name:
-        return ""
-    found = context.cache.runtime_classes.get(Key("", name))
-    if found is None:
-        raise ConfigError(
-            f'failed to get runtime class "{name}": runtimeclass.node.k8s.io "{name}" not found'
-        )
-    return found.handler

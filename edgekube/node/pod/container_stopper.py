@@ -6,12 +6,14 @@ from collections.abc import Sequence
 
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import unless
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.container_cache import ContainerCache
+from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.network_state import NetworkState
 from edgekube.node.pod.hooks import run_hook
 from edgekube.node.pod.spec import container_named
 from edgekube.node.pod.state import ContainerToStop, StopContainers, WorkerState
 from edgekube.node.probes.check import ProbeTarget
-from edgekube.runtime.base import ContainerNotFound
+from edgekube.runtime.base import ContainerNotFound, ContainerRuntime
 
 LEAST_GRACE = 2.0
 """Seconds a container has after its preStop hook used up the grace period."""
@@ -20,8 +22,20 @@ LEAST_GRACE = 2.0
 class ContainerStopper:
     """Stops the containers of one pod."""
 
-    def __init__(self, context: KubeletContext, memory: WorkerState) -> None:
-        self._context, self._memory = context, memory
+    def __init__(
+        self,
+        memory: WorkerState,
+        *,
+        runtime: ContainerRuntime,
+        containers: ContainerCache,
+        network: NetworkState,
+        events: EventRecorder,
+    ) -> None:
+        self._memory = memory
+        self._runtime = runtime
+        self._containers = containers
+        self._network = network
+        self._events = events
         self.hurry = asyncio.Event()
         """Set when the grace period of a stop that is under way was cut short."""
 
@@ -47,15 +61,15 @@ class ContainerStopper:
 
     async def _kill(self, target: ContainerToStop) -> None:
         with contextlib.suppress(ContainerNotFound):
-            await self._context.runtime.containers.stop(target.id, grace=1.0)
-        await self._context.containers.refresh(target.id)
+            await self._runtime.containers.stop(target.id, grace=1.0)
+        await self._containers.refresh(target.id)
 
     async def stop_one(
         self, pod: core_v1.Pod, target: ContainerToStop, before: Sequence[asyncio.Event] = ()
     ) -> None:
         """Stop one container within its grace, its preStop hook and what ends `before` it included."""
-        host, loop = self._context, asyncio.get_running_loop()
-        host.event(pod, "Killing", target.message, container=target.container)
+        loop = asyncio.get_running_loop()
+        self._events.pod_event(pod, "Killing", target.message, container=target.container)
         begun = loop.time()
         container = container_named(pod, target.container)
         lifecycle = container.lifecycle if container else None
@@ -74,10 +88,10 @@ class ContainerStopper:
         if left < target.grace:
             left = max(left, min(LEAST_GRACE, target.grace))
         with contextlib.suppress(ContainerNotFound):
-            await host.runtime.containers.stop(target.id, grace=left)
+            await self._runtime.containers.stop(target.id, grace=left)
         if target.replace:
             self._memory.replace.add(target.id)
-        await host.containers.refresh(target.id)
+        await self._containers.refresh(target.id)
 
     async def _pre_stop(
         self,
@@ -88,17 +102,14 @@ class ContainerStopper:
     ) -> None:
         try:
             async with asyncio.timeout(target.grace):
-                answer = await run_hook(
-                    hook, self.target(container, target.id), self._context.runtime.sessions
-                )
+                answer = await run_hook(hook, self.target(container, target.id), self._runtime.sessions)
         except TimeoutError:
             return
         if not answer.success:
             text = f"PreStopHook failed: {answer.output}"
-            self._context.event(pod, "FailedPreStopHook", text, warning=True, container=container.name)
+            self._events.pod_event(pod, "FailedPreStopHook", text, warning=True, container=container.name)
 
     def target(self, container: core_v1.Container, identity: str) -> ProbeTarget:
         """Return where a container's probes and hooks go."""
-        attachment = self._memory.attachment
-        address = self._context.config.node_ip if attachment is None else attachment.address
+        address = self._network.pod_address(self._memory.attachment)
         return ProbeTarget(container=container, id=identity, address=address)

@@ -6,44 +6,127 @@ import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from edgekube.api.resource import Key
+from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
+from edgekube.control.reporter import Reporter
 from edgekube.lib.aio import drop
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
 from edgekube.network.base import UNLIMITED, Attachment, NetworkError, PodNetwork
+from edgekube.node.allocatable import NodeResources
 from edgekube.node.cgroups import remove_cgroup
-from edgekube.node.container_claims import reserved_claims
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.node.config import KubeletConfig
+from edgekube.node.container_cache import ContainerCache
+from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.network_state import NetworkState
+from edgekube.node.node_images import NodeImages
 from edgekube.node.pod.allocation import with_granted_resources
 from edgekube.node.pod.bandwidth import bandwidth_of
 from edgekube.node.pod.container_spec import pod_cgroup
+from edgekube.node.pod.pod_devices import PodDevices
 from edgekube.node.pod.size import excess
 from edgekube.node.pod.spec import has_loopback_host_port
 from edgekube.node.pod.state import (
     AttachNetwork,
     DetachNetwork,
     Failure,
+    FinishWorker,
     MakeVolumes,
     RemoveVolumes,
     WorkerState,
 )
+from edgekube.node.pod_cgroups import PodCgroups
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes.etc import pod_hostname
+from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.projected import DEFAULT_EXPIRATION
 
 HEAD_START_SECONDS = 0.03
 """How long attaching leaves the event loop to volumes and the container's specification, which the runtime waits for."""
 
 
-class PodSandbox:
-    """The steps of one pod's plan that make and remove its sandbox; each says whether to go on."""
+class SandboxFailures:
+    """Records why a pod's network or volumes cannot be set up, and when to retry."""
 
-    def __init__(self, context: KubeletContext, memory: WorkerState) -> None:
-        self._context, self._memory = context, memory
-        self._tokens: dict[tuple[str, int], tuple[str, str]] = {}
-        """By audience and seconds: token and expiry, asked for ahead of time and used once."""
+    def __init__(self, memory: WorkerState, *, events: EventRecorder, clock: Clock) -> None:
+        self._memory = memory
+        self._events = events
+        self._clock = clock
         self._backoff = Backoff[str](first=1.0, limit=120.0)
+
+    def record(self, pod: core_v1.Pod, reason: str, *, message: str) -> Failure:
+        """Store a failure in the worker's state, record it as an event, and return it."""
+        now = self._clock()
+        failure = Failure(
+            reason=reason, message=message, at=now, retry_at=now + self._backoff.next("sandbox")
+        )
+        self._memory.sandbox = failure
+        self._events.pod_event(pod, reason, message, warning=True)
+        return failure
+
+    def clear(self) -> None:
+        """Remove the stored failure and reset the backoff."""
+        self._memory.sandbox = None
+        self._backoff.forget("sandbox")
+
+
+class PodTokens:
+    """Requests the service account tokens for one pod's projected volumes."""
+
+    def __init__(self, reporter: Reporter) -> None:
+        self._reporter = reporter
+        self._prefetched: dict[tuple[str, int], tuple[str, str]] = {}
+
+    async def prefetch(self, pod: core_v1.Pod) -> None:
+        """Request all of the pod's tokens ahead of time. Errors are ignored, because `get` requests them again."""
+
+        async def fetch(source: core_v1.ServiceAccountTokenProjection) -> None:
+            seconds = source.expiration_seconds or DEFAULT_EXPIRATION
+            with contextlib.suppress(EdgekubeError):
+                self._prefetched[source.audience, seconds] = await self._request(
+                    pod, source.audience, seconds
+                )
+
+        requests = [
+            fetch(source.service_account_token)
+            for volume in pod.spec.volumes
+            if volume.projected is not None
+            for source in volume.projected.sources
+            if source.service_account_token is not None
+        ]
+        await asyncio.gather(*requests)
+
+    async def get(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:
+        """Return a token and its expiration time. A prefetched token is used only once. Raises EdgekubeError."""
+        return self._prefetched.pop((audience, seconds), None) or await self._request(pod, audience, seconds)
+
+    async def _request(self, pod: core_v1.Pod, audience: str, seconds: int) -> tuple[str, str]:
+        account = Key(pod.metadata.namespace, pod.spec.service_account_name or "default")
+        return await self._reporter.service_account_token(account, audience, seconds, pod)
+
+
+class SandboxNetwork:
+    """Attaches one pod to the pod network."""
+
+    def __init__(
+        self,
+        memory: WorkerState,
+        *,
+        node_name: str,
+        network: NetworkState,
+        containers: ContainerCache,
+        images: NodeImages,
+        tokens: PodTokens,
+        failures: SandboxFailures,
+    ) -> None:
+        self._memory = memory
+        self._node_name = node_name
+        self._network = network
+        self._containers = containers
+        self._images = images
+        self._tokens = tokens
+        self._failures = failures
         self._attaching: asyncio.Task[Attachment] | None = None
         self._has_tried = False
         self.may_attach = asyncio.Event()
@@ -56,18 +139,22 @@ class PodSandbox:
 
     async def attach(self, pod: core_v1.Pod, _step: AttachNetwork) -> bool:
         """Give the pod its network namespace and address."""
-        network = self._context.network
+        network = self._network.pod_network
         if network is None:
             return False
         if too_many := excess(pod):
-            self._failed(pod, "FailedCreatePodSandBox", f"Failed to create pod sandbox: {too_many}")
+            self._failures.record(
+                pod, "FailedCreatePodSandBox", message=f"Failed to create pod sandbox: {too_many}"
+            )
             return False
         try:
-            self._memory.attachment, _ = await asyncio.gather(self._begin(network, pod), self._warm(pod))
+            self._memory.attachment, _ = await asyncio.gather(self._begin(network, pod), self._prefetch(pod))
         except NetworkError as error:
-            self._failed(pod, "FailedCreatePodSandBox", f"Failed to create pod sandbox: {error}")
+            self._failures.record(
+                pod, "FailedCreatePodSandBox", message=f"Failed to create pod sandbox: {error}"
+            )
             return False
-        self._made()
+        self._failures.clear()
         return True
 
     async def _begin(self, network: PodNetwork, pod: core_v1.Pod) -> Attachment:
@@ -76,10 +163,10 @@ class PodSandbox:
         desired = {s.name.replace("/", "."): s.value for s in security.sysctls} if security else {}
         sysctls = {key: value for key, value in desired.items() if key.startswith("net.")}
         attach = partial(
-            network.attach, uid, pod_hostname(pod, self._context.config.node_name), sysctls=sysctls,
+            network.attach, uid, pod_hostname(pod, self._node_name), sysctls=sysctls,
             bandwidth=bandwidth, loopback=has_loopback_host_port(pod),
         )  # fmt: skip
-        if self._has_tried or sysctls or bandwidth != UNLIMITED or self._context.containers.of_pod(uid):
+        if self._has_tried or sysctls or bandwidth != UNLIMITED or self._containers.of_pod(uid):
             return await attach()
         self._has_tried = True
         reserved = await network.reserve(uid)
@@ -100,95 +187,110 @@ class PodSandbox:
         try:
             self._memory.attachment = await task
         except NetworkError as error:
-            self._failed(pod, "FailedCreatePodSandBox", f"Failed to create pod sandbox: {error}")
+            self._failures.record(
+                pod, "FailedCreatePodSandBox", message=f"Failed to create pod sandbox: {error}"
+            )
 
     async def close(self) -> None:
         """Give up attaching: the agent ends."""
         if self._attaching is not None:
             await drop(self._attaching)
 
-    async def _warm(self, pod: core_v1.Pod) -> None:
-        """Ask meanwhile for what the next steps will want: tokens, and the first container's image."""
-        account = Key(pod.metadata.namespace, pod.spec.service_account_name or "default")
-
-        async def ask(source: core_v1.ServiceAccountTokenProjection) -> None:
-            seconds = source.expiration_seconds or DEFAULT_EXPIRATION
-            with contextlib.suppress(EdgekubeError):
-                self._tokens[source.audience, seconds] = await self._context.reporter.service_account_token(
-                    account, source.audience, seconds, pod
-                )
-
-        wanted = [
-            ask(source.service_account_token)
-            for volume in pod.spec.volumes
-            if volume.projected is not None
-            for source in volume.projected.sources
-            if source.service_account_token is not None
-        ]
+    async def _prefetch(self, pod: core_v1.Pod) -> None:
+        """Fetch what the next steps need: the first container's image and the pod's tokens."""
         first = (*pod.spec.init_containers, *pod.spec.containers)[0]
-        await asyncio.gather(self._context.images.warm(first), *wanted)
+        await asyncio.gather(self._images.warm(first), self._tokens.prefetch(pod))
 
-    async def make_volumes(self, pod: core_v1.Pod, _step: MakeVolumes) -> bool:
-        """Make the pod's volumes, or bring them up to date."""
-        memory, host = self._memory, self._context
+
+class SandboxVolumes:
+    """Sets up one pod's resource claims and volumes."""
+
+    def __init__(
+        self,
+        memory: WorkerState,
+        *,
+        volumes: VolumeManager,
+        devices: PodDevices,
+        network: NetworkState,
+        resources: NodeResources,
+        containers: ContainerCache,
+        tokens: PodTokens,
+        failures: SandboxFailures,
+    ) -> None:
+        self._memory = memory
+        self._volumes = volumes
+        self._devices = devices
+        self._network = network
+        self._resources = resources
+        self._containers = containers
+        self._tokens = tokens
+        self._failures = failures
+
+    async def make(self, pod: core_v1.Pod, _step: MakeVolumes) -> bool:
+        """Create or update the pod's volumes. Return False if that failed."""
+        memory = self._memory
         if not memory.volumes_ready and not await self._prepare_claims(pod):
             return False
         memory.volumes_stale = False
-        attachment = memory.attachment
-        address = host.config.node_ip if attachment is None else attachment.address
-
-        async def token(audience: str, seconds: int) -> tuple[str, str]:
-            if (asked := self._tokens.pop((audience, seconds), None)) is not None:
-                return asked
-            account = Key(pod.metadata.namespace, pod.spec.service_account_name or "default")
-            return await host.reporter.service_account_token(account, audience, seconds, pod)
-
+        address = self._network.pod_address(memory.attachment)
         try:
-            memory.volumes_refresh_at = await host.volumes.make(
+            memory.volumes_refresh_at = await self._volumes.make(
                 with_granted_resources(pod, memory.granted),
-                host.place(address, attachment),
-                token,
-                resumed=bool(host.containers.of_pod(pod.metadata.uid)),
+                self._network.placement(
+                    address, memory.attachment, allocatable=self._resources.allocatable()
+                ),
+                partial(self._tokens.get, pod),
+                resumed=bool(self._containers.of_pod(pod.metadata.uid)),
             )
         except (EdgekubeError, OSError) as error:
-            self._failed(pod, "FailedMount", str(error))
-            assert memory.sandbox is not None
-            memory.volumes_refresh_at = memory.sandbox.retry_at
+            memory.volumes_refresh_at = self._failures.record(pod, "FailedMount", message=str(error)).retry_at
             return False
         memory.volumes_ready = True
-        self._made()
+        self._failures.clear()
         return True
 
     async def _prepare_claims(self, pod: core_v1.Pod) -> bool:
-        host = self._context
         try:
-            claims = reserved_claims(pod, host.cache.resource_claims)
-            await host.plugins.dra.prepare(pod.metadata.uid, claims.values(), boot_id=host.facts.boot_id)
+            await self._devices.prepare_claims(pod)
         except EdgekubeError as error:
-            self._failed(
-                pod, "FailedPrepareDynamicResources", f"Failed to prepare dynamic resources: {error}"
-            )
+            message = f"Failed to prepare dynamic resources: {error}"
+            self._failures.record(pod, "FailedPrepareDynamicResources", message=message)
             return False
         return True
 
-    def _made(self) -> None:
-        self._memory.sandbox = None
-        self._backoff.forget("sandbox")
 
-    def _failed(self, pod: core_v1.Pod, reason: str, message: str) -> None:
-        now = self._context.clock()
-        delay = self._backoff.next("sandbox")
-        self._memory.sandbox = Failure(reason=reason, message=message, at=now, retry_at=now + delay)
-        self._context.event(pod, reason, message, warning=True)
+class PodCleanup:
+    """Removes the network, volumes and cgroup of one pod whose containers have exited."""
+
+    def __init__(
+        self,
+        memory: WorkerState,
+        *,
+        config: KubeletConfig,
+        network: NetworkState,
+        volumes: VolumeManager,
+        devices: PodDevices,
+        cgroups: PodCgroups,
+        reporter: Reporter,
+        events: EventRecorder,
+    ) -> None:
+        self._memory = memory
+        self._config = config
+        self._network = network
+        self._volumes = volumes
+        self._devices = devices
+        self._cgroups = cgroups
+        self._reporter = reporter
+        self._events = events
 
     async def detach(self, pod: core_v1.Pod, _step: DetachNetwork) -> bool:
         """Take the pod's network away; raises NetworkError."""
-        network = self._context.network
+        network = self._network.pod_network
         if network is not None:
             try:
                 await network.detach(pod.metadata.uid)
             except NetworkError as error:
-                self._context.event(pod, "FailedKillPod", f"error killing pod: {error}", warning=True)
+                self._events.pod_event(pod, "FailedKillPod", f"error killing pod: {error}", warning=True)
                 raise
         self._memory.attachment = None
         self._memory.detached = True
@@ -196,17 +298,23 @@ class PodSandbox:
 
     async def remove_volumes(self, pod: core_v1.Pod, step: RemoveVolumes) -> bool:
         """Unmount and delete the pod's volumes; raises EdgekubeError."""
-        config = self._context.config
+        config = self._config
         try:
-            await self._context.plugins.dra.unprepare(pod.metadata.uid)
-            await self._context.volumes.remove(PodFolder.of(config.pods_dir, pod), everything=step.everything)
+            await self._devices.unprepare_claims(pod)
+            await self._volumes.remove(PodFolder.of(config.pods_dir, pod), everything=step.everything)
         except EdgekubeError as error:
-            self._context.event(pod, "FailedUnmount", str(error), warning=True)
+            self._events.pod_event(pod, "FailedUnmount", str(error), warning=True)
             raise
         if step.everything:
             path = pod_cgroup(config, pod)
             remove_cgroup(config.cgroup_mount, path)
-            self._context.cgroups.drop(pod.metadata.uid, path)
+            self._cgroups.drop(pod.metadata.uid, path)
         self._memory.volumes_removed = True
         self._memory.volumes_refresh_at = math.inf
+        return True
+
+    async def finish(self, pod: core_v1.Pod, _step: FinishWorker) -> bool:
+        """Report that the pod is gone, unless the server has already removed it."""
+        if not self._memory.removed:
+            self._reporter.pod_gone(key_of(pod), pod.metadata.uid)
         return True

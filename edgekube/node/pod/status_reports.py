@@ -4,7 +4,8 @@ import asyncio
 
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
-from edgekube.node.kubelet_context import KubeletContext
+from edgekube.control.reporter import Reporter
+from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 
 REPLACEMENT_SECONDS = 1.0
 """The kubelet's period of looking at containers: it shows nothing of a replacement that takes less."""
@@ -15,12 +16,23 @@ PASSING_SECONDS = 0.25
 class StatusReports:
     """Reports what is news; after a restart of the agent once, since a report may have been lost with it."""
 
-    def __init__(self, context: KubeletContext, pod: core_v1.Pod) -> None:
-        self._context, self._key, self._uid = context, key_of(pod), pod.metadata.uid
+    def __init__(self, pod: core_v1.Pod, *, reporter: Reporter, checkpoint: StatusCheckpoint) -> None:
+        self._key = key_of(pod)
+        self._uid = pod.metadata.uid
+        self._reporter = reporter
+        self._checkpoint = checkpoint
         self._newest: core_v1.PodStatus | None = None
         self._unsent: core_v1.PodStatus | None = None
         self._pause: asyncio.TimerHandle | None = None
         self._passing: asyncio.TimerHandle | None = None
+
+    def load_checkpoint(self) -> core_v1.PodStatus | None:
+        """Return the last status that was saved for the pod, or None if there is none."""
+        return self._checkpoint.load(self._uid)
+
+    def delete_checkpoint(self) -> None:
+        """Delete the saved status of a pod that is gone."""
+        self._checkpoint.forget(self._uid)
 
     def report_unless_replaced(self, status: core_v1.PodStatus) -> None:
         """Report a status only if no other follows at once: each is a write here and on the server."""
@@ -40,7 +52,7 @@ class StatusReports:
         self.drop_passing()
         if status != self._newest:
             self._newest = self._unsent = status
-            self._context.status_checkpoint.keep(self._uid, status)
+            self._checkpoint.keep(self._uid, status)
             if self._pause is None:
                 self.flush()
 
@@ -55,5 +67,5 @@ class StatusReports:
         if self._pause is not None:
             self._pause.cancel()
         if self._unsent is not None:
-            self._context.reporter.pod_status(self._key, self._uid, self._unsent)
+            self._reporter.pod_status(self._key, self._uid, self._unsent)
         self._pause = self._unsent = None

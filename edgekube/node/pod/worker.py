@@ -11,20 +11,19 @@ from dataclasses import replace
 from edgekube.api.conditions import has_condition
 from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
-from edgekube.control.recorded_times import STEP_SECONDS, RecordedTimes
 from edgekube.lib.aio import unless
 from edgekube.lib.backoff import Backoff
-from edgekube.lib.clock import parse_time
+from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.container_labels import CONTAINER_NAME
-from edgekube.node.kubelet_context import KubeletContext
-from edgekube.node.pod.allocation import FreeResources, requested_resources
+from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.pod.allocation import Allocations
 from edgekube.node.pod.container_view import ContainerView, container_views
-from edgekube.node.pod.device_health import device_health
 from edgekube.node.pod.executor import PodExecutor
+from edgekube.node.pod.observer import PodObserver
 from edgekube.node.pod.plan import plan
 from edgekube.node.pod.resize import IN_PROGRESS, resize_message
-from edgekube.node.pod.spec import DEFAULT_GRACE, container_named, full_name, grace_of
+from edgekube.node.pod.spec import DEFAULT_GRACE, full_name, grace_of
 from edgekube.node.pod.state import (
     AttachNetwork,
     CreateContainer,
@@ -40,12 +39,10 @@ from edgekube.node.pod.state import (
     WorkerState,
 )
 from edgekube.node.pod.status_reports import StatusReports
-from edgekube.node.pod.termination_message import termination_message
-from edgekube.node.pod_folder import PodFolder
 from edgekube.node.probes.check import ProbeResult, ProbeTarget
-from edgekube.node.probes.prober import ProbeKey, ProbeSpec
+from edgekube.node.probes.prober import ProbeKey, Prober, ProbeSpec
 from edgekube.node.probes.state import UNKNOWN, Health, ProbeKind, judge
-from edgekube.runtime.base import ContainerInfo, ContainerPhase
+from edgekube.runtime.base import ContainerPhase
 
 log = logging.getLogger(__name__)
 
@@ -58,29 +55,43 @@ WHILE_ATTACHING = frozenset({MakeVolumes, EnsureImage, CreateContainer})
 class PodWorker:
     """Keeps one pod in line with its spec until it is gone."""
 
-    def __init__(self, context: KubeletContext, pod: core_v1.Pod) -> None:
+    def __init__(
+        self,
+        pod: core_v1.Pod,
+        memory: WorkerState,
+        *,
+        observer: PodObserver,
+        executor: PodExecutor,
+        reports: StatusReports,
+        prober: Prober,
+        allocations: Allocations,
+        events: EventRecorder,
+        clock: Clock,
+    ) -> None:
         self.pod = pod
         self.finished = False
-        self.memory = WorkerState()
+        self.memory = memory
         self.holds: dict[str, float] = {}
         """Grace periods, by who suspended the pod."""
-        self._context = context
-        self._steps = PodExecutor(context, self.memory)
+        self._observer = observer
+        self._executor = executor
+        self._reports = reports
+        self._prober = prober
+        self._allocations = allocations
+        self._events = events
+        self._clock = clock
         self._wake = asyncio.Event()
         self._ending = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._backoff = Backoff[str](first=0.5, limit=60.0)
-        self._reports = StatusReports(context, pod)
         self._told: set[tuple[str, str]] = set()
-        self._clock_offset = context.times.offset()
         self._recall()
-        infos = context.containers.of_pod(pod.metadata.uid)
-        self.memory.granted = context.allocations.load(pod, infos)
+        self.memory.granted = allocations.load(pod, observer.containers_of(pod))
         self.update(pod)
 
     def _recall(self) -> None:
         """Take up what was known before the agent was restarted, lest ready pods leave their services."""
-        status = self._context.status_checkpoint.load(self.pod.metadata.uid)
+        status = self._reports.load_checkpoint()
         if status is None:
             return
         self.memory.status = status
@@ -116,7 +127,7 @@ class PodWorker:
             self.memory.volumes_stale = True
         if pod.metadata.deletion_timestamp:
             if self._ending.is_set() and grace_of(pod) < grace_of(before):
-                self._steps.hurry.set()
+                self._executor.hurry.set()
             self._ending.set()
         self.wake()
 
@@ -124,7 +135,7 @@ class PodWorker:
         """The pod was deleted behind our back: end it."""
         self.memory.removed = True
         if self._ending.is_set() and grace_of(self.pod) > DEFAULT_GRACE:
-            self._steps.hurry.set()
+            self._executor.hurry.set()
         self._ending.set()
         self.wake()
 
@@ -152,14 +163,14 @@ class PodWorker:
         if known is None or is_sooner:
             self.memory.termination = replace(known or termination, grace=termination.grace)
             if is_sooner and self._ending.is_set():
-                self._steps.hurry.set()
+                self._executor.hurry.set()
             self._ending.set()
             self.wake()
 
     @property
     def running(self) -> bool:
         """Whether any of its containers runs."""
-        infos = self._context.containers.of_pod(self.pod.metadata.uid)
+        infos = self._observer.containers_of(self.pod)
         return any(info.phase is ContainerPhase.RUNNING for info in infos)
 
     def suspend(self, grace: float, *, holder: str = "shutdown") -> None:
@@ -215,10 +226,10 @@ class PodWorker:
                 self._sleep(await self._guarded())
         finally:
             self._reports.drop_passing()
-            await self._steps.sandbox.close()
-        self._context.prober.set_probes(self.pod.metadata.uid, {}, self._verdict)
-        self._context.status_checkpoint.forget(self.pod.metadata.uid)
-        self._context.allocations.forget(self.pod.metadata.uid)
+            await self._executor.network.close()
+        self._prober.set_probes(self.pod.metadata.uid, {}, self._verdict)
+        self._reports.delete_checkpoint()
+        self._allocations.forget(self.pod.metadata.uid)
         self._sleep(None)
 
     async def _guarded(self) -> float | None:
@@ -243,13 +254,13 @@ class PodWorker:
 
     async def _look(self) -> float | None:
         for _ in range(ENOUGH):
-            observed = self._observe()
-            todo = plan(self.pod, observed, self.memory, self._context.clock())
-            sandbox = self._steps.sandbox
-            if sandbox.is_attaching and not (
+            observed = self._observer.observe(self.pod)
+            todo = plan(self.pod, observed, self.memory, self._clock())
+            network = self._executor.network
+            if network.is_attaching and not (
                 todo.steps and WHILE_ATTACHING.issuperset(map(type, todo.steps))
             ):
-                await sandbox.finish_attaching(self.pod)
+                await network.finish_attaching(self.pod)
                 continue
             self._tell(todo)
             self._probe(observed)
@@ -267,45 +278,13 @@ class PodWorker:
     async def _perform(self, step: Step) -> bool:
         """Do a step; pulling, postStart hooks and stops are dropped when the pod is to end, which has its own grace."""
         if not isinstance(step, EnsureImage | RunContainer | StopContainers) or self._ending.is_set():
-            return await self._steps.perform(self.pod, step)
-        done, _ = await unless(self._ending, self._steps.perform(self.pod, step))
+            return await self._executor.perform(self.pod, step)
+        done, _ = await unless(self._ending, self._executor.perform(self.pod, step))
         return bool(done)
-
-    def _observe(self) -> ObservedPod:
-        host = self._context
-        uid = self.pod.metadata.uid
-        if abs(step := host.times.offset() - self._clock_offset) > STEP_SECONDS:
-            self.memory.clock_set(step)
-        self._clock_offset += step
-        infos = tuple(placed(info, host.times) for info in host.containers.of_pod(uid))
-        known = self.pod.status.start_time or (self.memory.status.start_time if self.memory.status else "")
-        folder = PodFolder.of(host.config.pods_dir, self.pod)
-        for info in infos:
-            if info.phase is ContainerPhase.EXITED and info.id not in self.memory.messages:
-                container = container_named(self.pod, info.labels.get(CONTAINER_NAME, ""))
-                text = termination_message(folder, container, info) if container else ""
-                self.memory.messages[info.id] = text
-        return ObservedPod(
-            containers=infos,
-            node_ip=host.config.node_ip,
-            other_ip=host.config.other_ip,
-            boot_id=host.facts.boot_id,
-            network_ready=host.network is not None,
-            begun_at=host.times.place(parse_time(known)) if known else None,
-            room=self._room(),
-            device_health=device_health(host, self.pod),
-        )
-
-    def _room(self) -> FreeResources | None:
-        """Return what the node has for this pod; only looked at while it asks for something else than it has."""
-        host, pod = self._context, self.pod
-        if requested_resources(pod) == self.memory.granted:
-            return None
-        return host.allocations.room(pod.metadata.uid, host.cache.pods, host.allocatable())
 
     def _tell(self, todo: Plan) -> None:
         if _resizes(self.memory.status) and not _resizes(todo.status) and not todo.final:
-            self._context.event(
+            self._events.pod_event(
                 self.pod, "ResizeCompleted", f"Pod resize completed: {resize_message(self.pod)}"
             )
         self.memory.status = todo.status
@@ -323,7 +302,7 @@ class PodWorker:
             if (notice.reason, notice.once) not in self._told:
                 self._told.add((notice.reason, notice.once))
                 warning = notice.type == "Warning"
-                self._context.event(
+                self._events.pod_event(
                     self.pod, notice.reason, notice.message, warning=warning, container=notice.container
                 )
 
@@ -333,13 +312,13 @@ class PodWorker:
         specs: dict[ProbeKey, ProbeSpec] = {}
         if not self.memory.final:
             for row in container_views(self.pod, observed, self.memory):
-                specs |= self._probe_specs(row)
+                specs |= self._probe_specs(row, observed.node_ip)
         if self._ending.is_set():
             # Who still serves while the pod ends is asked on; nobody is started anew.
             specs = {key: spec for key, spec in specs.items() if key.kind is ProbeKind.READINESS}
-        self._context.prober.set_probes(self.pod.metadata.uid, specs, self._verdict)
+        self._prober.set_probes(self.pod.metadata.uid, specs, self._verdict)
 
-    def _probe_specs(self, row: ContainerView) -> dict[ProbeKey, ProbeSpec]:
+    def _probe_specs(self, row: ContainerView, node_ip: str) -> dict[ProbeKey, ProbeSpec]:
         info, container = row.current, row.container
         if info is None or not row.running:
             return {}
@@ -350,7 +329,7 @@ class PodWorker:
         if container.startup_probe is not None and row.health.started is not True:
             probes = {ProbeKind.STARTUP: container.startup_probe}
         attachment = self.memory.attachment
-        address = self._context.config.node_ip if attachment is None else attachment.address
+        address = node_ip if attachment is None else attachment.address
         target = ProbeTarget(container=container, id=info.id, address=address)
         return {
             ProbeKey(info.id, kind): ProbeSpec(probe=probe, target=target, since=info.started_at)
@@ -362,10 +341,10 @@ class PodWorker:
         name = self._name_of(key.container)
         if not answer.success:
             text = f"{key.kind.title} probe failed: {answer.output}"
-            self._context.event(self.pod, "Unhealthy", text, warning=True, container=name)
+            self._events.pod_event(self.pod, "Unhealthy", text, warning=True, container=name)
         elif answer.warning:
             text = f"{key.kind.title} probe warning: {answer.output}"
-            self._context.event(self.pod, "ProbeWarning", text, warning=True, container=name)
+            self._events.pod_event(self.pod, "ProbeWarning", text, warning=True, container=name)
         if verdict is None:
             return
         message = f"Container {name} failed {key.kind.value} probe, will be restarted"
@@ -373,22 +352,14 @@ class PodWorker:
         self.memory.health[key.container] = judge(known, key.kind, verdict=verdict, message=message)
         if self._ending.is_set():
             # The worker is busy stopping; whether the pod still serves is told meanwhile.
-            self._tell(plan(self.pod, self._observe(), self.memory, self._context.clock()))
+            self._tell(plan(self.pod, self._observer.observe(self.pod), self.memory, self._clock()))
         self.wake()
 
     def _name_of(self, identity: str) -> str:
-        infos = self._context.containers.of_pod(self.pod.metadata.uid)
+        infos = self._observer.containers_of(self.pod)
         return next((info.labels.get(CONTAINER_NAME, "") for info in infos if info.id == identity), "")
 
 
 def _resizes(status: core_v1.PodStatus | None) -> bool:
     """Tell whether a status says that a resize is under way."""
     return status is not None and any(condition.type == IN_PROGRESS for condition in status.conditions)
-
-
-def placed(info: ContainerInfo, times: RecordedTimes) -> ContainerInfo:
-    """Return a container with its times as the clock is set now."""
-    begun, ended = (times.past(told) if told else told for told in (info.started_at, info.finished_at))
-    if (begun, ended) == (info.started_at, info.finished_at):
-        return info
-    return replace(info, started_at=begun, finished_at=ended)
