@@ -1,7 +1,7 @@
-"""Look up entries in the `status.conditions` of typed objects."""
+"""Look up entries in the `status.conditions` of an object."""
 
-from collections.abc import Iterable
-from typing import Protocol, TypeVar
+from collections.abc import Iterable, Mapping
+from typing import Any, Protocol, TypeVar
 
 
 class Condition(Protocol):
@@ -29,3 +29,9 @@ def find_condition(conditions: Iterable[C], condition_type: str) -> C | None:
 def has_condition(conditions: Iterable[Condition], condition_type: str, *, status: str = "True") -> bool:
     """Return whether a condition of a type exists and has the given status."""
     return any(each.type == condition_type and each.status == status for each in conditions)
+
+
+def is_condition_true(obj: Mapping[str, Any], condition_type: str) -> bool:
+    """Return whether an object in its JSON form has a condition of a type with the status "True"."""
+    conditions = (obj.get("status") or {}).get("conditions") or ()
+    return any(each.get("type") == condition_type and each.get("status") == "True" for each in conditions)

@@ -10,6 +10,7 @@ from datetime import datetime
 
 import msgspec
 
+from edgekube.api.conditions import is_condition_true
 from edgekube.api.errors import BadRequest, Cause, Conflict, Forbidden, InternalError, TooManyRequests
 from edgekube.api.validation.label_selector import matches
 from edgekube.apiserver.node.report_limits import is_mirror
@@ -80,8 +81,7 @@ def needs_budget(pod: Tree) -> bool:
 
 def is_ready(pod: Tree) -> bool:
     """Whether a pod is healthy, as budgets count."""
-    conditions = (pod.get("status") or {}).get("conditions") or ()
-    return any(c.get("type") == "Ready" and c.get("status") == "True" for c in conditions)
+    return is_condition_true(pod, "Ready")
 
 
 def may_evict_unhealthy(budget: Tree, pod: Tree) -> bool:

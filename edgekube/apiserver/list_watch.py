@@ -1,7 +1,6 @@
 """List and watch: resource versions, pages and bookmarks (Kubernetes docs, "API Concepts")."""
 
 import asyncio
-import base64
 import random
 import secrets
 from collections.abc import Mapping, Sequence
@@ -22,6 +21,7 @@ from edgekube.apiserver.request import Response, Tree, truthy
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.apiserver.watch_stream import Events, WatchOptions, WatchStream, error_stream
+from edgekube.lib.base64url import decode_base64url, encode_base64url
 from edgekube.lib.decoding import decode_json
 
 VERSION_MATCHES = ("", "NotOlderThan", "Exact")
@@ -53,13 +53,13 @@ class ContinueToken(msgspec.Struct, frozen=True):
 
     def text(self) -> str:
         """Encode the token."""
-        return base64.urlsafe_b64encode(msgspec.json.encode(self)).decode().rstrip("=")
+        return encode_base64url(msgspec.json.encode(self))
 
     @classmethod
     def parse(cls, text: str) -> "ContinueToken":
         """Decode a token; raises BadRequest."""
         try:
-            raw = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+            raw = decode_base64url(text)
             return decode_json(raw, cls)
         except ValueError as error:
             raise BadRequest(f"continue key is not valid: {error}") from error

@@ -9,7 +9,7 @@ for outgoing connections, and `port_publisher` for incoming ones.
 import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from edgekube.api.conditions import is_condition_true
 from edgekube.api.errors import NotFound, StatusError
 from edgekube.app import host_network, own_node, sandbox, saved_options
 from edgekube.app.cluster_name import check_name, stored_name
@@ -231,8 +232,7 @@ class Api:
             node = self.json("GET", f"/api/v1/nodes/{name}")
         except UpError:
             return False
-        conditions: Sequence[dict[str, Any]] = node.get("status", {}).get("conditions", ())
-        return any((c["type"], c["status"]) == ("Ready", "True") for c in conditions)
+        return is_condition_true(node, "Ready")
 
     def node_missing(self, name: str) -> bool:
         """Tell whether the server says that there is no such Node."""

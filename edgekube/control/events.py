@@ -21,6 +21,7 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.base import Unreachable
 from edgekube.client.typed import Client
 from edgekube.lib.clock import Clock, format_time
+from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -92,7 +93,7 @@ class EventBroadcaster:
         self._pending: OrderedDict[EventKey, int] = OrderedDict()
         self._known: OrderedDict[EventKey, _WrittenEvent] = OrderedDict()
         self._similar: OrderedDict[EventKey, tuple[float, set[str]]] = OrderedDict()
-        self._buckets: OrderedDict[tuple[str, str], tuple[float, float]] = OrderedDict()
+        self._buckets = SourceBuckets(TokenBucket(1 / REFILL_SECONDS, BURST), max_sources=CACHE_SIZE)
         self._wake = asyncio.Event()
         self._serial = 0
         self.dropped = 0
@@ -182,13 +183,8 @@ class EventBroadcaster:
         return replace(event, message=COMBINED)
 
     def _allowed(self, event: EventKey) -> bool:
-        now, owner = self._clock(), (event.about.uid or event.about.name, event.component)
-        left, since = self._buckets.get(owner, (float(BURST), now))
-        left = min(float(BURST), left + max(0.0, now - since) / REFILL_SECONDS)
-        self._buckets[owner] = (left - 1 if left >= 1 else left, now)
-        self._buckets.move_to_end(owner)
-        _trim(self._buckets)
-        return left >= 1
+        owner = (event.about.uid or event.about.name, event.component)
+        return self._buckets.take(owner, self._clock())
 
 
 class EventRecorder:

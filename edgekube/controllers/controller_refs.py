@@ -1,6 +1,6 @@
 """Controller references: adopt matching orphans, release objects that no longer match (ControllerRefManager)."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -63,6 +63,30 @@ def owner_keys(obj: Object, kind: str) -> Iterable[Key]:
     """Return the key of the controller of `obj` if it is of that kind."""
     reference = get_controller_of(obj)
     return [Key(obj.metadata.namespace, reference.name)] if reference and reference.kind == kind else []
+
+
+def owner_or_adopter_keys(
+    obj: Object,
+    kind: str,
+    *,
+    by_namespace: Index[T, str],
+    selector_of: Callable[[T], meta_v1.LabelSelector | None],
+) -> Iterable[Key]:
+    """
+    Return the keys of the workloads to reconcile when an object changes.
+
+    That is the object's controller, or every workload that could adopt the object if it has no controller.
+
+    Args:
+        obj: A pod or a ReplicaSet.
+        kind: The kind of the workloads.
+        by_namespace: All workloads of that kind, indexed by namespace.
+        selector_of: Returns the label selector of a workload.
+    """
+    if get_controller_of(obj) is not None:
+        return owner_keys(obj, kind)
+    workloads = by_namespace.of(obj.metadata.namespace)
+    return [key_of(workload) for workload in workloads if matches(selector_of(workload), obj.metadata.labels)]
 
 
 def controller_reference(owner: InvolvedObject) -> meta_v1.OwnerReference:

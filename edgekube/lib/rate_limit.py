@@ -1,5 +1,6 @@
 """Token buckets. Times are seconds of a monotonic clock."""
 
+from collections.abc import Hashable
 from dataclasses import dataclass
 
 MAX_SOURCES = 4096
@@ -39,19 +40,32 @@ class FloodGate(TokenBucket):
 
 
 class SourceBuckets:
-    """A bucket like `each` for every source, up to MAX_SOURCES."""
+    """
+    A separate token bucket for each source of events.
 
-    def __init__(self, each: TokenBucket) -> None:
+    The times may also come from the wall clock. If it is set back, the buckets continue to fill from the new time.
+
+    Args:
+        each: The rate and the burst of every bucket.
+        max_sources: Beyond this number, the bucket that was used least recently is discarded.
+    """
+
+    def __init__(self, each: TokenBucket, *, max_sources: int = MAX_SOURCES) -> None:
         self._each = each
-        self._buckets: dict[str, TokenBucket] = {}
+        self._max_sources = max_sources
+        self._buckets: dict[Hashable, TokenBucket] = {}
+        self._previous_time = -float("inf")
+        self._seconds_set_back = 0.0
 
-    def take(self, source: str, now: float) -> bool:
-        """Count an event of `source` if it is allowed, and tell whether it is."""
+    def take(self, source: Hashable, now: float) -> bool:
+        """Return whether an event of `source` is allowed, and count it if it is."""
+        self._seconds_set_back += max(0.0, self._previous_time - now)
+        self._previous_time = now
         bucket = self._buckets.pop(source, None) or TokenBucket(self._each.rate, self._each.burst)
         self._buckets[source] = bucket
-        if len(self._buckets) > MAX_SOURCES:
+        if len(self._buckets) > self._max_sources:
             del self._buckets[next(iter(self._buckets))]
-        return bucket.take(now)
+        return bucket.take(now + self._seconds_set_back)
 
 
 class SourceRateLimit:

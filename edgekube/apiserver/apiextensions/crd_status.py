@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from edgekube.api.conditions import is_condition_true
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.apiextensions.resources import storage_version
 from edgekube.apiserver.registry.deletion import CRD_FINALIZER
@@ -46,8 +47,7 @@ def naming_status(definition: Tree, others: Iterable[AnyResource], now: str) -> 
 
 def is_established(definition: Tree) -> bool:
     """Whether the definition's resources are served."""
-    conditions = (definition.get("status") or {}).get("conditions") or ()
-    return any(c["type"] == ESTABLISHED and c["status"] == "True" for c in conditions)
+    return is_condition_true(definition, ESTABLISHED)
 
 
 def terminating_status(status: Tree, reason: str, message: str, now: str, *, done: bool = False) -> Tree:

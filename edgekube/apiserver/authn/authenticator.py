@@ -1,6 +1,5 @@
 """Authentication: the chain of authenticators that turns credentials into a user."""
 
-import base64
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
@@ -8,6 +7,7 @@ import msgspec
 
 from edgekube.api.errors import Unauthorized
 from edgekube.apiserver.authn.user import ANONYMOUS, User, with_authenticated_group
+from edgekube.lib.base64url import decode_base64url
 
 BEARER = "bearer "
 PROTOCOLS_HEADER = "sec-websocket-protocol"
@@ -46,7 +46,7 @@ def _websocket_token(header: str) -> str:
         if (text := name.strip()).startswith(TOKEN_SUBPROTOCOL):
             encoded = text.removeprefix(TOKEN_SUBPROTOCOL)
             try:
-                return base64.urlsafe_b64decode(encoded + "=" * (-len(encoded) % 4)).decode()
+                return decode_base64url(encoded).decode()
             except ValueError as error:
                 raise Unauthorized("Unauthorized") from error
     return ""

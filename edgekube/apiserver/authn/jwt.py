@@ -1,11 +1,11 @@
 """JSON Web Tokens signed with ECDSA P-256 (RFC 7519, RFC 7518 §3.4: ES256)."""
 
-import base64
 import hashlib
 from typing import Any
 
 import msgspec
 
+from edgekube.lib.base64url import decode_base64url, encode_base64url
 from edgekube.lib.decoding import decode_json
 from edgekube.lib.errors import EdgekubeError
 
@@ -38,9 +38,11 @@ class TokenSigner:
         from cryptography.hazmat.primitives.asymmetric import ec, utils  # noqa: PLC0415
 
         header = {"alg": "ES256", "kid": self.key_id, "typ": "JWT"}
-        signed = f"{_text(msgspec.json.encode(header))}.{_text(msgspec.json.encode(claims))}"
+        signed = (
+            f"{encode_base64url(msgspec.json.encode(header))}.{encode_base64url(msgspec.json.encode(claims))}"
+        )
         r, s = utils.decode_dss_signature(self._key.sign(signed.encode(), ec.ECDSA(hashes.SHA256())))
-        return f"{signed}.{_text(r.to_bytes(COORDINATE_BYTES, 'big') + s.to_bytes(COORDINATE_BYTES, 'big'))}"
+        return f"{signed}.{encode_base64url(r.to_bytes(COORDINATE_BYTES, 'big') + s.to_bytes(COORDINATE_BYTES, 'big'))}"
 
     def verify(self, token: str) -> dict[str, Any]:
         """Return the claims of a token signed with our key; raises InvalidToken. Times are checked by the caller."""
@@ -50,8 +52,10 @@ class TokenSigner:
 
         try:
             signed, _, signature = token.rpartition(".")
-            header, claims = (decode_json(_bytes(part), dict[str, Any]) for part in signed.split("."))
-            raw = _bytes(signature)
+            header, claims = (
+                decode_json(decode_base64url(part), dict[str, Any]) for part in signed.split(".")
+            )
+            raw = decode_base64url(signature)
             if header.get("alg") != "ES256" or len(raw) != 2 * COORDINATE_BYTES:
                 raise InvalidToken("not an ES256 token")
             numbers = (
@@ -73,8 +77,8 @@ class TokenSigner:
             "kid": self.key_id,
             "crv": "P-256",
             "alg": "ES256",
-            "x": _text(numbers.x.to_bytes(COORDINATE_BYTES, "big")),
-            "y": _text(numbers.y.to_bytes(COORDINATE_BYTES, "big")),
+            "x": encode_base64url(numbers.x.to_bytes(COORDINATE_BYTES, "big")),
+            "y": encode_base64url(numbers.y.to_bytes(COORDINATE_BYTES, "big")),
         }
 
     @property
@@ -83,17 +87,9 @@ class TokenSigner:
         from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat  # noqa: PLC0415
 
         public = self._key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-        return _text(hashlib.sha256(public).digest())
+        return encode_base64url(hashlib.sha256(public).digest())
 
 
 def looks_like(token: str) -> bool:
     """Whether a bearer token has a JWT's three parts."""
     return token.startswith("ey") and token.count(".") == 2
-
-
-def _text(data: bytes) -> str:
-    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
-
-
-def _bytes(text: str) -> bytes:
-    return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)

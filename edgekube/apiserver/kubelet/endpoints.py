@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 import msgspec
 
+from edgekube.api.conditions import is_condition_true
 from edgekube.api.errors import NotFound, ServiceUnavailable
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.handler import ApiHandler
@@ -50,8 +51,7 @@ class KubeletEndpoints:
 
     async def _health(self, node: str) -> Response:
         tree = msgspec.json.decode((await self._get(f"/api/v1/nodes/{node}")).body)
-        conditions = (tree.get("status") or {}).get("conditions") or ()
-        if not any((c["type"], c["status"]) == ("Ready", "True") for c in conditions):
+        if not is_condition_true(tree, "Ready"):
             raise ServiceUnavailable(f"node {node} is not ready")
         return Response(body=b"ok", content_type="text/plain; charset=utf-8")
 

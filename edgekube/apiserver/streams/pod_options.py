@@ -5,6 +5,7 @@ from multidict import MultiMapping
 from edgekube.api.annotations import DEFAULT_CONTAINER_ANNOTATION
 from edgekube.api.errors import BadRequest
 from edgekube.api.types import core_v1
+from edgekube.apiserver.request import truthy
 from edgekube.transport.base import StreamRequest
 
 
@@ -83,7 +84,7 @@ def _container(pod: core_v1.Pod, name: str) -> str:
 
 
 def _flag(query: MultiMapping[str], name: str) -> bool:
-    return query.get(name, "").lower() not in {"", "0", "false"}
+    return truthy(query.get(name))
 
 
 def _number(query: MultiMapping[str], name: str) -> int | None:

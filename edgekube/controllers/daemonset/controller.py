@@ -13,15 +13,15 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.control.index import Index, namespace_of
 from edgekube.control.reconcile import Controller
-from edgekube.control.selectors import is_empty, matches
+from edgekube.control.selectors import is_empty
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
     claim_objects,
     count_owned,
-    get_controller_of,
     is_outside_replica_sets,
     owner_keys,
+    owner_or_adopter_keys,
     owner_or_namespace,
 )
 from edgekube.controllers.controller_revisions import REVISION_LABEL, ControllerRevisions
@@ -58,11 +58,9 @@ class DaemonSetReconciler:
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
         """Return the keys of the DaemonSets to reconcile when a pod changes."""
-        reference = get_controller_of(pod)
-        if reference is not None:
-            return [Key(pod.metadata.namespace, reference.name)] if reference.kind == KIND else []
-        namesakes = self._in_namespace.of(pod.metadata.namespace)
-        return [key_of(found) for found in namesakes if matches(found.spec.selector, pod.metadata.labels)]
+        return owner_or_adopter_keys(
+            pod, KIND, by_namespace=self._in_namespace, selector_of=lambda owner: owner.spec.selector
+        )
 
     def all_keys(self) -> Iterable[Key]:
         """Return the keys of all DaemonSets, to reconcile when a node changes."""

@@ -14,10 +14,15 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.control.index import Index, namespace_of
 from edgekube.control.reconcile import Controller
-from edgekube.control.selectors import is_empty, matches
+from edgekube.control.selectors import is_empty
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
-from edgekube.controllers.controller_refs import claim_objects, get_controller_of, owner_or_namespace
+from edgekube.controllers.controller_refs import (
+    claim_objects,
+    get_controller_of,
+    owner_or_adopter_keys,
+    owner_or_namespace,
+)
 from edgekube.controllers.deployment.plan import plan
 from edgekube.controllers.deployment.replica_counts import REVISION
 from edgekube.controllers.deployment.rollout import is_recreate
@@ -46,11 +51,9 @@ class DeploymentReconciler:
 
     def keys_of_set(self, rs: apps_v1.ReplicaSet) -> Iterable[Key]:
         """Return the keys of the Deployments to reconcile when a ReplicaSet changes."""
-        reference = get_controller_of(rs)
-        if reference is not None:
-            return [Key(rs.metadata.namespace, reference.name)] if reference.kind == "Deployment" else []
-        namesakes = self._in_namespace.of(rs.metadata.namespace)
-        return [key_of(d) for d in namesakes if matches(d.spec.selector, rs.metadata.labels)]
+        return owner_or_adopter_keys(
+            rs, "Deployment", by_namespace=self._in_namespace, selector_of=lambda owner: owner.spec.selector
+        )
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
         """Return the key of the Deployment with strategy Recreate that waits for this pod to terminate."""

@@ -13,7 +13,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import batch_v1, core_v1
 from edgekube.control.index import Index, namespace_of
 from edgekube.control.reconcile import Controller
-from edgekube.control.selectors import is_empty, matches
+from edgekube.control.selectors import is_empty
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
@@ -22,6 +22,7 @@ from edgekube.controllers.controller_refs import (
     get_controller_of,
     is_outside_replica_sets,
     owner_keys,
+    owner_or_adopter_keys,
     owner_or_namespace,
 )
 from edgekube.controllers.job.outcome import COMPLETE, FAILED
@@ -53,10 +54,9 @@ class JobReconciler:
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
         """Return the keys of the Jobs to reconcile when a pod changes."""
-        if get_controller_of(pod) is not None:
-            return _job_key(pod)
-        namesakes = self._in_namespace.of(pod.metadata.namespace)
-        return [key_of(job) for job in namesakes if matches(job.spec.selector, pod.metadata.labels)]
+        return owner_or_adopter_keys(
+            pod, KIND, by_namespace=self._in_namespace, selector_of=lambda owner: owner.spec.selector
+        )
 
     async def reconcile(self, key: Key) -> float | None:
         """Take one Job a step towards completion."""

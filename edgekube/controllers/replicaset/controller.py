@@ -19,14 +19,14 @@ from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.control.index import Index, namespace_of
 from edgekube.control.reconcile import Controller
-from edgekube.control.selectors import is_empty, matches
+from edgekube.control.selectors import is_empty
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
     claim_objects,
     count_owned,
     get_controller_of,
-    owner_keys,
+    owner_or_adopter_keys,
     owner_or_namespace,
 )
 from edgekube.controllers.pod_creation import create_in_batches
@@ -73,14 +73,12 @@ class ReplicaSetReconciler(Generic[T]):
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
         """Return the keys of the ReplicaSets to reconcile when a pod changes."""
-        if get_controller_of(pod) is not None:
-            return owner_keys(pod, self._adapter.kind)
-        namesakes = self._in_namespace.of(pod.metadata.namespace)
-        return [
-            key_of(s)
-            for s in namesakes
-            if matches(self._adapter.as_replica_set(s).spec.selector, pod.metadata.labels)
-        ]
+        return owner_or_adopter_keys(
+            pod,
+            self._adapter.kind,
+            by_namespace=self._in_namespace,
+            selector_of=lambda owner: self._adapter.as_replica_set(owner).spec.selector,
+        )
 
     async def reconcile(self, key: Key) -> float | None:
         """Take one ReplicaSet a step towards its spec."""

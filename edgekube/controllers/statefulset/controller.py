@@ -20,9 +20,9 @@ from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (
     claim_objects,
     count_owned,
-    get_controller_of,
     is_outside_replica_sets,
     owner_keys,
+    owner_or_adopter_keys,
     owner_or_namespace,
     references_patch,
 )
@@ -61,11 +61,9 @@ class StatefulSetReconciler:
 
     def keys_of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
         """Return the keys of the StatefulSets to reconcile when a pod changes."""
-        reference = get_controller_of(pod)
-        if reference is not None:
-            return [Key(pod.metadata.namespace, reference.name)] if reference.kind == KIND else []
-        namesakes = self._in_namespace.of(pod.metadata.namespace)
-        return [key_of(found) for found in namesakes if matches(found.spec.selector, pod.metadata.labels)]
+        return owner_or_adopter_keys(
+            pod, KIND, by_namespace=self._in_namespace, selector_of=lambda owner: owner.spec.selector
+        )
 
     def keys_of_claim(self, claim: core_v1.PersistentVolumeClaim) -> Iterable[Key]:
         """Return the keys of the StatefulSets that may wait for the claim to go, or have to make it anew."""

@@ -61,8 +61,7 @@ def clear(port: int) -> None:
     changes = []
     for family in (IPV4, IPV6):
         change = Transaction(_table(port), family=family)
-        change.add_table()
-        change.delete_table()
+        change.discard_table()
         changes.append(change)
     with NetfilterSocket() as netlink:
         commit(netlink, changes)

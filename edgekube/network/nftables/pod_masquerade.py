@@ -76,7 +76,6 @@ def ensure(pod_cidr: str, cluster_cidr: str, service_cidr: str, *, loopback: boo
 def clear(family: AddressFamily) -> None:
     """Remove the table of one address family, if it exists."""
     change = Transaction(TABLE, family=family.number)
-    change.add_table()
-    change.delete_table()
+    change.discard_table()
     with NetfilterSocket() as netlink:
         change.commit(netlink)

@@ -71,8 +71,7 @@ class NftablesPolicyRules:
         change = Transaction(self.kernel.table, family=family.number)
         old = self._layouts.get(family.number)
         if not layout.desired:
-            change.add_table()
-            change.delete_table()
+            change.discard_table()
         elif afresh or old is None:
             change.start_afresh("edgekube: network policies")
             write_base_rules(change, family)

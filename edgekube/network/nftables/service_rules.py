@@ -198,8 +198,7 @@ class NftablesServiceRules:
 
     def _removal(self, family: int) -> Transaction:
         change = Transaction(self.kernel.table, family=family)
-        change.add_table()
-        change.delete_table()
+        change.discard_table()
         return change
 
 

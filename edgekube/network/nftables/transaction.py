@@ -112,10 +112,14 @@ class Transaction:
         """Delete the table and all in it."""
         self._add("delete table", self.table, _DELTABLE, 0, self._table)
 
-    def start_afresh(self, comment: str = "") -> None:
-        """Have the table empty, whether or not it was there."""
+    def discard_table(self) -> None:
+        """Delete the table if it exists. Adding it first keeps the transaction from failing if it does not."""
         self.add_table()
         self.delete_table()
+
+    def start_afresh(self, comment: str = "") -> None:
+        """Have the table empty, whether or not it was there."""
+        self.discard_table()
         self.add_table(comment)
 
     def add_chain(self, name: str, *, hook: Hook | None = None, comment: str = "") -> None:

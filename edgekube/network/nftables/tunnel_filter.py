@@ -33,8 +33,7 @@ def program(nodes: Collection[str]) -> None:
     with NetfilterSocket() as netlink:
         for number in (IPV4, IPV6):
             change = Transaction(TABLE, family=number)
-            change.add_table()
-            change.delete_table()
+            change.discard_table()
             if number == wanted:
                 _write(change, nodes)
                 change.commit(netlink)

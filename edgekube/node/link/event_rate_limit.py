@@ -6,13 +6,14 @@ from dataclasses import dataclass, field
 
 from edgekube.control.reporter import NodeEvent
 from edgekube.lib.clock import format_time
+from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
 from edgekube.transport.wire import EventReport
 
 WINDOW_SECONDS = 600.0
 """Seconds after which the same event is a new one."""
 REPEAT_SECONDS = 10.0
 """Seconds between two reports of the same event."""
-BURST = 25.0
+BURST = 25
 REFILL = 1 / 30.0
 """Events a second about one object, after BURST of them."""
 MEMORY = 512
@@ -34,7 +35,9 @@ class EventRateLimit:
     clock: Callable[[], float]
     dropped: int = 0
     _known: OrderedDict[NodeEvent, _Known] = field(default_factory=OrderedDict)
-    _buckets: OrderedDict[tuple[str, str], tuple[float, float]] = field(default_factory=OrderedDict)
+    _buckets: SourceBuckets = field(
+        default_factory=lambda: SourceBuckets(TokenBucket(REFILL, BURST), max_sources=MEMORY)
+    )
 
     def count_event(self, event: NodeEvent) -> tuple[EventReport, float] | None:
         """Count an event; return what to report and in how many seconds, None if it is over the limit."""
@@ -56,13 +59,7 @@ class EventRateLimit:
 
     def _allowed(self, event: NodeEvent, now: float) -> bool:
         owner = (event.path, event.uid or str(event.key))
-        left, since = self._buckets.get(owner, (BURST, now))
-        left = min(BURST, left + max(0.0, now - since) * REFILL)
-        self._buckets[owner] = (left - 1 if left >= 1 else left, now)
-        self._buckets.move_to_end(owner)
-        while len(self._buckets) > MEMORY:
-            self._buckets.popitem(last=False)
-        return left >= 1
+        return self._buckets.take(owner, now)
 
 
 def _report(event: NodeEvent, known: _Known) -> EventReport:
