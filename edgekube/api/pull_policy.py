@@ -2,7 +2,7 @@
 
 
 def default_pull_policy(image: str) -> str:
-    """Return Always for an image with the tag `latest` or with no tag or digest, and IfNotPresent otherwise."""
+    """Return Always if the image has no digest and its tag is `latest` or missing, else IfNotPresent."""
     if not image or "@" in image:
         return "IfNotPresent"
     tag = image.rpartition("/")[2].partition(":")[2]

@@ -31,7 +31,7 @@ def available_at(pod: core_v1.Pod, min_ready_seconds: int, *, parse: ParseTime) 
 def seconds_until_next_available(
     pods: Iterable[core_v1.Pod], min_ready_seconds: int, *, now: float, parse: ParseTime
 ) -> float | None:
-    """Return the seconds until the next ready pod becomes available, or None if no pod is waiting for that."""
+    """Return the seconds until the next ready pod becomes available, or None if there is no such pod."""
     times = (available_at(pod, min_ready_seconds, parse=parse) for pod in pods)
     return min((time - now for time in times if time is not None and time > now), default=None)
 

@@ -43,7 +43,7 @@ class SourceBuckets:
     """
     A separate token bucket for each source of events.
 
-    The times may also come from the wall clock. If it is set back, the buckets continue to fill from the new time.
+    The times may also come from the wall clock. If it is set back, the buckets continue to fill.
 
     Args:
         each: The rate and the burst of every bucket.

@@ -25,7 +25,7 @@ Connect = Callable[[], Awaitable[socket.socket]]
 
 class PortRelays(Generic[K]):
     """
-    A changing set of listening sockets, each with a task that relays its clients. The caller chooses the keys.
+    A changing set of listening sockets, each with a task that relays its clients.
 
     Args:
         connect: Opens the upstream socket for one client of the listener with the given key.

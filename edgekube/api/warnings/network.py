@@ -64,7 +64,10 @@ def policy(tree: Tree) -> Iterator[str]:
 def ingress(tree: Tree) -> Iterator[str]:
     """Yield the warnings of an Ingress."""
     if INGRESS_CLASS_ANNOTATION in _notes(tree):
-        yield f"annotation \"{INGRESS_CLASS_ANNOTATION}\" is deprecated, please use 'spec.ingressClassName' instead"
+        yield (
+            f'annotation "{INGRESS_CLASS_ANNOTATION}" is deprecated, '
+            "please use 'spec.ingressClassName' instead"
+        )
 
 
 def endpoint_slice(tree: Tree) -> Iterator[str]:

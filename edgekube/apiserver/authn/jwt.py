@@ -42,7 +42,8 @@ class TokenSigner:
             f"{encode_base64url(msgspec.json.encode(header))}.{encode_base64url(msgspec.json.encode(claims))}"
         )
         r, s = utils.decode_dss_signature(self._key.sign(signed.encode(), ec.ECDSA(hashes.SHA256())))
-        return f"{signed}.{encode_base64url(r.to_bytes(COORDINATE_BYTES, 'big') + s.to_bytes(COORDINATE_BYTES, 'big'))}"
+        signature = r.to_bytes(COORDINATE_BYTES, "big") + s.to_bytes(COORDINATE_BYTES, "big")
+        return f"{signed}.{encode_base64url(signature)}"
 
     def verify(self, token: str) -> dict[str, Any]:
         """Return the claims of a token signed with our key; raises InvalidToken. Times are checked by the caller."""

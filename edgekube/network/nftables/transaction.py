@@ -113,7 +113,7 @@ class Transaction:
         self._add("delete table", self.table, _DELTABLE, 0, self._table)
 
     def discard_table(self) -> None:
-        """Delete the table if it exists. Adding it first keeps the transaction from failing if it does not."""
+        """Delete the table if it exists. It is added first, because deleting a missing table fails."""
         self.add_table()
         self.delete_table()
 
