@@ -5,6 +5,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import msgspec
 
@@ -65,6 +66,10 @@ WITH_OBJECT = frozenset({"create", "update", "delete", "deletecollection"})
 """Verbs whose body is an object."""
 PathHandler = Callable[[Request], Awaitable[Response]]
 """Serves a path that is no resource."""
+Serve = Callable[[Request, RequestInfo | None, AccessRequest], Awaitable[Response]]
+"""Authorizes and serves a parsed request. Raises StatusError."""
+Middleware = Callable[[Serve, Request, RequestInfo | None, AccessRequest], Awaitable[Response]]
+"""Runs around every request. It calls its first argument to serve the request on this server."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +90,7 @@ class ApiHandler:
 
     def __init__(
         self, services: ApiServices, transformer: ResponseTransformer, pages: NonResourcePaths, metrics: RequestMetrics, dispatcher: FlowDispatcher, *,
-        auditor: Auditor | None = None,
+        auditor: Auditor | None = None, middleware: Middleware | None = None,
     ) -> None:  # fmt: skip
         self._dispatcher = dispatcher
         self._auditor = auditor
@@ -93,8 +98,9 @@ class ApiHandler:
         self._transformer = transformer
         self._pages = pages
         self._metrics = metrics
-        self.serve = self.serve_locally
-        """Replaced where there are several servers (`replication`)."""
+        self.serve: Serve = (
+            self.serve_locally if middleware is None else partial(middleware, self.serve_locally)
+        )
         self.filters = RequestFilters(dispatcher, metrics, services.authorization, auditor, failure)
         """For requests that somebody else answers."""
 

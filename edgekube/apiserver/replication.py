@@ -15,9 +15,10 @@ from edgekube.api.errors import NotFound, ServiceUnavailable, StatusError, from_
 from edgekube.api.kinds.apiextensions_v1 import CUSTOM_RESOURCE_DEFINITIONS
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.handler import ApiHandler, failure
+from edgekube.apiserver.handler import ApiHandler, Serve, failure
 from edgekube.apiserver.registry.store_keys import prefix_of
 from edgekube.apiserver.request import Request, Response
+from edgekube.apiserver.request_context import ApiServices
 from edgekube.apiserver.request_info import RequestInfo, resolve
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.store.base import StoreUnavailable
@@ -37,32 +38,35 @@ class _ForwardedResponse(msgspec.Struct, frozen=True):
     audit_annotations: dict[str, str]
 
 
-class ReplicatedHandler:
-    """Stands before `handler.serve_locally`; `catch_up` returns the store's revision, or raises StoreUnavailable."""
+class ReplicationMiddleware:
+    """Waits for other servers' writes before a request is served, and forwards some requests to the leader.
+
+    `catch_up` returns the store's current revision, or raises StoreUnavailable.
+    """
 
     def __init__(
         self,
-        handler: ApiHandler,
+        services: ApiServices,
         caches: WatchCaches,
         *,
         store: ReplicatedStore,
         catch_up: Callable[[], Awaitable[int]],
     ) -> None:
-        self._handler, self._caches, self._store, self._catch_up = handler, caches, store, catch_up
+        self._services = services
+        self._caches = caches
+        self._store = store
+        self._catch_up = catch_up
 
-    @property
-    def methods(self) -> PeerMethods:
-        """What other servers call."""
-        return {"request": (Request, self._serve_forwarded)}
-
-    async def serve(self, request: Request, address: RequestInfo | None, access: AccessRequest) -> Response:
-        """Return the response of a successful request; raises StatusError."""
+    async def __call__(
+        self, serve_locally: Serve, request: Request, address: RequestInfo | None, access: AccessRequest
+    ) -> Response:
+        """Return the response to a successful request. Raises StatusError."""
         try:
             if address is not None and _must_catch_up(request, access):
                 await self._refresh(address)
             if address is not None and _is_for_leader(access):
-                return await self._serve_on_leader(request, address, access)
-            return await self._handler.serve_locally(request, address, access)
+                return await self._serve_on_leader(serve_locally, request, address, access)
+            return await serve_locally(request, address, access)
         except StoreUnavailable as error:
             raise ServiceUnavailable(str(error)) from error
         except ServiceUnavailable as error:
@@ -84,11 +88,10 @@ class ReplicatedHandler:
             self._caches.record_progress(row, revision)
 
     async def _stored_row(self, address: RequestInfo) -> AnyResource | None:
-        services = self._handler.services
         for _ in range(DEFINITION_TRIES):
             with suppress(NotFound):
-                row = resolve(services.scheme, address).row
-                view = services.versions.of(row)
+                row = resolve(self._services.scheme, address).row
+                view = self._services.versions.of(row)
                 return row if view is None else view.storage
             if (
                 self._caches.of(CUSTOM_RESOURCE_DEFINITIONS).get("", f"{address.plural}.{address.group}")
@@ -99,13 +102,13 @@ class ReplicatedHandler:
         return None
 
     async def _serve_on_leader(
-        self, request: Request, address: RequestInfo, access: AccessRequest
+        self, serve_locally: Serve, request: Request, address: RequestInfo, access: AccessRequest
     ) -> Response:
-        self._handler.services.authorization.require(request.user, access)
+        self._services.authorization.require(request.user, access)
         leader = await self._store.leader()
         if not isinstance(leader, PeerConnection):
             with self._store.durable.fenced(leader.token):
-                return await self._handler.serve_locally(request, address, access)
+                return await serve_locally(request, address, access)
         if self._store.durable.is_fenced:
             raise StoreUnavailable("this server is no longer the leader")
         plain = msgspec.structs.replace(
@@ -119,14 +122,20 @@ class ReplicatedHandler:
             code=answer.code, body=answer.body, content_type=answer.content_type, headers=answer.headers
         )
 
-    async def _serve_forwarded(self, _peer: PeerConnection, request: Request) -> _ForwardedResponse:
+
+def forwarding_methods(handler: ApiHandler) -> PeerMethods:
+    """Return the peer methods through which `handler` serves the requests that other servers forward."""
+
+    async def serve(_peer: PeerConnection, request: Request) -> _ForwardedResponse:
         try:
-            response = await self._handler.dispatch(request)
+            response = await handler.dispatch(request)
         except StatusError as error:
             response = failure(error)
         return _ForwardedResponse(
             response.code, response.body, response.content_type, response.headers, request.audit_annotations
         )
+
+    return {"request": (Request, serve)}
 
 
 def _must_catch_up(request: Request, access: AccessRequest) -> bool:

@@ -3,7 +3,7 @@
 import asyncio
 import socket
 import ssl
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import IPv4Network, IPv6Network
 
@@ -34,7 +34,7 @@ from edgekube.apiserver.authz import Authorizer, AuthorizerChain, BuiltInAuthori
 from edgekube.apiserver.codec import Codec
 from edgekube.apiserver.discovery import Discovery
 from edgekube.apiserver.flowcontrol.dispatcher import TOTAL_SEATS, FlowDispatcher
-from edgekube.apiserver.handler import ApiHandler, NonResourcePaths
+from edgekube.apiserver.handler import ApiHandler, Middleware, NonResourcePaths
 from edgekube.apiserver.http1.listener import Listener
 from edgekube.apiserver.http1.server import ExtraRoute, HttpServer
 from edgekube.apiserver.in_process import CALLS_PER_TURN, AuditedTransport, InProcessTransport
@@ -99,25 +99,54 @@ class ApiServerConfig:
     """Whether other servers share the store: see `replication`."""
 
 
+MiddlewareFactory = Callable[[ApiServices, WatchCaches], Middleware]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Monitoring:
+    """Health checks and metrics of other components, which the API server serves with its own."""
+
+    readiness: Mapping[str, Callable[[], bool]] = field(default_factory=dict)
+    """Checks for /readyz and /healthz, by name. They replace built-in checks of the same name."""
+    components: Mapping[str, Callable[[], Awaitable[str]]] = field(default_factory=dict)
+    """Checks for ComponentStatuses, by name. Each returns an error message, or "" if it is healthy."""
+    collectors: Sequence[Collector] = ()
+    """Sources for /metrics."""
+
+
 class ApiServer:
     """
     The API server. `run` keeps caches and controllers; `serve` answers on sockets.
 
     `extra_routes` maps `METHOD /path` to functions of the composition root.
+    `middleware` creates the middleware that runs around every request, as a replicated server requires.
     """
 
     def __init__(
-        self, store: Store, schemas: Schemas, config: ApiServerConfig, *, gateway: StreamGateway | None = None,
-        summaries: SummarySource = lambda _node: None, extra_routes: Mapping[str, ExtraRoute] | None = None, scheme: Scheme | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        store: Store,
+        schemas: Schemas,
+        config: ApiServerConfig,
+        *,
+        gateway: StreamGateway | None = None,
+        summaries: SummarySource = lambda _node: None,
+        extra_routes: Mapping[str, ExtraRoute] | None = None,
+        scheme: Scheme | None = None,
+        middleware: MiddlewareFactory | None = None,
+        monitoring: Monitoring | None = None,
+    ) -> None:
         self.config = config
+        self._monitoring = monitoring or Monitoring()
         self.scheme = scheme or Scheme()
         self.ready = asyncio.Event()
         self.metrics = RequestMetrics()
         self._admission_metrics = AdmissionMetrics()
         self.collectors: list[Collector] = [
-            self.metrics.collect, self._admission_metrics.collect, self._server_metrics,
-        ]  # fmt: skip
+            self.metrics.collect,
+            self._admission_metrics.collect,
+            self._server_metrics,
+            *self._monitoring.collectors,
+        ]
         """The sources of /metrics."""
         self.caches = WatchCaches(store, [row for row in self.scheme if row not in ALTERNATE_VERSIONS])
         self._storage = ObjectStorage(self.caches)
@@ -149,9 +178,14 @@ class ApiServer:
         )
         self._ranges = ServiceCidrController(self.caches, self.services.registry, self._addresses.ranges)
         self.handler = ApiHandler(
-            self.services, ResponseTransformer(utcnow), self._pages(), self.metrics, FlowDispatcher(self.caches, seats=config.seats),
+            self.services,
+            ResponseTransformer(utcnow),
+            self._pages(),
+            self.metrics,
+            FlowDispatcher(self.caches, seats=config.seats),
             auditor=config.auditor,
-        )  # fmt: skip
+            middleware=middleware(self.services, self.caches) if middleware else None,
+        )
         upstreams = UpstreamRouter(
             self.handler, self._aggregation, self._dialer,
             gateway=gateway, summaries=summaries, front_proxy=config.front_proxy,
@@ -249,7 +283,7 @@ class ApiServer:
             rbac=rbac,
             versions=self._versions,
             tokens=tokens,
-            components={"etcd-0": self._store_health},
+            components={"etcd-0": self._store_health, **self._monitoring.components},
         )
 
     async def _store_health(self) -> str:
@@ -263,7 +297,7 @@ class ApiServer:
     def _pages(self) -> NonResourcePaths:
         # Monitors ask for `etcd` by name. The embedded store lives as long as we do; one of three servers knows more.
         alive = {"ping": lambda: True, "etcd": lambda: True}
-        ready = self.readiness = {**alive, "caches": self.ready.is_set}
+        ready = {**alive, "caches": self.ready.is_set, **self._monitoring.readiness}
         discovery = non_resource_paths.discovery_page(self._discover)
         documents = OpenApiHandler(
             self.services.codec.schemas,

@@ -207,7 +207,7 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
             )(),
             name="autonomy",
         )
-        group.create_task(link.run(), name="link")
+        group.create_task(link.run(kubelet.stream_handler), name="link")
         group.create_task(nodecertificate.keep(link, paths), name="certificate")
         group.create_task(kubelet.run(), name="kubelet")
         group.create_task(kubelet.image_commands.serve(options.data_dir), name="image-commands")

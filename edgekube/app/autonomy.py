@@ -32,7 +32,6 @@ def connect(
         if node is not None and node.metadata.name == name:
             transport.set_metered(metered=node.metadata.annotations.get(LINK_ANNOTATION) == "metered")
 
-    link.serve_streams(kubelet.stream_handler)
     link.cache.nodes.subscribe(follow_metering)
     streams = LocalStreams(
         link, workers=kubelet.workers, kubelet_streams=kubelet.stream_handler, events=kubelet.events

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import ssl
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from edgekube.apiserver.aggregation.extension_server import tls_context
@@ -21,7 +22,7 @@ class CertificateRenewal:
     """
     Renews certificates; `context` is the API server's TLS context, `reload` makes the broker read its files again.
 
-    `options` name the hosts; who changes them calls `look`.
+    `options` name the hosts that the certificates are valid for.
     """
 
     name = "renewal"
@@ -38,6 +39,11 @@ class CertificateRenewal:
         while True:
             await asyncio.sleep(CHECK_SECONDS)
             self.look(datetime.now(UTC))
+
+    def set_address(self, address: str) -> None:
+        """Renew the certificates now, for the server's new address."""
+        self.options = replace(self.options, advertise=address)
+        self.look(datetime.now(UTC))
 
     def look(self, now: datetime) -> None:
         """Renew certificates that are due; new connections use them."""

@@ -3,8 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import replace
-from datetime import UTC, datetime
+from dataclasses import dataclass
 
 from edgekube.api.boards import JOIN_USER
 from edgekube.api.errors import NotFound
@@ -12,7 +11,7 @@ from edgekube.api.kinds.core_v1 import NAMESPACES, SECRETS
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.bootstrap import advertise, bootstrap
-from edgekube.apiserver.server import ApiServer
+from edgekube.apiserver.server import ApiServer, MiddlewareFactory, Monitoring
 from edgekube.apiserver.upstreams import SummarySource
 from edgekube.app import credentials, dns_service, single_heap
 from edgekube.app.addons import Addons
@@ -59,6 +58,18 @@ log = logging.getLogger(__name__)
 Extra = Callable[[bytes, Mapping[str, str], User | None], Awaitable[tuple[int, str, bytes]]]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaHooks:
+    """What the API server needs when it is one of several servers."""
+
+    middleware: MiddlewareFactory
+    """Keeps responses consistent with the other servers."""
+    is_etcd_ready: Callable[[], bool]
+    """Returns whether this server can reach both etcd and the leader."""
+    summaries: SummarySource
+    """Returns a node's metrics summary from the leader's hub."""
+
+
 class ControlPlane:
     """The parts of one server, whether it leads or not. The caller runs `informers` and `run_broker`."""
 
@@ -69,6 +80,7 @@ class ControlPlane:
         *,
         encryption: SecretsEncryption,
         gateway: StreamGateway,
+        replica: ReplicaHooks | None = None,
     ) -> None:
         self.options, self.secret = options, secret
         self.paths = paths = ServerPaths(options.data_dir)
@@ -80,35 +92,41 @@ class ControlPlane:
             broker_authority=secret.authorities.broker.certificate, admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - made below
         )  # fmt: skip
         self.snapshots = Snapshots(encryption, paths.snapshot_key)
-        self.routes = dict(
+        self._routes = dict(
             _routes(self.joining, secret.authorities.server.certificate, self.snapshots, encryption)
         )
-        """By `METHOD /path`; more may be added until `start`."""
+        """Keyed by `METHOD /path`. `start` adds the routes whose handlers are clients of the API."""
         self._scheduled = ScheduledSnapshots(
             self.snapshots.take, paths.snapshots, retention=options.snapshot_retention
         )
-        self.routes[f"GET {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_list
-        self.routes[f"POST {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_prune
-        self.summary_of: SummarySource = self.own_summary_of
+        self._routes[f"GET {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_list
+        self._routes[f"POST {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_prune
+        monitoring = Monitoring(
+            readiness={"etcd": replica.is_etcd_ready} if replica else {},
+            components={
+                "scheduler": lambda: self.leader.scheduler_health() if self.leader else _standing_by(),
+                "controller-manager": lambda: (
+                    self.leader.controllers_health() if self.leader else _standing_by()
+                ),
+            },
+            collectors=[lambda: self.leader.collect_metrics() if self.leader else ()],
+        )
         self.api: ApiServer = ApiServer(
-            encryption.store, Schemas.load(), api_config(options, secret, paths), gateway=gateway,
-            summaries=lambda node: self.summary_of(node), extra_routes=self.routes,  # noqa: PLW0108 - it may be replaced
-        )  # fmt: skip
+            encryption.store,
+            Schemas.load(),
+            api_config(options, secret, paths),
+            gateway=gateway,
+            summaries=replica.summaries if replica else self.own_summary_of,
+            extra_routes=self._routes,
+            middleware=replica.middleware if replica else None,
+            monitoring=monitoring,
+        )
         self.manager = component_client(self.api, "system:kube-controller-manager")
         self.informers = Informers(self.manager)
         self._addons = Addons(options, self.manager, informers=self.informers, scheme=self.api.scheme)
         self.broker = Broker(broker_options(options, paths))
         self.access: BoardAccess = BoardAccess(
             self.broker, self.informers, secret.authorities.broker, self.api.end_connections
-        )
-        self.api.collectors.append(lambda: self.leader.collect_metrics() if self.leader else ())
-        self.api.services.components.update(
-            {
-                "scheduler": lambda: self.leader.scheduler_health() if self.leader else _standing_by(),
-                "controller-manager": lambda: (
-                    self.leader.controllers_health() if self.leader else _standing_by()
-                ),
-            }
         )
 
     def build_leader(self, informers: Informers, *, transport: Transport, downward: Transport) -> Leader:
@@ -123,6 +141,10 @@ class ControlPlane:
         )
         return self.leader
 
+    def discard_leader(self) -> None:
+        """Release the leader's parts at the end of a term."""
+        self.leader = None
+
     def is_connected(self, node: str) -> bool:
         """Tell whether this server's hub has a connection to a node."""
         return self.leader is not None and self.leader.hub.presence.is_connected(node)
@@ -135,8 +157,9 @@ class ControlPlane:
         """Make the objects that a cluster always has; the API must be ready."""
         await _furnish(self.manager, self.options, self.secret)
 
-    async def start(self, group: asyncio.TaskGroup) -> None:
-        """Begin to answer, by tasks of `group`; the API must be ready."""
+    async def start(self, group: asyncio.TaskGroup, routes: Mapping[str, Extra] | None = None) -> None:
+        """Start serving in tasks of `group`, with the given additional routes. The API must be ready."""
+        self._routes.update(routes or {})
         options, context = self.options, tls_context(self.paths)
         await self.access.load(self.manager)
         group.create_task(self.api.serve(listening_sockets(options), context), name="http")
@@ -151,7 +174,7 @@ class ControlPlane:
 
         group.create_task(self._addons.run(address_for_users), name="addons")
         page = DashboardPage(self.api, options, secret=self.secret, address=address_for_users)
-        self.routes[f"POST {DASHBOARD_LINK_PATH}"] = page.answer_link
+        self._routes[f"POST {DASHBOARD_LINK_PATH}"] = page.answer_link
         group.create_task(page.run(), name=page.name)
         if not options.settled:
             group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
@@ -175,8 +198,8 @@ async def _follow_address(renewal: CertificateRenewal, joining: JoinHandler, cli
     """Tell everybody when this machine has another address."""
 
     async def move(address: str) -> None:
-        options = renewal.options = replace(renewal.options, advertise=address)
-        renewal.look(datetime.now(UTC))
+        renewal.set_address(address)
+        options = renewal.options
         joining.facts = cluster_facts(options)
         await advertise(client, [address], port=options.port)
         log.info("serving %s:%d", address, options.port)

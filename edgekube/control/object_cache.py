@@ -39,8 +39,9 @@ class Lister(Protocol[T_co]):
 class ObjectCache(Generic[T]):
     """Objects by key, with change handlers; whoever fills it calls `set`, `delete` and `replace`."""
 
-    def __init__(self, objects: Iterable[T] = ()) -> None:
-        self.synced = asyncio.Event()
+    def __init__(self, objects: Iterable[T] = (), *, synced: asyncio.Event | None = None) -> None:
+        # A cache that is derived from another cache shares that cache's event.
+        self.synced = synced or asyncio.Event()
         self._objects: dict[Key, T] = {key_of(obj): obj for obj in objects}
         self._handlers: list[ChangeHandler[T]] = []
 
@@ -93,8 +94,8 @@ class Subset(ObjectCache[T]):
     """Some objects of another cache: its handlers cost the others nothing, and see one that leaves as deleted."""
 
     def __init__(self, whole: Lister[T], belongs: Callable[[T], bool]) -> None:
-        super().__init__()
-        self.synced, self._belongs = whole.synced, belongs
+        super().__init__(synced=whole.synced)
+        self._belongs = belongs
         whole.subscribe(self._follow)
 
     def _follow(self, old: T | None, new: T | None) -> None:

@@ -36,8 +36,7 @@ class InterruptionLog:
     """Fills `interruptions` from changes of boards. Times are the server's: a board's clock may be wrong."""
 
     def __init__(self, boards: Lister[Board], *, clock: Clock = time.time) -> None:
-        self.interruptions: ObjectCache[Interruption] = ObjectCache()
-        self.interruptions.synced = boards.synced
+        self.interruptions: ObjectCache[Interruption] = ObjectCache(synced=boards.synced)
         self._of_board = Index(self.interruptions, lambda each: (each.board,))
         self._ongoing: dict[tuple[str, str], Key] = {}
         self._clock, self._numbers = clock, count(1)

@@ -55,7 +55,7 @@ async def test_servers_reach_each_other(tmp_path, monkeypatch):
         tls.certificate, tls.key
     )
     service, heard = PeerService(options), asyncio.Queue()
-    service.methods["say"] = (str, lambda _connection, text: heard.put(text))
+    methods = {"say": (str, lambda _connection, text: heard.put(text))}
 
     async def crowd():
         for number in range(MAX_HANDSHAKES + 20):
@@ -66,7 +66,7 @@ async def test_servers_reach_each_other(tmp_path, monkeypatch):
         PeerConnection(reader, writer).notify("say", "hello")
         assert await heard.get() == "hello"
 
-    async with serving(service.run(), options.peer_port) as connect:
+    async with serving(service.run(methods), options.peer_port) as connect:
         await crowd()
         await say(*await connect())
         slow = await connect()

@@ -47,8 +47,8 @@ def member(options):
 @asynccontextmanager
 async def running_peer(options, generation):
     service = PeerService(options)
-    service.methods["generation"] = (None, lambda *_: asyncio.sleep(0, generation))
-    task = asyncio.create_task(service.run())
+    methods = {"generation": (None, lambda *_: asyncio.sleep(0, generation))}
+    task = asyncio.create_task(service.run(methods))
     await asyncio.sleep(0)  # It listens before it first waits.
     try:
         yield

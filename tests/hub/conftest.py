@@ -110,9 +110,7 @@ class World:
         transport = MemoryTransport(self.broker, client_id=name, will=Message(TOPICS.node_will(name), b""))
         link = NodeLink(transport, "c", name, self.tmp_path / name)
         link.transport = transport
-        if handler is not None:
-            link.serve_streams(handler)
-        async with running(link.run()) as tasks:
+        async with running(link.run(handler)) as tasks:
             link.task = tasks[0]
             yield link
 

@@ -13,7 +13,7 @@ from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import THREADS, ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.connection import PodmanSocket
 from edgekube.runtime.podman.image_mounts import ImageMounts
-from edgekube.runtime.podman.images import PodmanImages
+from edgekube.runtime.podman.images import PodmanImages, PullOptions
 
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 
@@ -185,7 +185,9 @@ async def test_a_pulls_error_hides_in_a_good_answer(tmp_path):
     async def pulled(service):
         async with pool(service) as podman:
             mounts = ImageMounts(podman, tmp_path / "files")
-            return await PodmanImages(podman, mounts, insecure=("localhost",)).pull("localhost/x:1")
+            return await PodmanImages(podman, mounts, pulls=PullOptions(insecure=("localhost",))).pull(
+                "localhost/x:1"
+            )
 
     def stream(text):
         return CHUNKED, b"%x\r\n%s\r\n0\r\n\r\n" % (len(text), text)

@@ -18,6 +18,7 @@ from edgekube.network.netns import run_inside
 from edgekube.runtime.base import ImageNotFound, ImagePullError, PullTooLarge, RegistryCredentials
 from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import PodmanRuntime
+from edgekube.runtime.podman.images import PullOptions
 from edgekube.runtime.podman.pull import owner_of
 from edgekube.runtime.registry import blobs
 from edgekube.runtime.registry.client import RegistryClient, RegistryRefusal
@@ -120,9 +121,10 @@ def registry(machine, tmp_path_factory):
 def pulling(registry, tmp_path):
     """Run a test where agent and podman are: in the machine's network namespace."""
 
-    def runtime():
+    def runtime(lan=None):
         return PodmanRuntime(
-            registry.paths.socket, insecure=("127.0.0.1:5001",), downloads=tmp_path / "downloads"
+            registry.paths.socket,
+            pulls=PullOptions(insecure=("127.0.0.1:5001",), downloads=tmp_path / "downloads", lan=lan),
         )
 
     def run(test):
@@ -185,9 +187,8 @@ def test_three_boards_behind_a_link_that_breaks_fetch_a_layer_once(pulling, file
 
 def test_a_neighbour_has_pulled_the_layers_but_the_login_is_still_needed(pulling, files):
     async def test(runtime):
-        first, second = runtime().images, runtime().images
-        first.lan = Lan(lambda: "127.0.0.2", lambda: ["127.0.0.3"], *files)
-        second.lan = Lan(lambda: "127.0.0.3", lambda: ["127.0.0.2"], *files)
+        first = runtime(Lan(lambda: "127.0.0.2", lambda: ["127.0.0.3"], *files)).images
+        second = runtime(Lan(lambda: "127.0.0.3", lambda: ["127.0.0.2"], *files)).images
         async with Link().up() as link:
             identity = await first.pull(NAME, LOGIN)
             await first.remove(NAME)
@@ -304,7 +305,7 @@ def test_a_mirror_with_a_login_in_registries_yaml_gives_images_by_tag_and_by_dig
 
     async def test(_runtime):
         images = PodmanRuntime(
-            registry.paths.socket, downloads=tmp_path / "downloads", registries=file
+            registry.paths.socket, pulls=PullOptions(downloads=tmp_path / "downloads", registries=file)
         ).images
         file.write_text("mirror: {}")
         with pytest.raises(ImagePullError, match=r"registries.yaml: .*unknown field `mirror`"):

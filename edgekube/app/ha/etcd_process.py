@@ -16,7 +16,7 @@ from edgekube.lib.architecture import goarch
 from edgekube.lib.debian_packages import install_command
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.hosts import url_host
-from edgekube.store.etcd.client import EtcdClient, TlsFiles
+from edgekube.store.etcd.client import TIMEOUT_SECONDS, EtcdClient, TlsFiles
 
 log = logging.getLogger(__name__)
 
@@ -49,9 +49,9 @@ class EtcdOptions:
     """`name=peer URL,…` of the cluster that it joins at its first start; "": it founds one."""
     flags: tuple[str, ...] = ()
 
-    def client(self) -> EtcdClient:
+    def client(self, *, timeout: float = TIMEOUT_SECONDS) -> EtcdClient:
         """Return a client of this member alone."""
-        return EtcdClient([(self.address, self.port)], self.tls)
+        return EtcdClient([(self.address, self.port)], self.tls, timeout=timeout)
 
 
 def peer_url(address: str, port: int) -> str:

@@ -70,7 +70,7 @@ class Leadership:
             # An API without its store ends the term, not the server.
             raise StoreUnavailable(str(errors.exceptions[0])) from errors
         finally:
-            plane.leader = None
+            plane.discard_leader()
             log.info("no longer leading, term %d", term.token.revision)
 
     async def _advertise(self) -> None:

@@ -44,8 +44,7 @@ PRIVATE_PORT = 22379
 async def found(paths: ServerPaths, state: MemberState, *, member: EtcdOptions) -> MemberState:
     """Make a new etcd of one member, with all that the embedded store has; raises EdgekubeError."""
     set_etcd_data_aside(paths)
-    with closing(member.client()) as client:
-        client.timeout = START_SECONDS
+    with closing(member.client(timeout=START_SECONDS)) as client:
         return await race(move_in(paths, state, store=EtcdStore(client)), etcd_process.run_once(member))
 
 
@@ -184,8 +183,7 @@ def _private_member(name: str, folder: Path) -> EtcdOptions:
 
 
 async def _snapshot(member: EtcdOptions, file: Path) -> None:
-    store = EtcdStore(member.client())
-    store.client.timeout = START_SECONDS
+    store = EtcdStore(member.client(timeout=START_SECONDS))
 
     async def save() -> None:
         try:

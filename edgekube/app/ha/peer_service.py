@@ -4,7 +4,7 @@ import asyncio
 import socket
 import ssl
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.http1.connection_limits import ConnectionLimits
@@ -14,7 +14,7 @@ from edgekube.app.paths import ServerPaths
 from edgekube.app.server_config import listening_sockets
 from edgekube.lib import tcp_keepalive
 from edgekube.store.etcd.election import ServerIdentity
-from edgekube.store.peers import CONNECT_SECONDS, PeerConnection, PeerHandler, ask_peer
+from edgekube.store.peers import CONNECT_SECONDS, PeerConnection, PeerMethods, ask_peer
 
 T = TypeVar("T")
 CALL_SECONDS = 30.0
@@ -24,10 +24,9 @@ ACCEPT_RETRY_SECONDS = 0.1
 
 
 class PeerService:
-    """Answers `methods`, to which more may be added at any time, for whoever has a server's certificate."""
+    """Calls other servers, and serves calls from clients that have a server's certificate."""
 
     def __init__(self, options: ServerOptions) -> None:
-        self.methods: dict[str, tuple[Any, PeerHandler]] = {}
         self._options, self._tls = options, peer_tls(ServerPaths(options.data_dir))
         self._limits = ConnectionLimits(MAX_HANDSHAKES)
 
@@ -47,8 +46,8 @@ class PeerService:
             seconds=CALL_SECONDS,
         )
 
-    async def run(self) -> None:
-        """Accept connections until cancelled; raises OSError when the port is taken."""
+    async def run(self, methods: PeerMethods) -> None:
+        """Serve `methods` until canceled. Raises OSError if the port is in use."""
         loop, options = asyncio.get_running_loop(), self._options
         (listener,) = listening_sockets(
             replace(options, bind=(options.advertise,), port=options.peer_port, listen_fd=-1)
@@ -68,9 +67,14 @@ class PeerService:
                     if loaded != (loaded := self._tls.certificate.stat().st_mtime_ns):
                         context = self._tls.context(ssl.Purpose.CLIENT_AUTH)
                     self._limits.accepted(accepted, peer)
-                    group.create_task(self._serve(accepted, peer[0], context=context), name=f"peer-{peer[0]}")
+                    group.create_task(
+                        self._serve(accepted, peer[0], context=context, methods=methods),
+                        name=f"peer-{peer[0]}",
+                    )
 
-    async def _serve(self, accepted: socket.socket, host: str, *, context: ssl.SSLContext) -> None:
+    async def _serve(
+        self, accepted: socket.socket, host: str, *, context: ssl.SSLContext, methods: PeerMethods
+    ) -> None:
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
         try:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -84,6 +88,4 @@ class PeerService:
             accepted.close()
             return
         self._limits.authenticated(transport, User(host))
-        await PeerConnection(reader, asyncio.StreamWriter(transport, protocol, reader, loop)).run(
-            self.methods
-        )
+        await PeerConnection(reader, asyncio.StreamWriter(transport, protocol, reader, loop)).run(methods)

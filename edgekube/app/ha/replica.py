@@ -6,14 +6,15 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 
 import msgspec
 
 from edgekube.api.errors import ServiceUnavailable, StatusError
 from edgekube.apiserver.registry.volatile_keys import volatile_keys
-from edgekube.apiserver.replication import ReplicatedHandler
+from edgekube.apiserver.replication import ReplicationMiddleware, forwarding_methods
 from edgekube.app.broker import limit_connections
-from edgekube.app.control_plane import ControlPlane
+from edgekube.app.control_plane import ControlPlane, ReplicaHooks
 from edgekube.app.credentials import Credentials, renew
 from edgekube.app.ha import joining
 from edgekube.app.ha.brokers import BrokerLinks
@@ -33,7 +34,7 @@ from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import EtcdStore
 from edgekube.store.etcd.election import Election, ServerIdentity
 from edgekube.store.etcd.maintenance import Maintenance
-from edgekube.store.peers import PeerConnection
+from edgekube.store.peers import PeerConnection, PeerMethods
 from edgekube.store.replicated import ReplicatedStore
 
 log = logging.getLogger(__name__)
@@ -68,32 +69,36 @@ class Replica:
         self._peers = peers = PeerService(options)
         self._brokers = BrokerLinks(options, election)
         self._encryption = SharedSecretsEncryption(store, self._paths, election=election, peers=peers)
+        hooks = ReplicaHooks(
+            middleware=partial(ReplicationMiddleware, store=store, catch_up=self._catch_up),
+            is_etcd_ready=self._is_etcd_ready,
+            summaries=self._summary_of,
+        )
         self._plane = plane = ControlPlane(
-            options, secret, encryption=self._encryption, gateway=self._brokers.gateway
+            options, secret, encryption=self._encryption, gateway=self._brokers.gateway, replica=hooks
         )
         roster = Roster(options, durable, election=election, generation=state.generation)
         self._leadership = Leadership(plane, store, election=election, brokers=self._brokers, roster=roster)
         self._cell = Cell(plane, state.name)
-        handler = ReplicatedHandler(plane.api.handler, plane.api.caches, store=store, catch_up=self._catch_up)
-        plane.api.handler.serve = handler.serve
-        plane.api.readiness["etcd"] = lambda: store.has_leader and election.has_lease
-        plane.summary_of = self._summary_of
         tokens = ServerTokens(plane.manager, secret.authorities.server)
-        plane.routes.update(server_routes(roster, tokens, election=election, peers=peers))
-        peers.methods |= {
-            **store.methods, **handler.methods, **self._cell.methods,
+        self._routes = server_routes(roster, tokens, election=election, peers=peers)
+        self._peer_methods: PeerMethods = {
+            **store.methods,
+            **self._encryption.methods,
+            **forwarding_methods(plane.api.handler),
+            **self._cell.methods,
             "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
             "health": (None, lambda _peer, _nothing: self._health()),
             "join": (joining.ServerJoinRequest, lambda _peer, request: roster.admit(request)),
             "leave": (str, lambda _peer, name: roster.remove(name)),
             "summary": (str, lambda _peer, node: self._summary_of(node)),
-        }  # fmt: skip
+        }
 
     async def run(self) -> None:
         """Work until cancelled; raises MembershipError when the cluster goes on without this server."""
         plane, options = self._plane, self._options
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._peers.run(), name="peers")
+            group.create_task(self._peers.run(self._peer_methods), name="peers")
             group.create_task(self._check_generation(), name="generation")
             for port in () if options.store else (options.etcd_port, options.etcd_port + 1):
                 group.create_task(limit_connections(port), name="etcd-connections")
@@ -139,7 +144,7 @@ class Replica:
                 await self._plane.furnish()
                 await self._store.sync()
                 await self._plane.api.services.registry.storage.adopt_events()
-                await self._plane.start(group)
+                await self._plane.start(group, self._routes)
             except (StatusError, StoreUnavailable) as error:
                 log.warning("starting the API: %s", error)
                 await asyncio.sleep(1)
@@ -153,8 +158,11 @@ class Replica:
         except (StoreUnavailable, TimeoutError) as error:
             raise StoreUnavailable(f"{str(error) or 'etcd does not answer'}. {self._advice}") from error
 
+    def _is_etcd_ready(self) -> bool:
+        return self._store.has_leader and self._election.has_lease
+
     async def _health(self) -> ServerHealth:
-        return ServerHealth(is_ready=self._plane.api.readiness["etcd"](), time=time.time())
+        return ServerHealth(is_ready=self._is_etcd_ready(), time=time.time())
 
     async def _summary_of(self, node: str) -> bytes | None:
         try:

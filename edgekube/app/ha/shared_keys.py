@@ -14,7 +14,7 @@ from edgekube.app.secrets_encryption import Keys, SecretsEncryption, new_key
 from edgekube.app.snapshots.restore import kept_file
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd.election import LEADER, Election, ServerIdentity, Term
-from edgekube.store.peers import PeerConnection
+from edgekube.store.peers import PeerConnection, PeerMethods
 from edgekube.store.replicated import ReplicatedStore
 
 
@@ -27,8 +27,14 @@ class SharedSecretsEncryption(SecretsEncryption):
         super().__init__(store, paths.encryption_config, kept=kept_file(paths))
         self._replicated, self._election, self._peers = store, election, peers
         self._setting = asyncio.Lock()
-        peers.methods["rotate-keys"] = (None, lambda _peer, _nothing: self.rotate())
-        peers.methods["set-keys"] = (tuple[int, Keys], self._set_keys)
+
+    @property
+    def methods(self) -> PeerMethods:
+        """The methods that other servers call."""
+        return {
+            "rotate-keys": (None, lambda _peer, _nothing: self.rotate()),
+            "set-keys": (tuple[int, Keys], self._set_keys),
+        }
 
     async def run(self) -> None:
         """Replace the key when old values may be on the disks, until cancelled; that also ends an interrupted rotation."""

@@ -77,7 +77,6 @@ class NodeLink:
         self._transport = transport
         self._topics = Topics(cluster)
         self._node = node
-        self._streams: StreamServer | None = None
         self.refused = asyncio.Event()
 
         file = DesiredStateFile(directory)
@@ -144,12 +143,15 @@ class NodeLink:
         """Wait until the agent is connected to a broker."""
         await self._connection.connected.wait()
 
-    def serve_streams(self, handler: StreamHandler) -> None:
-        """Serve logs, exec, attach and port-forward with `handler`. Call this before `run`."""
-        self._streams = StreamServer(self._transport, self._topics, self._node, handler)
+    async def run(self, stream_handler: StreamHandler | None = None) -> None:
+        """Exchange messages with the hub until canceled, and then announce the shutdown.
 
-    async def run(self) -> None:
-        """Exchange messages with the hub until canceled, and then announce the shutdown."""
+        Args:
+            stream_handler: Serves logs, exec, attach and port-forward. If it is None, no streams are served.
+        """
+        streams = None
+        if stream_handler is not None:
+            streams = StreamServer(self._transport, self._topics, self._node, stream_handler)
         # The transport runs outside the group, because it must send DISCONNECT after the group exits.
         transport_task = asyncio.create_task(self._transport.run(), name="transport")
         try:
@@ -158,8 +160,8 @@ class NodeLink:
                 group.create_task(self._writer.run(), name="link-disk")
                 group.create_task(self._sender.run(), name="link-reports")
                 group.create_task(self._resync.run(), name="link-resync")
-                if self._streams is not None:
-                    group.create_task(self._streams.run(), name="link-streams")
+                if streams is not None:
+                    group.create_task(streams.run(), name="link-streams")
         finally:
             await self._connection.announce_shutdown()
             transport_task.cancel()

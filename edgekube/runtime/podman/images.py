@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,12 +26,27 @@ IMAGE_INDEX = Path("overlay-images", "images.json")
 MAX_INSPECTED = 64
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PullOptions:
+    """Settings for pulling images."""
+
+    insecure: Sequence[str] = ()
+    """Registries (`host[:port]`) whose TLS certificates are not verified."""
+    downloads: Path | None = None
+    """The folder for partially downloaded blobs."""
+    registries: Path | None = None
+    """The registries.yaml file, which configures mirrors and credentials."""
+    localhost_fallback: str = ""
+    """An IP address to try when a registry on localhost refuses the connection."""
+    lan: Lan | None = None
+    """The nodes on the same LAN with which layers are shared."""
+
+
 class PodmanImages:
     """
     Pulls, lists and removes podman's images.
 
-    `insecure` lists registries (host[:port]) without TLS verification; `downloads` is the folder of
-    partial blobs; `storage` is podman's own, by which it is known that an image need not be inspected again.
+    `storage` is podman's storage folder. Its index shows whether an image must be inspected again.
     """
 
     def __init__(
@@ -38,20 +54,15 @@ class PodmanImages:
         podman: PodmanClientPool,
         mounts: ImageMounts,
         *,
-        insecure: Sequence[str] = (),
-        downloads: Path | None = None,
-        registries: Path | None = None,
+        pulls: PullOptions,
         storage: Path | None = None,
-        localhost_fallback: str = "",
     ) -> None:
-        self._localhost_fallback = localhost_fallback
+        self._pull_options = pulls
         self._storage = storage
         self._inspected: dict[str, tuple[tuple[int, ...], ImageInfo]] = {}
         """By what was asked for: the index's version before the question, and the answer."""
-        self._podman, self._mounts, self._registries = podman, mounts, registries
-        self._insecure, self._downloads = insecure, downloads
-        self.lan: Lan | None = None
-        """With whom layers are shared; set it before the first pull."""
+        self._podman = podman
+        self._mounts = mounts
 
     async def inspect(self, image: str) -> ImageInfo:
         """Return one by name or id."""
@@ -129,11 +140,11 @@ class PodmanImages:
 
         return ImagePuller(
             self._podman,
-            insecure=self._insecure,
-            downloads=self._downloads,
-            registries=self._registries,
-            lan=self.lan,
-            localhost_fallback=self._localhost_fallback,
+            insecure=self._pull_options.insecure,
+            downloads=self._pull_options.downloads,
+            registries=self._pull_options.registries,
+            lan=self._pull_options.lan,
+            localhost_fallback=self._pull_options.localhost_fallback,
         )
 
     async def load(self, archive: Path) -> Sequence[str]:

@@ -9,7 +9,7 @@ from edgekube.runtime.podman.client import PodmanClientPool
 from edgekube.runtime.podman.connection import PodmanSocket
 from edgekube.runtime.podman.containers import PodmanContainers
 from edgekube.runtime.podman.image_mounts import ImageMounts
-from edgekube.runtime.podman.images import PodmanImages
+from edgekube.runtime.podman.images import PodmanImages, PullOptions
 from edgekube.runtime.podman.oci_exec import OciExecutor
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import OomWatcher
@@ -31,12 +31,9 @@ class PodmanRuntime:
         *,
         state: Path | None = None,
         timeout: float = 30.0,
-        insecure: tuple[str, ...] = (),
-        downloads: Path | None = None,
+        pulls: PullOptions | None = None,
         storage: Path | None = None,
-        registries: Path | None = None,
         oci_runtime: tuple[str, ...] = (),
-        localhost_fallback: str = "",
     ) -> None:
         self._podman = PodmanClientPool(socket, timeout=timeout)
         self._cgroups = Cgroups()
@@ -48,15 +45,7 @@ class PodmanRuntime:
         )
         executor = OciExecutor(oci_runtime, storage) if oci_runtime and storage else None
         self.sessions = PodmanSessions(PodmanSocket(socket, timeout=timeout), executor)
-        self.images = PodmanImages(
-            self._podman,
-            mounts,
-            insecure=insecure,
-            downloads=downloads,
-            registries=registries,
-            storage=storage,
-            localhost_fallback=localhost_fallback,
-        )
+        self.images = PodmanImages(self._podman, mounts, pulls=pulls or PullOptions(), storage=storage)
 
     async def info(self) -> RuntimeInfo:
         """Return podman's version from a ping; asked for its version, podman looks up packages, slow on SD cards."""
@@ -77,16 +66,18 @@ def open_runtime(
     parts = urlsplit(url)
     query = parse_qs(parts.query)
     state, downloads, storage = query.get("state"), query.get("downloads"), query.get("storage")
-    runtime = PodmanRuntime(
-        Path(parts.path),
-        registries=registries,
-        state=Path(state[0]) if state else None,
-        timeout=float(query.get("timeout", ["30"])[0]),
+    pulls = PullOptions(
         insecure=tuple(query.get("insecure", ())),
         downloads=Path(downloads[0]) if downloads else None,
+        registries=registries,
+        localhost_fallback=localhost_fallback,
+        lan=lan,
+    )
+    return PodmanRuntime(
+        Path(parts.path),
+        state=Path(state[0]) if state else None,
+        timeout=float(query.get("timeout", ["30"])[0]),
+        pulls=pulls,
         storage=Path(storage[0]) if storage else None,
         oci_runtime=tuple(query.get("oci-runtime", ())),
-        localhost_fallback=localhost_fallback,
     )
-    runtime.images.lan = lan
-    return runtime

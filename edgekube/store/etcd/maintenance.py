@@ -67,8 +67,8 @@ class Maintenance:
             with closing(EtcdClient([endpoint], self._client.tls)) as member, suppress(StoreUnavailable):
                 status = await members.status(member)
                 if status.size_bytes - status.used_bytes > max(waste_bytes, status.size_bytes * waste_share):
-                    member.timeout = DEFRAGMENT_SECONDS
-                    await member.call_once("Maintenance/Defragment", Message(), reply=Message)
+                    with closing(EtcdClient([endpoint], member.tls, timeout=DEFRAGMENT_SECONDS)) as slow:
+                        await slow.call_once("Maintenance/Defragment", Message(), reply=Message)
 
     async def _disarm(self) -> None:
         active = await self._client.call(
