@@ -22,7 +22,6 @@ from edgekube.runtime.base import (
     RuntimeHandlerNotFound,
     RuntimeUnavailable,
 )
-from edgekube.runtime.cgroup_migrations import CgroupMigrations
 from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
@@ -74,7 +73,6 @@ class PodmanContainers:
         self._removed = RemovedContainers(storage)
         self._users = ProcessUsers(storage)
         self._cgroups, self._processes = cgroups, ContainerProcesses(cgroups)
-        self._migrations = CgroupMigrations(cgroups)
         self._ooms = ooms
         self._starts = starts
         self._paths: dict[str, str] = {}
@@ -125,12 +123,11 @@ class PodmanContainers:
             # An agent that died before us may have come this far.
             begun = item["State"]["Status"] == INITIALIZED
         try:
-            with self._migrations.expected():
-                if self._ooms.needs_init and not begun:
-                    await self._post(identity, "init")
-                self._paths[identity] = path
-                self._ooms.arm(identity, path)
-                await self._post(identity, "start")
+            if self._ooms.needs_init and not begun:
+                await self._post(identity, "init")
+            self._paths[identity] = path
+            self._ooms.arm(identity, path)
+            await self._post(identity, "start")
         except RuntimeUnavailable:
             raise
         except ContainerRuntimeError:
