@@ -6,8 +6,6 @@ from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.node.kubelet_context import KubeletContext
 
-REPLACEMENT_SECONDS = 1.0
-"""The kubelet's period of looking at containers: it shows nothing of a replacement that takes less."""
 PASSING_SECONDS = 0.25
 """How long a status waits that is expected to be out of date at once."""
 
@@ -18,8 +16,6 @@ class StatusReports:
     def __init__(self, context: KubeletContext, pod: core_v1.Pod) -> None:
         self._context, self._key, self._uid = context, key_of(pod), pod.metadata.uid
         self._newest: core_v1.PodStatus | None = None
-        self._unsent: core_v1.PodStatus | None = None
-        self._pause: asyncio.TimerHandle | None = None
         self._passing: asyncio.TimerHandle | None = None
 
     def report_unless_replaced(self, status: core_v1.PodStatus) -> None:
@@ -36,24 +32,9 @@ class StatusReports:
             self._passing = None
 
     def report(self, status: core_v1.PodStatus) -> None:
-        """Keep a status, and send it unless there is a pause."""
+        """Save and send a status if it differs from the previous one."""
         self.drop_passing()
         if status != self._newest:
-            self._newest = self._unsent = status
+            self._newest = status
             self._context.status_checkpoint.keep(self._uid, status)
-            if self._pause is None:
-                self.flush()
-
-    def pod_changed(self, old: core_v1.Pod, new: core_v1.Pod) -> None:
-        """Pause when an image changes: whoever changed it expects to find the pod ready, and to write without a conflict."""
-        before, after = ([each.image for each in pod.spec.containers] for pod in (old, new))
-        if before != after and self._pause is None:
-            self._pause = asyncio.get_running_loop().call_later(REPLACEMENT_SECONDS, self.flush)
-
-    def flush(self) -> None:
-        """End a pause, and send what waits."""
-        if self._pause is not None:
-            self._pause.cancel()
-        if self._unsent is not None:
-            self._context.reporter.pod_status(self._key, self._uid, self._unsent)
-        self._pause = self._unsent = None
+            self._context.reporter.pod_status(self._key, self._uid, status)

@@ -106,7 +106,6 @@ class PodWorker:
         if before.spec != pod.spec:
             self.memory.failures.clear()
             self.memory.resize = None
-            self._reports.pod_changed(before, pod)
         if (before.metadata.labels, before.metadata.annotations) != (
             pod.metadata.labels,
             pod.metadata.annotations,
@@ -315,8 +314,6 @@ class PodWorker:
             self._reports.report_unless_replaced(todo.status)
         else:
             self._reports.report(todo.status)
-        if self._ending.is_set():
-            self._reports.flush()
         for notice in todo.notices:
             if (notice.reason, notice.once) not in self._told:
                 self._told.add((notice.reason, notice.once))
