@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import itertools
 import os
 import random
 import uuid
@@ -19,9 +20,10 @@ from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client
+from edgekube.lib import time_budget
 from edgekube.network import netns
 from edgekube.store.memory import MemoryStore
-from steady_loop import SteadyLoop
+from steady_loop import CHECKS_PER_SLICE, SteadyLoop
 
 # A run of the suite is the same on every machine; `make search` looks for new examples.
 PATIENT = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -61,6 +63,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Give a test the same cluster IPs, node ports and jitter in every run."""
     if settings().derandomize and not item.get_closest_marker("e2e"):
         random.seed(item.nodeid)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def deterministic_time_budget() -> Iterator[None]:
+    """Make a time slice last for a fixed number of checks, so that machine load cannot reorder tasks."""
+    clock = itertools.count(step=time_budget.SLICE_NANOSECONDS // CHECKS_PER_SLICE)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time_budget, "perf_counter_ns", clock.__next__)
+        yield
 
 
 class Counting:

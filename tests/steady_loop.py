@@ -8,6 +8,8 @@ import time
 
 TURN_SECONDS = 0.001
 """The most that one turn of the loop counts for, however long the process was kept from finishing it."""
+CHECKS_PER_SLICE = 32
+"""The number of checks after which the slice of a `TimeBudget` is spent in tests."""
 
 
 class SteadyLoop(asyncio.SelectorEventLoop):

@@ -15,7 +15,7 @@ from edgekube.api.resource import Key
 from edgekube.api.selectors import FieldMatcher
 from edgekube.apiserver import field_selectors, verbs
 from edgekube.apiserver.cache import WatchEvent
-from edgekube.apiserver.lists import items_in_turns, list_of, without_items
+from edgekube.apiserver.lists import item_batches, list_of, without_items
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext, VerbHandler
 from edgekube.apiserver.versions import ServedVersion
@@ -62,7 +62,7 @@ class ConvertedSelection:
         listed = await context.services.list_watch.list(context.target, _unselected(context))
         items, metadata = list[bytes](), without_items(listed)["metadata"]
         metadata.pop("remainingItemCount", None)
-        async for some in items_in_turns(listed):
+        async for some in item_batches(listed):
             items += compress(some, await self._matches(list(map(msgspec.json.decode, some))))
         return items, metadata
 

@@ -59,8 +59,6 @@ from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
 
-MANY_WRITES = 3
-"""Writes under way from which creates go in stages; a lone one would only wait for more turns."""
 WITH_OBJECT = frozenset({"create", "update", "delete", "deletecollection"})
 """Verbs whose body is an object."""
 PathHandler = Callable[[Request], Awaitable[Response]]
@@ -161,9 +159,6 @@ class ApiHandler:
         if address is None:
             return await self._page(request, access)
         context = self.context_of(request, address, access)
-        context.is_one_of_many = (
-            self._metrics.inflight["mutating"] >= MANY_WRITES and not request.is_in_process
-        )
         serve = self._server_of(context, address)
         if request.body:
             large = is_large(request.body, request.headers.get("content-type", ""))

@@ -10,25 +10,25 @@ from edgekube.apiserver.request import Request
 from edgekube.apiserver.request_info import METHODS
 from edgekube.apiserver.watch_stream import close
 from edgekube.client.base import ApiRequest, RawWatchEvent
-from edgekube.lib.turns import TurnLimit
-
-CALLS_PER_TURN = 16
-"""
-Of all parts of the server together that begin in one turn of the event loop; a write takes half a millisecond.
-Fewer make more commits and more messages to boards: with 4, a rollout takes a quarter more CPU.
-"""
+from edgekube.lib.time_budget import TimeBudget
 
 
 class InProcessTransport:
-    """Calls the request handler as `user`."""
+    """
+    Calls the request handler as `user`.
 
-    def __init__(self, handler: ApiHandler, user: User, *, turns: TurnLimit) -> None:
-        self._handler, self._turns = handler, turns
+    All transports of a server share one `budget`, so that a burst of calls from controllers cannot delay the
+    requests of external clients for long.
+    """
+
+    def __init__(self, handler: ApiHandler, user: User, *, budget: TimeBudget) -> None:
+        self._handler = handler
+        self._budget = budget
         self._user = user
 
     async def do(self, call: ApiRequest) -> bytes:
         """Return the body of the successful answer."""
-        await self._turns.wait()
+        await self._budget.checkpoint()
         response = await self._handler.dispatch(self._request(call))
         return response.body
 
@@ -68,7 +68,7 @@ class AuditedTransport(InProcessTransport):
         """Return the body of the successful answer."""
         if call.verb in {"get", "list"}:
             return await super().do(call)
-        await self._turns.wait()
+        await self._budget.checkpoint()
         response = await self._handler.answer(self._request(call))
         if response.code >= 400:
             raise from_tree(from_json(response.body))

@@ -14,7 +14,7 @@ from edgekube.api.resource import AnyResource, Key
 from edgekube.api.selectors import FieldMatcher, LabelMatcher, parse_labels
 from edgekube.apiserver import field_selectors
 from edgekube.apiserver.cache import CacheEntry, ListPage, WatchCache
-from edgekube.apiserver.cache.snapshot import select_page_in_turns
+from edgekube.apiserver.cache.snapshot import select_page_cooperatively
 from edgekube.apiserver.cache.watcher import WatchFilter
 from edgekube.apiserver.lists import list_of_entries
 from edgekube.apiserver.registry import errors
@@ -130,7 +130,7 @@ class ListWatch:
             if options.token is None:
                 raise Expired(f"The resourceVersion for the provided list is too old: {at}") from error
             raise _expired(options.token) from error
-        return await select_page_in_turns(candidates, chosen, limit=options.limit)
+        return await select_page_cooperatively(candidates, chosen, limit=options.limit)
 
     async def _fresh(self, row: AnyResource, version: int) -> WatchCache:
         """Return the cache once it shows all acknowledged writes; raises Timeout for a version in the future."""
@@ -157,7 +157,9 @@ class ListWatch:
             cache = await self._fresh(target.row, version or 0)
             labels, fields = choice.labels, choice.fields
             if initial or not version:
-                watcher = await cache.watch_in_turns(target.namespace, labels=labels, fields=fields)
+                watcher = await cache.watch_with_initial_events(
+                    target.namespace, labels=labels, fields=fields
+                )
             else:
                 watcher = cache.watch(version, namespace=target.namespace, labels=labels, fields=fields)
         except (Expired, Timeout) as error:

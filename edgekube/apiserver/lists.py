@@ -11,11 +11,12 @@ import msgspec
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.cache import CacheEntry, WatchCache
 from edgekube.apiserver.request import Response, Tree
-from edgekube.lib.turns import in_turns
+from edgekube.lib.time_budget import TimeBudget
 
 ITEMS, END = b'"items":[', b"]}"
-ITEMS_PER_TURN = 64
-"""Items of a list that are transformed before the event loop turns to others."""
+MAX_BATCH_ITEMS = 64
+MAX_BATCH_BYTES = 256 << 10
+"""The size of a batch bounds the memory for decoded items, and the size of a request to a conversion webhook."""
 
 
 def list_of(row: AnyResource, items: Iterable[bytes], *, metadata: Tree | None = None) -> Response:
@@ -51,13 +52,24 @@ def without_items(listed: Response) -> Tree:
     return tree
 
 
-async def items_in_turns(listed: Response) -> AsyncIterator[Sequence[bytes]]:
-    """Yield the encoded items of a list, a few in each turn of the event loop."""
+async def item_batches(listed: Response) -> AsyncIterator[Sequence[bytes]]:
+    """Yield the encoded items of a list in batches. The caller's work on them counts against a time budget."""
     parts, type_meta = list(listed.parts), listed.separator[1:]
     parts[0] = parts[0].partition(ITEMS + type_meta)[2]
     parts[-1] = parts[-1].removesuffix(END)
-    async for some in in_turns(parts if parts[0] else (), len, most=ITEMS_PER_TURN):
-        yield [type_meta + part for part in some]
+    budget = TimeBudget()
+    batch: list[bytes] = []
+    batch_bytes = 0
+    for part in parts if parts[0] else ():
+        await budget.checkpoint()
+        batch.append(type_meta + part)
+        batch_bytes += len(part)
+        if len(batch) == MAX_BATCH_ITEMS or batch_bytes >= MAX_BATCH_BYTES:
+            yield batch
+            batch = []
+            batch_bytes = 0
+    if batch:
+        yield batch
 
 
 async def without_item_types(listed: Response, row: AnyResource) -> Response:
@@ -66,7 +78,7 @@ async def without_item_types(listed: Response, row: AnyResource) -> Response:
         assert isinstance(listed.parts, list)
         listed.parts[0] = listed.parts[0].replace(ITEMS + type_meta, ITEMS + b"{", 1)
         return Response(body=listed.parts, separator=b",{")
-    items = [_untyped(item) async for some in items_in_turns(listed) for item in some]
+    items = [_untyped(item) async for some in item_batches(listed) for item in some]
     return list_of(row, items, metadata=without_items(listed)["metadata"])
 
 

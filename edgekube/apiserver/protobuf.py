@@ -1,6 +1,5 @@
 """Responses in Kubernetes' protobuf encoding: objects, lists and watches of built-in kinds."""
 
-import asyncio
 import struct
 from collections.abc import Iterator, Sequence
 from itertools import chain, pairwise
@@ -14,10 +13,9 @@ from edgekube.apiserver.codec import field_table
 from edgekube.apiserver.negotiation import PROTOBUF, not_acceptable
 from edgekube.apiserver.request import JSON, Response, Tree
 from edgekube.apiserver.watch_stream import Events, WatchStream, reframed
+from edgekube.lib.time_budget import TimeBudget
 
 STREAM = f"{PROTOBUF};stream=watch"
-BYTES_PER_TURN = 16 * 1024
-"""Bytes of a list's JSON that are encoded before the event loop turns to others."""
 
 
 def encodable(api_version: str, kind: str) -> bool:
@@ -27,7 +25,7 @@ def encodable(api_version: str, kind: str) -> bool:
 
 async def answer(response: Response, *, fallback: bool) -> Response:
     """Return the response in protobuf; in JSON for kinds without it, if the client accepts that."""
-    count = response.length // BYTES_PER_TURN if len(response.parts) > 1 else 0
+    count = len(response.parts)
     slices = map(bytes, response.slices(count or 1))
     tree = msgspec.json.decode(next(slices, b"{}") + (b"]}" if count > 1 else b""))
     if encodable(str(tree.get("apiVersion", "")), str(tree.get("kind", ""))):
@@ -42,8 +40,9 @@ async def answer(response: Response, *, fallback: bool) -> Response:
 async def _further_items(slices: Iterator[bytes], identity: Tree) -> Sequence[bytes]:
     """Encode the slices of a list after its first: each begins with a comma, and the last one closes the list."""
     found = []
+    budget = TimeBudget()
     for some, following in pairwise(chain(slices, [b""])):
-        await asyncio.sleep(0)
+        await budget.checkpoint()
         items = msgspec.json.decode(b'{"items":[' + some[1:] + (b"]}" if following else b""))
         found.append(encode_fields(identity | items, table=field_table()))
     return found

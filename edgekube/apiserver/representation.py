@@ -8,12 +8,11 @@ import msgspec
 
 from edgekube.api.errors import BadRequest
 from edgekube.api.resource import AnyResource
-from edgekube.apiserver.lists import END, ITEMS_PER_TURN, items_in_turns, without_items
+from edgekube.apiserver.lists import END, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches, without_items
 from edgekube.apiserver.printers import printer_of
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext
 from edgekube.apiserver.watch_stream import Event, Events, close, event
-from edgekube.lib.turns import BYTES_PER_TURN
 
 META = "meta.k8s.io/v1"
 INCLUDES = ("", "Metadata", "Object", "None")
@@ -43,10 +42,10 @@ class ResponseTransformer:
                 self._shape(row, tree, transform, include, listed=context.verb in LISTS), version
             )
 
-        is_long = len(response.parts) > ITEMS_PER_TURN
-        if is_long or (len(response.parts) > 1 and response.length > BYTES_PER_TURN):
+        is_long = len(response.parts) > MAX_BATCH_ITEMS
+        if is_long or (len(response.parts) > 1 and response.length > MAX_BATCH_BYTES):
             needed = _needed_for_table(context) if is_long and (transform, include) == ("Table", "") else Tree
-            return await _shape_in_turns(response, shape, decode=msgspec.json.Decoder(needed).decode)
+            return await _shape_in_batches(response, shape, decode=msgspec.json.Decoder(needed).decode)
         if (tree := msgspec.json.decode(response.body)).get("kind") != "Status":
             response.body = msgspec.json.encode(shape(tree))
         return response
@@ -139,12 +138,12 @@ def _needed_for_table(context: RequestContext) -> Any:
     return printer.kubectl_shape if _is_kubectl(context) else printer.shape
 
 
-async def _shape_in_turns(
+async def _shape_in_batches(
     listed: Response, shape: Callable[[Tree], Tree], *, decode: Callable[[bytes], Tree]
 ) -> Response:
     """Transform a long list, of which only a few items are decoded at a time."""
     empty, parts = without_items(listed), []
-    async for items in items_in_turns(listed):
+    async for items in item_batches(listed):
         some = shape({**empty, "items": list(map(decode, items))})
         parts.append(msgspec.json.encode(some.get("rows") or some["items"])[1:-1])
     parts[0] = msgspec.json.encode(shape(empty)).removesuffix(END) + parts[0]

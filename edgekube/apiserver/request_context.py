@@ -66,8 +66,6 @@ class RequestContext(msgspec.Struct):
     sent: Tree | None = None
     """The body, if it was decoded in a thread; as it is stored, once it was converted."""
     offload: Offload = msgspec.field(default_factory=Offload)
-    is_one_of_many: bool = False
-    """Whether it comes from outside while several writes are under way."""
 
     @property
     def query(self) -> Mapping[str, str]:
@@ -100,7 +98,6 @@ class RequestContext(msgspec.Struct):
             else "",
             view=self.view if self.view and self.view.row.custom else None,
             offload=self.offload,
-            in_stages=self.is_one_of_many,
             warns=not self.request.ignores_warnings,
             warnings=self.warnings,
             audit_annotations=self.request.audit_annotations,

@@ -37,7 +37,7 @@ from edgekube.apiserver.flowcontrol.dispatcher import TOTAL_SEATS, FlowDispatche
 from edgekube.apiserver.handler import ApiHandler, NonResourcePaths
 from edgekube.apiserver.http1.listener import Listener
 from edgekube.apiserver.http1.server import ExtraRoute, HttpServer
-from edgekube.apiserver.in_process import CALLS_PER_TURN, AuditedTransport, InProcessTransport
+from edgekube.apiserver.in_process import AuditedTransport, InProcessTransport
 from edgekube.apiserver.ipallocator.cluster_ips import ClusterIpAllocator
 from edgekube.apiserver.ipallocator.ip_addresses import AddressRegistry
 from edgekube.apiserver.ipallocator.service_cidrs import ServiceCidrController
@@ -61,7 +61,7 @@ from edgekube.apiserver.webhook_client import WebhookClient
 from edgekube.client.base import ApiTransport
 from edgekube.lib.aio import keep_running
 from edgekube.lib.metrics import Collector, MetricFamily, Sample
-from edgekube.lib.turns import TurnLimit
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.store.base import Store, StoreError
 from edgekube.transport.base import StreamGateway
 
@@ -133,7 +133,7 @@ class ApiServer:
         self._dialer = ServiceDialer(self._storage, gateway)
         self._webhooks = WebhookClient(self._dialer)
         self.services = replace(self._services(schemas), summaries=summaries)
-        self._turns = TurnLimit(CALLS_PER_TURN)
+        self._in_process_budget = TimeBudget()
         self._definitions = CrdController(
             self.scheme,
             self.caches,
@@ -163,11 +163,11 @@ class ApiServer:
 
     def local(self, user: User) -> ApiTransport:
         """Return a transport that calls the handler directly as `user`."""
-        return InProcessTransport(self.handler, user, turns=self._turns)
+        return InProcessTransport(self.handler, user, budget=self._in_process_budget)
 
     def audited(self, user: User) -> ApiTransport:
         """Return a transport like `local` whose writes are noted in the audit log."""
-        return AuditedTransport(self.handler, user, turns=self._turns)
+        return AuditedTransport(self.handler, user, budget=self._in_process_budget)
 
     def end_connections(self, user: str) -> None:
         """End a user's connections, watches among them: they were authenticated by what counts no more."""

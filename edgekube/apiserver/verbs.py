@@ -1,6 +1,5 @@
 """Handlers of the verbs that every resource has, as a table."""
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,13 +16,13 @@ from edgekube.apiserver.codec import DecodingError, from_json
 from edgekube.apiserver.lists import list_of
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
-from edgekube.apiserver.registry.storage import OBJECTS_PER_TURN
 from edgekube.apiserver.registry.strategy import strategy_of
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
 from edgekube.apiserver.representation import list_query
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext, VerbHandler, answer, success
 from edgekube.apiserver.request_info import RequestTarget
+from edgekube.lib.time_budget import TimeBudget
 
 PATCH_TYPES = (
     "application/json-patch+json",
@@ -176,9 +175,10 @@ async def delete_each(context: RequestContext, keys: Sequence[Key]) -> Response:
     """Delete objects of the request's resource; answers with what was deleted."""
     target, options, action = context.target, delete_options(context), context.action()
     gone = []
-    for number, key in enumerate(keys, 1):
-        if number % OBJECTS_PER_TURN == 0:
-            await asyncio.sleep(0)  # What is being deleted already waits for no write.
+    budget = TimeBudget()
+    for key in keys:
+        # Deleting an object that is already terminating writes nothing, so it does not suspend.
+        await budget.checkpoint()
         one = RequestTarget(target.row, key.namespace, key.name)
         outcome = await context.services.registry.delete_if_exists(action, one, options)
         if outcome is not None:

@@ -14,7 +14,7 @@ from edgekube.api.conversion import convert
 from edgekube.api.errors import Cause, InternalError
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import ALTERNATE_VERSIONS
-from edgekube.apiserver.lists import items_in_turns, list_of, without_items
+from edgekube.apiserver.lists import item_batches, list_of, without_items
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.watch_stream import Event, Events, close, event
 
@@ -59,7 +59,7 @@ class ServedVersion:
     async def listed(self, stored: Response) -> Response:
         """Convert a list, a few items at a time."""
         items: list[bytes] = []
-        async for some in items_in_turns(stored):
+        async for some in item_batches(stored):
             trees = await self.convert(list(map(msgspec.json.decode, some)), self.row.api_version)
             items += map(msgspec.json.encode, trees)
         return list_of(self.row, items, metadata=without_items(stored)["metadata"])

@@ -12,10 +12,9 @@ from edgekube.apiserver.cache import Watcher
 from edgekube.apiserver.cache import WatchEvent as Shared
 from edgekube.apiserver.cache.event import Framing
 from edgekube.client.base import RawWatchEvent
+from edgekube.lib.time_budget import TimeBudget
 
 BOOKMARK_SECONDS = 60.0
-FRAMES_PER_TURN, TURNS_PER_BATCH = 16, 16
-"""Events of one watch that are encoded anew before the event loop turns to others; more when it has fallen behind."""
 INITIAL_EVENTS_END = {"k8s.io/initial-events-end": "true"}
 
 
@@ -85,10 +84,14 @@ class WatchStream:
             if framing is None:
                 write([item.frame for item in batch])
                 return ()
-            if len(batch) > FRAMES_PER_TURN:
-                return batch
+            budget = TimeBudget()
+            frames = []
             try:
-                frames = [item.framed(framing) for item in batch]
+                for item in batch:
+                    if budget.is_spent():
+                        # The watch's own task sends the batch. The events keep the frames made so far.
+                        return batch
+                    frames.append(item.framed(framing))
             except Exception:  # noqa: BLE001 - it is raised again in the watch's own task, not in the cache's
                 return batch
             write(frames)
@@ -108,16 +111,19 @@ class WatchStream:
 
 
 async def reframed(events: Events, framing: Framing) -> Events:
-    """Yield events in another encoding, a few at a time."""
+    """Yield events in another encoding."""
 
     def frame(item: Event) -> bytes:
         return item.line.framed(framing) if isinstance(item.line, Shared) else framing(item.type, item.raw)
 
+    budget = TimeBudget()
     try:
         async for batch in events:
-            step = max(FRAMES_PER_TURN, len(batch) // TURNS_PER_BATCH)
-            for start in range(0, len(batch), step):
-                yield [Event(item.type, item.raw, frame(item)) for item in batch[start : start + step]]
+            framed = []
+            for item in batch:
+                await budget.checkpoint()
+                framed.append(Event(item.type, item.raw, frame(item)))
+            yield framed
     finally:
         await close(events)
 

@@ -9,15 +9,13 @@ import msgspec
 from edgekube.api.resource import Key, Resource
 from edgekube.api.types import meta_v1
 from edgekube.client.base import ApiRequest, ApiTransport, Unreachable
-from edgekube.lib.turns import in_turns
+from edgekube.lib.time_budget import TimeBudget
 
 T = TypeVar("T")
 
 MERGE_PATCH = "application/merge-patch+json"
 STRATEGIC_MERGE_PATCH = "application/strategic-merge-patch+json"
 JSON_PATCH = "application/json-patch+json"
-DECODED_PER_TURN = 64
-"""Items of a list that are decoded before the event loop turns to others."""
 
 
 class _RawList(msgspec.Struct):
@@ -93,8 +91,10 @@ class Client:
         raw = _decode(body, _RawList)
         decoder = msgspec.json.Decoder(resource.type)
         items: list[T] = []
-        async for some in in_turns(raw.items, len, most=DECODED_PER_TURN):
-            items += [_read(decoder, item) for item in some]
+        budget = TimeBudget()
+        for item in raw.items:
+            await budget.checkpoint()
+            items.append(_read(decoder, item))
         return ObjectList(items, raw.metadata.resource_version, raw.metadata.continue_)
 
     async def create(

@@ -25,6 +25,7 @@ from edgekube.control.index import Index
 from edgekube.control.object_cache import Lister, ObjectCache, Subset
 from edgekube.control.shared_parts import share_parts
 from edgekube.lib.backoff import Backoff
+from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
 
@@ -32,8 +33,6 @@ T = TypeVar("T", bound=Object)
 V = TypeVar("V", bound=Hashable)
 PAGE_SIZE = 500
 """Objects a list call asks for at once."""
-OBJECTS_PER_TURN = 16
-"""Objects of a list that are handed out in one turn of the event loop: a pod has some thirty handlers."""
 NUMEROUS: tuple[object, ...] = (core_v1.Pod, core_v1.Node)
 MAX_SIBLINGS = 256
 HEALTHY_WATCH_SECONDS = 5.0
@@ -149,18 +148,19 @@ class Informer(ObjectCache[T], Generic[T]):
     async def _list(self) -> str:
         listed: dict[Key, T] = {}
         token = ""
+        budget = TimeBudget()
         while True:
+            await budget.checkpoint()
             page = await self._client.list(
                 self.resource, labels=self._labels, fields=self._fields, limit=PAGE_SIZE, continue_=token
             )
             some = {key_of(obj): obj for obj in page.items}
             listed |= some
             if not self.synced.is_set():
-                await self._take_in_turns(some, listed)
+                await self._take_all(some, listed, budget=budget)
             if not (token := page.continue_):
                 break
-            await asyncio.sleep(0)
-        await self._take_in_turns([*(self._objects.keys() - listed.keys()), *listed], listed)
+        await self._take_all([*(self._objects.keys() - listed.keys()), *listed], listed, budget=budget)
         self._seen = _number(page.resource_version)
         for key in tuple(self._ahead):
             if self._passed(key, page.resource_version):
@@ -168,24 +168,19 @@ class Informer(ObjectCache[T], Generic[T]):
         self.synced.set()
         return page.resource_version
 
-    async def _take_in_turns(self, keys: Iterable[Key], listed: Mapping[Key, T]) -> None:
-        """Take what a list says of `keys`: 10,000 objects in one turn of the event loop would cost a server its lease."""
-        changes = 0
-        for number, key in enumerate(keys, 1):
-            # Only changes count: a list that expired meanwhile is quicker the next time.
-            changes += key not in self._ahead and self._take(key, listed)
-            if changes == OBJECTS_PER_TURN or number % PAGE_SIZE == 0:
-                changes = 0
-                await asyncio.sleep(0)
+    async def _take_all(self, keys: Iterable[Key], listed: Mapping[Key, T], *, budget: TimeBudget) -> None:
+        """Apply the listed state of `keys`. Blocking the event loop for 10,000 objects would cost a server its lease."""
+        for key in keys:
+            await budget.checkpoint()
+            if key not in self._ahead:
+                self._take(key, listed)
 
-    def _take(self, key: Key, listed: Mapping[Key, T]) -> bool:
-        """Store or remove an object as the list has it; tell whether that was a change."""
-        before = self.get(key)
+    def _take(self, key: Key, listed: Mapping[Key, T]) -> None:
+        """Store the listed form of an object, or remove the object if it is not listed."""
         if key not in listed:
             self.delete(key)
-        elif listed[key] is not before:
+        elif listed[key] is not self.get(key):
             self.set(listed[key])
-        return self.get(key) is not before
 
 
 def _number(version: str) -> int:
@@ -203,7 +198,7 @@ class Informers:
         self._indexes: dict[tuple[int, Callable[[Any], Iterable[Any]]], Index[Any, Any]] = {}
         self._subsets: dict[tuple[int, Callable[[Any], bool]], Subset[Any]] = {}
         self._group: asyncio.TaskGroup | None = None
-        self._starting = asyncio.Lock()
+        self._start_budget = TimeBudget()
 
     def __iter__(self) -> Iterator[Informer[Any]]:
         return iter(tuple(self._informers.values()))
@@ -253,7 +248,6 @@ class Informers:
             self._group.create_task(self._run(informer), name=f"informer-{informer.resource.plural}")
 
     async def _run(self, informer: Informer[Any]) -> None:
-        # One begins in each turn: its first list compiles the decoder of its kind.
-        async with self._starting:
-            await asyncio.sleep(0)
+        # The first list of an informer compiles the decoder of its kind, which is slow.
+        await self._start_budget.checkpoint()
         await informer.run()

@@ -18,7 +18,7 @@ from edgekube.control.object_cache import Lister
 from edgekube.control.queue import WorkQueue
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.turns import TurnLimit
+from edgekube.lib.time_budget import TimeBudget
 
 log = logging.getLogger(__name__)
 
@@ -28,8 +28,6 @@ T = TypeVar("T", bound=Object)
 
 MAX_PROMPT_OBJECTS, GATHER_SECONDS_PER_OBJECT, MAX_GATHER_SECONDS = 100, 0.001, 1.0
 """So a key takes about 1 % of a core for a thousand objects, however fast they change."""
-KEYS_PER_TURN = 16
-"""That a controller begins in one turn of the event loop: after a start it has one for each object."""
 
 
 class TerminalError(EdgekubeError):
@@ -85,21 +83,23 @@ class Controller(Generic[K]):
         """Wait until the caches have synced, then reconcile until cancelled."""
         for synced in self._synced:
             await synced.wait()
-        stopped, turns = asyncio.Event(), TurnLimit(KEYS_PER_TURN)
+        stopped = asyncio.Event()
+        # The workers share a budget, because a reconciler may finish without ever suspending.
+        budget = TimeBudget()
         async with asyncio.TaskGroup() as group:
             for number in range(self.workers):
-                group.create_task(self._work(stopped, turns), name=f"{self.name}-{number}")
+                group.create_task(self._work(stopped, budget), name=f"{self.name}-{number}")
             try:
                 await stopped.wait()
             finally:
                 stopped.set()
 
-    async def _work(self, stopped: asyncio.Event, turns: TurnLimit) -> None:
+    async def _work(self, stopped: asyncio.Event, budget: TimeBudget) -> None:
         # Cancellation alone is not enough: a reconciler's TaskGroup loses it if one of its tasks fails just then.
         while not stopped.is_set():
             key = await self.queue.get()
             try:
-                await turns.wait()
+                await budget.checkpoint()
                 await self._reconcile(key)
             finally:
                 self.queue.done(key)

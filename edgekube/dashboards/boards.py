@@ -73,8 +73,6 @@ class BoardController:
         finally:
             if not len(self._controller.queue):
                 self.boards.synced.set()
-        # Nothing above waits: a fleet's Boards would be made in one turn of the event loop.
-        await asyncio.sleep(0)
         return None
 
     def _update(self, key: Key) -> None:

@@ -1,6 +1,5 @@
 """Keeps a WorkloadProblem in memory for each workload that has one. The web page and `edgekube status` show them."""
 
-import asyncio
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -66,8 +65,6 @@ class WorkloadController:
 
     async def reconcile(self, key: WorkloadKey) -> float | None:
         """Diagnose one workload, and return the seconds until the next diagnosis if it is unhealthy."""
-        # Nothing below waits, so other tasks get a chance to run here.
-        await asyncio.sleep(0)
         owners = self._owners.get(key.kind)
         seen = ObservedWorkload(
             key=key,

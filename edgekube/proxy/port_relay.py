@@ -7,6 +7,8 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from edgekube.lib.time_budget import TimeBudget
+
 log = logging.getLogger(__name__)
 
 BUFFER_BYTES = 32 << 10
@@ -77,10 +79,11 @@ async def relay_tcp(listener: socket.socket, connect: Connect, *, max_clients: i
 async def _copy(source: socket.socket, target: socket.socket) -> None:
     loop = asyncio.get_running_loop()
     target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    budget = TimeBudget()
     while data := await loop.sock_recv(source, BUFFER_BYTES):
         await loop.sock_sendall(target, data)
         # Neither call suspends while data keeps flowing, so let other tasks run.
-        await asyncio.sleep(0)
+        await budget.checkpoint()
     target.shutdown(socket.SHUT_WR)
 
 
@@ -117,6 +120,7 @@ async def relay_udp(listener: socket.socket, connect: Connect, *, max_clients: i
         task.add_done_callback(lambda _: upstream.close())
         return upstream, task
 
+    budget = TimeBudget()
     async with asyncio.TaskGroup() as group:
         while True:
             # A datagram that cannot be delivered is dropped, as a router would drop it.
@@ -124,4 +128,4 @@ async def relay_udp(listener: socket.socket, connect: Connect, *, max_clients: i
                 datagram, client = await loop.sock_recvfrom(listener, MAX_DATAGRAM_BYTES)
                 clients[client] = clients.pop(client) if client in clients else await add_client(client)
                 clients[client][0].send(datagram)
-            await asyncio.sleep(0)
+            await budget.checkpoint()

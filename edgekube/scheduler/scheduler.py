@@ -15,10 +15,11 @@ from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.control.resource_claims import are_claims_generated, pod_resource_claims
 from edgekube.lib.rate_limit import FloodGate
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.devices.allocator import AllocationError
 from edgekube.scheduler.devices.binder import ClaimBinder
-from edgekube.scheduler.devices.selectors import compile_in_turns
+from edgekube.scheduler.devices.selectors import precompile_selectors
 from edgekube.scheduler.equivalence_cache import EquivalenceCache
 from edgekube.scheduler.event_handlers import EventHandlers
 from edgekube.scheduler.node_info import NodeInfo, PodInfo
@@ -34,8 +35,6 @@ log = logging.getLogger(__name__)
 DEFAULT_SCHEDULER = "default-scheduler"
 MAX_BINDINGS = 64
 """Concurrent bindings: those that wait for storage share one commit."""
-TURN_SECONDS, MAX_PODS_PER_TURN = 0.02, 32
-"""Decisions in one turn of the event loop. Their pods share commits and wake-ups all the way to Running."""
 
 
 class Scheduler:
@@ -61,8 +60,7 @@ class Scheduler:
         self._successes = FloodGate(10, 400)
         """Limits the event Scheduled, which in a large rollout would displace all others."""
         self._start = 0
-        self._decision_seconds = TURN_SECONDS
-        """What the last pod took, if it found a node."""
+        self._budget = TimeBudget()
         self._memory = EquivalenceCache()
         self._follower = EventHandlers(informers, self.cache, self.queue, self._ours)
         self._binder = VolumeBinder(client, self.cache, self.queue, self._follower.storage_changed)
@@ -78,24 +76,19 @@ class Scheduler:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._sink.run(), name="scheduler-events")
             while True:
-                for _ in range(pods_per_turn(self.queue.depths()["active"], self._decision_seconds)):
-                    pod = await self.queue.get()
-                    await self._slots.acquire()
-                    group.create_task(self._schedule(pod, group), name=f"schedule-{pod.key}")
-                # A decision takes no await of its own: let the bindings and watches breathe.
-                await asyncio.sleep(0)
+                pod = await self.queue.get()
+                await self._slots.acquire()
+                group.create_task(self._schedule(pod, group), name=f"schedule-{pod.key}")
 
     def _decide(self, pod: PodInfo) -> ScheduleResult | Unschedulable:
-        began, plugins = time.perf_counter(), self._profiles[_profile(pod)]
-        found = schedule_pod(pod, self.cache.snapshot(), plugins, start=self._start, memory=self._memory)
-        is_placed = isinstance(found, ScheduleResult)
-        self._decision_seconds = time.perf_counter() - began if is_placed else TURN_SECONDS
-        return found
+        plugins = self._profiles[_profile(pod)]
+        return schedule_pod(pod, self.cache.snapshot(), plugins, start=self._start, memory=self._memory)
 
     async def _schedule(self, pod: PodInfo, group: asyncio.TaskGroup) -> None:
         try:
+            await self._budget.checkpoint()
             if claims := pod_resource_claims(pod.pod):
-                await compile_in_turns(filter(None, map(self.cache.devices.claims.get, claims.values())))
+                await precompile_selectors(filter(None, map(self.cache.devices.claims.get, claims.values())))
             found = self._decide(pod)
             if isinstance(found, Unschedulable):
                 await self._handle_unschedulable(pod, found)
@@ -209,13 +202,6 @@ class Scheduler:
             and not pod.metadata.deletion_timestamp
             and are_claims_generated(pod)
         )
-
-
-def pods_per_turn(waiting: int, decision_seconds: float) -> int:
-    """Return how many pods get their nodes in one turn of the event loop: several only of a long queue."""
-    if waiting <= MAX_BINDINGS:
-        return 1
-    return int(TURN_SECONDS / max(decision_seconds, TURN_SECONDS / MAX_PODS_PER_TURN)) or 1
 
 
 def _profile(pod: PodInfo) -> str:

@@ -107,7 +107,9 @@ class ReplicatedStore:
                     if isinstance(leader, PeerConnection):
                         return await leader.call("revision", None, returns=int)
                     revision = await self._own_revision()
-                    await asyncio.sleep(0)  # The watchers' turn.
+                    # Every write up to this revision has already woken its local watchers. They are ahead of
+                    # this task in the event loop's queue, so yielding once lets them receive those writes.
+                    await asyncio.sleep(0)
                     return revision
                 await asyncio.sleep(RETRY_SECONDS)
 

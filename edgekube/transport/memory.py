@@ -132,6 +132,7 @@ class MemoryTransport:
             raise Disconnected(f"{message.topic}: not acknowledged")
         self._broker.route(self.client_id, message)
         if qos is QoS.AT_LEAST_ONCE:
+            # A real client suspends here until the broker acknowledges, and the connection can break meanwhile.
             await asyncio.sleep(0)
             if self._disconnected.is_set():
                 raise Disconnected(self.client_id)

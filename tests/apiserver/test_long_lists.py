@@ -12,16 +12,13 @@ import pytest
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.api.resource import Key
 from edgekube.apiserver.cache.entry import entry_decoder
-from edgekube.apiserver.cache.snapshot import MATCHES_PER_TURN
 from edgekube.apiserver.cache.watch_cache import WatchCache
-from edgekube.apiserver.in_process import CALLS_PER_TURN
-from edgekube.apiserver.lists import ITEMS_PER_TURN
+from edgekube.apiserver.lists import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches
 from edgekube.apiserver.protobuf import PROTOBUF, encoded
-from edgekube.apiserver.registry import storage
-from edgekube.client.typed import DECODED_PER_TURN, Client
-from edgekube.control.informer import OBJECTS_PER_TURN, Informer, Informers
-from edgekube.control.reconcile import KEYS_PER_TURN, Controller
-from edgekube.lib.turns import BYTES_PER_TURN
+from edgekube.client.typed import Client
+from edgekube.control.informer import Informer, Informers
+from edgekube.control.reconcile import Controller
+from steady_loop import CHECKS_PER_SLICE
 
 from .conftest import ADMIN
 from .test_connections import MAPS, listening, request
@@ -61,11 +58,12 @@ async def test_selectors_are_matched_against_likely_objects_only(api):
 
 
 async def test_what_no_index_narrows_is_matched_a_few_at_a_time(api):
-    for limit in (0, MATCHES_PER_TURN - 1, len(NAMES) - 1):
+    for limit in (0, 255, len(NAMES) - 1):
         path = f"{MAPS}?labelSelector=app!=m000&limit={limit}"
         calls, found = await most_calls_in_a_turn("WatchFilter.matches", api.get(path))
         assert [item["metadata"]["name"] for item in found["items"]] == NAMES[1:][: limit or None]
-        assert ("continue" in found["metadata"], calls) == (limit == MATCHES_PER_TURN - 1, MATCHES_PER_TURN)
+        assert ("continue" in found["metadata"]) == (limit == 255)
+        assert 0 < calls <= CHECKS_PER_SLICE
     calls, events = await most_calls_in_a_turn("WatchFilter.matches", api.watch(f"{MAPS}?watch=1"))
     assert (calls, (await anext(events))[0].type) == (0, "ADDED")
     await events.aclose()
@@ -85,20 +83,20 @@ async def test_initial_events_are_selected_in_turns_and_no_change_is_missed(api)
 async def test_whatever_looks_at_every_object_takes_turns(api):
     space = "/api/v1/namespaces/default"
     await api.post(f"{space}/serviceaccounts", {"metadata": {"name": "default"}})
-    for name in NAMES[: ITEMS_PER_TURN + 1]:
+    for name in NAMES[: MAX_BATCH_ITEMS + 1]:
         named = {"metadata": {"name": name}}
         await api.post(f"{space}/pods", named | {"spec": {"containers": [{"name": "c", "image": "i"}]}})
         await api.post(f"{space}/events", named | {"involvedObject": {"namespace": "default"}})
     stricter = {"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "baseline"}}}
     for function, most, work in (
-        ("violations", storage.OBJECTS_PER_TURN, lambda: api.put(space, stricter)),
-        ("Registry._delete", storage.OBJECTS_PER_TURN, lambda: api.delete(f"{space}/pods?dryRun=All")),
-        ("_read", DECODED_PER_TURN, lambda: Client(api.server.local(ADMIN)).list(CONFIG_MAPS)),
-        ("convert", ITEMS_PER_TURN, lambda: api.get("/apis/events.k8s.io/v1/events")),
+        ("violations", CHECKS_PER_SLICE, lambda: api.put(space, stricter)),
+        ("Registry._delete", CHECKS_PER_SLICE, lambda: api.delete(f"{space}/pods?dryRun=All")),
+        ("_read", CHECKS_PER_SLICE, lambda: Client(api.server.local(ADMIN)).list(CONFIG_MAPS)),
+        ("convert", MAX_BATCH_ITEMS, lambda: api.get("/apis/events.k8s.io/v1/events")),
     ):
         calls, found = await most_calls_in_a_turn(function, work())
         assert 0 < calls <= most, function
-    assert [item["metadata"]["name"] for item in found["items"]] == NAMES[: ITEMS_PER_TURN + 1]
+    assert [item["metadata"]["name"] for item in found["items"]] == NAMES[: MAX_BATCH_ITEMS + 1]
     assert all("regarding" in item and "kind" not in item for item in found["items"])
 
 
@@ -156,10 +154,12 @@ async def test_tables_and_metadata_are_made_a_few_at_a_time(api):
         objects = [each.get("object", each) for each in found[member]]
         assert [each["metadata"]["name"] for each in objects] == NAMES
         assert {each["apiVersion"] for each in (found, *objects)} == {f"meta.k8s.io/{version}"}
-        assert 0 < calls <= ITEMS_PER_TURN
+        assert 0 < calls <= MAX_BATCH_ITEMS
 
 
-async def test_protobuf_is_encoded_a_few_items_at_a_time(api):
+async def test_protobuf_is_encoded_a_few_items_at_a_time(api, monkeypatch):
+    # A part of a transformed list holds a whole batch of items, so let one part use up a slice.
+    monkeypatch.setattr("edgekube.lib.time_budget.SLICE_NANOSECONDS", 1)
     for form in ("", ";as=PartialObjectMetadataList;v=v1;g=meta.k8s.io"):
         calls, found = await most_calls_in_a_turn(
             "_MessageEncoder.encode", api.send("GET", MAPS, accept=PROTOBUF + form)
@@ -184,29 +184,29 @@ async def test_an_informer_hands_out_its_first_list_a_few_at_a_time(api):
         calls, _ = await most_calls_in_a_turn("_notify", informer.synced.wait())
         task.cancel()
     assert len(informer) >= len(NAMES)
-    assert 0 < calls <= 2 * OBJECTS_PER_TURN
+    assert 0 < calls <= 2 * CHECKS_PER_SLICE
 
 
-async def test_a_later_list_is_handed_out_in_turns_too_and_informers_begin_one_by_one(api):
+async def test_a_later_list_is_handed_out_in_turns_too_and_informers_start_gradually(api):
     client = Client(api.server.local(ADMIN))
     informer = Informer(client, CONFIG_MAPS)
     await informer._list()
     for name in NAMES[:100]:
         await api.delete(f"{MAPS}/{name}")
     calls, _ = await most_calls_in_a_turn("_notify", informer._list())
-    assert 0 < calls <= OBJECTS_PER_TURN
+    assert 0 < calls <= CHECKS_PER_SLICE
     assert [each.metadata.name for each in informer if each.metadata.name in NAMES] == NAMES[100:]
 
     informers = Informers(client)
-    synced = [informers.of(CONFIG_MAPS, labels=name).synced for name in NAMES[:20]]
+    synced = [informers.of(CONFIG_MAPS, labels=name).synced for name in NAMES[:100]]
     async with asyncio.TaskGroup() as group:
         task = group.create_task(informers.run())
         calls, _ = await most_calls_in_a_turn("ListWatch.list", synced[-1].wait())
         task.cancel()
-    assert 0 < calls <= 2
+    assert 0 < calls <= CHECKS_PER_SLICE
 
 
-async def test_large_objects_are_decoded_fewer_at_a_time(api, store):
+async def test_large_objects_are_decoded_over_several_iterations(api, store):
     cache = WatchCache(store, api.server.caches.of(CONFIG_MAPS).prefix, entry_decoder())
     table = "application/json;as=Table;v=v1;g=meta.k8s.io"
     async with asyncio.TaskGroup() as group:
@@ -214,11 +214,17 @@ async def test_large_objects_are_decoded_fewer_at_a_time(api, store):
         for function, work in (
             ("WatchCache._entry", cache.ready.wait),
             ("_read", lambda: Client(api.server.local(ADMIN)).list(CONFIG_MAPS)),
-            ("_row_metadata", lambda: api.get(f"{MAPS}?limit={ITEMS_PER_TURN}", accept=table)),
+            ("_row_metadata", lambda: api.get(f"{MAPS}?limit={MAX_BATCH_ITEMS}", accept=table)),
         ):
             calls, _ = await most_calls_in_a_turn(function, work())
-            assert 0 < calls <= BYTES_PER_TURN // 10_000 + 1, function
+            assert 0 < calls < MAX_BATCH_ITEMS, function
         task.cancel()
+
+
+async def test_a_batch_of_large_items_is_limited_by_size(api):
+    batches = [batch async for batch in item_batches(await api.send("GET", MAPS))]
+    assert sum(map(len, batches)) == len(NAMES)
+    assert max(map(len, batches)) <= MAX_BATCH_BYTES // 10_000 + 1
 
 
 async def test_controllers_and_their_writes_take_turns(api):
@@ -238,10 +244,11 @@ async def test_controllers_and_their_writes_take_turns(api):
         task = group.create_task(controller.run())
         calls, keys = await most_calls_in_a_turn("reconcile", reconciled())
         task.cancel()
-    assert (calls, sorted(keys)) == (KEYS_PER_TURN, NAMES)
+    assert sorted(keys) == NAMES
+    assert 1 < calls <= CHECKS_PER_SLICE
     writes = [asyncio.ensure_future(client.delete(CONFIG_MAPS, Key("default", name))) for name in NAMES[:50]]
     calls, _ = await most_calls_in_a_turn("InProcessTransport._request", asyncio.gather(*writes))
-    assert 0 < calls <= CALLS_PER_TURN
+    assert 0 < calls <= CHECKS_PER_SLICE
 
 
 async def test_initial_events_wait_for_a_slow_link(api):

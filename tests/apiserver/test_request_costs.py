@@ -4,11 +4,10 @@ import asyncio
 import sys
 from contextlib import contextmanager
 
-from edgekube.apiserver.handler import MANY_WRITES
 from edgekube.apiserver.http1.headers import ResponseHeaders
 from edgekube.apiserver.protobuf import PROTOBUF
 from edgekube.apiserver.request import Response
-from edgekube.apiserver.watch_stream import FRAMES_PER_TURN
+from steady_loop import CHECKS_PER_SLICE
 
 from .test_connections import MAPS, listening, request
 
@@ -46,7 +45,7 @@ async def test_an_event_is_encoded_once_for_all_watchers_in_protobuf(api, config
         for client in clients:
             client.writer.write(request("GET", f"{MAPS}?watch=1", more=f"Accept: {PROTOBUF}\r\n"))
             await client.answer()
-        for count in (1, 3 * FRAMES_PER_TURN, 2):
+        for count in (1, 2 * CHECKS_PER_SLICE, 2):
             with recorded() as calls:
                 made = await asyncio.gather(
                     *(api.post(MAPS, config_map(f"m{count}-{n}")) for n in range(count))
@@ -65,16 +64,6 @@ async def test_watchers_share_one_copy_of_an_object(api, config_map):
     assert one.raw is other.raw
     for events in watches:
         await events.aclose()
-
-
-async def test_many_creates_go_through_each_stage_together(api, config_map):
-    for _ in range(MANY_WRITES):
-        api.server.metrics.begin("create")
-    with recorded() as calls:
-        await asyncio.gather(*(api.post(MAPS, config_map(name)) for name in "ab"))
-    stages = ("Registry._normalise", "oversized", "Registry._own")
-    seen = [name for name in calls if name in stages]
-    assert seen.index("Registry._own") >= 4
 
 
 def test_a_kept_head_serves_only_its_like():

@@ -211,7 +211,7 @@ async def test_events_look_the_same_in_both_groups(api):
 
 
 async def test_in_a_long_table_of_pods_only_kubectl_gets_less_metadata(api, monkeypatch):
-    monkeypatch.setattr("edgekube.apiserver.representation.ITEMS_PER_TURN", 1)
+    monkeypatch.setattr("edgekube.apiserver.representation.MAX_BATCH_ITEMS", 1)
     path, spec = "/api/v1/namespaces/default/pods", {"containers": [{"name": "c", "image": "i"}]}
     await api.post("/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
     for name in "ab":

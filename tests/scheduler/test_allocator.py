@@ -89,9 +89,9 @@ async def test_selectors_are_compiled_one_in_a_turn(monkeypatch):
     wishes = [wish(f"number in {[number] * 1000}") for number in range(3)]
     requests = [{"name": f"r{number}", "exactly": each} for number, each in enumerate(wishes)]
     claim = {"metadata": {"name": "c", "namespace": "n"}, "spec": {"devices": {"requests": requests}}}
-    monkeypatch.setattr(selectors, "COMPILE_SECONDS", 0)
+    monkeypatch.setattr("edgekube.lib.time_budget.SLICE_NANOSECONDS", 1)
     task = asyncio.create_task(
-        selectors.compile_in_turns([msgspec.convert(claim, resource_v1.ResourceClaim)])
+        selectors.precompile_selectors([msgspec.convert(claim, resource_v1.ResourceClaim)])
     )
     turns = 0
     while not task.done():

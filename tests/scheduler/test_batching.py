@@ -2,24 +2,14 @@
 
 import asyncio
 
-import pytest
-
 from edgekube.api.kinds.core_v1 import PODS, SERVICE_ACCOUNTS
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.informer import Informers
-from edgekube.scheduler.scheduler import Scheduler, pods_per_turn
-
-
-@pytest.mark.parametrize(
-    ("waiting", "seconds", "pods"), [(64, 0, 1), (65, 0, 32), (5000, 0.0045, 4), (5000, 3, 1)]
-)
-def test_a_turn_is_as_long_as_decisions_are_quick(waiting, seconds, pods):
-    assert pods_per_turn(waiting, seconds) == pods
+from edgekube.scheduler.scheduler import Scheduler
 
 
 async def test_the_pods_of_one_turn_see_each_other(api_client, make, monkeypatch):
     monkeypatch.setattr("edgekube.scheduler.scheduler.MAX_BINDINGS", 8)
-    monkeypatch.setattr("edgekube.scheduler.scheduler.TURN_SECONDS", 3600)
     account = core_v1.ServiceAccount(metadata=meta_v1.ObjectMeta(name="default", namespace="default"))
     await api_client.create(SERVICE_ACCOUNTS, account)
     for number in range(16):
@@ -34,5 +24,5 @@ async def test_the_pods_of_one_turn_see_each_other(api_client, make, monkeypatch
             placed.add(len(scheduler.cache.node("n").pods))
         for task in tasks:
             task.cancel()
-    assert placed == {0, 1, 5}, "the first is timed alone, the others follow at once"
+    assert placed == {0, 5}, "all decisions fit into one time slice"
     assert sum(pod.spec.node_name == "n" for pod in pods) == 5

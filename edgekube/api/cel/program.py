@@ -39,7 +39,7 @@ PATTERN_FUNCTIONS: Functions = {MATCHES: matches, **{name: FUNCTIONS[name] for n
 """Functions of a text and a pattern, which cost more the longer both are."""
 EXTRA_FUNCTIONS = frozenset({TURN, *PATTERN_FUNCTIONS, *FUNCTIONS})
 EVALUATION_ERRORS = (ValueError, TypeError, RuntimeError, ArithmeticError, LookupError, AttributeError)
-WORK_PER_TURN = 100
+MATCHING_WORK_PER_STEP = 100
 """How much `matching_work` of a pattern is worth a turn."""
 BUDGET_EXCEEDED = (
     "validation failed due to running out of cost budget, no further validation rules will be run"
@@ -100,7 +100,11 @@ class Budget:
         function = PATTERN_FUNCTIONS.get(name) or FUNCTIONS[name]
 
         def paid(*arguments: Any) -> Any:
-            self.turn(1 + matching_work(*arguments[:2]) // WORK_PER_TURN if name in PATTERN_FUNCTIONS else 0)
+            self.turn(
+                1 + matching_work(*arguments[:2]) // MATCHING_WORK_PER_STEP
+                if name in PATTERN_FUNCTIONS
+                else 0
+            )
             return function(*arguments)
 
         return paid

@@ -95,7 +95,7 @@ class ObjectReader(Protocol):
         """Return a namespace's objects of one resource; next to free when there are none."""
         ...
 
-    def list_in_turns(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[Tree]:
+    def iterate(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[Tree]:
         """Yield what `list` returns, and let others be answered meanwhile: for what there may be thousands of."""
         ...
 

@@ -242,7 +242,7 @@ class CrdController:
             return 0
         await self._serve(definition)
         row = self._storage_row(definition, {})
-        async for obj in self._registry.storage.list_in_turns(row, ""):
+        async for obj in self._registry.storage.iterate(row, ""):
             meta = obj["metadata"]
             target = RequestTarget(row, meta.get("namespace", ""), meta["name"])
             with suppress(NotFound):

@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable
 from time import monotonic
 
-WATCHERS_PER_TURN = 16
-"""How many are served at once."""
+from edgekube.lib.time_budget import TimeBudget
+
 PAUSE_FACTOR = 2.0
 """How long the rest is, as a multiple of what the serving took."""
 MAX_PAUSE_SECONDS = 0.25
@@ -48,8 +48,9 @@ class WatcherQueue:
 
     def _turn(self) -> None:
         began = self._clock()
+        budget = TimeBudget()
         try:
-            for _ in range(min(WATCHERS_PER_TURN, len(self._due))):
+            while self._due and not budget.is_spent():
                 self._due.popleft()()
         finally:
             # Who cannot be served does not stop the others.

@@ -1,6 +1,5 @@
 """Pages of lists, and the watch cache as it was at an earlier revision."""
 
-import asyncio
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -8,9 +7,7 @@ from itertools import islice
 
 from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.cache.watcher import WatchFilter
-
-MATCHES_PER_TURN = 256
-"""Entries that selectors are tried on before the event loop turns to others."""
+from edgekube.lib.time_budget import TimeBudget
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,17 +39,18 @@ def select_page(candidates: ListPage, chosen: WatchFilter, *, limit: int) -> Lis
     return _first(list(found), limit, revision=candidates.revision)
 
 
-async def select_page_in_turns(candidates: ListPage, chosen: WatchFilter, *, limit: int) -> ListPage:
-    """Return what `select_page` does, and let others be answered meanwhile."""
-    entries = candidates.entries
-    if not chosen.has_selectors or len(entries) <= MATCHES_PER_TURN:
+async def select_page_cooperatively(candidates: ListPage, chosen: WatchFilter, *, limit: int) -> ListPage:
+    """Return the same page as `select_page`, but yield to the event loop while matching a long list."""
+    if not chosen.has_selectors:
         return select_page(candidates, chosen, limit=limit)
     found: list[CacheEntry] = []
-    for start in range(0, len(entries), MATCHES_PER_TURN):
-        found += filter(chosen.matches, entries[start : start + MATCHES_PER_TURN])
-        if 0 < limit < len(found):
-            break
-        await asyncio.sleep(0)
+    budget = TimeBudget()
+    for entry in candidates.entries:
+        await budget.checkpoint()
+        if chosen.matches(entry):
+            found.append(entry)
+            if 0 < limit < len(found):
+                break
     return _first(found, limit, revision=candidates.revision)
 
 

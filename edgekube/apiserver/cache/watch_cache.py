@@ -19,10 +19,10 @@ from edgekube.apiserver.cache.entry import CacheEntry, Decode
 from edgekube.apiserver.cache.event import CacheEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
 from edgekube.apiserver.cache.selector_index import SelectorIndex
-from edgekube.apiserver.cache.snapshot import ListPage, roll_back, select_page, select_page_in_turns
+from edgekube.apiserver.cache.snapshot import ListPage, roll_back, select_page, select_page_cooperatively
 from edgekube.apiserver.cache.watcher import Watcher, WatchFilter
 from edgekube.apiserver.cache.watcher_index import WatcherIndex
-from edgekube.lib.turns import in_turns
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.store.base import Compacted, Record, Store, StoreEvent, StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -32,8 +32,6 @@ HISTORY_EVENTS = 1024
 HISTORY_BYTES = 4 << 20
 WATCHER_QUEUE_LIMIT = 4096
 """How many events may wait for one watcher before it is cut off."""
-RECORDS_PER_TURN = 64
-"""Records of the store's list that are decoded before the event loop turns to others."""
 RETRY_SECONDS = 1.0
 """Seconds before the store is tried again after an error."""
 
@@ -203,11 +201,13 @@ class WatchCache:
         self._watchers.add(watcher)
         return watcher
 
-    async def watch_in_turns(self, namespace: str, *, labels: LabelMatcher, fields: FieldMatcher) -> Watcher:
-        """Return what `watch(None)` does, and let others be answered while the initial events are selected."""
+    async def watch_with_initial_events(
+        self, namespace: str, *, labels: LabelMatcher, fields: FieldMatcher
+    ) -> Watcher:
+        """Return the same watcher as `watch(None)`, but yield to the event loop while selecting its initial events."""
         watcher = self.watch(self.revision, namespace=namespace, labels=labels, fields=fields)
         try:
-            page = await select_page_in_turns(self.candidates(watcher.filter), watcher.filter, limit=0)
+            page = await select_page_cooperatively(self.candidates(watcher.filter), watcher.filter, limit=0)
         except BaseException:
             watcher.close()
             raise
@@ -282,8 +282,11 @@ class WatchCache:
     async def _list(self) -> None:
         page = await self._store.list(self.prefix)
         entries: dict[str, CacheEntry] = {}
-        async for some in in_turns(page.records, lambda record: len(record.value), most=RECORDS_PER_TURN):
-            entries |= {entry.path: entry for entry in map(self._entry, some) if entry is not None}
+        budget = TimeBudget()
+        for record in page.records:
+            await budget.checkpoint()
+            if (entry := self._entry(record)) is not None:
+                entries[entry.path] = entry
         self._take(entries, page.revision)
 
     def _take(self, entries: dict[str, CacheEntry], revision: int) -> None:

@@ -19,7 +19,7 @@ from edgekube.store.base import RevisionMismatch
 T = TypeVar("T")
 
 MAX_TRIES = 100
-TURN_SECONDS = 5.0
+LOCK_TIMEOUT_SECONDS = 5.0
 """Longest wait for a turn: a webhook that writes the object it is asked about would otherwise wait for itself."""
 
 
@@ -43,7 +43,7 @@ class ConflictRetry:
             turn = self._turns[name] = asyncio.Lock()
         async with AsyncExitStack() as stack:
             try:
-                async with asyncio.timeout(TURN_SECONDS):
+                async with asyncio.timeout(LOCK_TIMEOUT_SECONDS):
                     await stack.enter_async_context(turn)
             except TimeoutError:
                 pass
@@ -51,6 +51,7 @@ class ConflictRetry:
                 try:
                     return await attempt()
                 except RevisionMismatch:
-                    # Lets the writer we lost against finish its own turn.
+                    # An attempt can fail without suspending. Yield, so that the competing write can finish and
+                    # reach the watch cache before the remaining attempts are used up.
                     await asyncio.sleep(0)
         raise errors.conflict(target.row, target.name)

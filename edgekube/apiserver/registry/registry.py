@@ -77,7 +77,6 @@ class Registry:
     async def create(self, action: WriteRequest, tree: Tree) -> WriteResult:
         """Create an object; raises AlreadyExists, Invalid and what admission raises."""
         row = action.target.row
-        await action.next_stage()
         found = await action.offload.run(self._normalise, action, tree)
         obj = found.tree
         check_namespace(obj, action.target)
@@ -89,17 +88,14 @@ class Registry:
         await action.offload.run(defaults.apply, row, obj)
         sent = encode(obj)
         prepare_create(row, obj)
-        await action.next_stage()
         attributes = self._attributes("create", action, obj)
         try:
             await self.admission.admit(attributes)
             finish_create(row, obj)
-            await action.next_stage()
             causes = await action.validate(validation.create, obj)
             self._validate(action, found, causes, attributes.missing)
             if action.warns:
                 action.warnings += warnings.created(row, obj)
-            await action.next_stage()
             await self.admission.validate(attributes)
             if version.isdecimal() and version.strip("0"):
                 raise BadRequest("resourceVersion should not be set on objects to be created")

@@ -1,6 +1,5 @@
 """Object storage: reads from the watch caches, writes to the store."""
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -14,6 +13,7 @@ from edgekube.apiserver.registry.event_retention import EventRetention
 from edgekube.apiserver.registry.store_keys import path_of
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.store.base import KeyExists, Record, RevisionMismatch
 
 
@@ -36,8 +36,6 @@ ReadOnlyTree = Mapping[str, Any]
 """A decoded object that is shared, and so must not be changed."""
 SHARED_LIMIT, SHARED_BYTES = 256, 32 << 10
 """How many objects of what size are kept decoded: Namespaces, ServiceAccounts, classes, which every write asks for."""
-OBJECTS_PER_TURN = 8
-"""Objects that are decoded and judged before the event loop turns to others."""
 
 
 class ObjectStorage:
@@ -102,13 +100,13 @@ class ObjectStorage:
         """Return a namespace's objects, decoded, without resourceVersion."""
         return [stored.tree() for stored in await self.list_stored(row, namespace)]
 
-    async def list_in_turns(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[Tree]:
-        """Yield what `list` returns, at most `limit` (0: all), a few in each turn of the event loop."""
+    async def iterate(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[Tree]:
+        """Yield what `list` returns, at most `limit` (0: all), without blocking the event loop."""
         cache = await self.caches.fresh(row)
-        for number, entry in enumerate(cache.page(namespace, limit=limit).entries, 1):
+        budget = TimeBudget()
+        for entry in cache.page(namespace, limit=limit).entries:
+            await budget.checkpoint()
             yield StoredObject(entry.raw, entry.revision).tree()
-            if number % OBJECTS_PER_TURN == 0:
-                await asyncio.sleep(0)
 
     async def list_stored(self, row: AnyResource, namespace: str) -> Sequence[StoredObject]:
         """Return a namespace's objects as JSON."""

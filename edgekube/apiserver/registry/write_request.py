@@ -1,6 +1,5 @@
 """One write to the registry, and its result."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -37,13 +36,6 @@ class WriteRequest(msgspec.Struct, kw_only=True):
     audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
     """Annotations of the request's audit event."""
     offload: Offload = msgspec.field(default_factory=Offload)
-    in_stages: bool = False
-    """Whether the event loop turns between the stages of a create."""
-
-    async def next_stage(self) -> None:
-        """Let the other creates catch up: turns stay short, and a stage's code stays in the processor's caches."""
-        if self.in_stages:
-            await asyncio.sleep(0)
 
     def validate(self, rules: Callable[..., Sequence[Cause]], *trees: Tree) -> Awaitable[Sequence[Cause]]:
         """Return what `rules` find wrong with the new object, which the old one may follow."""

@@ -5,7 +5,7 @@ Clients of before Kubernetes 1.31, and every program that uses client-go's SPDY 
 """
 
 import contextlib
-from asyncio import StreamReader, sleep
+from asyncio import StreamReader
 from collections.abc import AsyncIterator, Sequence
 from typing import Protocol
 
@@ -15,6 +15,7 @@ from multidict import CIMultiDict
 
 from edgekube.api.errors import Forbidden
 from edgekube.apiserver.http1.upgrade import requested_protocol, upgrade
+from edgekube.lib.time_budget import TimeBudget
 
 SPDY = "SPDY/3.1"
 PROTOCOL = "X-Stream-Protocol-Version"
@@ -46,11 +47,11 @@ class WebSocketTransport:
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         """Yield messages in pieces: all frames of one are unpacked at once."""
+        budget = TimeBudget()
         async for message in self._socket:
             if message.type is WSMsgType.BINARY:
                 for at in range(0, len(message.data), CHUNK):
-                    if at:
-                        await sleep(0)
+                    await budget.checkpoint()
                     yield message.data[at : at + CHUNK]
 
     async def send(self, data: bytes) -> None:

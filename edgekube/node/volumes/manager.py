@@ -16,6 +16,7 @@ from edgekube.control.csi import RegisteredDriver
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.beneath import read_beneath, remove_tree
 from edgekube.lib.mounts import mount_tmpfs
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.node.clock import Clock
 from edgekube.node.config import KubeletConfig
 from edgekube.node.env.downward import PodPlacement
@@ -84,7 +85,9 @@ class VolumeManager:
             disks=self._disks, certificates=self._certificates,
         )  # fmt: skip
         refresh_at = math.inf
+        budget = TimeBudget()
         for volume in pod.spec.volumes:
+            await budget.checkpoint()
             try:
                 if remote := self._remote(pod, volume):
                     made = await (await self._mounts(folder)).set_up(context, remote)
@@ -93,7 +96,6 @@ class VolumeManager:
             except VolumeError as error:
                 raise VolumeError(f'MountVolume.SetUp failed for volume "{volume.name}" : {error}') from error
             refresh_at = min(refresh_at, made.refresh_at)
-            await asyncio.sleep(0)
         self._write_etc(pod, folder, place.pod_ips or place.pod_ip)
         if self._tmpfs and shares_memory(pod):
             _share(folder.volume(SHARED))

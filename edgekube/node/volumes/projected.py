@@ -7,6 +7,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.control.cron_pods import is_offline_run
 from edgekube.control.selectors import matches
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.node.clock import parse_time
 from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes.base import DEFAULT_MODE, ProjectedFiles, VolumeContext, VolumeError, VolumeFile
@@ -28,13 +29,14 @@ async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles
     mode = volume.projected.default_mode
     files: dict[str, VolumeFile] = {}
     refresh_at = math.inf
+    budget = TimeBudget()
     for number, source in enumerate(volume.projected.sources):
+        await budget.checkpoint()  # Each source may decode a megabyte.
         if source.pod_certificate is not None:
             filled = await _certificate(context, (volume.name, number), source.pod_certificate, mode=mode)
         else:
             filled = await _source(context, volume.name, source, mode=mode)
         files |= filled.files
-        await asyncio.sleep(0)  # Each may decode a megabyte.
         refresh_at = min(refresh_at, filled.refresh_at)
     return ProjectedFiles(files, refresh_at)
 

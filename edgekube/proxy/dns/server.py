@@ -17,6 +17,7 @@ from edgekube.api.types import core_v1
 from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.dns import DNS_CONFIG
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.proxy.dns.client_slots import ClientSlots
 from edgekube.proxy.dns.forwarder import ServerAddress
 from edgekube.proxy.dns.message import (
@@ -70,6 +71,7 @@ class DnsServer:
         self._cache = cache
         self._addresses = addresses
         self._port = port
+        self._tcp_budget = TimeBudget()
         self._zone = Zone(domain, addresses)
         servers = [parse_server_address(text) for text in upstreams]
         self._upstreams = Upstreams(servers, {(own, port) for own in addresses})
@@ -275,7 +277,7 @@ class DnsServer:
                 async with asyncio.timeout(_IDLE):
                     await writer.drain()
                 # Thousands of questions may have arrived at once.
-                await asyncio.sleep(0)
+                await self._tcp_budget.checkpoint()
         except (MalformedMessage, OSError, TimeoutError, asyncio.IncompleteReadError):
             return
 

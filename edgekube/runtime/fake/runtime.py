@@ -39,8 +39,12 @@ BACKLOG = 65536
 HANDLERS = ("", "fake")
 LIMITS = ("memory", "cpu_shares", "cpu_quota", "cpu_period", "pids")
 
-SETTLE = 4
-"""Turns of the loop a new process gets before start returns, so that its traps are set."""
+STARTUP_ITERATIONS = 4
+"""
+The event loop iterations that a new process gets to install its signal handlers before `start` returns.
+
+A simulated program is an arbitrary coroutine. Like a real process, it does not report when it is ready.
+"""
 
 
 class FakeSession:
@@ -127,7 +131,7 @@ class FakeContainers:
         found = self._machine.container(container)
         if found.info.phase is not ContainerPhase.RUNNING:
             self._machine.start(found)
-            for _ in range(SETTLE):
+            for _ in range(STARTUP_ITERATIONS):
                 await asyncio.sleep(0)
 
     async def stop(self, container: str, *, grace: float) -> None:
@@ -140,7 +144,7 @@ class FakeContainers:
         process.signal(found.spec.stop_signal or "SIGTERM")
         await asyncio.wait((process.ended,), timeout=grace)
         process.signal("SIGKILL")
-        await asyncio.sleep(0)
+        await asyncio.wait((process.ended,))
 
     async def remove(self, container: str) -> None:
         """Remove."""
@@ -151,7 +155,7 @@ class FakeContainers:
             return
         if found.process is not None:
             found.process.signal("SIGKILL")
-            await asyncio.sleep(0)
+            await asyncio.wait((found.process.ended,))
         if self._machine.containers.pop(found.info.id, None) is not None:
             self._machine.publish(found, "removed")
 

@@ -1,6 +1,5 @@
 """Device selectors in CEL (k8s.io/dynamic-resource-allocation/cel)."""
 
-import asyncio
 import re
 import time
 from collections.abc import Iterable
@@ -13,14 +12,14 @@ from edgekube.api.cel import Budget, CelError, CostExceeded, Program, compile_ex
 from edgekube.api.cel.functions import FUNCTIONS
 from edgekube.api.devices import CLASS_SELECTORS, DRIVER
 from edgekube.api.types import resource_v1
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.scheduler.devices.pools import PoolDevice
 
 CEL_TURNS, CEL_SECONDS = 5_000, 0.1
 """What one pod's selectors may cost on all nodes together: the scheduler shares its thread with the API."""
-COMPILED_PER_TURN, EVALUATED_PER_TURN = 4, 256
-"""Characters of an expression that count as a turn."""
-COMPILE_SECONDS = 0.002
-"""CPU time after which no further selector is compiled in the same turn of the event loop."""
+COMPILED_CHARACTERS_PER_STEP = 4
+EVALUATED_CHARACTERS_PER_STEP = 256
+"""The number of characters of an expression that cost as much of the CEL budget as one loop step."""
 MAX_DOMAINS = 16
 _DOMAIN = re.compile(r"""(?:attributes|capacity)\s*\[\s*["']([-\w.]{1,63})["']""")
 
@@ -45,7 +44,7 @@ class DeviceSelectors:
         key = (text, msgspec.msgpack.encode(looks))
         if key not in self._verdicts:
             self._budget.turns -= len(text) // (
-                EVALUATED_PER_TURN if text in self._compiled else COMPILED_PER_TURN
+                EVALUATED_CHARACTERS_PER_STEP if text in self._compiled else COMPILED_CHARACTERS_PER_STEP
             )
             if self._budget.turns <= 0 or self._budget.seconds <= 0:
                 raise CostExceeded("the selectors are too long")
@@ -67,21 +66,20 @@ class DeviceSelectors:
             self._budget.seconds -= time.thread_time() - began
 
 
-async def compile_in_turns(claims: Iterable[resource_v1.ResourceClaim]) -> None:
+async def precompile_selectors(claims: Iterable[resource_v1.ResourceClaim]) -> None:
     """Compile the claims' selectors before a decision, which is made in one turn of the event loop, needs them."""
     requests = (each for claim in claims if claim.spec.devices for each in claim.spec.devices.requests)
     wishes = (wish for each in requests for wish in (each.exactly, *each.first_available) if wish)
     texts = dict.fromkeys(one.cel.expression for wish in wishes for one in wish.selectors if one.cel)
-    left, began = CEL_TURNS * COMPILED_PER_TURN, time.thread_time()
+    left = CEL_TURNS * COMPILED_CHARACTERS_PER_STEP
+    budget = TimeBudget()
     for text in texts:
         if (left := left - len(text)) <= 0:
             return
+        await budget.checkpoint()
         with suppress(CelError):
             if text not in CLASS_SELECTORS:
                 compile_expression(text)
-        if time.thread_time() - began >= COMPILE_SECONDS:
-            await asyncio.sleep(0)
-            began = time.thread_time()
 
 
 def _variable(device: PoolDevice, expression: str) -> dict[str, Any]:

@@ -130,7 +130,8 @@ class SqliteStore:
         await asyncio.to_thread(self._writer.join)
         reader.close()
         os.close(self._lock)
-        # What the writer delivered last is still to be called.
+        # The writer thread has queued its last results on the event loop. Yield once, so that they are
+        # processed before the change feed closes.
         await asyncio.sleep(0)
         self._feed.close()
 

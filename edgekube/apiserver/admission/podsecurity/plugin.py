@@ -123,7 +123,7 @@ class PodSecurity:
         new, old = policy_of(labels, self._default).enforce, policy_of(before, self._default).enforce
         if new == old or not _stricter(new, old):
             return
-        pods = self._storage.list_in_turns(PODS, name, limit=PODS_CHECKED_LIMIT)
+        pods = self._storage.iterate(PODS, name, limit=PODS_CHECKED_LIMIT)
         attributes.warnings += await _about(pods, new, name, self._exempt)
 
 

@@ -108,6 +108,8 @@ class QuotaLedger:
             for _ in range(CHARGE_ATTEMPTS):
                 if await self._round(namespace, account, batch):
                     return
+                # A round can fail without suspending. Yield, so that the competing write can reach the
+                # watch cache before the next round reads the quotas from it.
                 await asyncio.sleep(0)
         except BaseException:
             # The others judge again themselves.
