@@ -16,10 +16,10 @@ from edgekube.api.selectors import FieldMatcher
 from edgekube.apiserver import field_selectors, verbs
 from edgekube.apiserver.cache import WatchEvent
 from edgekube.apiserver.lists import item_batches, list_of, without_items
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Event, Events, Response, Tree
 from edgekube.apiserver.request_context import RequestContext, VerbHandler
 from edgekube.apiserver.versions import ServedVersion
-from edgekube.apiserver.watch_stream import Event, Events, close, event
+from edgekube.apiserver.watch_stream import close, event
 
 
 def selecting(view: ServedVersion, verb: str, *, selector: str) -> VerbHandler | None:

@@ -18,7 +18,6 @@ from edgekube.api.errors import (
     StatusError,
 )
 from edgekube.api.kinds.metrics_v1beta1 import POD_METRICS
-from edgekube.api.resource import AnyResource
 from edgekube.api.warnings import DEPRECATED
 from edgekube.apiserver import reviews
 from edgekube.apiserver.audit.auditor import AuditContext, Auditor
@@ -34,7 +33,7 @@ from edgekube.apiserver.negotiation import PROTOBUF, YAML, choose, not_acceptabl
 from edgekube.apiserver.offload import Offload, is_large, owner_of
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.representation import LISTS, ResponseTransformer
-from edgekube.apiserver.request import JSON, Request, Response
+from edgekube.apiserver.request import Events, Request, Response
 from edgekube.apiserver.request_context import (
     WHOLE_OBJECT_SUBRESOURCES,
     ApiServices,
@@ -53,7 +52,7 @@ from edgekube.apiserver.request_info import (
 from edgekube.apiserver.subresources import subresource_of
 from edgekube.apiserver.verbs import VERBS
 from edgekube.apiserver.versions import ServedVersion
-from edgekube.apiserver.watch_stream import Events, close
+from edgekube.apiserver.watch_stream import close
 from edgekube.lib.duration import parse_duration
 from edgekube.store.base import StoreUnavailable
 
@@ -204,24 +203,6 @@ class ApiHandler:
         custom = target.row.custom
         told = custom.deprecation if custom else DEPRECATED.get((address.group, address.plural))
         return RequestContext(self.services, request, verb, target, media, [told] if told else [])
-
-    def row_served_as_cached(self, request: Request, address: RequestInfo) -> AnyResource | None:
-        """Return the resource if a request is answered by nothing but a cached object's bytes."""
-        row = self.services.scheme.by_path(address.group, address.version, address.plural)
-        # Other servers' writes are waited for; an audit event is of one request.
-        if (
-            row is None
-            or address.subresource
-            or self.serve != self.serve_locally
-            or self._auditor is not None
-        ):
-            return None
-        media = choose(request.headers.get("accept", ""))
-        if media.type != JSON or media.transform or self.services.versions.of(row) is not None:
-            return None
-        verb = verb_of(request.method, address, request.query)
-        context = RequestContext(self.services, request, verb, RequestTarget(row), media)
-        return row if _table_of(context).get(verb) is VERBS["get"] else None
 
     def _server_of(self, context: RequestContext, address: RequestInfo) -> VerbHandler:
         target = context.target

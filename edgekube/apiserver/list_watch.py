@@ -18,10 +18,10 @@ from edgekube.apiserver.cache.snapshot import select_page_cooperatively
 from edgekube.apiserver.cache.watcher import WatchFilter
 from edgekube.apiserver.lists import list_of_entries
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.request import Response, Tree, truthy
+from edgekube.apiserver.request import Events, Response, Tree, truthy
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.watch_caches import WatchCaches
-from edgekube.apiserver.watch_stream import Events, WatchOptions, WatchStream, error_stream
+from edgekube.apiserver.watch_stream import WatchOptions, WatchStream, error_stream
 from edgekube.lib.decoding import decode_json
 
 VERSION_MATCHES = ("", "NotOlderThan", "Exact")

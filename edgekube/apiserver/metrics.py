@@ -58,16 +58,12 @@ class RequestMetrics:
 
     def count(self, access: AccessRequest | None, code: int, seconds: float) -> None:
         """Count a finished request."""
-        self.series_of(access, code).count(code, seconds)
-
-    def series_of(self, access: AccessRequest | None, code: int) -> RequestSeries:
-        """Return where such a request is counted."""
         labels = OTHER_REQUESTS if access is None else _labels(access)
         series = self._series.get(labels)
         if series is None:
             labels = self._new(labels, access, code)
             series = self._series.setdefault(labels, RequestSeries())
-        return series
+        series.count(code, seconds)
 
     def _new(self, labels: Labels, access: AccessRequest | None, code: int) -> Labels:
         """Return the labels to count a new kind of request under: failed ones may name resources that do not exist."""

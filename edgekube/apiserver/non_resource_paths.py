@@ -10,8 +10,7 @@ from edgekube.api.errors import NotFound
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokens
 from edgekube.apiserver.discovery import Discovery
 from edgekube.apiserver.handler import PathHandler
-from edgekube.apiserver.http1.headers import REPEATABLE_PARAMETER
-from edgekube.apiserver.request import Request, Response
+from edgekube.apiserver.request import REPEATABLE_PARAMETER, Request, Response
 from edgekube.lib.architecture import goarch
 from edgekube.lib.metrics import CONTENT_TYPE, Collector, MetricFamily, Sample, exposition
 

@@ -11,8 +11,8 @@ from edgekube.api.protobuf.encode import encode_fields, encode_parts
 from edgekube.api.protobuf.wire import write_bytes
 from edgekube.apiserver.codec import field_table
 from edgekube.apiserver.negotiation import PROTOBUF, not_acceptable
-from edgekube.apiserver.request import JSON, Response, Tree
-from edgekube.apiserver.watch_stream import Events, WatchStream, reframed
+from edgekube.apiserver.request import JSON, Events, Response, Tree
+from edgekube.apiserver.watch_stream import WatchStream, reframed
 from edgekube.lib.time_budget import TimeBudget
 
 STREAM = f"{PROTOBUF};stream=watch"

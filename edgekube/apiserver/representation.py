@@ -1,8 +1,7 @@
 """Alternate representations: Table, PartialObjectMetadata and their lists (meta.k8s.io/v1)."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import datetime
-from typing import Any
 
 import msgspec
 
@@ -10,14 +9,13 @@ from edgekube.api.errors import BadRequest
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.lists import END, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches, without_items
 from edgekube.apiserver.printers import printer_of
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Event, Events, Response, Tree
 from edgekube.apiserver.request_context import RequestContext
-from edgekube.apiserver.watch_stream import Event, Events, close, event
+from edgekube.apiserver.watch_stream import close, event
 
 META = "meta.k8s.io/v1"
 INCLUDES = ("", "Metadata", "Object", "None")
 LISTS = frozenset({"list", "deletecollection"})
-KUBECTL_LIMIT = "500"
 
 
 class ResponseTransformer:
@@ -44,7 +42,7 @@ class ResponseTransformer:
 
         is_long = len(response.parts) > MAX_BATCH_ITEMS
         if is_long or (len(response.parts) > 1 and response.length > MAX_BATCH_BYTES):
-            needed = _needed_for_table(context) if is_long and (transform, include) == ("Table", "") else Tree
+            needed = printer_of(row).shape if is_long and (transform, include) == ("Table", "") else Tree
             return await _shape_in_batches(response, shape, decode=msgspec.json.Decoder(needed).decode)
         if (tree := msgspec.json.decode(response.body)).get("kind") != "Status":
             response.body = msgspec.json.encode(shape(tree))
@@ -114,28 +112,6 @@ class ResponseTransformer:
             "columnDefinitions": None,
             "rows": rows,
         }
-
-
-def list_query(context: RequestContext) -> Mapping[str, str]:
-    """
-    Return the options of a list; for kubectl's tables without its default limit, which ListOptions lets a server ignore.
-
-    kubectl prints nothing before the last page, and allows itself five pages a second.
-    """
-    query = context.query
-    is_table = context.media.transform == "Table" and "includeObject" not in query
-    if is_table and query.get("limit") == KUBECTL_LIMIT and _is_kubectl(context):
-        return {**query, "limit": ""}
-    return query
-
-
-def _is_kubectl(context: RequestContext) -> bool:
-    return context.request.headers.get("user-agent", "").startswith("kubectl/")
-
-
-def _needed_for_table(context: RequestContext) -> Any:
-    printer = printer_of(context.target.row)
-    return printer.kubectl_shape if _is_kubectl(context) else printer.shape
 
 
 async def _shape_in_batches(

@@ -1,15 +1,46 @@
 """Requests and responses, independent of HTTP."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
 import msgspec
 
 from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.watch_stream import Events
+from edgekube.client.base import RawWatchEvent
 
 Tree = dict[str, Any]
 JSON = "application/json"
+REPEATABLE_PARAMETER = "exclude"
+"""The only query parameter that may be repeated. It names the checks that a health endpoint skips."""
+
+
+class SharedFrame(Protocol):
+    """A watch event that is encoded once for all of its watchers."""
+
+    @property
+    def frame(self) -> bytes:
+        """The event as one line of JSON."""
+        ...
+
+
+class Event(RawWatchEvent, frozen=True, gc=False):
+    """One event of a watch. `raw` is the object in JSON."""
+
+    line: bytes | SharedFrame | None = None
+    """The encoded event or its source. None means that it is encoded on demand."""
+
+    @property
+    def frame(self) -> bytes:
+        """The bytes to send to an HTTP client, by default `{"type":…,"object":…}` and a line feed."""
+        if isinstance(self.line, bytes):
+            return self.line
+        if self.line is not None:
+            return self.line.frame
+        return b'{"type":"%b","object":%b}\n' % (self.type.encode(), self.raw)
+
+
+Events = AsyncIterator[Sequence[Event]]
+"""The events of a watch, in batches."""
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):

@@ -35,8 +35,6 @@ from edgekube.apiserver.codec import Codec
 from edgekube.apiserver.discovery import Discovery
 from edgekube.apiserver.flowcontrol.dispatcher import TOTAL_SEATS, FlowDispatcher
 from edgekube.apiserver.handler import ApiHandler, NonResourcePaths
-from edgekube.apiserver.http1.listener import Listener
-from edgekube.apiserver.http1.server import ExtraRoute, HttpServer
 from edgekube.apiserver.in_process import AuditedTransport, InProcessTransport
 from edgekube.apiserver.ipallocator.cluster_ips import ClusterIpAllocator
 from edgekube.apiserver.ipallocator.ip_addresses import AddressRegistry
@@ -54,6 +52,8 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.representation import ResponseTransformer
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_context import ApiServices
+from edgekube.apiserver.serving.listener import Listener
+from edgekube.apiserver.serving.server import ExtraRoute, HttpServer
 from edgekube.apiserver.upstreams import SummarySource, UpstreamRouter
 from edgekube.apiserver.versions import VersionRegistry
 from edgekube.apiserver.watch_caches import WatchCaches
@@ -158,7 +158,7 @@ class ApiServer:
         )  # fmt: skip
         self.http = HttpServer(
             self.handler, self.services.authentication, extra={} if extra_routes is None else extra_routes,
-            stream=upstreams.serve, streamed=upstreams.handles, metrics=self.metrics,
+            stream=upstreams.serve, metrics=self.metrics,
         )  # fmt: skip
 
     def local(self, user: User) -> ApiTransport:
@@ -171,7 +171,7 @@ class ApiServer:
 
     def end_connections(self, user: str) -> None:
         """End a user's connections, watches among them: they were authenticated by what counts no more."""
-        self.http.protocols.limits.users.close_all(user)
+        self.http.limits.users.close_all(user)
 
     async def run(self) -> None:
         """Fill the caches, become ready, and keep them until cancelled."""
@@ -212,7 +212,7 @@ class ApiServer:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(keep_running(self.http.reauthorizer.run, "reauthorization"))
-                await Listener(self.http.protocols, self.http.protocols.limits).run(sockets, context)
+                await Listener(self.http.protocols, self.http.limits).run(sockets, context)
         finally:
             await self.http.close()
 

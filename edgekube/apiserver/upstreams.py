@@ -7,7 +7,7 @@ from aiohttp import web
 from edgekube.apiserver.aggregation.controller import ApiServiceController
 from edgekube.apiserver.aggregation.extension_server import FrontProxy
 from edgekube.apiserver.handler import ApiHandler
-from edgekube.apiserver.pod_streams import KINDS, PodStreamHandler
+from edgekube.apiserver.pod_streams import PodStreamHandler
 from edgekube.apiserver.proxy.service_dialer import ServiceDialer
 from edgekube.apiserver.request import Request
 from edgekube.transport.base import StreamGateway
@@ -27,15 +27,10 @@ class UpstreamRouter:
         self._summaries, self._front_proxy = summaries, front_proxy
         self._streaming = PodStreamHandler(handler, gateway)
 
-    def handles(self, path: str) -> bool:
-        """Whether a path may belong to a proxied request."""
-        return (
-            path.rpartition("/")[2] in KINDS or "/proxy" in path or self._aggregation.find(path) is not None
-        )
-
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
         """Return the finished response, or None when this server answers itself."""
-        if len(self._aggregation) and (answer := await self._extended(raw, request)) is not None:
+        is_aggregated = self._aggregation.find(request.path) is not None
+        if is_aggregated and (answer := await self._extended(raw, request)) is not None:
             return answer
         if "/proxy" in request.path and (answer := await self._proxied(raw, request)) is not None:
             return answer

@@ -18,7 +18,6 @@ from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
 from edgekube.apiserver.registry.strategy import strategy_of
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
-from edgekube.apiserver.representation import list_query
 from edgekube.apiserver.request import Response, Tree
 from edgekube.apiserver.request_context import RequestContext, VerbHandler, answer, success
 from edgekube.apiserver.request_info import RequestTarget
@@ -41,7 +40,7 @@ async def get(context: RequestContext) -> Response:
 
 async def list_(context: RequestContext) -> Response:
     """Read a collection."""
-    return await context.services.list_watch.list(context.target, list_query(context))
+    return await context.services.list_watch.list(context.target, context.query)
 
 
 async def watch(context: RequestContext) -> Response:

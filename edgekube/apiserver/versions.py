@@ -15,8 +15,8 @@ from edgekube.api.errors import Cause, InternalError
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import ALTERNATE_VERSIONS
 from edgekube.apiserver.lists import item_batches, list_of, without_items
-from edgekube.apiserver.request import Response, Tree
-from edgekube.apiserver.watch_stream import Event, Events, close, event
+from edgekube.apiserver.request import Event, Events, Response, Tree
+from edgekube.apiserver.watch_stream import close, event
 
 Convert = Callable[[list[Tree], str], Awaitable[list[Tree]]]
 """Turns objects into those of another apiVersion; raises StatusError."""

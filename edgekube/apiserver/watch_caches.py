@@ -85,8 +85,6 @@ class WatchCaches:
 
     def __init__(self, store: Store, rows: Iterable[AnyResource]) -> None:
         self.store = store
-        self.writes = 0
-        """How many writes were recorded, of all resources."""
         self._caches: dict[Path, WatchCache] = {}
         self._written: dict[Path, int] = {}
         self._group: asyncio.TaskGroup | None = None
@@ -135,7 +133,6 @@ class WatchCaches:
 
     def record_write(self, row: AnyResource, revision: int) -> None:
         """Record the revision of a write, which later reads must show."""
-        self.writes += 1
         path = (row.group, row.plural)
         if revision > self._written.get(path, 0):
             self._written[path] = revision

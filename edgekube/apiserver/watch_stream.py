@@ -1,7 +1,7 @@
 """Watch streams: events of the watch cache with bookmarks and a timeout (Kubernetes docs, "API Concepts")."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -11,30 +11,11 @@ from edgekube.api.resource import AnyResource
 from edgekube.apiserver.cache import Watcher
 from edgekube.apiserver.cache import WatchEvent as Shared
 from edgekube.apiserver.cache.event import Framing
-from edgekube.client.base import RawWatchEvent
+from edgekube.apiserver.request import Event, Events
 from edgekube.lib.time_budget import TimeBudget
 
 BOOKMARK_SECONDS = 60.0
 INITIAL_EVENTS_END = {"k8s.io/initial-events-end": "true"}
-
-
-class Event(RawWatchEvent, frozen=True, gc=False):
-    """One watch event: `raw` is the object."""
-
-    line: bytes | Shared | None = None
-    """The encoded line, or the event shared by all watchers that encodes it; None: encoded on demand."""
-
-    @property
-    def frame(self) -> bytes:
-        """The whole line `{"type":…,"object":…}` with its line feed; callers in this process need none."""
-        if isinstance(self.line, bytes):
-            return self.line
-        if self.line is not None:
-            return self.line.frame
-        return b'{"type":"%b","object":%b}\n' % (self.type.encode(), self.raw)
-
-
-Events = AsyncIterator[Sequence[Event]]
 
 
 def event(kind: str, raw: bytes) -> Event:

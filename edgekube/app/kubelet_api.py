@@ -27,9 +27,9 @@ from edgekube.api.errors import Forbidden, NotFound, StatusError, TooManyRequest
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.api.resource import Key
 from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.http1.connection_limits import ConnectionLimits
-from edgekube.apiserver.http1.listener import Listener
 from edgekube.apiserver.kubelet import metrics
+from edgekube.apiserver.serving.connection_limits import ConnectionLimits
+from edgekube.apiserver.serving.listener import Listener
 from edgekube.app import membership
 from edgekube.app.options import in_url
 from edgekube.app.paths import AgentPaths
@@ -38,7 +38,7 @@ from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.client.typed import Client
 from edgekube.lib import pki
-from edgekube.lib.metered_server import UNLIMITED, MeteredServer, set_allowance
+from edgekube.lib.metered_server import UNLIMITED, MeteredServer, renew_allowance
 from edgekube.lib.metrics import CONTENT_TYPE, exposition
 from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
 from edgekube.node.log import node_logs
@@ -75,7 +75,7 @@ class KubeletApi:
             user = await self._user(request)
             await self._authorize(user, path.partition("/")[0])
             self.limits.authenticated(request.transport, User(user["user"]))
-            set_allowance(request, UNLIMITED)
+            renew_allowance(request, UNLIMITED)
             if request.method != "GET":
                 return web.Response(status=405, text="Method Not Allowed")
             if path.partition("/")[0] == "logs":

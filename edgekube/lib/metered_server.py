@@ -1,7 +1,11 @@
 """
-aiohttp's low-level server, with a limit on the bytes that a connection may bring.
+aiohttp's low-level server, with a limit on the bytes that it reads from each connection.
 
-aiohttp limits single lines and their number: it holds 2 MB of headers or trailers a request, and 32 requests a connection.
+aiohttp limits only the length and the number of header lines. With its defaults, one connection can make it
+hold 32 requests with up to 2 MB of headers and trailers each. Here, each connection has an allowance of bytes,
+which the handler renews after it has authenticated the client.
+
+aiohttp has no public hook for this, so this module extends its connection class and reads private attributes.
 """
 
 import asyncio
@@ -16,41 +20,106 @@ from edgekube.lib.aio import abort
 
 MAX_MESSAGE_LENGTH = 200
 UNLIMITED = math.inf
-STRANGERS_BYTES = 64 * 1024
-"""Enough for all requests of a page that signs in."""
+DEFAULT_ALLOWANCE_BYTES = 64 * 1024
+"""Enough for all requests that a web page makes before it signs in."""
+HEAD_TOO_LARGE = (
+    b"HTTP/1.1 431 Request Header Fields Too Large\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
+)
 
 
 class MeteredServer(web.Server):
-    """Ends a connection that has brought more than `allowance` bytes; other options are aiohttp's."""
+    """
+    A server that closes a connection when it exceeds its allowance.
+
+    Args:
+        handler: Serves one request.
+        allowance: The bytes that a new connection may send.
+        backpressure: Pause a connection that exceeds its allowance during a request, instead of closing it.
+            This lets a large body follow its headers at once. The handler must then call either
+            `renew_allowance` or `end_backpressure`, because a paused connection is not seen to close.
+        options: The options of `aiohttp.web.Server`.
+    """
 
     def __init__(
         self,
         handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
         *,
-        allowance: float = STRANGERS_BYTES,
+        allowance: int = DEFAULT_ALLOWANCE_BYTES,
+        backpressure: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(handler, **options)
         self._allowance = allowance
+        self._backpressure = backpressure
 
     def __call__(self) -> web.RequestHandler:
         """Return the protocol of a new connection."""
-        connection = _MeteredConnection(self, loop=asyncio.get_running_loop(), **self._kwargs)
-        connection.received, connection.allowance = 0, self._allowance
-        return connection
+        return _MeteredConnection(
+            self, allowance=self._allowance, backpressure=self._backpressure, **self._kwargs
+        )
 
 
 class _MeteredConnection(web.RequestHandler):
-    __slots__ = ("allowance", "received")
-    allowance: float
-    received: int
+    __slots__ = ("_allowance", "_backpressure", "_excess", "_is_discarding", "_remaining")
+
+    def __init__(self, server: web.Server, *, allowance: int, backpressure: bool, **options: Any) -> None:
+        super().__init__(server, loop=asyncio.get_running_loop(), **options)
+        self._allowance = allowance
+        self._backpressure = backpressure
+        self._remaining: float = allowance
+        self._excess = b""
+        """The bytes that arrived beyond the allowance. The transport is paused while there are any."""
+        self._is_discarding = False
 
     def data_received(self, data: bytes) -> None:
-        self.received += len(data)
-        if self.received <= self.allowance:
+        if self._is_discarding or self.transport is None:
+            return
+        transport = self.transport
+        if len(data) <= self._remaining:
+            self._remaining -= len(data)
             super().data_received(data)
-        elif self.transport is not None:
-            abort(self.transport)
+            return
+        if not self._backpressure:
+            abort(transport)
+            return
+        allowed = int(self._remaining)
+        self._remaining = 0
+        self._excess += data[allowed:]
+        super().data_received(data[:allowed])
+        if not self._request_count or (self._waiter is not None and not self._waiter.done()):
+            # aiohttp is still waiting for the end of the headers.
+            self.end_backpressure(discard=True)
+            transport.write(HEAD_TOO_LARGE)
+            transport.close()
+        else:
+            transport.pause_reading()
+
+    def renew_allowance(self, allowance: float | None) -> None:
+        # Pipelined requests are served first. Otherwise each small one would let the backlog grow.
+        if self._messages or self._message_tail:
+            return
+        self._remaining = self._allowance if allowance is None else allowance
+        if excess := self._resume():
+            self.data_received(excess)
+
+    def end_backpressure(self, *, discard: bool) -> bool:
+        is_exceeded = bool(self._resume())
+        self._backpressure = False
+        self._is_discarding |= discard or is_exceeded
+        return is_exceeded
+
+    def _resume(self) -> bytes:
+        """Resume reading if the allowance had paused it, and return the excess bytes."""
+        excess = self._excess
+        self._excess = b""
+        if excess and self.transport is not None and not self.transport.is_closing():
+            self.transport.resume_reading()
+        return excess
+
+    def set_parser(self, parser: Any, data_received_cb: Callable[[], None] | None = None) -> None:
+        super().set_parser(parser, data_received_cb)
+        # The connection was upgraded, and the new protocol has its own flow control.
+        self.renew_allowance(UNLIMITED)
 
     def handle_error(
         self,
@@ -59,11 +128,12 @@ class _MeteredConnection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
+        self.end_backpressure(discard=True)
         if isinstance(exc, ConnectionError) and (self.transport is None or self.transport.is_closing()):
-            # The client left during the answer: no fault to log, and aiohttp ends the connection quietly.
+            # The client disconnected during the response. This exception makes aiohttp log nothing.
             raise ConnectionResetError
         try:
-            # The parser's message quotes what it was given.
+            # The parser's message quotes its input.
             return super().handle_error(request, status, exc, message and message[:MAX_MESSAGE_LENGTH])
         finally:
             _release_frames(exc)
@@ -72,25 +142,45 @@ class _MeteredConnection(web.RequestHandler):
         if self._task_handler is not None:
             self._task_handler.add_done_callback(_release_cancellation)
         super().connection_lost(exc)
+        self._excess = b""
         for message, _payload in self._messages:
             _release_frames(getattr(message, "exc", None))
 
 
 def _release_frames(error: BaseException | None) -> None:
-    """Break the cycle of a parser's error and its frames, which hold a megabyte until the collector comes by."""
+    """Break the cycle between a parser error and its frames, which hold a megabyte until it is collected."""
     if error is not None:
         error.__traceback__ = error.__cause__ = error.__context__ = None
 
 
 def _release_cancellation(task: "asyncio.Task[None]") -> None:
-    """Likewise for a cancelled task, which keeps its CancelledError until somebody asks."""
+    """Break the same cycle for a canceled task, which keeps its CancelledError until it is retrieved."""
     with suppress(asyncio.CancelledError):
         task.result()
 
 
-def set_allowance(request: web.BaseRequest, allowance: float) -> None:
-    """Set the bytes that a request's connection may bring in all; it ends if they have come already."""
-    connection = cast("_MeteredConnection", request.protocol)
-    connection.allowance = allowance
-    if connection.received > allowance and connection.transport is not None:
-        abort(connection.transport)
+def renew_allowance(request: web.BaseRequest, allowance: float | None = None) -> None:
+    """
+    Let the connection of an authenticated request send more bytes.
+
+    This has no effect while pipelined requests are waiting behind this one.
+
+    Args:
+        request: A request of a `MeteredServer`.
+        allowance: The bytes that the connection may send from now on. None means the server's allowance.
+    """
+    cast("_MeteredConnection", request.protocol).renew_allowance(allowance)
+
+
+def end_backpressure(request: web.BaseRequest, *, discard: bool = False) -> bool:
+    """
+    Close the connection of a request when it exceeds its allowance, instead of pausing it.
+
+    Args:
+        request: A request of a `MeteredServer`.
+        discard: Ignore all further input instead. Use this when the response will close the connection.
+
+    Returns:
+        Whether the allowance is already exceeded. In that case further input is always ignored.
+    """
+    return cast("_MeteredConnection", request.protocol).end_backpressure(discard=discard)

@@ -1,4 +1,4 @@
-"""Connections as bytes: plain requests and the others, on one connection, cut anywhere."""
+"""Tests of the HTTP server and its limits with raw bytes, which may be split anywhere."""
 
 import asyncio
 import contextlib
@@ -10,20 +10,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.apiserver.http1.connection import (
-    HEAD_LIMIT,
-    IDLE_SECONDS,
-    PIPELINE_LIMIT,
-    REQUEST_TIMEOUT_SECONDS,
-)
-from edgekube.apiserver.http1.connection_limits import BULKY_CONNECTIONS
-from edgekube.apiserver.http1.headers import parse_headers
-from edgekube.apiserver.http1.upload_slots import UPLOADS_PER_USER
 from edgekube.apiserver.request import Response
+from edgekube.apiserver.serving.bodies import UPLOADS_PER_USER
+from edgekube.apiserver.serving.connection_limits import BULKY_CONNECTIONS
+from edgekube.apiserver.serving.parsing import join_headers
+from edgekube.apiserver.serving.server import MAX_HEAD_BYTES
 from edgekube.lib.connection_limit import network_of
 from edgekube.store.memory import MemoryStore
 
 MAPS = "/api/v1/namespaces/default/configmaps"
+SERVER = "edgekube.apiserver.serving.server"
 TOKEN = "Authorization: Bearer admin-token\r\n"
 
 
@@ -116,19 +112,29 @@ CHUNKED = (
             400,
             id="gzip",
         ),
-        pytest.param(b"GET /".ljust(HEAD_LIMIT + 1, b"a"), 431, id="endless head"),
+        pytest.param(b"GET /".ljust(MAX_HEAD_BYTES + 1, b"a"), 400, id="endless URL"),
+        pytest.param(b"GET / HTTP/1.1\r\nX: ".ljust(MAX_HEAD_BYTES + 1, b"a"), 431, id="endless header"),
+        pytest.param(request("GET", MAPS, more=f"X: {'a' * 300_000}\r\n"), 200, id="long header"),
+        pytest.param(request("GET", MAPS, more="A: b\r\n" * 1000), 200, id="many headers"),
+        pytest.param(request("GET", MAPS, more="A: b\r\n" * 2000), 400, id="too many headers"),
+        (request("GET", MAPS, more="A : b\r\n"), 400),
+        (request("GET", MAPS, more="A: \0\r\n"), 400),
         pytest.param(
-            b"\r\n\r\n" + (b"GET / HTTP/1.1\r\n" + LONG_FIELDS)[: HEAD_LIMIT + 1], 431, id="after empty lines"
+            b"\r\n\r\n" + (b"GET / HTTP/1.1\r\n" + LONG_FIELDS)[: MAX_HEAD_BYTES + 1],
+            431,
+            id="after empty lines",
         ),
         pytest.param(
             b"GET /version?%b HTTP/1.1\r\nHost: x\r\n\r\n" % (b"a&" * 5000), 413, id="stranger's parameters"
         ),
         pytest.param(request("GET", f"{MAPS}?{'a&' * 5000}labelSelector=!"), 400, id="user's last parameter"),
-        pytest.param(b"GET / HTTP/1.1\r\nImpersonate-User: %b\r\n\r\n" % (b"a" * 20_000), 413, id="quoted"),
+        pytest.param(
+            b"GET / HTTP/1.1\r\nHost: x\r\nImpersonate-User: %b\r\n\r\n" % (b"a" * 20_000), 413, id="quoted"
+        ),
         (b"nonsense\r\n\r\n", 400),
     ],
 )
-async def test_what_is_not_plain_is_answered_on_the_same_connection(connect, sent, code):
+async def test_unusual_second_request_gets_the_expected_status(connect, sent, code):
     client = await connect()
     client.writer.write(request("GET", "/version"))
     assert (await client.answer())[0] == 200
@@ -136,38 +142,29 @@ async def test_what_is_not_plain_is_answered_on_the_same_connection(connect, sen
     assert int((await client.reader.readuntil(b"\r\n")).split()[1]) == code
 
 
-async def test_plain_requests_need_no_full_parser(api, connect):
+async def test_first_request_with_endless_headers_is_rejected(connect):
     client = await connect()
-    client.writer.write(PLAIN)
-    for _ in range(3):
-        await client.answer()
-    assert not api.server.http.protocols.full.connections
-    client.writer.write(request("GET", f"{MAPS}?watch=1"))
-    assert "transfer-encoding: chunked" in (await client.answer())[1]
-    assert not api.server.http.protocols.full.connections
+    client.writer.write((b"GET / HTTP/1.1\r\n" + LONG_FIELDS)[: MAX_HEAD_BYTES + 1])
+    assert (await client.answer())[0] == 431
 
 
-@pytest.mark.parametrize(
-    "block",
-    [
-        b"A: b\nC: d",
-        b"A : b",
-        b"A",
-        b"",
-        b"A: b\r\n\r\nB: c",
-        b"Upgrade: x",
-        b"Expect: 100-continue",
-        b"A: \0",
-        pytest.param(b"A: b\r\n" * 100 + b"A", id="bad after many"),
-        pytest.param(b"A:\r\n" * 2000 + b"A:", id="too many"),
-    ],
-)
-def test_headers_that_a_full_parser_must_judge(block):
-    assert parse_headers(block) is None
+async def test_size_limit_of_headers_applies_to_each_request_separately(connect):
+    client = await connect()
+    for _ in range(4):
+        client.writer.write(request("GET", "/version", more=f"X: {'a' * (MAX_HEAD_BYTES // 2)}\r\n"))
+        assert (await client.answer())[0] == 200
+
+
+async def test_largest_body_may_follow_the_first_headers_at_once(connect):
+    client = await connect()
+    for name in "ab":
+        client.writer.write(request("POST", MAPS, named(name).ljust(LARGE)))
+        assert (await client.answer())[0] == 201
 
 
 def test_repeated_headers_are_lines():
-    assert parse_headers(b"Impersonate-Group: a\r\nimpersonate-group:b ") == {"impersonate-group": "a\nb"}
+    fields = [(b"Impersonate-Group", b"a"), (b"impersonate-group", b"b ")]
+    assert join_headers(fields) == {"impersonate-group": "a\nb"}
 
 
 @given(st.lists(st.binary(max_size=9), min_size=1, max_size=20), st.integers(1, 40))
@@ -191,21 +188,21 @@ class Slow(MemoryStore):
         return await super().put(key, value, **more)
 
 
-async def test_a_write_is_finished_though_its_client_is_gone_or_waits_too_long(make_server, start):
+async def test_a_write_is_finished_though_its_client_is_gone_or_waits_too_long(
+    make_server, start, monkeypatch
+):
     store = Slow()
     async with start(make_server(store)) as api:
         await api.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
-        protocols = api.server.http.protocols
         async with listening(api.server) as connect:
             store.go.clear()
             gone, patient = await connect(), await connect()
-            for client, name in ((gone, "a"), (patient, "b")):
-                client.writer.write(request("POST", MAPS, named(name)))
-            while sum(connection.write is not None for connection in protocols.connections) < 2:
+            gone.writer.write(request("POST", MAPS, named("a")))
+            while not api.server.http._writes:
                 await asyncio.sleep(0.001)
             gone.writer.transport.abort()
-            for connection in protocols.connections:
-                connection.look(asyncio.get_running_loop().time() + REQUEST_TIMEOUT_SECONDS + 1)
+            monkeypatch.setattr(f"{SERVER}.REQUEST_TIMEOUT_SECONDS", 0.01)
+            patient.writer.write(request("POST", MAPS, named("b")))
             code, _, status = await patient.answer()
             assert (code, status["reason"]) == (504, "Timeout")
             store.go.set()
@@ -214,13 +211,14 @@ async def test_a_write_is_finished_though_its_client_is_gone_or_waits_too_long(m
     assert names == {"a", "b"}
 
 
-async def test_a_connection_that_nobody_uses_is_closed(api, connect):
-    client = await connect()
-    client.writer.write(request("GET", "/version"))
-    await client.answer()
-    (connection,) = api.server.http.protocols.connections
-    connection.look(asyncio.get_running_loop().time() + IDLE_SECONDS + 1)
-    assert await client.reader.read() == b""
+@pytest.mark.parametrize("sent", [b"", b"GET / HTTP/1.1\r\nHost", request("GET", "/version")])
+async def test_connection_without_a_complete_request_is_closed(make_server, start, store, monkeypatch, sent):
+    monkeypatch.setattr(f"{SERVER}.IDLE_TIMEOUT_SECONDS", 0.2)
+    async with start(make_server(store)) as api, listening(api.server) as connect:
+        client = await connect()
+        client.writer.write(sent)
+        received = await client.reader.read()
+    assert received.startswith(b"HTTP/1.1 200") == sent.endswith(b"\r\n\r\n")
 
 
 LARGE = 3 * 1024 * 1024 - 1
@@ -252,10 +250,10 @@ async def test_a_stranger_sends_no_large_body_in_chunks_either(connect):
 
 async def test_one_user_sends_a_number_of_large_bodies_at_once(api, connect):
     first = [await connect() for _ in range(UPLOADS_PER_USER)]
-    slots = api.server.http.protocols.uploads
+    slots = api.server.http._bodies._uploads
     for client in first:
         client.writer.write(unfinished("Authorization: Bearer joe-token\r\n"))
-    while slots._by_user["joe"] < UPLOADS_PER_USER:
+    while slots["joe"] < UPLOADS_PER_USER:
         await asyncio.sleep(0.001)
     more, other = await connect(), await connect()
     more.writer.write(unfinished("Authorization: Bearer joe-token\r\n"))
@@ -265,26 +263,20 @@ async def test_one_user_sends_a_number_of_large_bodies_at_once(api, connect):
     other.writer.write(request("POST", MAPS, whole))
     assert (await other.answer())[0] == 201
     first[0].writer.transport.abort()
-    while slots._by_user["joe"] == UPLOADS_PER_USER:
+    while slots["joe"] == UPLOADS_PER_USER:
         await asyncio.sleep(0.001)
     for client in first[1:]:
         client.writer.transport.abort()
-    while slots._by_user:
+    while slots:
         await asyncio.sleep(0.001)
 
 
 async def test_idle_strangers_displace_only_each_other(api, connect, monkeypatch):
-    monkeypatch.setattr(api.server.http.protocols.limits.strangers, "_limit", 20)
+    monkeypatch.setattr(api.server.http.limits.strangers, "_limit", 20)
     known, waiting = await connect(), await connect("127.0.0.2")
     known.writer.write(request("GET", "/api/v1/namespaces/default"))
     assert (await known.answer())[0] == 200
-    # Half of them get something that strangers may have, which makes nobody known.
-    idle = []
-    for number in range(22):
-        idle.append(await connect())
-        if number % 2:
-            idle[-1].writer.write(b"GET /version HTTP/1.1\r\n\r\n")
-            assert (await idle[-1].answer())[0] == 200
+    idle = [await connect() for _ in range(22)]
     for displaced in idle[:3]:
         with contextlib.suppress(ConnectionResetError):
             assert await displaced.reader.read() == b""
@@ -301,30 +293,45 @@ def test_addresses_that_one_machine_can_take_count_as_one():
 
 
 async def test_long_paths_of_strangers_are_not_remembered(api, connect):
-    client, name = await connect(), "a" * 1000
+    name = "a" * 1000
     for path in (f"/{name}", f"/api/v1/namespaces/{name}/pods"):
+        client = await connect()
         client.writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         assert (await client.answer())[0] == 403
     assert name not in str(list(api.server.handler.filters.dispatcher._known))
 
 
-async def test_who_sends_ahead_and_does_not_read_is_neither_answered_nor_read(api, connect):
-    client, sent = await connect(), request("GET", "/version", more=f"X: {'a' * (PIPELINE_LIMIT // 8)}\r\n")
+@pytest.mark.parametrize("padding", [0, 30_000])
+async def test_pipelining_client_that_does_not_read_responses_is_paused(api, connect, padding):
+    client = await connect()
+    sent = request("GET", "/version", more=f"X: {'a' * padding}\r\n")
+    count = 2 * MAX_HEAD_BYTES // len(sent)
     client.writer.write(sent)
     await client.answer()
     (connection,) = api.server.http.protocols.connections
     connection.pause_writing()
-    connection.data_received(sent * 10)
+    connection.data_received(sent * count)
     await client.answer()
-    assert len(connection._buffer) == 9 * len(sent)
     assert not connection.transport.is_reading()
     connection.resume_writing()
     client.writer.write(sent)
-    assert [(await client.answer())[0] for _ in range(10)] == [200] * 10
+    assert [(await client.answer())[0] for _ in range(count)] == [200] * count
 
 
 @pytest.mark.parametrize("authorization", ["", "Authorization: Bearer nonsense\r\n"], ids=["none", "wrong"])
-async def test_a_stranger_queues_no_requests_at_the_full_parser(connect, authorization):
+async def test_unauthenticated_client_that_exceeds_its_allowance_is_disconnected(api, connect, authorization):
+    client = await connect()
+    while not api.server.http.protocols.connections:
+        await asyncio.sleep(0.001)
+    (connection,) = api.server.http.protocols.connections
+    head = f"POST {MAPS} HTTP/1.1\r\nHost: x\r\n{authorization}Transfer-Encoding: chunked\r\n\r\n"
+    connection.data_received(head.encode() + b"0\r\n" + LONG_FIELDS)
+    assert (await client.answer())[0] == (401 if authorization else 413)
+    assert await client.reader.read() == b""
+
+
+@pytest.mark.parametrize("authorization", ["", "Authorization: Bearer nonsense\r\n"], ids=["none", "wrong"])
+async def test_unauthenticated_request_is_the_last_on_its_connection(connect, authorization):
     client = await connect()
     client.writer.write(f"HEAD /version HTTP/1.1\r\nHost: x\r\n{authorization}\r\n".encode() * 2)
     answers = await client.reader.read()
@@ -337,7 +344,7 @@ async def test_a_strangers_trailers_are_not_kept(connect):
         b"POST /x HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n" + LONG_FIELDS
     )
     with contextlib.suppress(ConnectionError):
-        assert await client.reader.read() == b""
+        assert (await client.reader.read())[:12] in {b"", b"HTTP/1.1 413"}
 
 
 async def test_few_strangers_hold_large_heads_and_a_slow_upload_is_not_one_of_them(api, connect):

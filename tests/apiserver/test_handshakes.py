@@ -1,19 +1,18 @@
-"""TLS handshakes take turns, in both event loops: nobody holds the others up by many at once, or by stalling."""
+"""Tests of the limit on concurrent TLS handshakes, in both event loops."""
 
 import asyncio
 import contextlib
 import gc
 import socket
 import ssl
-from collections import Counter
 from datetime import UTC, datetime
 
 import pytest
 import uvloop
 
-from edgekube.apiserver.http1 import handshake
-from edgekube.apiserver.http1.connection_limits import ConnectionLimits
-from edgekube.apiserver.http1.listener import Listener
+from edgekube.apiserver.serving import listener
+from edgekube.apiserver.serving.connection_limits import ConnectionLimits
+from edgekube.apiserver.serving.listener import Listener
 from edgekube.lib import pki
 
 pytestmark = pytest.mark.parametrize("new_loop", [uvloop.new_event_loop, asyncio.SelectorEventLoop])
@@ -66,10 +65,8 @@ class Server:
     def __init__(self, pem):
         self.limits, self.sockets = ConnectionLimits(STRANGERS), contextlib.ExitStack()
         self.listening = socket.create_server(("127.0.0.1", 0), backlog=512)
-        self.turn, self.hellos = 0, []
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.load_cert_chain(pem)
-        self.context.sni_callback = lambda *_: self.hellos.append(self.turn)
 
     def connect(self, address="127.0.0.1"):
         sock = socket.create_connection(self.listening.getsockname(), source_address=(address, 0))
@@ -84,19 +81,14 @@ class Server:
         serving = asyncio.create_task(Listener(Echo, self.limits).run([self.listening], self.context))
         async with asyncio.timeout(60):
             with self.sockets:
-                task = asyncio.create_task(scenario(self))
-                while not task.done():
-                    self.turn += 1
-                    await asyncio.sleep(0)
-                await task
+                await scenario(self)
             await self.until(lambda: not self.limits.strangers.sockets())
         serving.cancel()
         await asyncio.wait([serving])
 
 
 @pytest.fixture
-def run(new_loop, tmp_path, monkeypatch):
-    monkeypatch.setattr(handshake, "TURN_SECONDS", 0)
+def run(new_loop, tmp_path):
     pair = pki.new_authority("server", datetime.now(UTC))
     (pem := tmp_path / "server.pem").write_bytes(pair.certificate + pair.key)
 
@@ -108,21 +100,36 @@ def run(new_loop, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("early_bytes", [0, 1, 100])
-def test_many_at_one_moment_take_turns_with_those_of_other_addresses(run, early_bytes):
+def test_stalled_handshakes_do_not_block_other_clients(run, monkeypatch, early_bytes):
+    monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 600)
+
     async def scenario(server):
-        flood, other = [server.connect("127.0.0.2") for _ in range(50)], server.connect()
-        for client in flood:
+        stalled = [server.connect("127.0.0.2") for _ in range(3 * listener.CONCURRENT_HANDSHAKES)]
+        for client in stalled:
             client.send(early_bytes)
-        await server.until(lambda: len(server.limits.strangers) > len(flood))
-        first = server.connect("127.0.0.2")
-        first.send()
-        await first.echo()  # Those who stall hold no place.
-        for client in (*flood, other):
-            client.send()
+        other = server.connect()
+        other.send()
         await other.echo()
-        assert len(server.hellos) < len(flood) / 2
-        await asyncio.gather(*(client.echo() for client in flood))
-        assert max(Counter(server.hellos).values()) == 1
+        for client in stalled:
+            client.send()
+        await asyncio.gather(*(client.echo() for client in stalled))
+
+    run(scenario)
+
+
+def test_connection_is_accepted_only_when_a_handshake_slot_is_free(run, monkeypatch):
+    monkeypatch.setattr(listener, "HANDSHAKE_SLOT_SECONDS", 600)
+    slots = listener.CONCURRENT_HANDSHAKES
+
+    async def scenario(server):
+        first, *_ = [server.connect() for _ in range(slots + 5)]
+        await server.until(lambda: len(server.limits.strangers) >= slots)
+        for _ in range(20):
+            await asyncio.sleep(0)
+        assert len(server.limits.strangers) == slots
+        first.send()
+        await first.echo()
+        await server.until(lambda: len(server.limits.strangers) == slots + 1)
 
     run(scenario)
 
@@ -144,7 +151,7 @@ def test_a_long_request_may_follow_at_once(run):
     async def scenario(server):
         client = server.connect()
         client.send()
-        await client.echo(bytes(3 * handshake.STEP_BYTES))
+        await client.echo(bytes(48 * 1024))
 
     run(scenario)
 
@@ -152,10 +159,10 @@ def test_a_long_request_may_follow_at_once(run):
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03", b"GET / HTTP/1.1\r\n\r\n"])
 @pytest.mark.parametrize("hangs_up", [False, True])
 def test_nothing_stays_of_one_that_fails(run, monkeypatch, sent, hangs_up):
-    monkeypatch.setattr(handshake, "TLS_HANDSHAKE_SECONDS", 30 if hangs_up else 0.05)
+    monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_SECONDS", 30 if hangs_up else 0.05)
 
     def left():
-        return any(isinstance(each, handshake._Handshake) for each in gc.get_objects(0))
+        return any(type(each).__name__ == "SSLProtocol" for each in gc.get_objects(0))
 
     async def scenario(server):
         sock = server.connect().sock

@@ -4,9 +4,9 @@ import pytest
 
 from edgekube.api.errors import NotFound
 from edgekube.apiserver.authn.user import ANONYMOUS
-from edgekube.apiserver.http1.headers import parse_target
 from edgekube.apiserver.non_resource_paths import health_page
 from edgekube.apiserver.request import Request
+from edgekube.apiserver.serving.parsing import parse_target
 
 CHECKS = {"ping": lambda: True, "disk": lambda: False}
 

@@ -21,7 +21,7 @@ from edgekube.api.protobuf.wire import records
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.http1.server import listen_context
+from edgekube.apiserver.serving.listener import listen_context
 from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig, render
 from edgekube.client.typed import Client
@@ -118,7 +118,7 @@ async def session(cluster):
 
 
 async def test_strangers_that_never_finish_a_handshake_displace_each_other(cluster, session, monkeypatch):
-    monkeypatch.setattr(cluster.server.http.protocols.limits.strangers, "_limit", 10)
+    monkeypatch.setattr(cluster.server.http.limits.strangers, "_limit", 10)
     port = int(cluster.url.rpartition(":")[2])
     idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(12)]
     async with asyncio.timeout(5):

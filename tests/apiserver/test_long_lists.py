@@ -168,13 +168,14 @@ async def test_protobuf_is_encoded_a_few_items_at_a_time(api, monkeypatch):
         assert 0 < calls < 2 * len(NAMES)  # An item is two messages at least.
 
 
-async def test_a_list_is_written_a_few_pieces_at_a_time(api):
+async def test_a_list_is_written_a_few_pieces_at_a_time(api, monkeypatch):
+    monkeypatch.setattr("edgekube.apiserver.serving.responses.WRITE_BYTES", 10_000)
     async with listening(api.server) as connect:
         client = await connect()
         client.writer.write(request("GET", MAPS))
         calls, (_, _, found) = await most_calls_in_a_turn("slices", client.answer())
     assert len(found["items"]) == len(NAMES)
-    assert 0 < calls < 16
+    assert 0 < calls < len(NAMES) / 4
 
 
 async def test_an_informer_hands_out_its_first_list_a_few_at_a_time(api):

@@ -26,7 +26,7 @@ def review_seconds():
 
 @pytest.fixture
 async def session(api, monkeypatch, review_seconds):
-    monkeypatch.setattr("edgekube.apiserver.http1.reauthorization.REVIEW_SECONDS", review_seconds)
+    monkeypatch.setattr("edgekube.apiserver.serving.reauthorization.REVIEW_SECONDS", review_seconds)
     with socket.create_server(("127.0.0.1", 0)) as listening:
         serving = asyncio.create_task(api.server.serve([listening], None))
         url = f"http://127.0.0.1:{listening.getsockname()[1]}"

@@ -4,9 +4,7 @@ import asyncio
 import sys
 from contextlib import contextmanager
 
-from edgekube.apiserver.http1.headers import ResponseHeaders
 from edgekube.apiserver.protobuf import PROTOBUF
-from edgekube.apiserver.request import Response
 from steady_loop import CHECKS_PER_SLICE
 
 from .test_connections import MAPS, listening, request
@@ -64,18 +62,3 @@ async def test_watchers_share_one_copy_of_an_object(api, config_map):
     assert one.raw is other.raw
     for events in watches:
         await events.aclose()
-
-
-def test_a_kept_head_serves_only_its_like():
-    def undated(answer):
-        return [line for line in answer.split(b"\r\n") if not line.startswith(b"Date: ")]
-
-    heads = ResponseHeaders()
-    for other in (
-        {"body": b"0" * 10},
-        {"code": 201},
-        {"content_type": "a/b"},
-        {"headers": [("Audit-Id", "1")]},
-    ):
-        for response in (Response(), Response(**other)):
-            assert undated(heads.whole(response)) == undated(ResponseHeaders().whole(response))

@@ -210,23 +210,23 @@ async def test_events_look_the_same_in_both_groups(api):
     assert rows[0][:3] == ["Normal", "Started", "pod/p"]
 
 
-async def test_in_a_long_table_of_pods_only_kubectl_gets_less_metadata(api, monkeypatch):
+async def test_long_table_of_pods_has_the_same_metadata_for_every_client(api, monkeypatch):
     monkeypatch.setattr("edgekube.apiserver.representation.MAX_BATCH_ITEMS", 1)
     path, spec = "/api/v1/namespaces/default/pods", {"containers": [{"name": "c", "image": "i"}]}
     await api.post("/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
     for name in "ab":
         await api.post(path, {"metadata": {"name": name, "labels": {"app": "web"}}, "spec": spec})
-    short, whole = [
+    kubectl, other = [
         (await api.get(path, accept=TABLE, user_agent=agent))["rows"][1] for agent in ("kubectl/v1", "k9s")
     ]
-    assert short["cells"][:4] == whole["cells"][:4]
-    assert set(short["object"]["metadata"]) == {"name", "namespace", "labels", "creationTimestamp"}
-    assert "uid" in whole["object"]["metadata"]
+    assert kubectl["cells"][:4] == other["cells"][:4]
+    assert kubectl["object"] == other["object"]
+    assert "uid" in kubectl["object"]["metadata"]
 
 
-async def test_only_kubectl_gets_a_table_at_once_and_only_with_its_default_limit(api, monkeypatch):
-    monkeypatch.setattr("edgekube.apiserver.representation.KUBECTL_LIMIT", "1")
-    for name in "abc":
-        await api.post(MAPS, {"metadata": {"name": name}})
-    for agent, limit, rows in (("kubectl/v1", 1, 3), ("kubectl/v1", 2, 2), ("k9s", 1, 1)):
-        assert len((await api.get(f"{MAPS}?limit={limit}", accept=TABLE, user_agent=agent))["rows"]) == rows
+async def test_table_is_paginated_for_kubectl(api):
+    for number in range(501):
+        await api.post(MAPS, {"metadata": {"name": f"m{number}"}})
+    table = await api.get(f"{MAPS}?limit=500", accept=TABLE, user_agent="kubectl/v1")
+    assert len(table["rows"]) == 500
+    assert table["metadata"]["continue"]

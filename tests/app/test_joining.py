@@ -24,8 +24,8 @@ from edgekube.api.resource import Key
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.policy import EVERYTHING
 from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.http1.server import listen_context
 from edgekube.apiserver.server import ApiServer
+from edgekube.apiserver.serving.listener import listen_context
 from edgekube.app import credentials, membership
 from edgekube.app.joining import join_status
 from edgekube.app.joining.applicant import Applicant

@@ -19,8 +19,8 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
-from edgekube.apiserver.http1.server import listen_context
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.apiserver.serving.listener import listen_context
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
 from edgekube.control.clock import format_time
 from edgekube.control.informer import Informers

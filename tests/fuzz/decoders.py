@@ -23,9 +23,9 @@ from edgekube.api.patch import strategic_patch
 from edgekube.api.schema import Schemas
 from edgekube.apiserver import codec, negotiation
 from edgekube.apiserver.authn.jwt import InvalidToken, TokenSigner
-from edgekube.apiserver.http1 import headers
 from edgekube.apiserver.list_watch import ContinueToken
 from edgekube.apiserver.request_info import parse_path
+from edgekube.apiserver.serving.parsing import parse_target
 from edgekube.apiserver.streams.spdy import DICTIONARY, SpdyConnection, SpdyError, data
 from edgekube.lib import pki
 from edgekube.network import arp, ndp
@@ -248,8 +248,7 @@ DECODERS = {
         (b".", b"=", base64.urlsafe_b64encode(b"[" * 3000)),
     ),
     "spdy": Decoder(spdy, (SpdyError,), (data(1, b"x"), open_stream()), (b"\x80\x03", b"\x00\x00")),
-    "http-headers": Decoder(headers.parse_headers, (), (b"Host: a\r\nContent-Length: 3",), (b"\r\n", b":", b" ", b"\x00")),
-    "http-target": Decoder(text_of(headers.parse_target), (), (b"/api/v1/pods?watch=1&a=%20",), (b"%", b"&", b"=", b"?", b"%ff")),
+    "http-target": Decoder(text_of(parse_target), (), (b"/api/v1/pods?watch=1&a=%20",), (b"%", b"&", b"=", b"?", b"%ff")),
     "api-path": Decoder(text_of(parse_path), (StatusError,), (b"/apis/apps/v1/namespaces/a/deployments/b/status",), (b"/", b"%2f", b"watch")),
     "accept": Decoder(text_of(negotiation.choose), (StatusError,), (b"application/json;as=Table;g=meta.k8s.io;v=v1,*/*;q=0.5",), (b";", b",", b"q=", b"=")),
     "continue-token": Decoder(text_of(ContinueToken.parse), (StatusError,), (ContinueToken(3, "/a").text().encode(),), (base64.b64encode(b"[" * 3000),)),

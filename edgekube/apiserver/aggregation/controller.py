@@ -66,9 +66,6 @@ class ApiServiceController:
         self.generation = 0
         """Counts changes of what is served."""
 
-    def __len__(self) -> int:
-        return len(self._extended)
-
     def find(self, path: str) -> TrackedExtension | None:
         """Return the extension API server of `/apis/<group>/<version>…` or of its OpenAPI document; None: this server."""
         if not self._extended:

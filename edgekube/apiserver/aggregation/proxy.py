@@ -14,12 +14,12 @@ from edgekube.apiserver.aggregation.extension_server import (
     tls_context,
 )
 from edgekube.apiserver.handler import ApiHandler, access_of
-from edgekube.apiserver.http1.upgrade import requested_protocol
 from edgekube.apiserver.proxy.handler import CONNECT_SECONDS, HOP_BY_HOP_HEADERS, relay
 from edgekube.apiserver.proxy.service_dialer import ServiceDialer
 from edgekube.apiserver.request import Request
 from edgekube.apiserver.request_filters import InFlightRequest
 from edgekube.apiserver.request_info import parse_path
+from edgekube.apiserver.serving.upgrade import requested_protocol
 
 IMPERSONATE = "impersonate-"
 UNAVAILABLE = "service unavailable"

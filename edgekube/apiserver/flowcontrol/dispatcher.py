@@ -115,13 +115,6 @@ class FlowDispatcher:
                 raise _refused() from error
             raise
 
-    def try_for_one_turn(self, seat: RequestSeat) -> bool:
-        """Take a seat until the end of this turn of the event loop; False if the request would have to wait."""
-        if seat.level is not None and not seat.level.try_start():
-            return False
-        self.release(seat)
-        return True
-
     def release(self, seat: RequestSeat) -> None:
         """Release the seat at the end of this turn of the event loop."""
         level = seat.level

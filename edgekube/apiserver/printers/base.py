@@ -40,8 +40,6 @@ class Printer:
     cells: Callable[[Tree, datetime], list[Any]]
     shape: Any = Tree
     """A TypedDict of all that `cells` and the rows' metadata need, for kinds with many large objects."""
-    kubectl_shape: Any = Tree
-    """The same with no more metadata than kubectl can show: reading the rest takes it half of its time."""
 
 
 NAME = Column("Name", format="name")

@@ -163,10 +163,10 @@ def _each(names: str) -> Any:
     return GenericAlias(list, _only(names))
 
 
-def _shape(metadata: str) -> Any:
+def _shape() -> Any:
     return _only(
         "",
-        metadata=_only(metadata),
+        metadata=_only(" ".join(ObjectMeta.__struct_encode_fields__)),
         spec=_only("nodeName readinessGates", containers=_each(""), initContainers=_each("name restartPolicy")),
         status=_only(
             "phase reason podIP podIPs nominatedNodeName initContainerStatuses",
@@ -179,7 +179,6 @@ PRINTERS = {
     "pods": Printer(
         columns("Ready", "Status", Column("Restarts"), AGE, wide=WIDE),
         cells,
-        shape=_shape(" ".join(ObjectMeta.__struct_encode_fields__)),
-        kubectl_shape=_shape("name namespace labels creationTimestamp deletionTimestamp"),
+        shape=_shape(),
     )
 }

@@ -20,7 +20,6 @@ from edgekube.api.resource import Key
 from edgekube.apiserver.admission.connect import connect
 from edgekube.apiserver.authn.authenticator import PROTOCOLS_HEADER, TOKEN_SUBPROTOCOL
 from edgekube.apiserver.handler import ApiHandler, access_of
-from edgekube.apiserver.http1.upgrade import requested_protocol
 from edgekube.apiserver.kubelet import logs
 from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints
 from edgekube.apiserver.proxy.link_rewriter import PAGE_LIMIT, LinkRewriter
@@ -29,6 +28,7 @@ from edgekube.apiserver.proxy.tunnel import tunnel
 from edgekube.apiserver.request import Request
 from edgekube.apiserver.request_filters import InFlightRequest
 from edgekube.apiserver.request_info import RequestInfo, not_served, parse_path
+from edgekube.apiserver.serving.upgrade import requested_protocol
 
 log = logging.getLogger(__name__)
 

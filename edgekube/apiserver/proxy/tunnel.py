@@ -12,7 +12,7 @@ from aiohttp.http import StreamWriter
 from multidict import CIMultiDict
 
 from edgekube.api.errors import ServiceUnavailable
-from edgekube.apiserver.http1.upgrade import UpgradedReader, upgrade
+from edgekube.apiserver.serving.upgrade import UpgradedReader, upgrade
 
 CHUNK = 64 * 1024
 

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from edgekube.api.errors import BadRequest, StatusError
 from edgekube.api.types import core_v1
-from edgekube.apiserver.http1.websocket import (
+from edgekube.apiserver.serving.websocket import (
     Messages,
     Sink,
     accept_websocket,

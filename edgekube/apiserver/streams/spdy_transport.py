@@ -14,7 +14,7 @@ from aiohttp.http import StreamWriter
 from multidict import CIMultiDict
 
 from edgekube.api.errors import Forbidden
-from edgekube.apiserver.http1.upgrade import requested_protocol, upgrade
+from edgekube.apiserver.serving.upgrade import requested_protocol, upgrade
 from edgekube.lib.time_budget import TimeBudget
 
 SPDY = "SPDY/3.1"

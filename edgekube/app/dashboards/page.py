@@ -12,9 +12,9 @@ from edgekube.api.errors import ServiceUnavailable, StatusError
 from edgekube.api.kinds.edgekube_v1 import BOARDS
 from edgekube.apiserver.authn.user import ANONYMOUS, MASTERS, User
 from edgekube.apiserver.authz import AccessRequest, forbidden_error
-from edgekube.apiserver.http1.connection_limits import ConnectionLimits
-from edgekube.apiserver.http1.listener import Listener
 from edgekube.apiserver.server import ApiServer
+from edgekube.apiserver.serving.connection_limits import ConnectionLimits
+from edgekube.apiserver.serving.listener import Listener
 from edgekube.app.certificate_renewal import serve_with
 from edgekube.app.credentials import Credentials
 from edgekube.app.options import ServerOptions, in_url

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.http1.connection_limits import ConnectionLimits
+from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 from edgekube.app.ha.state import peer_tls
 from edgekube.app.options import ServerOptions
 from edgekube.app.paths import ServerPaths

@@ -7,7 +7,7 @@ import msgspec
 
 from edgekube.api.errors import BadRequest, Forbidden, ServiceUnavailable
 from edgekube.apiserver.authn.user import MASTERS, User
-from edgekube.apiserver.http1.server import ExtraRoute
+from edgekube.apiserver.serving.server import ExtraRoute
 from edgekube.app.ha.joining import ServerJoinAnswer, ServerJoinRequest
 from edgekube.app.ha.peer_service import PeerService
 from edgekube.app.ha.roster import Roster

@@ -37,7 +37,7 @@ from edgekube.api.resource import Key, key_of
 from edgekube.api.types import certificates_v1 as certificates
 from edgekube.api.types import meta_v1
 from edgekube.apiserver.authn.tokens import BOOTSTRAP_TOKEN
-from edgekube.apiserver.http1.server import PEER_HEADER
+from edgekube.apiserver.serving.server import PEER_HEADER
 from edgekube.app.joining.join_messages import JoinAnswer, JoinPending, JoinRequest
 from edgekube.app.joining.join_quota import NO_TOKEN, POOL_LABEL, JoinQuota
 from edgekube.app.membership import ClusterFacts

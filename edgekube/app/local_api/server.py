@@ -23,9 +23,9 @@ from edgekube.api.schema import Schemas
 from edgekube.apiserver import pod_streams
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.http1.server import QUERY_HEADER, ExtraRoute
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.apiserver.serving.server import QUERY_HEADER, ExtraRoute
 from edgekube.hub.event_reports import event_of
 from edgekube.lib.aio import race
 from edgekube.store.memory import MemoryStore

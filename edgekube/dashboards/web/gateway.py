@@ -24,7 +24,7 @@ from edgekube.dashboards.web.upstream import (
     is_allowed,
 )
 from edgekube.lib.aio import drop
-from edgekube.lib.metered_server import UNLIMITED, MeteredServer, set_allowance
+from edgekube.lib.metered_server import UNLIMITED, MeteredServer, renew_allowance
 
 KEY_HEADER, CODE_HEADER = "X-Edgekube-Key", "X-Edgekube-Code"
 SESSION_SECONDS = 12 * 3600
@@ -75,7 +75,7 @@ class PageGateway:
         if user is None:
             return _refusal(401, "sign in with a link: edgekube dashboard")
         self._authenticated(request, user)
-        set_allowance(request, UNLIMITED)
+        renew_allowance(request, UNLIMITED)
         if self._under_way[secret] >= MAX_REQUESTS_PER_SESSION:
             return _refusal(429, "too many requests of this session")
         self._under_way[secret] += 1

@@ -16,12 +16,13 @@ from edgekube.apiserver.authn.impersonation import impersonated_user
 from edgekube.apiserver.authn.user import ANONYMOUS
 from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
 from edgekube.apiserver.handler import access_of
-from edgekube.apiserver.http1.base import RawRequest
-from edgekube.apiserver.request import Request, Response
+from edgekube.apiserver.request import Events, Response
 from edgekube.apiserver.request_info import parse_path
-from edgekube.apiserver.watch_stream import Events, close
+from edgekube.apiserver.serving.parsing import RequestHead
+from edgekube.apiserver.watch_stream import close
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.time_budget import TimeBudget
 
 REVIEW_SECONDS = 15.0
 """Between two reviews; a request is first reviewed when it has lasted from one to the next."""
@@ -33,10 +34,10 @@ class Reauthorizer:
 
     def __init__(self, authentication: AuthenticatorChain, authorization: AuthorizerChain) -> None:
         self._authentication, self._authorization = authentication, authorization
-        self._running: dict[object, tuple[asyncio.Transport, RawRequest]] = {}
+        self._running: dict[object, tuple[asyncio.Transport, RequestHead]] = {}
 
     @contextmanager
-    def tracking(self, transport: asyncio.Transport | None, sent: RawRequest) -> Iterator[None]:
+    def tracking(self, transport: asyncio.Transport | None, sent: RequestHead) -> Iterator[None]:
         """Have a request reviewed while it is answered."""
         key = object()
         if transport is not None:
@@ -46,7 +47,7 @@ class Reauthorizer:
         finally:
             self._running.pop(key, None)
 
-    def guard(self, sent: RawRequest, response: Response) -> Response:
+    def guard(self, sent: RequestHead, response: Response) -> Response:
         """Return the response; a watch of Secrets is reviewed before each event, since they are replaced at once."""
         if response.events is not None and (address := parse_path(sent.path)) and address.plural == "secrets":
             response.events = self._while_allowed(sent, response.events)
@@ -54,6 +55,7 @@ class Reauthorizer:
 
     async def run(self) -> None:
         """Close the connections of requests that would be refused now, until cancelled."""
+        budget = TimeBudget()
         while True:
             keys = tuple(self._running)
             await asyncio.sleep(REVIEW_SECONDS)
@@ -61,7 +63,7 @@ class Reauthorizer:
                 # Nobody loses a right because the store is away.
                 with suppress(EdgekubeError):
                     await self._review(key)
-                await asyncio.sleep(0)
+                await budget.checkpoint()
 
     async def _review(self, key: object) -> None:
         if key not in self._running:
@@ -71,7 +73,7 @@ class Reauthorizer:
         if not await self._is_allowed(sent, credentials) and key in self._running:
             abort(transport)
 
-    async def _while_allowed(self, sent: RawRequest, events: Events) -> Events:
+    async def _while_allowed(self, sent: RequestHead, events: Events) -> Events:
         credentials = credentials_of(sent.headers, sent.certificate)
         try:
             async for batch in events:
@@ -81,7 +83,7 @@ class Reauthorizer:
         finally:
             await close(events)
 
-    async def _is_allowed(self, sent: RawRequest, credentials: Credentials) -> bool:
+    async def _is_allowed(self, sent: RequestHead, credentials: Credentials) -> bool:
         action = action_of(sent)
         try:
             user = await self._authentication.user_of(credentials)
@@ -91,9 +93,9 @@ class Reauthorizer:
         return self._authorization.allows(user, action)
 
 
-def action_of(sent: RawRequest) -> AccessRequest:
+def action_of(sent: RequestHead) -> AccessRequest:
     """Return what a request does, whoever sends it: a shell is created, also by GET. Raises MethodNotAllowed."""
-    request = Request(method=sent.method, path=sent.path, query=sent.query, user=ANONYMOUS)
+    request = sent.to_request(ANONYMOUS)
     access = access_of(request, parse_path(sent.path))
     if (access.group, access.plural) == ("", "pods") and access.subresource in _SHELLS:
         return replace(access, verb="create")

@@ -37,15 +37,14 @@ class ConnectionLimits:
         files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.users = FairConnectionLimit(min(USERS_CONNECTIONS, files // 2))
 
-    def accepted(self, sock: socket.socket, peer: object) -> str:
-        """Count a new connection from the address `peer`; return whose it counts as."""
+    def accepted(self, sock: socket.socket, peer: object) -> None:
+        """Count a new connection from the socket address `peer`."""
         key = _peer_key(peer)
         if key is None:
-            return ""
+            return
         owner = key[0] if key[0] in self._familiar else network_of(key[0])
         self.strangers.add(owner, key, sock)
         self._sweep_later()
-        return owner
 
     def _sweep_later(self) -> None:
         if self._timer is None and len(self.strangers) > BULKY_CONNECTIONS:

@@ -15,8 +15,8 @@ from aiohttp import web
 
 from edgekube.api.errors import BadRequest
 from edgekube.apiserver.authn.authenticator import TOKEN_SUBPROTOCOL
-from edgekube.apiserver.http1.upgrade import requested_protocol
-from edgekube.apiserver.watch_stream import Events
+from edgekube.apiserver.request import Events
+from edgekube.apiserver.serving.upgrade import requested_protocol
 
 BINARY, BASE64 = "binary.k8s.io", "base64.binary.k8s.io"
 LOG_PROTOCOLS = (BINARY, BASE64)

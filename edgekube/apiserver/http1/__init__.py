@@ -1,1 +1,0 @@
-"""HTTP/1.1 connections: parsing of requests, responses, upgrades and WebSockets."""

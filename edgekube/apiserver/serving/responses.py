@@ -1,0 +1,122 @@
+"""
+Writes response bodies and watch events to HTTP clients.
+
+A large body is compressed in a thread and written in pieces, so that it does not delay other requests.
+A watcher that does not read its events is disconnected, so that they cannot accumulate in memory.
+"""
+
+import asyncio
+import logging
+import zlib
+from collections.abc import Sequence
+from typing import Any
+
+from aiohttp import web
+from multidict import CIMultiDict
+
+from edgekube.apiserver.request import Events, Response
+from edgekube.apiserver.watch_stream import WatchStream
+from edgekube.lib.aio import abort
+from edgekube.lib.time_budget import TimeBudget
+
+log = logging.getLogger(__name__)
+
+WRITE_BYTES = 120 * 1024
+"""The approximate size of one piece of a large body."""
+GZIP_MIN_BYTES = 128 * 1024
+"""Smaller bodies are not compressed. kube-apiserver has the same threshold."""
+GZIP_WBITS = 16 + zlib.MAX_WBITS
+MAX_UNSENT_EVENT_BYTES = 1024 * 1024
+"""A watcher is disconnected when more than this is waiting to be sent to it."""
+DRAIN_TIMEOUT_SECONDS = 60.0
+"""A watcher is also disconnected when it takes longer than this to read one batch of events."""
+
+
+async def send_body(raw: web.BaseRequest, response: Response, *, keep_alive: bool) -> web.StreamResponse:
+    """Send a response that is not a watch, and close the connection afterward unless `keep_alive` is set."""
+    headers = _headers_of(response)
+    length = response.length
+    accepts_gzip = "gzip" in raw.headers.get("Accept-Encoding", "")
+    if length >= GZIP_MIN_BYTES and accepts_gzip and "Content-Encoding" not in headers:
+        response.body = await asyncio.to_thread(_gzip, response)
+        headers["Content-Encoding"] = "gzip"
+        length = response.length
+    is_streamed = length > WRITE_BYTES and raw.method != "HEAD"
+    if is_streamed:
+        output = web.StreamResponse(status=response.code, headers=headers)
+    else:
+        output = web.Response(body=response.body, status=response.code, headers=headers)
+    if not keep_alive:
+        output.force_close()
+    if is_streamed:
+        output.content_length = length
+        await output.prepare(raw)
+        budget = TimeBudget()
+        for piece in response.slices(length // WRITE_BYTES):
+            await output.write(piece)
+            await budget.checkpoint()
+    return output
+
+
+async def send_events(raw: web.BaseRequest, response: Response, *, events: Events) -> web.StreamResponse:
+    """Send the events of a watch as HTTP chunks, until the watch ends or the client stops reading."""
+    output = web.StreamResponse(status=response.code, headers=_headers_of(response))
+    output.enable_chunked_encoding()
+    await output.prepare(raw)
+    transport = raw.transport
+    if transport is None:
+        return output
+    transport.set_write_buffer_limits(WRITE_BYTES)
+
+    def disconnect() -> None:
+        log.warning("closing the watch of %s by %s: the client does not read events", raw.path, raw.remote)
+        abort(transport)
+
+    def write(frames: Sequence[bytes]) -> None:
+        # The watch cache calls this function synchronously, so it cannot await aiohttp's writer.
+        if transport.is_closing():
+            return
+        data = b"".join(frames)
+        transport.write(b"%x\r\n%b\r\n" % (len(data), data))
+        if transport.get_write_buffer_size() > MAX_UNSENT_EVENT_BYTES:
+            disconnect()
+
+    if isinstance(events, WatchStream):
+        events.deliver_to(write)
+    budget = TimeBudget()
+    async for batch in events:
+        write([event.frame for event in batch])
+        # All initial events are available at once, so they must wait for a slow connection.
+        try:
+            async with asyncio.timeout(DRAIN_TIMEOUT_SECONDS):
+                await raw.writer.drain()
+        except TimeoutError:
+            disconnect()
+        if transport.is_closing():
+            break
+        await budget.checkpoint()
+    return output
+
+
+def _headers_of(response: Response) -> CIMultiDict[str]:
+    headers = CIMultiDict([("Content-Type", response.content_type), *response.headers])
+    headers.setdefault("Cache-Control", "no-cache, private")
+    # By default, aiohttp would disclose its own version and Python's.
+    headers.setdefault("Server", "edgekube")
+    return headers
+
+
+def _gzip(response: Response) -> bytes:
+    compressor = _compressor()
+    pieces = response.slices(response.length // (4 * WRITE_BYTES) or 1)
+    return b"".join([*map(compressor.compress, pieces), compressor.flush()])
+
+
+def _compressor() -> Any:
+    """Return a gzip compressor. Compression is most of the cost of a large list, and zlib-ng halves it."""
+    try:
+        from zlib_ng import zlib_ng  # noqa: PLC0415 - small clusters never send large responses
+    except ImportError:  # zlib-ng has no wheel for 32-bit ARM.
+        return zlib.compressobj(1, wbits=GZIP_WBITS)
+    # Level 2 of zlib-ng compresses about as well as level 1 of zlib.
+    return zlib_ng.compressobj(2, wbits=GZIP_WBITS)

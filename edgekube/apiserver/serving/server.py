@@ -1,0 +1,238 @@
+"""
+Connects aiohttp's low-level server to the API handler.
+
+A request is authenticated before its body is read and before more than the start of its URL is parsed.
+An unauthenticated client can send only one small request per connection, so it cannot consume much memory.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+from msgspec.structs import replace
+
+from edgekube.api.errors import RequestEntityTooLarge, StatusError, Timeout, Unauthorized
+from edgekube.apiserver.authn.authenticator import AuthenticatorChain, credentials_of
+from edgekube.apiserver.authn.impersonation import impersonated_user, is_impersonating
+from edgekube.apiserver.authn.user import ANONYMOUS, User
+from edgekube.apiserver.handler import ApiHandler, failure
+from edgekube.apiserver.metrics import RequestMetrics
+from edgekube.apiserver.request import Events, Request, Response
+from edgekube.apiserver.request_filters import REQUEST_TIMEOUT_SECONDS
+from edgekube.apiserver.serving import responses, websocket
+from edgekube.apiserver.serving.bodies import BodyReader
+from edgekube.apiserver.serving.connection_limits import ConnectionLimits
+from edgekube.apiserver.serving.parsing import RequestHead, join_headers, parse_target
+from edgekube.apiserver.serving.reauthorization import Reauthorizer, action_of
+from edgekube.apiserver.watch_stream import close
+from edgekube.lib.aio import abort
+from edgekube.lib.metered_server import MeteredServer, end_backpressure, renew_allowance
+
+MAX_HEAD_BYTES = 320 * 1024
+"""The limit on a request line and its headers together, and on requests that a client sends ahead."""
+MAX_REQUEST_LINE_BYTES = 256 * 1024
+"""This limit is high because the URL of an exec request contains the whole command."""
+MAX_HEADERS = 1024
+MAX_ANONYMOUS_TARGET_BYTES = 8 * 1024
+"""The part of a URL that is parsed before authentication. Parsed parameters take 30 times their size."""
+MAX_ANONYMOUS_HEADER_BYTES = 16 * 1024
+"""Error messages quote some header values, which can take 12 times their size."""
+IDLE_TIMEOUT_SECONDS = 75.0
+"""The time that a client has to send all headers of its next request."""
+LINGER_SECONDS = 1.0
+"""How long the rest of a rejected body is discarded, so that the client can read the response."""
+SHUTDOWN_SECONDS = 1.0
+READ_METHODS = frozenset({"GET", "HEAD"})
+TIMEOUT_MESSAGE = (
+    "Timeout: request did not complete within the allotted timeout, but may still be processing the request"
+)
+UNKNOWN_USER = User("")
+"""The user in the audit event of a request with invalid credentials."""
+PEER_HEADER = ":peer"
+"""The pseudo-header that gives an extra route the client's IP address. A client cannot set it."""
+QUERY_HEADER = ":query"
+"""The pseudo-header that gives an extra route the query string."""
+
+ExtraRoute = Callable[[bytes, Mapping[str, str], User | None], Awaitable[tuple[int, str, bytes]]]
+"""Takes the body, the headers and the user (None if anonymous). Returns status, content type and body."""
+StreamHandler = Callable[[web.BaseRequest, Request], Awaitable[web.StreamResponse | None]]
+"""Serves logs, exec and proxied requests. Returns None for any other request."""
+
+
+class HttpServer:
+    """
+    Serves the API over HTTP/1.1. Pass `protocols` and `limits` to a `Listener`, and run `reauthorizer`.
+
+    `extra` maps `METHOD /path` to routes outside the Kubernetes API, which do their own authorization.
+    """
+
+    def __init__(
+        self,
+        handler: ApiHandler,
+        authentication: AuthenticatorChain,
+        *,
+        extra: Mapping[str, ExtraRoute],
+        stream: StreamHandler,
+        metrics: RequestMetrics,
+    ) -> None:
+        self._handler = handler
+        self._authentication = authentication
+        self._extra = extra
+        self._stream = stream
+        self._metrics = metrics
+        self._bodies = BodyReader()
+        self._watching: set[asyncio.Transport] = set()
+        self._writes: set[asyncio.Task[Response]] = set()
+        self.limits = ConnectionLimits()
+        self.reauthorizer = Reauthorizer(authentication, handler.services.authorization)
+        self.protocols = MeteredServer(
+            self._serve,
+            allowance=MAX_HEAD_BYTES,
+            backpressure=True,
+            max_line_size=MAX_REQUEST_LINE_BYTES,
+            max_field_size=MAX_HEAD_BYTES,
+            max_headers=MAX_HEADERS,
+            keepalive_timeout=IDLE_TIMEOUT_SECONDS,
+            lingering_time=LINGER_SECONDS,
+            access_log=None,
+            logger=_protocol_log(),
+            # A watch must end when its client disconnects. `_answer` protects writes from the cancellation.
+            handler_cancellation=True,
+            # kube-apiserver does not decompress bodies either. aiohttp would inflate even a rejected one.
+            auto_decompress=False,
+        )
+
+    async def close(self) -> None:
+        """Finish the writes that are in progress, then close all connections."""
+        self.protocols.pre_shutdown()
+        if self._writes:
+            await asyncio.wait(self._writes)
+        self.end_watches()
+        await self.protocols.shutdown(SHUTDOWN_SECONDS)
+
+    def end_watches(self) -> None:
+        """Close the connections of all watches, for example because this server has lost the store."""
+        for transport in tuple(self._watching):
+            abort(transport)
+
+    async def _serve(self, raw: web.BaseRequest) -> web.StreamResponse:
+        user = ANONYMOUS
+        try:
+            head, user = await self._identify(raw)
+            if user.name != ANONYMOUS.name:
+                self.limits.authenticated(raw.transport, user)
+                renew_allowance(raw)
+            elif end_backpressure(raw):
+                limit = f"limit is {MAX_HEAD_BYTES} without credentials"
+                raise RequestEntityTooLarge(f"Request too large: {limit}")
+            request = head.to_request(user, await self._bodies.read(raw, user))
+            if (route := self._extra.get(f"{head.method} {head.path}")) is not None:
+                return await _send_body(raw, await _call_route(route, raw, request=request), user=user)
+            with self.reauthorizer.tracking(raw.transport, head):
+                return await self._serve_api(raw, head, request=request)
+        except StatusError as error:
+            return await _send_body(raw, failure(error), user=user)
+
+    async def _identify(self, raw: web.BaseRequest) -> tuple[RequestHead, User]:
+        """Parse and authenticate a request. Raises Unauthorized, Forbidden or RequestEntityTooLarge."""
+        target = raw.raw_path
+        path, query = parse_target(target[:MAX_ANONYMOUS_TARGET_BYTES])
+        certificate = raw.get_extra_info("peercert")
+        head = RequestHead(raw.method, path, query, join_headers(raw.raw_headers), certificate)
+        has_credentials = certificate or head.headers.get("authorization")
+        # A joining node reads the CA certificate from an extra route, even if anonymous access is disabled.
+        is_public = not has_credentials and f"{head.method} {path}" in self._extra
+        user = ANONYMOUS if is_public else await self._authenticate(head)
+        if len(target) <= MAX_ANONYMOUS_TARGET_BYTES:
+            return head, user
+        if user.name == ANONYMOUS.name:
+            limit = f"limit is {MAX_ANONYMOUS_TARGET_BYTES} without credentials"
+            raise RequestEntityTooLarge(f"URL too long: {limit}")
+        path, query = parse_target(target)
+        head = replace(head, path=path, query=query)
+        if is_impersonating(head.headers):
+            # The rest of the URL may change the action for which the impersonation was allowed.
+            user = await self._authenticate(head)
+        return head, user
+
+    async def _authenticate(self, head: RequestHead) -> User:
+        try:
+            user = await self._authentication.user_of(credentials_of(head.headers, head.certificate))
+        except Unauthorized as error:
+            self._metrics.attempts["failure"] += 1
+            self._handler.audit_unauthenticated(head.to_request(UNKNOWN_USER), error)
+            raise
+        self._metrics.attempts["success"] += 1
+        if user is ANONYMOUS and sum(map(len, head.headers.values())) > MAX_ANONYMOUS_HEADER_BYTES:
+            limit = f"limit is {MAX_ANONYMOUS_HEADER_BYTES} without credentials"
+            raise RequestEntityTooLarge(f"Headers too large: {limit}")
+        if not is_impersonating(head.headers):
+            return user
+        authorization = self._handler.services.authorization
+        return impersonated_user(user, head.headers, authorization, action=action_of(head))
+
+    async def _serve_api(
+        self, raw: web.BaseRequest, head: RequestHead, *, request: Request
+    ) -> web.StreamResponse:
+        if (streamed := await self._stream(raw, request)) is not None:
+            return streamed
+        response = self.reauthorizer.guard(head, await self._answer(request))
+        if response.events is None:
+            return await _send_body(raw, response, user=request.user)
+        return await self._send_watch(raw, response, events=response.events)
+
+    async def _answer(self, request: Request) -> Response:
+        """Call the API handler. A write continues even if the client disconnects or the request times out."""
+        if request.method in READ_METHODS:
+            return await self._handler.answer(request)
+        task = asyncio.create_task(self._handler.answer(request))
+        self._writes.add(task)
+        task.add_done_callback(self._writes.discard)
+        done, _ = await asyncio.wait((task,), timeout=REQUEST_TIMEOUT_SECONDS)
+        return task.result() if done else failure(Timeout(TIMEOUT_MESSAGE))
+
+    async def _send_watch(
+        self, raw: web.BaseRequest, response: Response, *, events: Events
+    ) -> web.StreamResponse:
+        transport = raw.transport
+        self._metrics.watchers += 1
+        if transport is not None:
+            self._watching.add(transport)
+        try:
+            if websocket.is_websocket(raw):
+                return await websocket.send_events(raw, events, text="json" in response.content_type)
+            return await responses.send_events(raw, response, events=events)
+        finally:
+            self._metrics.watchers -= 1
+            self._watching -= {transport}
+            await close(events)
+
+
+async def _call_route(route: ExtraRoute, raw: web.BaseRequest, *, request: Request) -> Response:
+    user = None if request.user.name == ANONYMOUS.name else request.user
+    peer = (raw.remote or "::").removeprefix("::ffff:")
+    headers = {**request.headers, PEER_HEADER: peer, QUERY_HEADER: raw.query_string}
+    code, content_type, body = await route(request.body, headers, user)
+    return Response(code=code, content_type=content_type, body=body)
+
+
+async def _send_body(raw: web.BaseRequest, response: Response, *, user: User) -> web.StreamResponse:
+    """Send a response. It is the last on its connection if the user is anonymous or the body was rejected."""
+    keep_alive = user.name != ANONYMOUS.name and raw.content.is_eof()
+    if not keep_alive:
+        end_backpressure(raw, discard=True)
+    return await responses.send_body(raw, response, keep_alive=keep_alive)
+
+
+def _protocol_log() -> logging.Logger:
+    """Return a logger for aiohttp that omits malformed requests, with which any host could fill the disk."""
+    logger = logging.getLogger(f"{__name__}.protocol")
+    logger.addFilter(_is_server_error)
+    return logger
+
+
+def _is_server_error(record: logging.LogRecord) -> bool:
+    error = record.exc_info[1] if record.exc_info else None
+    return not isinstance(error, (HttpProcessingError, web.RequestPayloadError))
