@@ -56,9 +56,9 @@ PARSERS: Mapping[str, Callable[[str], Any]] = {
 
 
 def read_budgets(annotations: Mapping[str, str]) -> Budgets:
-    """Return a Node's budgets; what an older server let through unchecked counts as not set."""
+    """Return the budgets in a Node's annotations, which the API server has validated."""
     found = {}
     for field, (name, parse) in zip(Budgets._fields, PARSERS.items(), strict=True):
-        with suppress(KeyError, ValueError):
+        if name in annotations:
             found[field] = parse(annotations[name])
     return Budgets(**found)

@@ -39,7 +39,7 @@ def run(options: argparse.Namespace) -> int:
     try:
         settings.check_keys(current, flags)
     except ProvisionError as error:
-        # A typing error, or a key of a newer version, must not keep a distant board from coming back.
+        # A typing error must not keep a remote node from starting.
         print(f"warning: {settings.CONFIG_FILE}: {error}", file=sys.stderr, flush=True)
     words = settings.arguments(current, options.name, flags=flags, has_token=settings.TOKEN_FILE.exists())
     installation.note_start(options.name, words)

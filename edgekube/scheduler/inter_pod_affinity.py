@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from edgekube.api.types import core_v1, meta_v1
+from edgekube.api.types import core_v1
 from edgekube.control.selectors import matches
 from edgekube.scheduler.filters import FITS, NodeFilter, UnschedulableAndUnresolvable
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
@@ -25,7 +25,7 @@ def inter_pod_affinity(pod: PodInfo, snapshot: Snapshot) -> NodeFilter | None:
     together = [(term.topology_key, _domains(term, pod, snapshot)) for term in wanted]
     # The first pod of a group whose affinity matches its own labels may run anywhere.
     first = not any(domains for _, domains in together) and all(
-        matches_affinity_term(term, pod, pod.key.namespace, pod, snapshot) for term in wanted
+        matches_affinity_term(term, pod, pod.key.namespace, snapshot) for term in wanted
     )
     apart = [(term.topology_key, _domains(term, pod, snapshot)) for term in pod.anti_affinity]
 
@@ -56,11 +56,11 @@ def inter_pod_affinity_score(pod: PodInfo, snapshot: Snapshot) -> Callable[[Node
     return score
 
 
-def matches_affinity_term(term: Term, other: PodInfo, home: str, mine: PodInfo, snapshot: Snapshot) -> bool:
-    """Tell whether `other` matches an affinity term of `mine`, which is in namespace `home`."""
+def matches_affinity_term(term: Term, other: PodInfo, home: str, snapshot: Snapshot) -> bool:
+    """Tell whether `other` matches an affinity term of a pod in the namespace `home`."""
     if not _namespace_fits(term, other.key.namespace, home, snapshot):
         return False
-    return matches(_selector(term, mine), other.labels)
+    return matches(term.label_selector, other.labels)
 
 
 def _namespace_fits(term: Term, namespace: str, home: str, snapshot: Snapshot) -> bool:
@@ -71,29 +71,10 @@ def _namespace_fits(term: Term, namespace: str, home: str, snapshot: Snapshot) -
     return matches(term.namespace_selector, snapshot.namespaces.get(namespace, {}))
 
 
-def _selector(term: Term, mine: PodInfo) -> meta_v1.LabelSelector | None:
-    """Add matchLabelKeys and mismatchLabelKeys, whose values come from the pod itself (KEP-3633)."""
-    if term.label_selector is None or not (term.match_label_keys or term.mismatch_label_keys):
-        return term.label_selector
-    keys = [(key, "In") for key in term.match_label_keys] + [
-        (key, "NotIn") for key in term.mismatch_label_keys
-    ]
-    # The API server has put in the values that the pod was created with; older pods lack them.
-    merged = {(each.key, each.operator) for each in term.label_selector.match_expressions}
-    extra = tuple(
-        meta_v1.LabelSelectorRequirement(key=key, operator=operator, values=(mine.labels[key],))
-        for key, operator in keys
-        if key in mine.labels and (key, operator) not in merged
-    )
-    return meta_v1.LabelSelector(
-        match_labels=term.label_selector.match_labels,
-        match_expressions=(*term.label_selector.match_expressions, *extra),
-    )
-
-
 def _domains(term: Term, pod: PodInfo, snapshot: Snapshot) -> Counter[str]:
     """Count the pods that match a term of `pod`, by topology domain."""
-    selector, home = _selector(term, pod), pod.key.namespace
+    selector = term.label_selector
+    home = pod.key.namespace
     counts: Counter[str] = Counter()
     for node in snapshot.nodes:
         domain = node.labels.get(term.topology_key)
@@ -116,7 +97,7 @@ def _domains_refusing(pod: PodInfo, snapshot: Snapshot) -> set[tuple[str, str]]:
         for node, other in snapshot.pods_with_anti_affinity()
         for term in other.anti_affinity
         if term.topology_key in node.labels
-        and matches_affinity_term(term, pod, other.key.namespace, other, snapshot)
+        and matches_affinity_term(term, pod, other.key.namespace, snapshot)
     }
 
 

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
-from edgekube.api.types import core_v1, meta_v1
+from edgekube.api.types import core_v1
 from edgekube.control.node_affinity import matches_node
 from edgekube.control.selectors import matches
 from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, find_untolerated_taint
@@ -59,12 +59,12 @@ def _rule(
     counts = _counts(constraint, pod, snapshot)
     few = len(counts) < (constraint.min_domains or 1)
     floor = 0 if few else min(counts.values(), default=0)
-    return constraint, counts, floor, int(matches(_selector(constraint, pod), pod.labels))
+    return constraint, counts, floor, int(matches(constraint.label_selector, pod.labels))
 
 
 def _counts(constraint: Constraint, pod: PodInfo, snapshot: Snapshot) -> Mapping[str, int]:
     """Count matching pods by topology domain, over eligible nodes; domains without pods count 0."""
-    selector = _selector(constraint, pod)
+    selector = constraint.label_selector
     counts: Counter[str] = Counter()
     for node in snapshot.nodes:
         domain = node.labels.get(constraint.topology_key)
@@ -78,18 +78,6 @@ def _counts(constraint: Constraint, pod: PodInfo, snapshot: Snapshot) -> Mapping
             and matches(selector, other.labels)
         )
     return counts
-
-
-def _selector(constraint: Constraint, pod: PodInfo) -> meta_v1.LabelSelector | None:
-    selector = constraint.label_selector
-    if selector is None or not constraint.match_label_keys:
-        return selector
-    # The API server has put in the values that the pod was created with; older pods lack them.
-    keys = set(constraint.match_label_keys) - {each.key for each in selector.match_expressions}
-    extra = {key: pod.labels[key] for key in keys if key in pod.labels}
-    return meta_v1.LabelSelector(
-        match_labels={**selector.match_labels, **extra}, match_expressions=selector.match_expressions
-    )
 
 
 def _eligible(constraint: Constraint, pod: PodInfo, node: NodeInfo) -> bool:

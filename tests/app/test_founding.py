@@ -48,6 +48,7 @@ def member(options):
 async def running_peer(options, generation):
     service = PeerService(options)
     service.methods["generation"] = (None, lambda *_: asyncio.sleep(0, generation))
+    service.methods["health"] = (None, lambda *_: asyncio.sleep(0, ServerHealth(is_ready=True, time=0)))
     task = asyncio.create_task(service.run())
     await asyncio.sleep(0)  # It listens before it first waits.
     try:
@@ -104,7 +105,7 @@ async def test_a_server_refuses_to_start_with_the_token_of_another_cluster(optio
 
 
 @pytest.mark.usefixtures("member")
-async def test_an_older_server_is_ready_and_a_silent_one_is_not(options):
+async def test_server_is_ready_only_if_it_reports_so(options):
     assert not (await health_of(options, ADDRESS)).is_ready
     async with running_peer(options, GENERATION):
         assert (await health_of(options, ADDRESS)).is_ready

@@ -102,12 +102,6 @@ def install(masters, machine, program):
     masters.wait_logs()
 
 
-def servers_with_metrics(masters):
-    """Return all but those older than the leader, which may expect it to store metrics."""
-    versions = {name: Path(masters.lab.programs[name][0]).readlink() for name in masters.names}
-    return [name for name in masters.names if versions[name] in {CURRENT, versions[masters.leader()]}]
-
-
 def use(masters, program, name):
     """Run an application on both nodes, reach it from both, and remove it."""
 
@@ -125,7 +119,7 @@ def use(masters, program, name):
     for node in masters.lab.names:
         fetch = f"exec {node} -- wget -qO- http://{name}:8080/"
         eventually(lambda fetch=fetch: run(fetch, check=False) == name, f"{node} reaches {name}")
-        for master in servers_with_metrics(masters):
+        for master in masters.names:
             for path in (
                 f"/apis/metrics.k8s.io/v1beta1/nodes/{node}",
                 f"/api/v1/nodes/{node}/proxy/stats/summary",

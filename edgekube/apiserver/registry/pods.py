@@ -41,9 +41,7 @@ def prepare_resize(_row: AnyResource, new: Tree, old: Tree) -> None:
     desired = new.get("spec") or {}
     spec = {name: value for name, value in old["spec"].items() if name != "resources"}
     if "resources" in desired:
-        # A pod from before a default was there would get another QoS class by it.
-        if desired["resources"] != old["spec"].get("resources"):
-            pod_level_resources(desired)
+        pod_level_resources(desired)
         spec["resources"] = desired["resources"]
     for field in LISTS:
         before, after = old["spec"].get(field) or [], desired.get(field) or []

@@ -42,7 +42,7 @@ class Cell:
     async def run(self, leader: PeerConnection) -> None:
         """Be a cell if the leader says so, until cancelled; with fresh caches, so that no board is told of the past."""
         has_cells, plane = False, self._plane
-        with suppress(StoreUnavailable):  # An older leader, or one that is gone.
+        with suppress(StoreUnavailable):  # The leader may have stopped.
             has_cells = await leader.call("has-cells", None, returns=bool)
         if not has_cells:
             await asyncio.Event().wait()

@@ -27,9 +27,9 @@ class ServerHealth(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 async def health_of(options: ServerOptions, address: str) -> ServerHealth:
-    """Ask the server at an address; one that is too old for the question is ready if it answers another."""
-    paths, endpoint = ServerPaths(options.data_dir), (address, options.peer_port)
-    if health := await ask_directly(paths, endpoint, method="health", returns=ServerHealth):
-        return health
-    generation = await ask_directly(paths, endpoint, method="generation", returns=int)
-    return ServerHealth(is_ready=generation is not None, time=time.time())
+    """Request the health of the server at an address. A server that does not respond is not ready."""
+    endpoint = (address, options.peer_port)
+    health = await ask_directly(
+        ServerPaths(options.data_dir), endpoint, method="health", returns=ServerHealth
+    )
+    return health or ServerHealth(is_ready=False, time=time.time())

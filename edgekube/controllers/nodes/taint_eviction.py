@@ -162,7 +162,7 @@ class TaintEvictionReconciler:
         if _is_fenced(pod, node):
             return await self._evict_fenced(pod)
         owner = get_controller_of(pod)
-        # An older agent does not stop it, so there must be no copy.
+        # A node without fencing cannot stop the pod, so the pod must not be replaced.
         if is_active(pod) and (stops_when_cut_off(pod) or self._is_pinned(pod)):
             await self._mark(pod, PINNED)
         elif is_active(pod) and (owner.kind if owner else "") in STAYING_OWNERS:

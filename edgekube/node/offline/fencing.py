@@ -56,7 +56,7 @@ class PodFence:
         try:
             self._deadlines[worker] = float(self._file(worker).read_text())
         except (OSError, ValueError):
-            # One that an older agent started gets the time to ask.
+            # The lease file is missing or damaged. A running pod gets time to renew its lease.
             self._deadlines[worker] = _deadline(worker, self._now()) if worker.running else -math.inf
         self._enforce(worker)
         self._added.set()

@@ -62,9 +62,6 @@ def qos_class(pod: core_v1.Pod) -> str:
     own = pod.spec.resources
     if own is not None and not (own.requests or own.limits):
         own = None
-    if own is not None and pod.status.qos_class:
-        # Older servers did not count a pod's own resources, and its cgroup cannot move.
-        return pod.status.qos_class
     guaranteed, anything = True, False
     for given in (own,) if own else (container.resources for container in all_containers(pod)):
         resources = given or core_v1.ResourceRequirements()

@@ -3,14 +3,13 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from edgekube.api.cel import CelError, Program, compile_expression
+from edgekube.api.cel import Program, compile_expression
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.admission.matching import Selectors
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
 
-NEVER = "false"
 EXPRESSIONS = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"}
 """Where a mutation has its expression, by patch type."""
 
@@ -98,29 +97,23 @@ def _policy(tree: Tree) -> Policy:
         tree["metadata"]["name"],
         spec,
         Selectors.of(spec.get("matchConstraints") or {}),
-        tuple(_compiled(c["expression"]) for c in spec.get("matchConditions") or ()),
-        tuple((v["name"], _compiled(v["expression"])) for v in spec.get("variables") or ()),
+        tuple(compile_expression(c["expression"]) for c in spec.get("matchConditions") or ()),
+        tuple((v["name"], compile_expression(v["expression"])) for v in spec.get("variables") or ()),
         tuple(
-            Validation(v, _compiled(v["expression"]), _told(v.get("messageExpression")))
+            Validation(v, compile_expression(v["expression"]), _told(v.get("messageExpression")))
             for v in spec.get("validations") or ()
         ),
-        tuple((a["key"], _compiled(a["valueExpression"])) for a in spec.get("auditAnnotations") or ()),
+        tuple(
+            (a["key"], compile_expression(a["valueExpression"])) for a in spec.get("auditAnnotations") or ()
+        ),
         tuple(_mutation(m) for m in spec.get("mutations") or ()),
     )
 
 
 def _mutation(mutation: Tree) -> tuple[str, Program]:
     kind = mutation["patchType"]
-    return kind, _compiled((mutation.get(EXPRESSIONS[kind]) or {}).get("expression", ""))
+    return kind, compile_expression((mutation.get(EXPRESSIONS[kind]) or {}).get("expression", ""))
 
 
 def _told(text: str | None) -> Program | None:
-    return _compiled(text) if text else None
-
-
-def _compiled(text: str) -> Program:
-    try:
-        return compile_expression(text)
-    except CelError:
-        # Refused when it was written; one from before that rule is never true.
-        return compile_expression(NEVER)
+    return compile_expression(text) if text and text.strip() else None

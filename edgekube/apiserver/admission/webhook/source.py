@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from edgekube.api.cel import CelError, Program, compile_expression
+from edgekube.api.cel import Program, compile_expression
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.admission.matching import Selectors
 from edgekube.apiserver.registry.storage import ObjectStorage
@@ -77,11 +77,8 @@ class WebhookSource:
 
 
 def _hook(configuration: str, tree: Tree) -> Webhook:
-    conditions = []
-    for condition in tree.get("matchConditions") or ():
-        try:
-            conditions.append((condition["name"], compile_expression(condition["expression"])))
-        except CelError:
-            # Refused when it was written; one from before that rule never matches.
-            conditions.append((condition["name"], compile_expression("false")))
-    return Webhook(tree["name"], configuration, tree, Selectors.of(tree), tuple(conditions))
+    conditions = tuple(
+        (condition["name"], compile_expression(condition["expression"]))
+        for condition in tree.get("matchConditions") or ()
+    )
+    return Webhook(tree["name"], configuration, tree, Selectors.of(tree), conditions)
