@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from edgekube.api import managed_fields
-from edgekube.api.managed_fields import DEDUCED, Manager, entries, field_sets
+from edgekube.api.managed_fields import Manager, field_sets
 from edgekube.api.managed_fields.compare import compare, fields_of
 
 SCHEMA = {
@@ -66,21 +66,6 @@ def test_comparing_tells_what_differs(old, new):
     assert flat(change.removed) >= gone - here
     assert flat(change.changed) >= here - gone
     assert not flat(change.removed) & here
-
-
-META = st.fixed_dictionaries(
-    {"name": TEXT, "uid": TEXT},
-    optional={"labels": st.dictionaries(TEXT, TEXT), "finalizers": st.lists(TEXT)},
-)
-
-
-@given(OBJECT, META, st.sampled_from([(), {"f:spec"}, {"f:status"}]))
-def test_what_is_new_is_owned_as_what_changed_from_nothing(tree, metadata, ignored):
-    new = {"apiVersion": "v1", "kind": "X", "metadata": metadata, **tree, "other": 1}
-    field_schema = managed_fields.of_schema(SCHEMA, DEDUCED)
-    assert entries.created(new, field_schema, ignored) == entries.without_server_fields(
-        compare({}, new, field_schema).changed, ignored
-    )
 
 
 def normal(value):

@@ -7,12 +7,11 @@ from typing import Any
 import msgspec
 
 from edgekube.api.managed_fields import field_sets
-from edgekube.api.managed_fields.compare import FieldChanges, added, compare, fields_of
+from edgekube.api.managed_fields.compare import FieldChanges, compare, fields_of
 from edgekube.api.managed_fields.field_schema import FieldSchema
 from edgekube.api.managed_fields.field_sets import Fields
 from edgekube.api.managed_fields.merge import merge, remove
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.memo import remembered
 
 Tree = dict[str, Any]
 APPLY, UPDATE = "Apply", "Update"
@@ -135,38 +134,10 @@ def updated(
     if not managers and old.get("metadata", {}).get("uid"):
         # Nobody kept track so far, or a client reset them: the first apply begins.
         return {}
-    if not managers and not old:
-        fields = created(new, field_schema, ignored)
-        return {who: OwnedFields(fields, now, who.api_version)} if fields else {}
     change = compare(old, new, field_schema)
     return written(
         managers, dict.fromkeys(versions_of(managers), change), change, who=who, now=now, ignored=ignored
     )
-
-
-def created(new: Tree, field_schema: FieldSchema, ignored: Container[str]) -> Fields:
-    """Return what can be owned of a new object, in order: `without_server_fields` of all that changed, in one walk."""
-    found: Fields = {}
-    for name in sorted(new):
-        element, item = f"f:{name}", new[name]
-        child = None if element in ignored else field_schema.children[name]
-        if child is None:
-            continue
-        if name == "spec":
-            found[element] = _of_part(msgspec.json.encode(item), child, field_schema)
-        elif element not in SYSTEM:
-            found[element] = field_sets.ordered(added(item, child, field_schema))
-        elif name == "metadata":
-            said = {key: value for key, value in item.items() if f"f:{key}" not in SYSTEM["f:metadata"]}
-            if fields := _of_part(msgspec.json.encode(said), child, field_schema):
-                found[element] = fields
-    return found
-
-
-@remembered
-def _of_part(part: bytes, child: FieldSchema, parent: FieldSchema) -> Fields:
-    """Return what is owned of a spec or of metadata: those of pods are by the hundred the same."""
-    return field_sets.ordered(added(msgspec.json.decode(part), child, parent))
 
 
 def versions_of(managers: Managers) -> set[str]:

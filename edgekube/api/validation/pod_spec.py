@@ -2,15 +2,12 @@
 
 from typing import Any
 
-import msgspec
-
 from edgekube.api.validation import container_extras, metadata, names, placement, pod_extras, security
 from edgekube.api.validation.container import container, ephemeral_container, init_container
 from edgekube.api.validation.devices import pod_claims
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.resources import pod_level, requirements
 from edgekube.api.validation.volumes import volumes
-from edgekube.lib.memo import remembered
 
 Tree = dict[str, Any]
 _DNS_POLICIES = ("ClusterFirst", "ClusterFirstWithHostNet", "Default", "None")
@@ -25,19 +22,6 @@ _LISTS = (
 
 def pod_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
     """Check a PodSpec."""
-    if not _is_valid(msgspec.json.encode(spec), path):
-        _check(spec, path, errors)
-
-
-@remembered
-def _is_valid(encoded: bytes, path: str) -> bool:
-    """Pods of one template have all the same spec. Errors are not kept: kilobytes of it can have megabytes of them."""
-    errors = FieldErrors()
-    _check(msgspec.json.decode(encoded), path, errors)
-    return not errors.causes
-
-
-def _check(spec: Tree, path: str, errors: FieldErrors) -> None:
     known = volumes(spec, path, errors)
     _containers(spec, path, errors, known=known)
     errors.one_of(spec, "restartPolicy", path, supported=_RESTART_POLICIES)

@@ -68,8 +68,6 @@ class WatchCache:
         self._paths: list[str] = []
         self._listed: list[CacheEntry] = []
         """The entries in the order of their paths: a long list need not look each one up."""
-        self._members: list[bytes] = []
-        """Their `members`: reading each from its entry is a miss in the processor's cache, a fifth of a list's time."""
         self._type_metas: set[bytes] = set()
         """All that entries have had since the store was listed."""
         self._index = SelectorIndex(self._listed)
@@ -127,9 +125,7 @@ class WatchCache:
         """Return the `members` of entries, as a new list; None unless they have one `type_meta`."""
         if len(self._type_metas) > 1 and len({entry.type_meta for entry in entries}) > 1:
             return None
-        start = bisect_left(self._paths, entries[0].path) if entries else 0
-        run = slice(start, start + len(entries))
-        return self._members[run] if self._listed[run] == entries else [entry.members for entry in entries]
+        return [entry.members for entry in entries]
 
     def _range(self, chosen: WatchFilter) -> tuple[int, int]:
         """Return the part of the paths that a filter can match."""
@@ -300,7 +296,6 @@ class WatchCache:
         self._entries = entries
         self._paths = sorted(self._entries)
         self._listed = [self._entries[path] for path in self._paths]
-        self._members = [entry.members for entry in self._listed]
         self._type_metas = {entry.type_meta for entry in self._listed}
         self._index = SelectorIndex(self._listed)
         self._history.clear()
@@ -339,11 +334,11 @@ class WatchCache:
         replaced = slice(place, place + (path in self._entries))
         if cache_event.deleted:
             self._index.splice(replaced, ())
-            del self._entries[path], self._paths[place], self._listed[place], self._members[place]
+            del self._entries[path], self._paths[place], self._listed[place]
             return
         self._index.splice(replaced, (entry,))
         self._paths[replaced], self._listed[replaced] = (path,), (entry,)
-        self._members[replaced], self._entries[path] = (entry.members,), entry
+        self._entries[path] = entry
         self._type_metas.add(entry.type_meta)
 
     def _trim(self) -> None:
