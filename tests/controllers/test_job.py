@@ -95,6 +95,19 @@ def test_a_failed_pod_is_replaced_after_a_pause_that_doubles(make):
     assert len(plan(owner, failed, NOW + 36).create) == 1
 
 
+@pytest.mark.parametrize(("grace_seconds", "replacements"), [(30, 0), (0, 1)])
+def test_deleted_pod_of_an_index_is_replaced_once_it_has_stopped(make, grace_seconds, replacements):
+    owner = job(make, completion_mode="Indexed", backoff_limit_per_index=2, pod_replacement_policy="Failed")
+    running = pod(make, owner, "p", index=0)
+    metadata = msgspec.structs.replace(
+        running.metadata,
+        deletion_timestamp=format_time(NOW - 1000),
+        deletion_grace_period_seconds=grace_seconds,
+    )
+    deleted = msgspec.structs.replace(running, metadata=metadata)
+    assert len(plan(owner, [deleted], NOW).create) == replacements
+
+
 @pytest.mark.parametrize(("spec", "failures", "reason"), [
     ({"backoff_limit": 0}, 1, "BackoffLimitExceeded"),
     ({"backoff_limit": 2}, 2, ""),

@@ -97,7 +97,10 @@ def _sort(job: batch_v1.Job, counts: PodCounts, pod: core_v1.Pod, *, ending: boo
     elif phase == "Failed" or (
         going and is_tracked(pod) and (ending or _has_stopped(pod) or not only_replaces_failed_pods(job))
     ):
-        if going and phase != "Failed":
+        # A stopped pod must not delay its replacement. With backoffLimitPerIndex, its finalizer is removed
+        # only after the replacement exists, so each would wait for the other.
+        is_replaceable = only_replaces_failed_pods(job) and _has_stopped(pod)
+        if going and phase != "Failed" and not is_replaceable:
             counts.terminating.append(pod)
         _failed(job, counts, pod)
     elif going:
