@@ -193,8 +193,8 @@ class Server:
             [("POST", PODS, pod(self.made - 1 - n)) for n in range(1000)], clients or self.clients
         )
 
-    async def get(self, clients, query=""):
-        return await self.cost([("GET", f"{PODS}/p{n}{query.format(n)}") for n in range(1000)], clients)
+    async def get(self, clients):
+        return await self.cost([("GET", f"{PODS}/p{n}") for n in range(1000)], clients)
 
     async def list(self, query, times):
         return await self.cost([("GET", PODS + query)] * times, self.clients[:1])
@@ -344,7 +344,6 @@ FIGURES = {
     "create a pod, 16 at once": Server.create,
     "only storing its bytes, 16 at once": lambda server: server.create(server.floor),
     "GET a pod, 16 at once": lambda server: server.get(server.clients),
-    "the same, none like the last": lambda server: server.get(server.clients, "?timeout={}s"),
     "a fixed answer, 16 at once": lambda server: server.get(server.floor),
     "list": lambda server: server.list("", 3),
     "a fixed answer of its size": Server.fixed_list,
