@@ -1,24 +1,21 @@
 """Alternate representations: Table, PartialObjectMetadata and their lists (meta.k8s.io/v1)."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import datetime
-from typing import Any
 
 import msgspec
 
 from edgekube.api.errors import BadRequest
 from edgekube.api.resource import AnyResource
-from edgekube.apiserver.lists import END, ITEMS_PER_TURN, items_in_turns, without_items
+from edgekube.apiserver.lists import END, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches, without_items
 from edgekube.apiserver.printers import printer_of
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Event, Events, Response, Tree
 from edgekube.apiserver.request_context import RequestContext
-from edgekube.apiserver.watch_stream import Event, Events, close, event
-from edgekube.lib.turns import BYTES_PER_TURN
+from edgekube.apiserver.watch_stream import close, event
 
 META = "meta.k8s.io/v1"
 INCLUDES = ("", "Metadata", "Object", "None")
 LISTS = frozenset({"list", "deletecollection"})
-KUBECTL_LIMIT = "500"
 
 
 class ResponseTransformer:
@@ -43,10 +40,10 @@ class ResponseTransformer:
                 self._shape(row, tree, transform, include, listed=context.verb in LISTS), version
             )
 
-        is_long = len(response.parts) > ITEMS_PER_TURN
-        if is_long or (len(response.parts) > 1 and response.length > BYTES_PER_TURN):
-            needed = _needed_for_table(context) if is_long and (transform, include) == ("Table", "") else Tree
-            return await _shape_in_turns(response, shape, decode=msgspec.json.Decoder(needed).decode)
+        is_long = len(response.parts) > MAX_BATCH_ITEMS
+        if is_long or (len(response.parts) > 1 and response.length > MAX_BATCH_BYTES):
+            needed = printer_of(row).shape if is_long and (transform, include) == ("Table", "") else Tree
+            return await _shape_in_batches(response, shape, decode=msgspec.json.Decoder(needed).decode)
         if (tree := msgspec.json.decode(response.body)).get("kind") != "Status":
             response.body = msgspec.json.encode(shape(tree))
         return response
@@ -117,34 +114,12 @@ class ResponseTransformer:
         }
 
 
-def list_query(context: RequestContext) -> Mapping[str, str]:
-    """
-    Return the options of a list; for kubectl's tables without its default limit, which ListOptions lets a server ignore.
-
-    kubectl prints nothing before the last page, and allows itself five pages a second.
-    """
-    query = context.query
-    is_table = context.media.transform == "Table" and "includeObject" not in query
-    if is_table and query.get("limit") == KUBECTL_LIMIT and _is_kubectl(context):
-        return {**query, "limit": ""}
-    return query
-
-
-def _is_kubectl(context: RequestContext) -> bool:
-    return context.request.headers.get("user-agent", "").startswith("kubectl/")
-
-
-def _needed_for_table(context: RequestContext) -> Any:
-    printer = printer_of(context.target.row)
-    return printer.kubectl_shape if _is_kubectl(context) else printer.shape
-
-
-async def _shape_in_turns(
+async def _shape_in_batches(
     listed: Response, shape: Callable[[Tree], Tree], *, decode: Callable[[bytes], Tree]
 ) -> Response:
     """Transform a long list, of which only a few items are decoded at a time."""
     empty, parts = without_items(listed), []
-    async for items in items_in_turns(listed):
+    async for items in item_batches(listed):
         some = shape({**empty, "items": list(map(decode, items))})
         parts.append(msgspec.json.encode(some.get("rows") or some["items"])[1:-1])
     parts[0] = msgspec.json.encode(shape(empty)).removesuffix(END) + parts[0]

@@ -35,9 +35,7 @@ from edgekube.apiserver.codec import Codec
 from edgekube.apiserver.discovery import Discovery
 from edgekube.apiserver.flowcontrol.dispatcher import TOTAL_SEATS, FlowDispatcher
 from edgekube.apiserver.handler import ApiHandler, Middleware, NonResourcePaths
-from edgekube.apiserver.http1.listener import Listener
-from edgekube.apiserver.http1.server import ExtraRoute, HttpServer
-from edgekube.apiserver.in_process import CALLS_PER_TURN, AuditedTransport, InProcessTransport
+from edgekube.apiserver.in_process import AuditedTransport, InProcessTransport
 from edgekube.apiserver.ipallocator.cluster_ips import ClusterIpAllocator
 from edgekube.apiserver.ipallocator.ip_addresses import AddressRegistry
 from edgekube.apiserver.ipallocator.service_cidrs import ServiceCidrController
@@ -53,6 +51,8 @@ from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.representation import ResponseTransformer
 from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_context import ApiServices
+from edgekube.apiserver.serving.listener import Listener
+from edgekube.apiserver.serving.server import ExtraRoute, HttpServer
 from edgekube.apiserver.upstreams import SummarySource, UpstreamRouter
 from edgekube.apiserver.versions import VersionRegistry
 from edgekube.apiserver.watch_caches import WatchCaches
@@ -61,7 +61,7 @@ from edgekube.client.base import ApiTransport
 from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import utcnow
 from edgekube.lib.metrics import Collector, MetricFamily, Sample
-from edgekube.lib.turns import TurnLimit
+from edgekube.lib.time_budget import TimeBudget
 from edgekube.store.base import Store, StoreError
 from edgekube.transport.base import StreamGateway
 
@@ -162,7 +162,7 @@ class ApiServer:
         self._dialer = ServiceDialer(self._storage, gateway)
         self._webhooks = WebhookClient(self._dialer)
         self.services = replace(self._services(schemas), summaries=summaries)
-        self._turns = TurnLimit(CALLS_PER_TURN)
+        self._in_process_budget = TimeBudget()
         self._definitions = CrdController(
             self.scheme,
             self.caches,
@@ -192,20 +192,20 @@ class ApiServer:
         )  # fmt: skip
         self.http = HttpServer(
             self.handler, self.services.authentication, extra={} if extra_routes is None else extra_routes,
-            stream=upstreams.serve, streamed=upstreams.handles, metrics=self.metrics,
+            stream=upstreams.serve, metrics=self.metrics,
         )  # fmt: skip
 
     def local(self, user: User) -> ApiTransport:
         """Return a transport that calls the handler directly as `user`."""
-        return InProcessTransport(self.handler, user, turns=self._turns)
+        return InProcessTransport(self.handler, user, budget=self._in_process_budget)
 
     def audited(self, user: User) -> ApiTransport:
         """Return a transport like `local` whose writes are noted in the audit log."""
-        return AuditedTransport(self.handler, user, turns=self._turns)
+        return AuditedTransport(self.handler, user, budget=self._in_process_budget)
 
     def end_connections(self, user: str) -> None:
         """End a user's connections, watches among them: they were authenticated by what counts no more."""
-        self.http.protocols.limits.users.close_all(user)
+        self.http.limits.users.close_all(user)
 
     async def run(self) -> None:
         """Fill the caches, become ready, and keep them until cancelled."""
@@ -246,7 +246,7 @@ class ApiServer:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(keep_running(self.http.reauthorizer.run, "reauthorization"))
-                await Listener(self.http.protocols, self.http.protocols.limits).run(sockets, context)
+                await Listener(self.http.protocols, self.http.limits).run(sockets, context)
         finally:
             await self.http.close()
 

@@ -61,12 +61,6 @@ def container_named(pod: core_v1.Pod, name: str) -> core_v1.Container | None:
 
 def qos_class(pod: core_v1.Pod) -> str:
     """Return Guaranteed, Burstable or BestEffort, as the kubelet's qos package decides."""
-    own = pod.spec.resources
-    if own is not None and not (own.requests or own.limits):
-        own = None
-    if own is not None and pod.status.qos_class:
-        # Older servers did not count a pod's own resources, and its cgroup cannot move.
-        return pod.status.qos_class
     return qos.qos_class(msgspec.to_builtins(pod.spec))
 
 

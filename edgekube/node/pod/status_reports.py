@@ -7,8 +7,6 @@ from edgekube.api.types import core_v1
 from edgekube.control.reporter import Reporter
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 
-REPLACEMENT_SECONDS = 1.0
-"""The kubelet's period of looking at containers: it shows nothing of a replacement that takes less."""
 PASSING_SECONDS = 0.25
 """How long a status waits that is expected to be out of date at once."""
 
@@ -22,8 +20,6 @@ class StatusReports:
         self._reporter = reporter
         self._checkpoint = checkpoint
         self._newest: core_v1.PodStatus | None = None
-        self._unsent: core_v1.PodStatus | None = None
-        self._pause: asyncio.TimerHandle | None = None
         self._passing: asyncio.TimerHandle | None = None
 
     def load_checkpoint(self) -> core_v1.PodStatus | None:
@@ -48,24 +44,9 @@ class StatusReports:
             self._passing = None
 
     def report(self, status: core_v1.PodStatus) -> None:
-        """Keep a status, and send it unless there is a pause."""
+        """Save and send a status if it differs from the previous one."""
         self.drop_passing()
         if status != self._newest:
-            self._newest = self._unsent = status
+            self._newest = status
             self._checkpoint.keep(self._uid, status)
-            if self._pause is None:
-                self.flush()
-
-    def pod_changed(self, old: core_v1.Pod, new: core_v1.Pod) -> None:
-        """Pause when an image changes: whoever changed it expects to find the pod ready, and to write without a conflict."""
-        before, after = ([each.image for each in pod.spec.containers] for pod in (old, new))
-        if before != after and self._pause is None:
-            self._pause = asyncio.get_running_loop().call_later(REPLACEMENT_SECONDS, self.flush)
-
-    def flush(self) -> None:
-        """End a pause, and send what waits."""
-        if self._pause is not None:
-            self._pause.cancel()
-        if self._unsent is not None:
-            self._reporter.pod_status(self._key, self._uid, self._unsent)
-        self._pause = self._unsent = None
+            self._reporter.pod_status(self._key, self._uid, status)
