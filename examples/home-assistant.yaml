@@ -1,4 +1,4 @@
-# Home Assistant: http://<the board it runs on>:8123
+# Home Assistant. Open http://NODE:8123, where NODE is the address of the node that runs the pod.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -15,7 +15,7 @@ metadata:
   name: home-assistant
 spec:
   strategy:
-    type: Recreate # two would write to one database
+    type: Recreate # Two pods must not write to the same database.
   selector:
     matchLabels:
       app: home-assistant
@@ -24,7 +24,7 @@ spec:
       labels:
         app: home-assistant
     spec:
-      hostNetwork: true # devices are found by multicast, which stays within the LAN
+      hostNetwork: true # Device discovery uses multicast, which does not reach the pod network.
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: home-assistant
@@ -35,7 +35,7 @@ spec:
           env:
             - name: TZ
               value: Europe/Berlin
-          startupProbe: # the first start installs much
+          startupProbe: # The first start is slow because it installs packages.
             httpGet:
               path: /manifest.json
               port: http

@@ -1,4 +1,5 @@
-# Prometheus asks every board through the API server, Grafana shows it: http://<any board>:31300 (user admin)
+# Prometheus scrapes every node through the API server, and Grafana displays the metrics.
+# Open http://NODE:31300, where NODE is the address of any node, and log in as admin.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -55,7 +56,7 @@ data:
     global:
       scrape_interval: 1m
     scrape_configs:
-      - job_name: apiserver # each server: the one that leads has the metrics of boards
+      - job_name: apiserver # Scrape all servers, because only the leader has the board metrics.
         scheme: https
         tls_config: &tls
           ca_file: /var/run/secrets/kubernetes.io/serviceaccount/ca.crt
@@ -69,7 +70,7 @@ data:
           - source_labels: [__meta_kubernetes_service_name]
             regex: kubernetes
             action: keep
-      - job_name: cadvisor # what containers use; boards are asked through the API server
+      - job_name: cadvisor # Scrape the resource usage of containers through the API server.
         scheme: https
         tls_config: *tls
         authorization: *token
@@ -83,7 +84,7 @@ data:
             replacement: /api/v1/nodes/$1/proxy/metrics/cadvisor
           - source_labels: [__meta_kubernetes_node_name]
             target_label: node
-      - job_name: pods # those with the annotation prometheus.io/scrape: "true"
+      - job_name: pods # Scrape pods that have the annotation prometheus.io/scrape: "true"
         kubernetes_sd_configs:
           - role: pod
         relabel_configs:
@@ -217,7 +218,7 @@ spec:
         app: grafana
     spec:
       securityContext:
-        fsGroup: 472 # Grafana's own user
+        fsGroup: 472 # This is the group ID of the image's user.
       containers:
         - name: grafana
           image: docker.io/grafana/grafana:12.1.0

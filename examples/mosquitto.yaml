@@ -1,4 +1,4 @@
-# An MQTT broker for sensors and dashboards: <any board>:31883
+# An MQTT broker for sensors and dashboards. Connect to port 31883 of any node.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -6,7 +6,8 @@ metadata:
 data:
   mosquitto.conf: |
     listener 1883
-    # Anybody on the LAN may connect. For passwords: mosquitto_passwd, then password_file here.
+    # Every host on the LAN can connect. To require passwords, create a password file
+    # with mosquitto_passwd and set password_file here.
     allow_anonymous true
     persistence true
     persistence_location /mosquitto/data/

@@ -1,4 +1,4 @@
-# Node-RED: http://<any board>:31880
+# Node-RED. Open http://NODE:31880, where NODE is the address of any node.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -25,7 +25,7 @@ spec:
         app: node-red
     spec:
       securityContext:
-        fsGroup: 1000 # Node-RED's own user
+        fsGroup: 1000 # This is the group ID of the image's user.
       containers:
         - name: node-red
           image: docker.io/nodered/node-red:4.1

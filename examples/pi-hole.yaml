@@ -1,5 +1,5 @@
-# Pi-hole: kubectl get service pihole-dns tells the address to give to your router as DNS server.
-# Its page: http://<any board>:31080/admin
+# Pi-hole. Set your router's DNS server to the address that `kubectl get service pihole-dns` shows.
+# The admin page is at http://NODE:31080/admin, where NODE is the address of any node.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -52,7 +52,7 @@ spec:
                 secretKeyRef:
                   name: pihole
                   key: password
-            - name: FTLCONF_dns_listeningMode # questions come from other networks than the pod's
+            - name: FTLCONF_dns_listeningMode # Queries come from outside the pod's subnet.
               value: all
             - name: FTLCONF_dns_upstreams
               value: 9.9.9.9;149.112.112.112
@@ -86,7 +86,7 @@ metadata:
   name: pihole-dns
 spec:
   type: LoadBalancer
-  externalTrafficPolicy: Local # Pi-hole's statistics show who asked
+  externalTrafficPolicy: Local # Preserve client addresses for Pi-hole's statistics.
   selector:
     app: pihole
   ports:
