@@ -1,38 +1,38 @@
-// Requests to the gateway: signing in, calls, list and watch.
+// The client for the dashboard's gateway: sign-in, API requests, and list and watch.
 
-const SILENT_MS = 10000, RETRY_MS = 10000;
+const IDLE_TIMEOUT_MS = 10000, RETRY_MS = 10000;
 
-/* What signing in told: `key` (half of the session's secret), `title`, `server`. */
+/* Return the stored session: `key` (half of the session's secret), `title` and `server`. */
 export const session = () => JSON.parse(localStorage.getItem("session") || "{}");
 
-/* Exchanges the code behind the # for a session, and takes it out of the address. */
+/* Exchange the one-time code in the URL fragment for a session, and remove the code from the URL. */
 export async function signIn() {
   const code = location.hash.match(/^#code=(\w+)$/)?.[1];
   if (!code) return;
   history.replaceState(null, "", localStorage.getItem("back") || "#/");
   localStorage.removeItem("back");
-  const answer = await fetch("/session", { method: "POST", headers: { "X-Edgekube-Code": code } }).catch(() => null);
-  if (answer?.ok) localStorage.setItem("session", await answer.text());
+  const response = await fetch("/session", { method: "POST", headers: { "X-Edgekube-Code": code } }).catch(() => null);
+  if (response?.ok) localStorage.setItem("session", await response.text());
 }
 
-/* Returns a successful answer; else throws an Error, with `status` if there was an answer. */
+/* Send a request and return the response. On failure, throw an Error, with `status` if the server responded. */
 export async function call(path, { body, ...options } = {}) {
   const { key } = session();
   if (!key) throw Object.assign(new Error("signed out"), { status: 401 });
-  const answer = await fetch(path, { ...options, body: body && JSON.stringify(body), headers: { "X-Edgekube-Key": key } });
-  if (answer.ok) return answer;
-  const { message } = await answer.json().catch(() => ({}));
-  throw Object.assign(new Error(message || answer.statusText), { status: answer.status });
+  const response = await fetch(path, { ...options, body: body && JSON.stringify(body), headers: { "X-Edgekube-Key": key } });
+  if (response.ok) return response;
+  const { message } = await response.json().catch(() => ({}));
+  throw Object.assign(new Error(message || response.statusText), { status: response.status });
 }
 
 export const url = (path, query) => `${path}?${new URLSearchParams(query)}`;
 
-/* Yields the whole lines of each piece of an answer, cut to `longest` characters. */
-export async function* linesOf(answer, longest = Infinity) {
-  const reader = answer.body.getReader(), decoder = new TextDecoder();
+/* Yield the complete lines of each chunk of a response, truncated to `longest` characters. */
+export async function* linesOf(response, longest = Infinity) {
+  const reader = response.body.getReader(), decoder = new TextDecoder();
   let rest = "";
-  for (let piece = await reader.read(); !piece.done; piece = await reader.read()) {
-    const lines = (rest + decoder.decode(piece.value, { stream: true })).split("\n").map((line) => line.slice(0, longest));
+  for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    const lines = (rest + decoder.decode(chunk.value, { stream: true })).split("\n").map((line) => line.slice(0, longest));
     rest = lines.pop();
     yield lines;
   }
@@ -41,7 +41,7 @@ export async function* linesOf(answer, longest = Infinity) {
 
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/* The objects of one list, as `convert` returns them. */
+/* A local cache of one API collection. Each object passes through `convert` before it is stored. */
 export class Source {
   items = new Map();
   version = "";
@@ -73,7 +73,8 @@ export class Source {
   }
 }
 
-/* Keeps sources up to date over one connection until `stop`. Calls `changed()`, `alive()` and `failed(error)`. */
+/* Keep sources up to date over one connection until `stop` is called.
+   The handlers are `changed()` for new data, `alive()` for a heartbeat, and `failed(error)`. */
 export class Watch {
   constructor(sources, handlers) {
     Object.assign(this, { sources, alive() {}, failed() {} }, handlers);
@@ -89,14 +90,14 @@ export class Watch {
     for (let failures = 0; !this.isStopped; await sleep(Math.min(500 * 2 ** failures, RETRY_MS))) {
       const attempt = (this.attempt = new AbortController());
       let timer;
-      const progress = () => { clearTimeout(timer); timer = setTimeout(() => attempt.abort(), SILENT_MS); };
+      const progress = () => { clearTimeout(timer); timer = setTimeout(() => attempt.abort(), IDLE_TIMEOUT_MS); };
       try {
         progress();
         await this.follow(attempt.signal, progress, () => { failures = 0; this.alive(); });
       } catch (error) {
         if (this.isStopped) return;
         failures++;
-        // Boards are in the server's memory: after its restart only a list is right.
+        // The server keeps Board objects only in memory. It may have restarted, so list everything again.
         for (const source of this.sources) source.version = "";
         this.failed(error);
       } finally {
@@ -110,15 +111,15 @@ export class Watch {
     await Promise.all(this.sources.filter((source) => !source.version).map((source) => source.list(signal, progress)));
     this.changed();
     const allowed = this.sources.filter((source) => !source.isDenied);
-    let hasAnswered = false;
+    let hasResponded = false;
     for await (const lines of linesOf(await call(url("/watch", allowed.map((source) => ["of", source.watchUrl])), { signal }))) {
       progress();
-      hasAnswered = true;
+      hasResponded = true;
       for (const line of lines) {
         if (line) allowed[line[0]].apply(JSON.parse(line.slice(2)));
         if (line) this.changed(); else alive();
       }
     }
-    if (!hasAnswered) throw new Error("no answer");
+    if (!hasResponded) throw new Error("no response");
   }
 }

@@ -1,56 +1,56 @@
-// The first page: the verdict, what to do, and every board.
+// The overview page: the overall status, the problems to fix, and all nodes.
 
 import { recentInterruptions } from "./history.js";
 import { Joining } from "./joining.js";
 import { ORDER } from "./model.js";
-import { Command, Icon, Lamp, NotFound, Picture, Still, html } from "./parts.js";
+import { Command, Icon, StatusLight, NotFound, Picture, Memo, html } from "./parts.js";
 import { set, sources, state } from "./state.js";
 import { LEVELS, worst } from "./tasks.js";
 import { Tray } from "./tray.js";
-import { count, day, glue, plural, sentence } from "./words.js";
+import { count, day, nonBreaking, plural, sentence } from "./words.js";
 import { Workloads } from "./workloads.js";
 
 const MAX_SHOWN = 12;
 
 function verdict(tasks) {
   const now = tasks.filter((t) => t.level === "down"), cutOff = tasks.filter((t) => t.problem?.type === "CutOff"), first = now.length ? now : cutOff;
-  if (!tasks.length) return "Everything is all right.";
-  if (!first.length) return `Everything runs. ${plural(tasks.length, "thing needs", "things need")} a look.`;
+  if (!tasks.length) return "Everything is healthy.";
+  if (!first.length) return `Everything is running. ${plural(tasks.length, "problem needs", "problems need")} attention.`;
   if (first.length < 3) return `${first.map((t) => t.title).join(", ")}.`;
-  return now.length ? `${now.length} things need you now.` : `${cutOff.length} places are cut off.`;
+  return now.length ? `${now.length} problems need attention now.` : `${cutOff.length} zones are offline.`;
 }
 
 export function Fleet() {
   const { boards, workloads, tasks, isLarge, waiting } = state.fleet;
   if (sources.boards.isDenied) {
-    return html`<h1 tabindex="-1">You may not see boards.</h1><p>An administrator can allow it:</p>
+    return html`<h1 tabindex="-1">You do not have permission to view boards.</h1><p>An administrator can grant it with this command:</p>
       <${Command} text="kubectl create clusterrolebinding NAME-view --clusterrole view --user NAME" />`;
   }
   if (!boards.length) return html`<${Joining} />`;
   return html`<section class="verdict">
-      <${Lamp} level=${LEVELS[worst(tasks)]} />
+      <${StatusLight} level=${LEVELS[worst(tasks)]} />
       <div><h1 tabindex="-1" aria-live="polite">${verdict(tasks)}</h1><${Summary} tasks=${tasks} /></div>
     </section>
     <div class=${tasks.length ? "overview" : ""}>
-      ${tasks.length > 0 && html`<div key="tasks"><${Tasks} title="Now" list=${tasks.filter((t) => t.level === "down")} />
-        <${Tasks} title="When you have time" list=${tasks.filter((t) => t.level !== "down")} brief /></div>`}
+      ${tasks.length > 0 && html`<div key="tasks"><${Tasks} title="Urgent" list=${tasks.filter((t) => t.level === "down")} />
+        <${Tasks} title="Not urgent" list=${tasks.filter((t) => t.level !== "down")} brief /></div>`}
       ${isLarge ? html`<div key="tray"><${Tray} boards=${boards} />${workloads.length > 0 && html`<h2>Workloads</h2><${Workloads} list=${workloads.slice(0, MAX_SHOWN)} />`}</div>`
         : html`<section><h2>${plural(boards.length, "board")}</h2><${Cards} boards=${boards}>${waiting > 0 &&
-          html`<li><a class="card empty" href="#/joining"><${Icon} name="joining" />${plural(waiting, "board wants", "boards want")} to join</a></li>`}<//></section>`}
+          html`<li><a class="card empty" href="#/joining"><${Icon} name="joining" />${plural(waiting, "board is waiting", "boards are waiting")} to join</a></li>`}<//></section>`}
     </div>`;
 }
 
-/* How many work; and on a good day, what will be due next. */
+/* Show how many nodes are working. If there are no problems, also show which SD card will wear out next. */
 function Summary({ tasks }) {
   const { boards, workloads } = state.fleet, alone = boards.filter((b) => b.level === "alone").length;
   const working = boards.filter((b) => b.status === "Ready").length + alone, wanted = workloads.filter((w) => w.want), running = wanted.filter((w) => w.have >= w.want).length;
   const share = (n, all, noun, verb) => (n < all ? `${count(n)} of ${plural(all, noun)} ${verb}${n === 1 ? "s" : ""}` : all === 1 ? `The ${noun} ${verb}s` : `${all === 2 ? "Both" : `All ${count(all)}`} ${noun}s ${verb}`);
   const worn = boards.filter((b) => b.usage.flashWearPercent >= 50).reduce((a, b) => (a?.usage.flashWearPercent > b.usage.flashWearPercent ? a : b), null);
   const interruptions = recentInterruptions(1).length;
-  return html`<p>${share(working, boards.length, "board", "work")}${alone > 0 && `, ${alone} of them on ${alone === 1 ? "its" : "their"} own without a link`}.${" "}
+  return html`<p>${share(working, boards.length, "board", "work")}${alone > 0 && `, ${alone} of them offline and autonomous`}.${" "}
       ${!tasks.length && !alone && wanted.length > 0 && `${share(running, wanted.length, "workload", "run")}. `}
       ${interruptions > 0 && html`<a href="#/history" onClick=${() => set({ period: 1 })}>${plural(interruptions, "interruption")} in 24 hours</a>`}</p>
-    ${!tasks.length && worn && html`<p>Next to do: a new memory card for <a href="#/board/${worn.name}">${worn.name}</a>. ${glue(`${worn.usage.flashWearPercent} %`)} of its life is used.</p>`}`;
+    ${!tasks.length && worn && html`<p>Plan to replace the SD card of <a href="#/board/${worn.name}">${worn.name}</a>. ${nonBreaking(`${worn.usage.flashWearPercent} %`)} of its lifetime is used.</p>`}`;
 }
 
 function Tasks({ title, list, brief }) {
@@ -60,32 +60,32 @@ function Tasks({ title, list, brief }) {
 }
 
 const Task = ({ task: t, brief }) => html`<li class="task">
-  ${t.board && state.fleet.isLarge ? html`<${Still} of=${t.problem} draw=${() => html`<${Picture} board=${t.board} part=${t.part} />`} />` : html`<${Lamp} level=${t.level} />`}
+  ${t.board && state.fleet.isLarge ? html`<${Memo} of=${t.problem} draw=${() => html`<${Picture} board=${t.board} part=${t.part} />`} />` : html`<${StatusLight} level=${t.level} />`}
   <div><div class="title"><h3><a href=${t.href}>${t.title}</a></h3>${t.since && html`<small>since ${day(t.since)}</small>`}</div>
-    ${t.names ? html`<p class="why">${t.names.slice(0, 8).map((name) => html`<span class="name">${name}</span> `)}${t.names.length > 8 && "…"}</p>` : !brief && html`<p class="why">${glue(t.why)}</p>`}
-    <p>${glue(t.run ? t.fix : t.fix.replace(/:$/, "."))}</p>${t.run && (!brief || t.fix.endsWith(":")) && html`<${Command} text=${t.run} />`}</div></li>`;
+    ${t.names ? html`<p class="why">${t.names.slice(0, 8).map((name) => html`<span class="name">${name}</span> `)}${t.names.length > 8 && "…"}</p>` : !brief && html`<p class="why">${nonBreaking(t.why)}</p>`}
+    <p>${nonBreaking(t.run ? t.fix : t.fix.replace(/:$/, "."))}</p>${t.run && (!brief || t.fix.endsWith(":")) && html`<${Command} text=${t.run} />`}</div></li>`;
 
-/* Warm, full, worn: the first four that a board can measure, with the limit of each. */
-const METERS = [["Chip", "temperatureCelsius", "°C", 80], ["Disk", "diskPercent", "%", 85], ["Wear", "flashWearPercent", "%", 90], ["Memory", "memoryPercent", "%", 95], ["CPU", "cpuPercent", "%"]];
-const Meters = ({ board: { usage, isSilent } }) => html`<dl class="meters ${isSilent ? "known" : ""}">${METERS.filter(([, key]) => key in usage).slice(0, 4).map(([label, key, unit, limit]) =>
-  html`<div class=${usage[key] >= limit ? "over" : ""}><dt>${label}</dt><dd>${glue(`${usage[key]} ${unit}`)}<span class="track"><i style="width:${Math.max(0, usage[key])}%"></i></span></dd></div>`)}</dl>`;
+/* Each meter is [label, usage field, unit, limit]. A card shows the first four that its board measures. */
+const METERS = [["Temp", "temperatureCelsius", "°C", 80], ["Disk", "diskPercent", "%", 85], ["Wear", "flashWearPercent", "%", 90], ["Memory", "memoryPercent", "%", 95], ["CPU", "cpuPercent", "%"]];
+const Meters = ({ board: { usage, isOffline } }) => html`<dl class="meters ${isOffline ? "known" : ""}">${METERS.filter(([, key]) => key in usage).slice(0, 4).map(([label, key, unit, limit]) =>
+  html`<div class=${usage[key] >= limit ? "over" : ""}><dt>${label}</dt><dd>${nonBreaking(`${usage[key]} ${unit}`)}<span class="track"><i style="width:${Math.max(0, usage[key])}%"></i></span></dd></div>`)}</dl>`;
 
 const Cards = ({ boards, children }) => html`<ul class="cards">${[...boards].sort((a, b) => worst([a]) - worst([b]) || ORDER.compare(a.name, b.name)).map((b) =>
-  html`<${Still} key=${b.name} of=${b.problems.length ? {} : b} draw=${() => html`<${Card} board=${b} />`} />`)}${children}</ul>`;
+  html`<${Memo} key=${b.name} of=${b.problems.length ? {} : b} draw=${() => html`<${Card} board=${b} />`} />`)}${children}</ul>`;
 
 const Card = ({ board: b }) => html`<li><a class="card" href="#/board/${b.name}">
   <${Picture} board=${b} part=${b.problems[0]?.part} />
-  <div><b>${b.name}</b> <small>${b.place}</small><span class="says"><${Lamp} level=${b.level} />${sentence(b)}</span></div>
+  <div><b>${b.name}</b> <small>${b.place}</small><span class="says"><${StatusLight} level=${b.level} />${sentence(b)}</span></div>
   <${Meters} board=${b} /><small class="runs">${b.workloads.slice(0, 5).map((w) => w.name).join(", ")}${b.workloads.length > 5 && ` and ${b.workloads.length - 5} more`}</small></a></li>`;
 
-/* All boards of one shop, field or house: the step between a thousand boards and one. */
+/* The page for one zone, such as a shop or a house. It lists the nodes in that zone. */
 export function Place({ path: [name] }) {
   const boards = state.fleet.boards.filter((b) => b.place === name), well = boards.filter((b) => b.level === "well").length;
   if (!boards.length) return html`<${NotFound} name=${name} />`;
-  return html`<h1 tabindex="-1">${name}</h1><p class="says"><${Lamp} level=${LEVELS[worst(boards)]} />${well} of ${plural(boards.length, "board")} ${well === 1 ? "is" : "are"} well</p><${Cards} boards=${boards} />`;
+  return html`<h1 tabindex="-1">${name}</h1><p class="says"><${StatusLight} level=${LEVELS[worst(boards)]} />${well} of ${plural(boards.length, "board")} ${well === 1 ? "is" : "are"} healthy</p><${Cards} boards=${boards} />`;
 }
 
-/* All boards that have one problem. */
+/* The page that lists all nodes with the same type of problem. */
 export function Problem({ path: [type] }) {
   const find = (b) => b.problems.find((p) => p.type === type), boards = state.fleet.boards.filter(find), [first] = boards;
   const title = !first ? "No board has this problem now" : boards.length > 1 ? `${count(boards.length)} ${find(first).plural}` : `${first.name} ${find(first).singular}`;

@@ -1,14 +1,14 @@
-// The frame around all pages, and the start.
+// The entry point: routing, the layout that all pages share, and startup.
 
 import { session, signIn } from "./api.js";
 import { Board } from "./board.js";
 import { Fleet, Place, Problem } from "./fleet.js";
 import { History } from "./history.js";
 import { Joining } from "./joining.js";
-import { Command, Component, Icon, Lamp, Picture, html } from "./parts.js";
+import { Command, Component, Icon, StatusLight, Picture, html } from "./parts.js";
 import { connect, onChange, set, sources, state } from "./state.js";
 import { LEVELS, worst } from "./tasks.js";
-import { hm, when } from "./words.js";
+import { clockTime, when } from "./words.js";
 import { Workload, WorkloadsPage } from "./workloads.js";
 
 const PAGES = new Map(Object.entries({ place: Place, problem: Problem, board: Board, workloads: WorkloadsPage, workload: Workload, history: History, joining: Joining }));
@@ -16,16 +16,16 @@ const NAV = [["", "fleet", "Fleet"], ["workloads", "workloads", "Workloads"], ["
 const IS_ON_LAPTOP = location.protocol === "http:";
 
 const SignIn = () => html`<main class="signin"><${Picture} board=${{ model: "", level: "well" }} /><h1 tabindex="-1">Sign in with a link.</h1>
-  <p>Type this where kubectl works, and open the link that it prints. Each link is good for one visit.</p><${Command} text=${IS_ON_LAPTOP ? "edgekube dashboard" : "edgekube dashboard --phone"} /></main>`;
+  <p>Run this command on a computer where kubectl works, and open the link that it prints. Each link can be used once.</p><${Command} text=${IS_ON_LAPTOP ? "edgekube dashboard" : "edgekube dashboard --phone"} /></main>`;
 
-/* Nobody can say now whether all is right: that comes before anything else. */
-const Gone = ({ at }) => html`<section class="gone" role="alert"><h2>The server has not answered since ${when(at)}.</h2>
-  <p>The boards go on by themselves. Check ${IS_ON_LAPTOP && html`that <code>edgekube dashboard</code> still runs here, and `}power and network of ${new URL(session().server).hostname}. Then see there what is wrong:</p>
-  <${Command} text="sudo edgekube status" /><p class="muted">This page asks again every 10 seconds and shows what it last knew.</p></section>`;
+/* This banner appears above all content, because the state of the cluster is unknown while the server is unreachable. */
+const ServerUnreachable = ({ at }) => html`<section class="gone" role="alert"><h2>The server has not responded since ${when(at)}.</h2>
+  <p>The nodes keep running their pods. Check ${IS_ON_LAPTOP && html`that <code>edgekube dashboard</code> still runs here, and check `}the power and network of ${new URL(session().server).hostname}. Then run this command on the server:</p>
+  <${Command} text="sudo edgekube status" /><p class="muted">This page retries every 10 seconds and shows the last known state.</p></section>`;
 
-const Loading = () => state.isSlow && html`<section class="verdict"><${Lamp} level="gone" /><div><h1 tabindex="-1">Asking the server…</h1><p>This takes some seconds on a slow link.</p></div></section>`;
+const Loading = () => state.isSlow && html`<section class="verdict"><${StatusLight} level="gone" /><div><h1 tabindex="-1">Connecting to the server…</h1><p>This can take a few seconds on a slow connection.</p></div></section>`;
 
-/* Goes to what was picked from the list, or to the best match on Enter. */
+/* The search box opens the selected suggestion, or the best match when the user presses Enter. */
 class Find extends Component {
   typed = (event) => {
     const { boards, workloads } = state.fleet, word = event.target.value.trim().toLowerCase();
@@ -36,9 +36,9 @@ class Find extends Component {
     this.setState({ found });
   };
   render(_, { found = [] }) {
-    return html`<label class="find"><${Icon} name="search" /><input id="find" type="search" list="things" autocomplete="off" aria-label="Find a board or workload" placeholder="Find a board"
+    return html`<label class="find"><${Icon} name="search" /><input id="find" type="search" list="items" autocomplete="off" aria-label="Find a board or workload" placeholder="Find a board"
       onInput=${this.typed} onKeyDown=${(event) => event.key === "Enter" && this.typed(event)} /><kbd aria-hidden="true">/</kbd>
-      <datalist id="things">${found.map(([name, path]) => html`<option value=${name}>${path.split("/")[0]}</option>`)}</datalist></label>`;
+      <datalist id="items">${found.map(([name, path]) => html`<option value=${name}>${path.split("/")[0]}</option>`)}</datalist></label>`;
   }
 }
 
@@ -49,27 +49,27 @@ function route() {
 const focusHeading = () => document.querySelector("h1")?.focus({ preventScroll: true });
 
 function Page({ level, title }) {
-  const { fleet, link, now, hasData } = state, [page = "", ...path] = route(), isOld = hasData && link !== "live";
-  if (link === "signedOut") return html`<${SignIn} />`;
+  const { fleet, connection, now, hasData } = state, [page = "", ...path] = route(), isStale = hasData && connection !== "live";
+  if (connection === "signedOut") return html`<${SignIn} />`;
   const Content = hasData ? PAGES.get(page) || Fleet : Loading, here = { board: "", place: "", problem: "", workload: "workloads" }[page] ?? page;
   return html`<div class=${fleet.isLarge ? "wide" : ""}><a class="skip" href="#page" onClick=${(e) => { e.preventDefault(); focusHeading(); }}>Skip to the content</a>
-    <header><a class="home" href="#/"><${Lamp} level=${level} />${title}</a>
+    <header><a class="home" href="#/"><${StatusLight} level=${level} />${title}</a>
       <nav aria-label="Pages">${NAV.map(([target, icon, label]) => html`<a href="#/${target}" aria-current=${target === here ? "page" : null}><${Icon} name=${icon} />${label}
         ${target === "joining" && fleet.waiting > 0 && html`<span class="badge">${fleet.waiting}<span class="hidden"> waiting</span></span>`}</a>`)}</nav>
-      <${Find} /><span class="live">${link === "live" ? `Live, ${hm(now)}` : hasData && "Not live"}</span></header>
-    ${link === "gone" && html`<${Gone} at=${now} />`}
-    <main class=${isOld ? "old" : ""}>${isOld && html`<p class="asof">As it was at ${when(now)}</p>`}<${Content} path=${path} key=${page + path.slice(0, 3)} /></main></div>`;
+      <${Find} /><span class="live">${connection === "live" ? `Live, ${clockTime(now)}` : hasData && "Not live"}</span></header>
+    ${connection === "gone" && html`<${ServerUnreachable} at=${now} />`}
+    <main class=${isStale ? "old" : ""}>${isStale && html`<p class="asof">Last updated at ${when(now)}</p>`}<${Content} path=${path} key=${page + path.slice(0, 3)} /></main></div>`;
 }
 
-/* The tab tells the state too: a colour and a sign in its icon, and the heading as its title. */
+/* The browser tab also shows the status. Each level has a color and an SVG path for the tab's icon. */
 const TAB = { well: ["2c8461", "M10 17l4 4 8-9"], watch: ["a86200", "M16 10v7M16 21.5v.1"], down: ["c02a1c", "M12 12l8 8M20 12l-8 8"], gone: ["7f8c85", "M12 16h8"] };
 
 function draw() {
-  const { link, fleet, now } = state, { title = "edgekube" } = session(), level = link === "live" && !sources.boards.isDenied ? LEVELS[worst(fleet.tasks)] : "gone";
+  const { connection, fleet, now } = state, { title = "edgekube" } = session(), level = connection === "live" && !sources.boards.isDenied ? LEVELS[worst(fleet.tasks)] : "gone";
   preact.render(html`<${Page} level=${level} title=${title} />`, document.getElementById("page"));
-  const heading = document.querySelector("h1")?.textContent.replace(/\.$/, ""), [colour, sign] = TAB[level], icon = document.querySelector("link[rel=icon]");
-  const tab = [{ gone: "No answer from the server", paused: `At ${hm(now)}: ${heading}` }[link] || heading, title].filter(Boolean).join(" | ");
-  const image = `data:image/svg+xml,${encodeURIComponent(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32"><rect y="5" width="32" height="22" rx="5" fill="#${colour}"/>
+  const heading = document.querySelector("h1")?.textContent.replace(/\.$/, ""), [color, sign] = TAB[level], icon = document.querySelector("link[rel=icon]");
+  const tab = [{ gone: "No response from the server", paused: `At ${clockTime(now)}: ${heading}` }[connection] || heading, title].filter(Boolean).join(" | ");
+  const image = `data:image/svg+xml,${encodeURIComponent(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 32 32"><rect y="5" width="32" height="22" rx="5" fill="#${color}"/>
     <path d="${sign}" fill="none" stroke="#fff" stroke-width="3.6" stroke-linecap="round" stroke-linejoin="round"/></svg>`)}`;
   if (document.title !== tab) document.title = tab;
   if (icon.href !== image) icon.href = image;

@@ -1,4 +1,4 @@
-// From API objects to what the pages show.
+// Functions that convert API objects into the data that the pages display.
 
 import { tasksOf } from "./tasks.js";
 
@@ -8,7 +8,7 @@ export const idOf = ({ namespace, kind, name }) => `${namespace}/${kind.toLowerC
 
 export const boardOf = ({ metadata, usage = {}, problems = [], workloads = [], ...rest }) => ({
   place: "", model: "", ...rest, usage, name: metadata.name, level: LEVEL_OF[rest.health], since: new Date(rest.since),
-  isSilent: !["Ready", "NotReady"].includes(rest.status),
+  isOffline: !["Ready", "NotReady"].includes(rest.status),
   problems: problems.map((p) => ({ message: "", remedy: "", ...p, level: LEVEL_OF[p.severity], since: new Date(p.since) })),
   workloads: workloads.map((w) => ({ restarts: 0, ...w, id: idOf(w) })),
 });
@@ -21,25 +21,25 @@ export const workloadOf = (kind, { metadata: { name, namespace, uid }, spec, sta
   want: (kind === "DaemonSet" ? status.desiredNumberScheduled : spec.replicas) || 0, have: status.numberReady || status.readyReplicas || 0,
 });
 
-/* Converts a WorkloadProblem. Its `id` is that of the workload. */
-export function troubleOf({ metadata: { namespace }, workloadKind: kind, workloadName: name, nodes = [], ...problem }) {
+/* Convert a WorkloadProblem. The `id` of the result is that of the workload. */
+export function workloadProblemOf({ metadata: { namespace }, workloadKind: kind, workloadName: name, nodes = [], ...problem }) {
   return {
     namespace, kind, name, nodes, id: idOf({ namespace, kind, name }), type: problem.type, level: LEVEL_OF[problem.severity],
     since: new Date(problem.since), what: problem.summary, why: problem.message, fix: problem.remedy, run: problem.command,
   };
 }
 
-/* A board's request to join. Only the server's own count: anybody else could forge the annotations. */
-export function applicationOf(request) {
+/* Convert a join request. Ignore requests that the server did not create, because their annotations could be forged. */
+export function joinRequestOf(request) {
   const { metadata, spec, status } = request, note = (name) => metadata.annotations?.[`edgekube.io/${name}`] || "";
   return spec.username === "system:edgekube-join" && note("join-reason") && {
     request, uid: metadata.uid, name: note("join-name"), code: note("join-code"), serial: note("board-serial"), model: note("board-model"),
     address: note("join-address"), reason: note("join-reason"), message: note("join-message"), needsPin: note("join-needs-pin") === "true",
-    asked: new Date(metadata.creationTimestamp), decision: status?.conditions?.at(-1),
+    requestedAt: new Date(metadata.creationTimestamp), decision: status?.conditions?.at(-1),
   };
 }
 
-/* The workload that people know a pod by, as the server names it in a Board. */
+/* Return the workload that owns a pod. This must match how the server names workloads in a Board. */
 export function ownerOf({ metadata: { name, namespace, labels = {}, ownerReferences = [] } }) {
   const owner = ownerReferences.find((o) => o.controller && o.kind !== "Node" && /^\w{1,63} [a-z0-9][a-z0-9.-]{0,252}$/.test(`${o.kind} ${o.name}`));
   const suffix = `-${labels["pod-template-hash"]}`;
@@ -47,7 +47,8 @@ export function ownerOf({ metadata: { name, namespace, labels = {}, ownerReferen
   return { namespace, kind: owner?.kind || "Pod", name: owner?.name || name };
 }
 
-/* Every workload with `runs` (where it is) and `pending` (pods without a board). Jobs and single pods are known by their pods alone. */
+/* Return every workload with `runs` (the nodes that run it) and `pending` (its unscheduled pods).
+   Jobs and standalone pods are not watched, so they are derived from their pods. */
 function workloadsOf(sources, boards) {
   const declared = [sources.deployments, sources.statefulSets, sources.daemonSets].flatMap((source) => source.all);
   const found = new Map(declared.map((w) => [w.id, { ...w, runs: [], pending: [] }]));
@@ -57,18 +58,18 @@ function workloadsOf(sources, boards) {
     if (!w.uid) { w.want++; w.have += isReady; }
     return w;
   };
-  for (const board of boards) for (const run of board.workloads) count(run, !run.reason && !board.isSilent).runs.push({ board, run });
+  for (const board of boards) for (const run of board.workloads) count(run, !run.reason && !board.isOffline).runs.push({ board, run });
   for (const pod of sources.unscheduled.all) count(ownerOf(pod), false).pending.push(pod);
   // A node that is not ready has a task of its own, so its workloads get none.
-  for (const trouble of sources.troubles.all.filter(({ type }) => type !== "NodeNotReady")) (found.get(trouble.id) || count(trouble, false)).trouble = trouble;
-  for (const w of found.values()) for (const { run } of w.runs) run.trouble = w.trouble;
-  return [...found.values()].sort((a, b) => !a.trouble - !b.trouble || (a.have >= a.want) - (b.have >= b.want) || ORDER.compare(a.name, b.name));
+  for (const problem of sources.workloadProblems.all.filter(({ type }) => type !== "NodeNotReady")) (found.get(problem.id) || count(problem, false)).problem = problem;
+  for (const w of found.values()) for (const { run } of w.runs) run.problem = w.problem;
+  return [...found.values()].sort((a, b) => !a.problem - !b.problem || (a.have >= a.want) - (b.have >= b.want) || ORDER.compare(a.name, b.name));
 }
 
 export function fleetOf(sources) {
-  const boards = sources.boards.all, workloads = workloadsOf(sources, boards), applications = sources.applications.all.filter(Boolean);
+  const boards = sources.boards.all, workloads = workloadsOf(sources, boards), joinRequests = sources.joinRequests.all.filter(Boolean);
   return {
-    boards, workloads, applications, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads),
-    waiting: applications.filter((a) => !a.decision).length, isLarge: boards.length > 24, board: (name) => boards.find((b) => b.name === name),
+    boards, workloads, joinRequests, interruptions: sources.interruptions.all, tasks: tasksOf(boards, workloads),
+    waiting: joinRequests.filter((a) => !a.decision).length, isLarge: boards.length > 24, board: (name) => boards.find((b) => b.name === name),
   };
 }

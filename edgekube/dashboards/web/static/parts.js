@@ -1,6 +1,6 @@
-// Signs, drawings and boxes that all pages use. Everything is rendered as text: a board may lie.
+// Components that all pages share. Always render data as text, never as HTML, because a node may be compromised.
 
-import { glue } from "./words.js";
+import { nonBreaking } from "./words.js";
 
 export const { Component } = preact;
 export const html = htm.bind(preact.h);
@@ -11,20 +11,20 @@ const ICONS = {
   search: "M9 3a6 6 0 1 0 0 12A6 6 0 0 0 9 3zM13.5 13.5L18 18",
 };
 export const Icon = ({ name }) => html`<svg class="icon" viewBox="0 0 20 20" aria-hidden="true"><path d=${ICONS[name]} /></svg>`;
-export const Lamp = ({ level }) => html`<span class="cell is-${level}" aria-hidden="true"></span>`;
+export const StatusLight = ({ level }) => html`<span class="cell is-${level}" aria-hidden="true"></span>`;
 
-/* A board as it lies on the table, with the part to look at marked: [x, y, width, height] in mm. */
+/* Board layouts as seen from above. Each part is [x, y, width, height] in millimeters. */
 const FULL = { size: [85, 56], chip: [22, 18, 15, 15], memory: [41, 19, 9, 13], card: [-2, 22, 13, 12], power: [7, 49, 9, 8.5], net: [66, 2, 21, 16],
   ports: [[70, 21, 17, 13], [70, 37, 17, 13], [23, 51, 7, 6.5], [35, 51, 7, 6.5]] };
 const ZERO = { size: [65, 30], chip: [20, 10, 12, 12], memory: [35, 12, 6, 8], card: [-2, 9, 12, 12], power: [50, 24.5, 8, 7], net: [53, 10, 8, 8],
   ports: [[9, 24, 11, 7.5], [38, 24.5, 8, 7]] };
-const PARTS = { power: "power socket", card: "memory card", net: "network", chip: "chip" };
+const PARTS = { power: "power socket", card: "SD card", net: "network", chip: "chip" };
 
 export function Picture({ board, part, label }) {
   const shape = board.model.includes("Zero") ? ZERO : FULL, [w, t] = shape.size, [px, py, pw, ph] = shape[part] || [], middle = px + pw / 2;
   const rect = ([x, y, width, height], name) => html`<rect class=${name} x=${x} y=${y} width=${width} height=${height} rx="1" />`;
   const hole = ([x, y]) => html`<circle class="hole" cx=${x} cy=${y} r="1.5" />`;
-  return html`<svg class="picture is-${board.level} ${board.isSilent ? "off" : ""}" viewBox="-2 -1 89 ${label ? t + 20 : 60}" aria-hidden="true">
+  return html`<svg class="picture is-${board.level} ${board.isOffline ? "off" : ""}" viewBox="-2 -1 89 ${label ? t + 20 : 60}" aria-hidden="true">
     <g transform=${shape === ZERO && !label ? "translate(0 13)" : ""}>
       <rect class="mask" width=${w} height=${t} rx="3.5" />
       ${[[3.5, 3.5], [61.5, 3.5], [3.5, t - 3.5], [61.5, t - 3.5]].map(hole)}<path class="pins" d="M7 2.4h50M7 4.9h50" />
@@ -37,36 +37,36 @@ export function Picture({ board, part, label }) {
   </svg>`;
 }
 
-/* Draws again only when `of` changes: this makes a thousand boards cheap. */
-export class Still extends Component {
+/* Render again only when the `of` property changes. This keeps a page with a thousand nodes fast. */
+export class Memo extends Component {
   shouldComponentUpdate(next) { return next.of !== this.props.of; }
   render({ draw }) { return draw(); }
 }
 
-/* A line to type, and a button that copies it. Where copying is not allowed it is marked, ready for Ctrl+C. */
+/* A shell command with a Copy button. If the clipboard is unavailable, the button selects the text instead. */
 export class Command extends Component {
   copy = async () => {
     let copied = "Copied";
-    try { await navigator.clipboard.writeText(this.props.text); } catch { getSelection().selectAllChildren(this.code); copied = "Marked"; }
+    try { await navigator.clipboard.writeText(this.props.text); } catch { getSelection().selectAllChildren(this.code); copied = "Selected"; }
     this.setState({ copied });
     clearTimeout(this.timer);
     this.timer = setTimeout(() => this.setState({ copied: null }), 2000);
   };
   componentWillUnmount() { clearTimeout(this.timer); }
   render({ text }, { copied }) {
-    // Browsers would break the line at a hyphen, also within --previous.
+    // Wrap each word in a span. Otherwise, browsers break lines at hyphens, even inside a flag such as --previous.
     const words = text.split(" ").map((word, i) => html`${i > 0 && " "}<span>${word}</span>`);
     return html`<div class="command"><code ref=${(e) => (this.code = e)}>${words}</code><button onClick=${this.copy} aria-label="Copy: ${text}"><span aria-live="polite">${copied || "Copy"}</span></button></div>`;
   }
 }
 
-export const Advice = ({ level, why, fix, run }) => html`<div class="advice is-${level}"><p>${glue(why)}</p>${fix && html`<p><b>${glue(fix)}</b></p>`}${run && html`<${Command} text=${run} />`}</div>`;
+export const Advice = ({ level, why, fix, run }) => html`<div class="advice is-${level}"><p>${nonBreaking(why)}</p>${fix && html`<p><b>${nonBreaking(fix)}</b></p>`}${run && html`<${Command} text=${run} />`}</div>`;
 
-export const Facts = ({ of }) => html`<ul class="plain">${Object.entries(of).map(([name, value]) => value && html`<li><small>${name}</small><span>${value}</span></li>`)}</ul>`;
+export const Details = ({ of }) => html`<ul class="plain">${Object.entries(of).map(([name, value]) => value && html`<li><small>${name}</small><span>${value}</span></li>`)}</ul>`;
 
 export const Choice = ({ label, options, value, choose }) => html`<div class="choice" role="group" aria-label=${label}>${options.map(([key, text]) =>
   html`<button aria-pressed=${key === value} onClick=${() => choose(key)}>${text}</button>`)}</div>`;
 
-export const Denied = ({ what }) => html`<p class="nothing">You may not see ${what}.</p>`;
+export const Denied = ({ what }) => html`<p class="nothing">You do not have permission to view ${what}.</p>`;
 
-export const NotFound = ({ name }) => html`<h1 tabindex="-1">${name} is not here.</h1><p>It was removed or has another name now. <a href="#/">See all boards</a></p>`;
+export const NotFound = ({ name }) => html`<h1 tabindex="-1">${name} was not found.</h1><p>It may have been removed or renamed. <a href="#/">See all boards</a></p>`;

@@ -1,40 +1,40 @@
-// One figure over a day.
+// The time series plot on a node's page.
 
 import { Component, html } from "./parts.js";
-import { hm } from "./words.js";
+import { clockTime } from "./words.js";
 
 const DARK = matchMedia("(prefers-color-scheme: dark)");
 
-/* One quantity over a day. Plots of a page share the cursor; the marked stretch is the trouble. */
+/* Plot one metric over 24 hours. All plots on a page share a cursor. The shaded area marks the current problem. */
 export class Plot extends Component {
   make = () => {
     if (this.plot) this.plot.destroy();
-    const css = getComputedStyle(this.box), colour = (name) => css.getPropertyValue(name).trim();
+    const css = getComputedStyle(this.box), color = (name) => css.getPropertyValue(name).trim();
     const { times, values, unit, limit, since, shade, max, last } = this.props, { clientWidth: width } = this.box;
     const mark = (u) => {
       if (!since) return;
       const { left, top, width: w, height } = u.bbox, x = Math.max(left, u.valToPos(since / 1000, "x", true));
-      u.ctx.fillStyle = colour(shade);
+      u.ctx.fillStyle = color(shade);
       u.ctx.fillRect(x, top, left + w - x, height);
     };
     const line = (u) => {
       if (!limit) return;
       const y = u.valToPos(limit, "y", true);
-      Object.assign(u.ctx, { strokeStyle: colour("--watch"), lineWidth: devicePixelRatio });
+      Object.assign(u.ctx, { strokeStyle: color("--watch"), lineWidth: devicePixelRatio });
       u.ctx.setLineDash([4 * devicePixelRatio, 4 * devicePixelRatio]);
       u.ctx.beginPath(); u.ctx.moveTo(u.bbox.left, y); u.ctx.lineTo(u.bbox.left + u.bbox.width, y); u.ctx.stroke();
       u.ctx.setLineDash([]);
     };
     const read = (u) => {
       const i = u.cursor.idx, value = i == null ? null : values[i];
-      this.note.textContent = value == null ? "" : `${hm(new Date(times[i] * 1000))}  ${value.toFixed(unit === " Mbit/s" ? 1 : 0)}${unit}`;
+      this.note.textContent = value == null ? "" : `${clockTime(new Date(times[i] * 1000))}  ${value.toFixed(unit === " Mbit/s" ? 1 : 0)}${unit}`;
     };
-    const axis = { stroke: colour("--muted"), font: "12px Atkinson, sans-serif", ticks: { show: false } }, grid = { stroke: colour("--line"), width: 1 };
+    const axis = { stroke: color("--muted"), font: "12px Atkinson, sans-serif", ticks: { show: false } }, grid = { stroke: color("--line"), width: 1 };
     this.plot = new uPlot({
       width, height: last ? 116 : 100, legend: { show: false }, padding: [8, 16, 0, 0],
-      cursor: { sync: { key: "board" }, y: false, drag: { x: false, y: false }, points: { size: 7, fill: colour("--ink") } },
-      scales: { x: { range: [Math.min(times[0], times.at(-1) - 3600), times.at(-1)] }, y: { range: [0, max] } }, series: [{}, { stroke: colour("--ink"), width: 1.5, fill: colour("--wash") }],
-      axes: [{ ...axis, grid: { show: false }, size: last ? 24 : 8, space: 70, values: (u, ticks) => ticks.map((t) => (last ? hm(new Date(t * 1000)) : "")) },
+      cursor: { sync: { key: "board" }, y: false, drag: { x: false, y: false }, points: { size: 7, fill: color("--ink") } },
+      scales: { x: { range: [Math.min(times[0], times.at(-1) - 3600), times.at(-1)] }, y: { range: [0, max] } }, series: [{}, { stroke: color("--ink"), width: 1.5, fill: color("--wash") }],
+      axes: [{ ...axis, grid: { show: false }, size: last ? 24 : 8, space: 70, values: (u, ticks) => ticks.map((t) => (last ? clockTime(new Date(t * 1000)) : "")) },
         { ...axis, grid, size: 34, splits: [0, max / 2, max] }],
       hooks: { drawClear: [mark], draw: [line], setCursor: [read] },
     }, [times, values], this.box);

@@ -1,7 +1,7 @@
-// What the page knows, and when it is drawn: news are gathered and drawn once a frame.
+// The state of the page. Changes are batched and rendered once per animation frame.
 
 import { Source, Watch } from "./api.js";
-import { applicationOf, boardOf, fleetOf, interruptionOf, troubleOf, workloadOf } from "./model.js";
+import { joinRequestOf, boardOf, fleetOf, interruptionOf, workloadProblemOf, workloadOf } from "./model.js";
 
 export const REQUESTS = "/apis/certificates.k8s.io/v1/certificatesigningrequests", SIGNER = "edgekube.io/board";
 const workloads = (kind) => new Source(`/apis/apps/v1/${kind.toLowerCase()}s`, {}, (object) => workloadOf(kind, object));
@@ -9,17 +9,18 @@ const workloads = (kind) => new Source(`/apis/apps/v1/${kind.toLowerCase()}s`, {
 export const sources = {
   boards: new Source("/apis/edgekube.io/v1/boards", {}, boardOf),
   interruptions: new Source("/apis/edgekube.io/v1/interruptions", {}, interruptionOf),
-  troubles: new Source("/apis/edgekube.io/v1/workloadproblems", {}, troubleOf),
+  workloadProblems: new Source("/apis/edgekube.io/v1/workloadproblems", {}, workloadProblemOf),
   deployments: workloads("Deployment"),
   statefulSets: workloads("StatefulSet"),
   daemonSets: workloads("DaemonSet"),
   unscheduled: new Source("/api/v1/pods", { fieldSelector: "spec.nodeName=" }),
-  applications: new Source(REQUESTS, { fieldSelector: `spec.signerName=${SIGNER}` }, applicationOf),
+  joinRequests: new Source(REQUESTS, { fieldSelector: `spec.signerName=${SIGNER}` }, joinRequestOf),
 };
 
-/* `link` is loading, live, paused (nobody looks), gone or signedOut; `now` is when the server last answered. */
-export const state = { link: "loading", now: new Date(), hasData: false, fleet: fleetOf(sources), lens: "state", only: null, period: 1 };
-let draw, frame, watch, hasNews = false;
+/* `connection` is loading, live, paused (the tab is hidden), gone (the server is unreachable) or signedOut.
+   `now` is the time of the server's last response. */
+export const state = { connection: "loading", now: new Date(), hasData: false, fleet: fleetOf(sources), colorMode: "state", only: null, period: 1 };
+let draw, frame, watch, hasChanges = false;
 
 export function onChange(handler) { draw = handler; }
 
@@ -28,45 +29,46 @@ export function set(change = {}) {
   frame ||= requestAnimationFrame(() => {
     frame = 0;
     const start = performance.now();
-    if (hasNews && state.link === "live") { state.fleet = fleetOf(sources); hasNews = false; }
+    if (hasChanges && state.connection === "live") { state.fleet = fleetOf(sources); hasChanges = false; }
     draw();
     performance.clearMeasures("draw");
     performance.measure("draw", { start });
   });
 }
 
-/* Starts the watches anew; a page that nobody looks at has none. */
+/* Restart the watches. While the tab is hidden, only stop them. */
 export function connect() {
   watch?.stop();
   if (document.hidden) {
-    if (state.link === "live") state.link = "paused";
-    return draw(); // A hidden page gets no frames.
+    if (state.connection === "live") state.connection = "paused";
+    return draw(); // Browsers do not run animation frames in a hidden tab.
   }
-  let beats = 0;
+  let heartbeats = 0;
   watch = new Watch(Object.values(sources), {
-    changed() { hasNews = true; set(); },
+    changed() { hasChanges = true; set(); },
     alive() {
-      // A server that has just started makes its boards within a moment.
-      if (!beats++ && sources.boards.items.size < state.fleet.boards.length) return;
-      hasNews = true;
-      set({ link: "live", now: new Date(), hasData: true });
+      // A server that has just restarted needs a moment to rebuild its Board objects. Wait for the next heartbeat.
+      if (!heartbeats++ && sources.boards.items.size < state.fleet.boards.length) return;
+      hasChanges = true;
+      set({ connection: "live", now: new Date(), hasData: true });
     },
     failed(error) {
-      beats = 0;
-      if (error.status !== 401) return set({ link: "gone" });
+      heartbeats = 0;
+      if (error.status !== 401) return set({ connection: "gone" });
       watch.stop();
       localStorage.setItem("back", location.hash);
-      set({ link: "signedOut" });
+      set({ connection: "signedOut" });
     },
   });
 }
 
-/* Draws `draw(source)` of a list that only one page needs; give it a key that changes with path and query. */
+/* Watch a collection that only one page needs, and render `draw(source)`.
+   Give this component a key that changes whenever the path or the query changes. */
 export class Watched extends preact.Component {
   source = new Source(this.props.path, this.props.query);
   componentDidMount() { this.componentDidUpdate(); }
   componentDidUpdate() {
-    if (state.link === "live") this.watch ||= new Watch([this.source], { changed: set });
+    if (state.connection === "live") this.watch ||= new Watch([this.source], { changed: set });
     else this.componentWillUnmount();
   }
   componentWillUnmount() { this.watch = this.watch?.stop(); }

@@ -1,25 +1,26 @@
-// The list of things that a person has to do. The server supplies the causes and remedies (see remedies.py).
+// The list of problems that the user has to fix. The server supplies the causes and remedies (see remedies.py).
 
+/* The status levels, worst first. They correspond to Critical, Warning, Autonomous and Healthy in the API. */
 export const LEVELS = ["down", "watch", "alone", "well"];
-export const worst = (things) => things.reduce((least, thing) => Math.min(least, LEVELS.indexOf(thing.level)), 3);
+export const worst = (items) => items.reduce((least, item) => Math.min(least, LEVELS.indexOf(item.level)), 3);
 
-export function groupBy(things, keyOf) {
+export function groupBy(items, keyOf) {
   const groups = new Map();
-  for (const thing of things) {
-    const key = keyOf(thing);
-    if (groups.has(key)) groups.get(key).push(thing); else groups.set(key, [thing]);
+  for (const item of items) {
+    const key = keyOf(item);
+    if (groups.has(key)) groups.get(key).push(item); else groups.set(key, [item]);
   }
   return groups;
 }
 
-/* Returns [level, words] for a workload on one board. */
+/* Return [level, status text] for a workload on one node. */
 export function runState({ board, run }) {
-  if (board.isSilent) return board.level === "alone" ? ["alone", "runs, no news"] : ["down", "its board is offline"];
-  if (run.trouble?.nodes.includes(board.name)) return ["down", run.trouble.what];
-  return run.reason ? ["gone", "is not ready yet"] : ["well", "runs"];
+  if (board.isOffline) return board.level === "alone" ? ["alone", "was running when its node went offline"] : ["down", "its node is offline"];
+  if (run.problem?.nodes.includes(board.name)) return ["down", run.problem.what];
+  return run.reason ? ["gone", "is not ready yet"] : ["well", "is running"];
 }
 
-/* Worst and newest first. Boards with the same trouble share a line, so that the list stays short. */
+/* Return the tasks, worst and newest first. Three or more nodes with the same problem share one task. */
 export function tasksOf(boards, workloads) {
   const each = boards.flatMap((board) => board.problems.filter((p) => p.remedy).map((p) => ({
     problem: p, board, boards: 1, level: p.level, since: p.since, part: p.part, why: p.message, fix: p.remedy, run: p.command,
@@ -32,8 +33,8 @@ export function tasksOf(boards, workloads) {
     if (group.length < 3) return group;
     const same = (field) => group.every((t) => t[field] === shared[field]) && shared[field];
     return { ...shared, title: `${group.length.toLocaleString("en")} ${problem.plural}`, names: group.map((t) => t.board.name), run: same("run"),
-      fix: same("fix") || "Each board's page says what to do.", href: `#/problem/${encodeURIComponent(problem.type)}` };
+      fix: same("fix") || "Open each board's page to see how to fix it.", href: `#/problem/${encodeURIComponent(problem.type)}` };
   });
-  for (const w of workloads) if (w.trouble) found.push({ ...w.trouble, title: `${w.name} ${w.trouble.what}`, href: `#/workload/${w.id}` });
+  for (const w of workloads) if (w.problem) found.push({ ...w.problem, title: `${w.name} ${w.problem.what}`, href: `#/workload/${w.id}` });
   return found.sort((a, b) => worst([a]) - worst([b]) || b.since - a.since);
 }

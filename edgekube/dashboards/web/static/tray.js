@@ -1,4 +1,5 @@
-// Every board of a large fleet as one small board. Places with trouble come first, large and by name; the rest keeps its alphabetical order.
+// The tray is the overview of a large fleet: a grid with one small cell per node, grouped by zone.
+// Zones with problems come first and are shown larger, with their names. The others follow in alphabetical order.
 
 import { ORDER } from "./model.js";
 import { Choice, Component, html } from "./parts.js";
@@ -6,31 +7,31 @@ import { set, state } from "./state.js";
 import { LEVELS, groupBy, worst } from "./tasks.js";
 import { plural } from "./words.js";
 
-const LEVEL_WORDS = { down: ["needs you now", "need you now"], watch: ["needs a look", "need a look"], alone: ["on its own", "on their own"], well: ["well", "well"] };
+const LEVEL_WORDS = { down: ["critical", "critical"], watch: ["needs attention", "need attention"], alone: ["autonomous", "autonomous"], well: ["healthy", "healthy"] };
 const dataPercent = (b) => (b.dataBudgetBytes ? Math.floor((100 * (b.usage.dataTodayBytes ?? 0)) / b.dataBudgetBytes) : 0);
-/* Ways to colour the tray: by what `read` gives, else by that field of a board's usage. */
-const LENSES = {
+/* The ways to color the cells. The value comes from `read` if present, otherwise from the usage field named by the key. */
+const COLOR_MODES = {
   state: { label: "State" },
-  temperatureCelsius: { label: "Heat", steps: [45, 55, 65, 75], limit: 80, unit: " °C" },
+  temperatureCelsius: { label: "Temperature", steps: [45, 55, 65, 75], limit: 80, unit: " °C" },
   diskPercent: { label: "Disk", steps: [30, 45, 60, 75], limit: 85, unit: " %" },
   flashWearPercent: { label: "Card wear", steps: [20, 40, 60, 75], limit: 90, unit: " %" },
   memoryPercent: { label: "Memory", steps: [30, 50, 70, 85], limit: 95, unit: " %" },
   data: { label: "Data budget", steps: [20, 40, 60, 80], limit: 100, unit: " %", read: dataPercent },
 };
-const FEW_PLACES = 24;
+const MAX_NAMED_ZONES = 24;
 
-const valueOf = (b) => (b.isSilent ? undefined : LENSES[state.lens].read?.(b) ?? b.usage[state.lens]);
-const isBad = (b) => (state.lens === "state" ? b.level !== "well" : valueOf(b) >= LENSES[state.lens].limit);
+const valueOf = (b) => (b.isOffline ? undefined : COLOR_MODES[state.colorMode].read?.(b) ?? b.usage[state.colorMode]);
+const isBad = (b) => (state.colorMode === "state" ? b.level !== "well" : valueOf(b) >= COLOR_MODES[state.colorMode].limit);
 
-/* A board's class and words under the chosen lens. */
+/* Return [CSS class, status text] for a node in the selected color mode. */
 function cellOf(b) {
-  const { lens, only } = state, { steps, unit } = LENSES[lens], value = valueOf(b);
-  if (lens === "state") return [`is-${b.level}${only && only !== b.level ? " dim" : ""}`, b.problems[0]?.summary || "Working"];
-  if (value === undefined) return ["is-gone", "no news"];
+  const { colorMode, only } = state, { steps, unit } = COLOR_MODES[colorMode], value = valueOf(b);
+  if (colorMode === "state") return [`is-${b.level}${only && only !== b.level ? " dim" : ""}`, b.problems[0]?.summary || "Working"];
+  if (value === undefined) return ["is-gone", "no data"];
   return [isBad(b) ? "is-watch" : `heat-${steps.filter((step) => value >= step).length}`, value + unit];
 }
 
-/* One place; drawn again only when one of its boards, or the view, has changed. */
+/* One zone. It renders again only when one of its nodes or the view has changed. */
 class TrayPlace extends Component {
   shouldComponentUpdate({ boards, ...rest }) {
     const before = this.props;
@@ -39,26 +40,26 @@ class TrayPlace extends Component {
   render({ place, boards, isNamed, letter, tab }) {
     const cells = [...boards].sort((a, b) => ORDER.compare(a.name, b.name)).map((b) => [b.name, ...cellOf(b)]);
     if (isNamed) {
-      return html`<div class="place ${boards.length > 15 ? "large" : ""}"><h3>${place || "Without a place"}</h3><div>${cells.map(([name, look, says], i) =>
-        html`<a key=${name} class="cell ${look}" href="#/board/${name}" tabindex=${i ? -1 : tab} data-says="${name}: ${says}" aria-label="${name}: ${says}"></a>`)}</div></div>`;
+      return html`<div class="place ${boards.length > 15 ? "large" : ""}"><h3>${place || "No zone"}</h3><div>${cells.map(([name, cssClass, statusText], i) =>
+        html`<a key=${name} class="cell ${cssClass}" href="#/board/${name}" tabindex=${i ? -1 : tab} data-says="${name}: ${statusText}" aria-label="${name}: ${statusText}"></a>`)}</div></div>`;
     }
     return html`<a href="#/place/${place}" class=${boards.length > 5 ? "large" : ""} tabindex=${tab} data-says=${place} aria-label="${place}, ${plural(boards.length, "board")}">${letter && html`<b>${letter}</b>`}${
-      cells.map(([name, look, says]) => html`<i key=${name} class="cell ${look}" data-says="${name}: ${says}"></i>`)}</a>`;
+      cells.map(([name, cssClass, statusText]) => html`<i key=${name} class="cell ${cssClass}" data-says="${name}: ${statusText}"></i>`)}</a>`;
   }
 }
 
 export function Tray({ boards }) {
-  const { lens, only } = state, places = [...groupBy(boards, (b) => b.place)].sort((a, b) => ORDER.compare(a[0], b[0]));
-  const rank = ([, own]) => (lens === "state" ? worst(own) : -Math.max(0, ...own.filter(isBad).map(valueOf)));
-  const parts = groupBy(places, ([place, own]) => !place || places.length <= FEW_PLACES || own.some(isBad));
+  const { colorMode, only } = state, places = [...groupBy(boards, (b) => b.place)].sort((a, b) => ORDER.compare(a[0], b[0]));
+  const rank = ([, own]) => (colorMode === "state" ? worst(own) : -Math.max(0, ...own.filter(isBad).map(valueOf)));
+  const parts = groupBy(places, ([place, own]) => !place || places.length <= MAX_NAMED_ZONES || own.some(isBad));
   const named = (parts.get(true) || []).sort((a, b) => rank(a) - rank(b)), rest = parts.get(false) || [], letter = (i) => rest[i]?.[0][0].toUpperCase();
-  const draw = ([place, own], more) => html`<${TrayPlace} key=${place} place=${place} boards=${own} view=${lens + only} tab=${place === (named[0] || rest[0])[0] ? 0 : -1} ...${more} />`;
+  const draw = ([place, own], more) => html`<${TrayPlace} key=${place} place=${place} boards=${own} view=${colorMode + only} tab=${place === (named[0] || rest[0])[0] ? 0 : -1} ...${more} />`;
   return html`<section><div class="bar"><h2>${plural(boards.length, "board")}</h2>
-      <${Choice} label="Colour the boards by" options=${Object.entries(LENSES).filter(([key]) => key !== "data" || boards.some((b) => b.dataBudgetBytes)).map(([key, { label }]) => [key, label])} value=${lens} choose=${(key) => set({ lens: key, only: null })} /></div>
-    <div class="bar legend">${lens === "state" ? html`<${Levels} boards=${boards} />` : html`<${Ramp} ...${LENSES[lens]} />`}</div>
-    <div onMouseOver=${tell} onFocusIn=${tell} onKeyDown=${walk}>
+      <${Choice} label="Color the boards by" options=${Object.entries(COLOR_MODES).filter(([key]) => key !== "data" || boards.some((b) => b.dataBudgetBytes)).map(([key, { label }]) => [key, label])} value=${colorMode} choose=${(key) => set({ colorMode: key, only: null })} /></div>
+    <div class="bar legend">${colorMode === "state" ? html`<${Levels} boards=${boards} />` : html`<${Ramp} ...${COLOR_MODES[colorMode]} />`}</div>
+    <div onMouseOver=${showReadout} onFocusIn=${showReadout} onKeyDown=${moveFocus}>
       <div class="tray">${named.map((each) => draw(each, { isNamed: true }))}</div>
-      <div class="bar small">${rest.length > 0 && html`<h3>${plural(rest.length, "place")} ${lens === "state" ? "without trouble" : "below the limit"}</h3>`}<span id="readout"></span></div>
+      <div class="bar small">${rest.length > 0 && html`<h3>${plural(rest.length, "zone")} ${colorMode === "state" ? "without problems" : "below the limit"}</h3>`}<span id="readout"></span></div>
       <div class="rest">${rest.map((each, i) => draw(each, { letter: letter(i) !== letter(i - 1) && letter(i) }))}</div></div>
   </section>`;
 }
@@ -67,14 +68,14 @@ const Levels = ({ boards }) => LEVELS.map((level) => html`<button aria-pressed=$
   <span class="cell is-${level}"></span>${plural(boards.filter((b) => b.level === level).length, ...LEVEL_WORDS[level])}</button>`);
 
 const Ramp = ({ steps, limit, unit }) => html`<span>under ${steps[0]}${unit}</span><span class="ramp">${[0, 1, 2, 3, 4].map((i) => html`<i class="cell heat-${i}"></i>`)}</span>
-  <span>over ${steps[3]}${unit}</span><span><i class="cell is-watch"></i> too much, from ${limit}${unit}</span><span><i class="cell is-gone"></i> no news</span>`;
+  <span>over ${steps[3]}${unit}</span><span><i class="cell is-watch"></i> too high, ${limit}${unit} or more</span><span><i class="cell is-gone"></i> no data</span>`;
 
-function tell({ target }) {
+function showReadout({ target }) {
   if (target.dataset.says) document.getElementById("readout").textContent = target.dataset.says;
 }
 
-/* Arrow keys in the tray: it is one stop for the Tab key, not a thousand. */
-function walk(event) {
+/* Move the focus with the arrow keys. The whole tray is a single stop for the Tab key. */
+function moveFocus(event) {
   const step = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, -1], ArrowDown: [0, 1] }[event.key];
   if (!step) return;
   event.preventDefault();

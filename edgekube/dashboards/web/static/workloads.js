@@ -1,13 +1,13 @@
-// What runs where; and one workload with a pod's log and events.
+// The page that lists all workloads, and the page for one workload with a pod's log and events.
 
 import { Log } from "./log.js";
 import { ORDER, idOf, ownerOf } from "./model.js";
-import { Advice, Command, Denied, Facts, Lamp, NotFound, html } from "./parts.js";
+import { Advice, Command, Denied, Details, StatusLight, NotFound, html } from "./parts.js";
 import { Watched, sources, state } from "./state.js";
 import { groupBy, runState } from "./tasks.js";
-import { count, day, glue, since } from "./words.js";
+import { count, day, nonBreaking, since } from "./words.js";
 
-const LEGEND = { down: "does not run", gone: "not ready yet", alone: "runs, but has no link", well: "runs" };
+const LEGEND = { down: "not running", gone: "not ready yet", alone: "running on an offline node", well: "running" };
 const byLevel = (w) => groupBy(w.runs, (place) => runState(place)[0]);
 const isOff = (w) => w.want > 0 && (sources.boards.isDenied ? !w.have : !["well", "alone"].some((level) => byLevel(w).has(level)));
 
@@ -18,34 +18,34 @@ function WorkloadName({ workload: w }) {
 
 function Running({ workload: w, levels }) {
   const missing = levels.get("down") || [], alone = levels.get("alone")?.length;
-  if (w.want < 2) return !w.want ? "No pod is wanted" : levels.has("well") ? "Runs" : alone ? "Runs, but its board has no link" : levels.has("gone") ? "Not ready yet" : "Does not run";
+  if (w.want < 2) return !w.want ? "No pods are requested" : levels.has("well") ? "Running" : alone ? "Running on an offline node" : levels.has("gone") ? "Not ready yet" : "Not running";
   return html`${count(w.have)} of ${count(w.want)} are ready${missing.slice(0, 3).map(({ board }, i) =>
-    html`${i ? ", " : "; not on "}<a href="#/board/${board.name}">${board.name}</a>`)}${missing.length > 3 && ` and ${missing.length - 3} more`}${alone && `; ${alone} without a link`}`;
+    html`${i ? ", " : ", not running on "}<a href="#/board/${board.name}">${board.name}</a>`)}${missing.length > 3 && ` and ${missing.length - 3} more`}${alone && `, ${alone} on offline nodes`}`;
 }
 
-/* Many pods: a bar in stretches, the missing ones first and never too thin to see. */
+/* The view for large fleets. Each workload has a bar with one segment per status, starting with the failed pods. */
 export const Workloads = ({ list }) => html`<ul class="workloads">${list.map((w) => [w, byLevel(w)]).map(([w, levels]) => html`<li key=${w.id}><${WorkloadName} workload=${w} />
   <span><span class="strip" aria-hidden="true">${Object.keys(LEGEND).map((level) => levels.has(level) && html`<i class="is-${level}" style="flex-grow:${levels.get(level).length}"></i>`)}</span>
     <small><${Running} workload=${w} levels=${levels} /></small></span></li>`)}</ul>`;
 
-/* Few boards: workloads down, boards across. */
+/* The view for small fleets: a table with one row per workload and one column per node. */
 const Matrix = ({ boards, list }) => html`<table class="matrix"><thead><tr><td></td>${boards.map((b) => html`<th scope="col"><a href="#/board/${b.name}">${b.name}</a></th>`)}</tr></thead>
   <tbody>${list.map((w) => html`<tr key=${w.id}><th scope="row"><${WorkloadName} workload=${w} /></th>${boards.map((b) => {
-    const place = w.runs.find(({ board }) => board === b), [level, says] = place ? runState(place) : [];
-    return html`<td>${place && html`<a href="#/workload/${w.id}/${b.name}" aria-label="${w.name} on ${b.name}: ${says}"><${Lamp} level=${level} /></a>`}</td>`;
+    const place = w.runs.find(({ board }) => board === b), [level, statusText] = place ? runState(place) : [];
+    return html`<td>${place && html`<a href="#/workload/${w.id}/${b.name}" aria-label="${w.name} on ${b.name}: ${statusText}"><${StatusLight} level=${level} /></a>`}</td>`;
   })}</tr>`)}</tbody></table>`;
 
 function heading(workloads) {
   const off = workloads.filter(isOff).map((w) => w.name), partly = workloads.filter((w) => w.have && w.have < w.want).length;
-  if (off.length) return `${off.length > 3 ? `${off.length} workloads` : new Intl.ListFormat("en").format(off)} ${off.length > 1 ? "do" : "does"} not run.`;
-  return `Every workload runs${partly ? `, ${partly} not everywhere` : ""}.`;
+  if (off.length) return `${off.length > 3 ? `${off.length} workloads` : new Intl.ListFormat("en").format(off)} ${off.length > 1 ? "are" : "is"} not running.`;
+  return `Every workload is running${partly ? `, ${partly} of them only partly` : ""}.`;
 }
 
 export function WorkloadsPage() {
   const { boards, workloads } = state.fleet, { isDenied } = sources.deployments;
-  if (!workloads.length && isDenied) return html`<h1 tabindex="-1">You may not see workloads.</h1>`;
-  if (!workloads.length) return html`<h1 tabindex="-1">No workload yet.</h1><p>Start one from your laptop:</p><${Command} text="kubectl apply -f workload.yaml" />`;
-  return html`<h1 tabindex="-1">${heading(workloads)}</h1>${isDenied && html`<${Denied} what="Deployments: these are the pods that boards name" />`}
+  if (!workloads.length && isDenied) return html`<h1 tabindex="-1">You do not have permission to view workloads.</h1>`;
+  if (!workloads.length) return html`<h1 tabindex="-1">No workloads yet.</h1><p>Start one from your laptop:</p><${Command} text="kubectl apply -f workload.yaml" />`;
+  return html`<h1 tabindex="-1">${heading(workloads)}</h1>${isDenied && html`<${Denied} what="Deployments, so this page shows only the pods that nodes report" />`}
     <div class="bar legend">${Object.entries(LEGEND).reverse().map(([level, text]) => html`<span><i class="cell is-${level}"></i> ${text}</span>`)}</div>
     ${boards.length > (innerWidth < 600 ? 6 : 12) ? html`<${Workloads} list=${workloads} />` : html`<${Matrix} boards=${[...boards].sort((a, b) => ORDER.compare(a.name, b.name))} list=${workloads} />`}`;
 }
@@ -53,13 +53,13 @@ export function WorkloadsPage() {
 const timeOf = (event) => new Date(event.series?.lastObservedTime || event.lastTimestamp || event.eventTime || event.metadata.creationTimestamp);
 
 const Events = ({ namespace, uid }) => html`<${Watched} key=${uid} path="/api/v1/namespaces/${namespace}/events" query=${{ fieldSelector: `involvedObject.uid=${uid}` }} draw=${({ all, isDenied }) =>
-  (isDenied ? html`<${Denied} what="events" />` : !all.length ? html`<p class="muted">None lately.</p>` : html`<ol class="events">${all.reverse().sort((a, b) => timeOf(b) - timeOf(a)).slice(0, 20).map((e) =>
-    html`<li class=${e.type === "Warning" ? "Warning" : ""}><time>${day(timeOf(e))}</time><span>${!e.message?.startsWith(e.reason) && html`<b>${e.reason}</b> `}${glue(e.message)}${e.count > 1 && ` (${e.count} times)`}</span></li>`)}</ol>`)} />`;
+  (isDenied ? html`<${Denied} what="events" />` : !all.length ? html`<p class="muted">No recent events.</p>` : html`<ol class="events">${all.reverse().sort((a, b) => timeOf(b) - timeOf(a)).slice(0, 20).map((e) =>
+    html`<li class=${e.type === "Warning" ? "Warning" : ""}><time>${day(timeOf(e))}</time><span>${!e.message?.startsWith(e.reason) && html`<b>${e.reason}</b> `}${nonBreaking(e.message)}${e.count > 1 && ` (${e.count} times)`}</span></li>`)}</ol>`)} />`;
 
 const Pick = ({ label, names, value, base }) => names.length > 1 && html`<label class="pick">${label} <select value=${value} onChange=${(e) => (location.hash = `${base}/${e.target.value}`)}>${
   names.map((name) => html`<option key=${name} value=${name}>${name}</option>`)}</select></label>`;
 
-/* Log and events are a pod's; which one, the address says, so that a link can be sent to somebody. */
+/* Show the log and events of one pod. The URL selects the pod, so that users can share a link to it. */
 function Pod({ workload: w, board, pods, podName, containerName }) {
   const pod = pods.find((p) => p.metadata.name === podName) || pods.find((p) => p.status.phase === "Running" && !p.metadata.deletionTimestamp) || pods[0];
   const { name, uid = w.uid } = pod?.metadata || {}, containers = pod ? [...pod.spec.containers, ...(pod.spec.initContainers || [])] : [];
@@ -68,22 +68,22 @@ function Pod({ workload: w, board, pods, podName, containerName }) {
         <${Pick} label="on" names=${w.runs.map((place) => place.board.name)} value=${board.name} base=${base} />
         <${Pick} label="pod" names=${pods.map((p) => p.metadata.name)} value=${name} base="${base}/${board.name}" />
         <${Pick} label="container" names=${containers.map((c) => c.name)} value=${container?.name} base="${base}/${board.name}/${name}" />`}</div>
-      ${board?.isSilent && html`<p class="nothing">${board.name} is silent. Its log is kept there and can be read when the board is back.</p>`}
-      ${board && pod ? html`<${Log} key=${uid + container.name} pod=${pod} container=${container.name} isReachable=${!board.isSilent && state.link === "live"} />
-        <${Command} text="kubectl -n ${w.namespace} logs -f ${name} -c ${container.name}" />` : html`<p class="nothing">No pod of it is on a board.</p>`}</section>
+      ${board?.isOffline && html`<p class="nothing">${board.name} is offline. The log is stored on that node, and you can read it when the node reconnects.</p>`}
+      ${board && pod ? html`<${Log} key=${uid + container.name} pod=${pod} container=${container.name} isReachable=${!board.isOffline && state.connection === "live"} />
+        <${Command} text="kubectl -n ${w.namespace} logs -f ${name} -c ${container.name}" />` : html`<p class="nothing">No pod of this workload is on a node.</p>`}</section>
     <div>${uid && html`<h2>Events</h2><${Events} namespace=${w.namespace} uid=${uid} />`}
-      <h2>About it</h2><${Facts} of=${{ Board: board && html`<a href="#/board/${board.name}">${board.name}</a>`, Pod: name, Image: container?.image, Kind: w.kind, Namespace: w.namespace }} /></div></div>`;
+      <h2>Details</h2><${Details} of=${{ Board: board && html`<a href="#/board/${board.name}">${board.name}</a>`, Pod: name, Image: container?.image, Kind: w.kind, Namespace: w.namespace }} /></div></div>`;
 }
 
 export function Workload({ path: [namespace, kind, name, on, podName, containerName] }) {
   const w = state.fleet.workloads.find(({ id }) => id === `${namespace}/${kind}/${name}`);
   if (!w) return html`<${NotFound} name=${name} />`;
-  const online = w.runs.filter(({ board }) => !board.isSilent), t = w.trouble, levels = byLevel(w);
+  const online = w.runs.filter(({ board }) => !board.isOffline), t = w.problem, levels = byLevel(w);
   const { board, run } = w.runs.find(({ board }) => board.name === on) || online.find(({ run }) => run.reason) || online[0] || w.runs[0] || {};
   const level = t?.level || (levels.has("well") && levels.has("down") ? "watch" : Object.keys(LEGEND).find((each) => levels.has(each)) || "gone");
   const show = (pods) => html`<${Pod} workload=${w} board=${board} pods=${pods} podName=${podName || run?.pod} containerName=${containerName} />`;
   return html`<h1 tabindex="-1">${w.name}</h1>
-    <p class="says"><${Lamp} level=${level} /><span>${t?.since ? since(`It ${t.what}`, t.since) : html`<${Running} workload=${w} levels=${levels} />`}</span></p>
+    <p class="says"><${StatusLight} level=${level} /><span>${t?.since ? since(`It ${t.what}`, t.since) : html`<${Running} workload=${w} levels=${levels} />`}</span></p>
     ${t && html`<${Advice} ...${t} />`}
     ${board ? html`<${Watched} key=${board.name} path="/api/v1/namespaces/${namespace}/pods" query=${{ fieldSelector: `spec.nodeName=${board.name}` }}
       draw=${({ all, isDenied }) => (isDenied ? html`<${Denied} what="pods and their logs" />` : show(all.filter((pod) => idOf(ownerOf(pod)) === w.id)))} />` : show(w.pending)}`;
