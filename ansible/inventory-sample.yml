@@ -1,7 +1,7 @@
 ---
 k3s_cluster:
   children:
-    server:  # One, or three for a cluster that outlives any of them.
+    server:  # List one server, or three so that the cluster survives the loss of one.
       hosts:
         192.168.1.10:
     agent:
@@ -13,6 +13,6 @@ k3s_cluster:
     # sudo on Raspberry Pi OS asks for this user's password, so run the playbooks with --ask-become-pass.
     ansible_user: pi
     ansible_pipelining: true
-    # What `edgekube bundle --output` wrote.
+    # The output directory of `edgekube bundle`.
     airgap_dir: "{{ inventory_dir }}/bundle"
-    # All variables: ansible-doc --type role edgekube.fleet.edgekube
+    # To list all variables, run: ansible-doc --type role edgekube.fleet.edgekube

@@ -1,7 +1,8 @@
 #!/bin/sh
-# First boot of a card from `edgekube board prepare`, with the settings in first-boot.env beside it.
-#   first-boot.sh        (from cloud-init or systemd.run=) enables a service for the following
-#   first-boot.sh run    sets the board up; the service repeats it, also after a power cut, until it has succeeded once
+# Set up a board on its first boot from an SD card that `edgekube board prepare` wrote.
+# The settings are in first-boot.env, next to this script.
+#   first-boot.sh        Enable a service that runs the setup. cloud-init or systemd.run= calls this.
+#   first-boot.sh run    Run the setup. The service retries until it succeeds, even after a power cut.
 set -eu
 here=$(dirname "$(readlink -f "$0")")
 boot=$(dirname "$here")
@@ -28,7 +29,7 @@ UNIT
         systemctl start --no-block $unit
         return
     fi
-    # This boot ends with a reboot; the next one brings up the network.
+    # This boot ends with a reboot. The network comes up on the next boot.
     set_name
     [ ! -e "$here/wifi.nmconnection" ] || set_wifi
     sync
@@ -59,13 +60,13 @@ set_wifi() (
     fi
 )
 
-# Raspberry Pi OS keeps the radio off until it is told the country.
+# Raspberry Pi OS keeps Wi-Fi disabled until the country is set.
 unblock_wifi() {
     ! command -v raspi-config > /dev/null || raspi-config nonint do_wifi_country "$WIFI_COUNTRY" || true
     ! command -v nmcli > /dev/null || nmcli radio wifi on || true
 }
 
-# For the first user; for root where nobody has made one who can log in.
+# Add the SSH keys for the first user, or for root if there is no user who can log in.
 add_ssh_keys() (
     umask 077
     account=$(getent passwd 1000 | grep 'sh$' || getent passwd 0)
@@ -79,7 +80,7 @@ add_ssh_keys() (
     echo "ssh keys are added for $user"
 )
 
-# A board without a battery starts at the date of its image.
+# A board without a clock battery boots with the date of its OS image, so move the clock forward.
 advance_clock() {
     prepared=$(cat "$here/prepared-at" 2>/dev/null || echo 0)
     [ "$(date +%s)" -ge "$prepared" ] || systemd-detect-virt --quiet --container || date --set "@$prepared"
@@ -104,14 +105,15 @@ install_edgekube() {
         [ -z "$ROLE" ]  # With a role to install, fail now and retry until the package is installed.
         return
     fi
-    # This reloads systemd, which feeds no watchdog meanwhile: services start afterwards, even if it fails.
+    # This reloads systemd, which does not reset the watchdog timer during a reload.
+    # Services are therefore started afterward, even if this step fails.
     status=0
     edgekube board prepare ${SKIP:+--skip "$SKIP"} || status=$?
     [ -z "$ROLE" ] || edgekube install
     return $status
 }
 
-# Every user of the board can read this partition: the secrets go.
+# Delete the secrets, because every user on the board can read the boot partition.
 finish() {
     sync
     for file in token wifi.nmconnection wpa_supplicant.conf undo-first-boot.json; do
@@ -123,7 +125,8 @@ finish() {
     echo "done"
 }
 
-# For the journal, and for whoever puts the card back into a laptop. The same failure is not written again.
+# Log to the journal and to the boot partition, where the user can read the log on a laptop.
+# If the same failure repeats, do not write it to the SD card again.
 keep_log() {
     cat /run/edgekube-first-boot.log >&3
     cmp -s /run/edgekube-first-boot.log "$boot/edgekube-first-boot.log" || cp /run/edgekube-first-boot.log "$boot"

@@ -1,5 +1,6 @@
 ---
-# Installs the inventory's hosts that are not in the cluster yet; with -e node=HOST[,HOST] it looks at no other agent.
+# Install the hosts in the inventory that have not joined the cluster yet.
+# With -e node=HOST[,HOST], the playbook does not connect to any other agent.
 - name: Check hosts and files
   ansible.builtin.import_playbook: preflight.yml
   vars:

@@ -5,7 +5,7 @@
   become: true
   any_errors_fatal: true
   pre_tasks:
-    - name: Leave out the agents whose volumes are not wanted
+    - name: Skip the agents unless volumes are backed up
       ansible.builtin.meta: end_host
       when: not backup_volumes | bool and not edgekube_is_server
   roles:

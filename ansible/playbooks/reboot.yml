@@ -1,5 +1,5 @@
 ---
-- name: Look at the fleet
+- name: Gather facts about the fleet
   hosts: "{{ groups | edgekube.fleet.members or 'server' }}"
   gather_facts: false
   become: true
@@ -12,14 +12,14 @@
         name: edgekube.fleet.edgekube
         tasks_from: order
 
-- name: Servers, one at a time
+- name: Reboot the servers one at a time
   hosts: "{{ hostvars.localhost.edgekube_order.servers | default('!all', true) }}"
   serial: 1
   gather_facts: false
   become: true
   any_errors_fatal: true
   tasks:
-    - name: Wait until the cluster can do without this server
+    - name: Wait until etcd can keep its quorum without this server
       ansible.builtin.import_role:
         name: edgekube.fleet.edgekube
         tasks_from: quorum
@@ -29,7 +29,7 @@
         name: edgekube.fleet.edgekube
         tasks_from: reboot
 
-- name: Agents, in batches
+- name: Reboot the agents in batches
   hosts: "{{ groups | edgekube.fleet.members('agent') or '!all' }}"
   serial: "{{ hostvars.localhost.edgekube_order.batch | default(1) }}"
   gather_facts: false

@@ -4,7 +4,7 @@
   vars:
     edgekube_restoring: true
 
-- name: Put back the snapshot and the volumes
+- name: Restore the snapshot and the volumes
   hosts: "{{ groups | edgekube.fleet.members or 'server' }}"
   gather_facts: false
   become: true
@@ -12,7 +12,7 @@
   roles:
     - edgekube.fleet.edgekube
   tasks:
-    - name: Put back the snapshot and the volumes
+    - name: Restore the snapshot and the volumes
       ansible.builtin.import_role:
         name: edgekube.fleet.backup
         tasks_from: restore

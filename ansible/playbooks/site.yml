@@ -2,5 +2,5 @@
 - name: Check hosts and files
   ansible.builtin.import_playbook: preflight.yml
 
-- name: Make the fleet as the inventory says
+- name: Configure the fleet to match the inventory
   ansible.builtin.import_playbook: converge.yml

@@ -1,9 +1,9 @@
 ---
-# Pods run on while their agent restarts, so no node is drained.
+# Pods keep running while the agent restarts, so this playbook does not drain nodes.
 - name: Check hosts and files
   ansible.builtin.import_playbook: preflight.yml
 
-- name: Keep a way back
+- name: Prepare for a rollback
   hosts: "{{ groups | edgekube.fleet.members or 'server' }}"
   gather_facts: false
   become: true
@@ -12,7 +12,7 @@
     - name: Check that the host is in the cluster
       ansible.builtin.assert:
         that: ansible_facts.edgekube.node_of != '' or ansible_facts.edgekube.server_of != ''
-        fail_msg: This host is in no cluster; run edgekube.fleet.add_node, or leave it out by --limit.
+        fail_msg: This host has not joined a cluster. Run edgekube.fleet.add_node, or exclude the host with --limit.
         quiet: true
 
     - name: Save a snapshot on each server

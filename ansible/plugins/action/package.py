@@ -1,4 +1,4 @@
-"""Sends a host the files of a bundle that it lacks, as one archive, and runs the module of this name."""
+"""Upload the bundle files that a host lacks as one archive, then run the `package` module."""
 
 import shlex
 import tempfile
@@ -13,7 +13,7 @@ INSTALLED = shlex.join(["dpkg-query", "--show", r"--showformat=${db:Status-Statu
 
 
 class ActionModule(ActionBase):
-    """The control node's half of edgekube.fleet.package."""
+    """The part of edgekube.fleet.package that runs on the control node."""
 
     def run(self, tmp=None, task_vars=None):
         """Return the task's result."""

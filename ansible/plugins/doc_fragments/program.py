@@ -1,13 +1,13 @@
-"""Documentation of what all modules share that call the program."""
+"""Shared documentation for the modules that run the edgekube executable."""
 
 
 class ModuleDocFragment:
-    """The option `program`."""
+    """Documents the `program` option."""
 
     DOCUMENTATION = """
 options:
   program:
-    description: The edgekube program. In check mode M(edgekube.fleet.package) returns one that is not installed.
+    description: The edgekube executable. In check mode, M(edgekube.fleet.package) returns the path of a temporary copy.
     type: path
     default: /usr/bin/edgekube
 """

@@ -1,15 +1,15 @@
-"""Filter that finds servers and agents under the group names of the k3s collections."""
+"""A filter that lists servers and agents, using the same group names as the k3s collections."""
 
 DOCUMENTATION = """
 name: members
 short_description: List the servers or the agents of an inventory
 description:
-  - Servers are in the group C(server) or C(master), agents in C(agent) or C(node). A host in both is a server.
+  - Servers are in the group C(server) or C(master), and agents are in C(agent) or C(node). A host in both is a server.
 author: The edgekube authors
 positional: role
 options:
   _input: {description: The variable C(groups)., type: dict, required: true}
-  role: {description: Which hosts., type: str, choices: [all, server, agent], default: all}
+  role: {description: The kind of hosts to list., type: str, choices: [all, server, agent], default: all}
 """
 RETURN = """
 _value: {description: Host names in the order of the inventory., type: list}

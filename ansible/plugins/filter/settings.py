@@ -1,4 +1,4 @@
-"""Filter that reads the flags and configuration files of k3s as settings of edgekube."""
+"""A filter that translates k3s flags and configuration files into edgekube settings."""
 
 import re
 import shlex
@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 DOCUMENTATION = """
 name: settings
-short_description: Merge command lines and configurations, of edgekube or k3s, into settings
+short_description: Merge edgekube or k3s command lines and configurations into edgekube settings
 description:
-  - Later values win; those of flags that may be repeated add up. Flags of k3s get their names in edgekube.
-  - Flags for parts of k3s that edgekube does not have are left out. All others are left for edgekube to check.
+  - Later values override earlier ones, but repeatable flags accumulate. k3s flags are renamed to their edgekube equivalents.
+  - Flags for k3s components that edgekube does not have are ignored. All other flags are passed on, and edgekube validates them.
 author: The edgekube authors
 options:
   _input: {description: Command lines and dictionaries., type: list, elements: raw, required: true}
@@ -38,7 +38,8 @@ REPLACED = {
     "flannel-backend=host-gw": ("network", "routes"),
     "flannel-backend=vxlan": ("network", "vxlan"),
 }
-# Other backends of flannel are not among them: who asks for WireGuard must not get plain text.
+# Other flannel backends are deliberately not ignored. A user who requests WireGuard must get an error
+# instead of unencrypted traffic.
 IGNORED = re.compile(
     r"disable(-agent|-cloud-controller|-helm-controller)?|write-kubeconfig.*|secrets-encryption|snapshotter"
     r"|prefer-bundled-bin|etcd-expose-metrics|kube-(controller-manager|scheduler|proxy)-arg|(agent-)?token"
@@ -49,7 +50,11 @@ COMMA_SEPARATED = {"node-labels", "register-with-taints"}
 
 
 def parse(line):
-    """Return the flags of a command line as pairs; a flag without a value has True. Raises ValueError."""
+    """Parse a command line into (flag, value) pairs. A flag without a value gets True.
+
+    Raises:
+        ValueError: A word is neither a flag nor the value of a flag.
+    """
     pairs = []
     for word in shlex.split(line):
         if word.startswith("--"):
@@ -63,7 +68,7 @@ def parse(line):
 
 
 def flatten(source):
-    """Yield each flag of a command line or dictionary with one value at a time."""
+    """Yield the (flag, value) pairs of a command line or dictionary, with one pair per list item."""
     for name, values in source.items() if isinstance(source, Mapping) else parse(source or ""):
         for value in values if isinstance(values, list) else [values]:
             if name in WRAPPERS:
@@ -75,7 +80,7 @@ def flatten(source):
 
 
 def settings(sources):
-    """Return the merged settings, and the flags that were left out."""
+    """Return a dictionary with the merged `settings` and the list of `ignored` flags."""
     merged, ignored = {}, []
     for source in sources:
         for flag, given in flatten(source):

@@ -1,4 +1,4 @@
-"""Inventory plug-in that reads the nodes of a cluster."""
+"""An inventory plugin that lists the nodes of a cluster."""
 
 import json
 import subprocess
@@ -8,22 +8,22 @@ from ansible.utils.unsafe_proxy import wrap_var
 
 from ansible.plugins.inventory import BaseInventoryPlugin, Constructable
 
-from ..plugin_utils.node_claims import address_of, is_server, objections
+from ..plugin_utils.node_claims import address_of, is_server, skip_reasons
 
 DOCUMENTATION = """
 name: cluster
 short_description: The nodes of an edgekube cluster
 description:
-  - Reads a file whose name ends with C(edgekube.yml) or C(edgekube.yaml), and asks the cluster by C(edgekube get).
-  - Makes the groups C(server) and C(agent) below C(k3s_cluster), and C(ready) and C(not_ready).
+  - Reads a file whose name ends with C(edgekube.yml) or C(edgekube.yaml), and queries the cluster with C(edgekube get).
+  - Creates the groups C(server) and C(agent) as children of C(k3s_cluster), and the groups C(ready) and C(not_ready).
   - Hosts have C(ansible_host), C(edgekube_labels), C(edgekube_conditions) and C(edgekube_node_info).
-  - Leaves out, with a warning, boards that claim another machine's address or are named like a group.
+  - Skips a node with a warning if it reports another machine's address or has the name of a group.
 author: The edgekube authors
 extends_documentation_fragment: ansible.builtin.constructed
 options:
-  plugin: {description: Marks the file as this plug-in's., required: true, choices: [edgekube.fleet.cluster]}
-  kubeconfig: {description: By default the one that kubectl uses., type: path}
-  context: {description: By default the current one., type: str}
+  plugin: {description: Identifies the file as a source for this plugin., required: true, choices: [edgekube.fleet.cluster]}
+  kubeconfig: {description: The kubeconfig file. The default is the one that kubectl uses., type: path}
+  context: {description: The kubeconfig context. The default is the current one., type: str}
   program: {description: The edgekube program., type: str, default: edgekube}
 """
 EXAMPLES = """
@@ -44,7 +44,7 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
     NAME = "edgekube.fleet.cluster"
 
     def verify_file(self, path):
-        """Tell whether the file is meant for this plug-in."""
+        """Return whether the file is a source for this plugin."""
         return super().verify_file(path) and path.endswith(("edgekube.yml", "edgekube.yaml"))
 
     def parse(self, inventory, loader, path, cache=True):  # noqa: FBT002 - Ansible's signature
@@ -58,10 +58,10 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
         subsets = self._get("/api/v1/namespaces/default/endpoints/kubernetes").get("subsets", ())
         servers = {address["ip"] for subset in subsets for address in subset.get("addresses", ())}
         nodes = self._get("/api/v1/nodes")["items"]
-        left_out = objections(nodes, servers, groups={*inventory.groups, *self.get_option("groups")})
-        for name, why in left_out.items():
-            self.display.warning(f"node {name} is left out: {why}")
-        nodes = [node for node in nodes if node["metadata"]["name"] not in left_out]
+        skipped = skip_reasons(nodes, servers, groups={*inventory.groups, *self.get_option("groups")})
+        for name, why in skipped.items():
+            self.display.warning(f"node {name} is skipped: {why}")
+        nodes = [node for node in nodes if node["metadata"]["name"] not in skipped]
         for node in nodes:
             self._add_node(node, "server" if is_server(node) else "agent")
         for address in sorted(servers - set(map(address_of, nodes))):
@@ -94,10 +94,10 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
         ]
         command = [self.get_option("program"), "get", "--raw", path, *flags]
         try:
-            result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - the user's own
+            result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - the user configures the command
         except OSError as error:
             raise AnsibleParserError(
-                f"{command[0]}: {error.strerror}; install edgekube on this computer"
+                f"{command[0]}: {error.strerror}. Install edgekube on this computer"
             ) from error
         if result.returncode:
             raise AnsibleParserError(result.stderr.strip())

@@ -1,4 +1,4 @@
-"""Lookup of a host's part of a bundle."""
+"""A lookup plugin that finds the files that a host needs in a bundle."""
 
 from pathlib import Path
 
@@ -15,10 +15,10 @@ description:
   - Fails if the bundle has no package, or no dependencies, for the host.
 author: The edgekube authors
 options:
-  _terms: {description: The folder that C(edgekube bundle) or C(make deb) wrote., required: true}
-  architecture: {description: As dpkg names it., type: str, required: true}
+  _terms: {description: The output directory of C(edgekube bundle) or C(make deb)., required: true}
+  architecture: {description: The dpkg architecture of the host., type: str, required: true}
   release: {description: Code name of the distribution., type: str, required: true}
-  version: {description: Needed if the folder has several., type: str, default: ""}
+  version: {description: The version to select if the directory contains several., type: str, default: ""}
 """
 RETURN = """
 _raw:
@@ -31,7 +31,7 @@ class LookupModule(LookupBase):
     """edgekube.fleet.bundle."""
 
     def run(self, terms, variables=None, **kwargs):
-        """Return the host's part of each folder."""
+        """Return the files that the host needs from each bundle directory."""
         self.set_options(var_options=variables, direct=kwargs)
         host = {name: self.get_option(name) for name in ("architecture", "release", "version")}
         try:

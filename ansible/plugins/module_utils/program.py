@@ -1,4 +1,4 @@
-"""Calls of the edgekube program on a board."""
+"""Run the edgekube executable from a module on a managed host."""
 
 import json
 
@@ -6,7 +6,7 @@ PROGRAM = "/usr/bin/edgekube"
 
 
 def converge(module, words, stdin=None):
-    """Run a verb that has `--dry-run` and `-o json`, and end the module with its report."""
+    """Run a subcommand that supports `--dry-run` and `-o json`, and exit the module with its report."""
     command = [module.params["program"], *words, "-o", "json", *(["--dry-run"] if module.check_mode else [])]
     report = json.loads(output_of(module, command, data=stdin))
     diff = report.pop("diff", "")
@@ -20,7 +20,7 @@ def converge(module, words, stdin=None):
 
 
 def output_of(module, command, **options):
-    """Return what a command prints; ends the module with its error if it fails."""
+    """Run a command and return its standard output. If the command fails, fail the module."""
     code, output, errors = module.run_command(command, expand_user_and_vars=False, **options)
     if code:
         module.fail_json(msg=errors.strip() or output.strip(), cmd=command, rc=code, stdout=output)

@@ -1,4 +1,4 @@
-"""Module that tells what a host is, and what it has of edgekube."""
+"""A module that gathers facts about a host and its edgekube installation."""
 
 import hashlib
 import json
@@ -19,7 +19,7 @@ description:
 author: The edgekube authors
 options:
   data_dir:
-    description: The data directory, unless the host's settings name one.
+    description: The data directory to use if the host's configuration file does not set one.
     type: path
     default: /var/lib/edgekube
 """
@@ -29,29 +29,29 @@ EXAMPLES = """
 """
 RETURN = """
 ansible_facts:
-  description: The facts, below the key C(edgekube). What a host does not have is an empty string.
+  description: The facts, under the key C(edgekube). A value that does not apply to the host is an empty string.
   returned: success
   type: dict
   contains:
-    architecture: {description: As dpkg names it., type: str}
+    architecture: {description: The dpkg architecture., type: str}
     release: {description: Code name of the distribution., type: str}
-    hostname: {description: In lower case., type: str}
-    version: {description: Of the installed package., type: str}
-    has_etcd: {description: Whether that program is installed., type: bool}
-    config: {description: Text of the settings file., type: str}
+    hostname: {description: The host name in lowercase., type: str}
+    version: {description: The version of the installed package., type: str}
+    has_etcd: {description: Whether etcd is installed., type: bool}
+    config: {description: The contents of the configuration file., type: str}
     data_dir: {description: The data directory., type: str}
-    server_of: {description: Fingerprint of the cluster whose server this is., type: str}
-    server_is_running: {description: Whether its unit is active., type: bool}
-    node_of: {description: Fingerprint of the cluster that its agent has joined., type: str}
-    node_name: {description: The name by which it has joined., type: str}
-    join_code: {description: The code that it shows while it waits for approval., type: str}
-    join_status: {description: Why it has not joined., type: str}
+    server_of: {description: The CA fingerprint of the cluster that this host is a server of., type: str}
+    server_is_running: {description: Whether the server's systemd unit is active., type: bool}
+    node_of: {description: The CA fingerprint of the cluster that the agent has joined., type: str}
+    node_name: {description: The name of the host's Node., type: str}
+    join_code: {description: The code that the agent shows while it waits for approval., type: str}
+    join_status: {description: The reason why the agent has not joined., type: str}
     images: {description: Checksums of the image archives that the collection has imported., type: list}
 """
 
 
 def read(path):
-    """Return the text of a file, "" if there is none."""
+    """Return the text of a file, or "" if the file does not exist."""
     try:
         return Path(path).read_text(encoding="utf-8")
     except FileNotFoundError:
@@ -59,7 +59,7 @@ def read(path):
 
 
 def search(pattern, text):
-    """Return the group of the first line that matches, "" if none does."""
+    """Return the first capture group of the first matching line, or "" if no line matches."""
     found = re.search(pattern, text, re.MULTILINE)
     return found[1].strip("\"'") if found else ""
 

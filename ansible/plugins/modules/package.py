@@ -1,4 +1,4 @@
-"""Module that installs or removes the Debian package; the action plug-in of this name sends the files."""
+"""A module that installs or removes the Debian package. The `package` action plugin uploads the files."""
 
 import re
 import shutil
@@ -13,10 +13,10 @@ DOCUMENTATION = """
 module: package
 short_description: Install the edgekube package from the control node, or remove it
 description:
-  - Sends a host its part of a bundle, without the Debian packages that it has already, and installs it offline.
-  - From a folder with only the package, apt takes the dependencies from the host's mirrors.
-  - No service is started or restarted; M(edgekube.fleet.services) does that.
-  - In check mode the package is unpacked to a temporary directory, so that later tasks can ask it what they would change.
+  - Uploads the files that a host needs from a bundle and installs them offline. Packages that are already installed are not uploaded.
+  - If the directory contains only the edgekube package, apt downloads the dependencies from the host's mirrors.
+  - This module does not start or restart services. Use M(edgekube.fleet.services) for that.
+  - In check mode the package is unpacked to a temporary directory, so that later tasks can run it to preview their changes.
 author: The edgekube authors
 options:
   state:
@@ -25,10 +25,10 @@ options:
     choices: [present, absent]
     default: present
   bundle:
-    description: What the lookup P(edgekube.fleet.bundle#lookup) returns for this host.
+    description: The result of P(edgekube.fleet.bundle#lookup) for this host.
     type: dict
   archive:
-    description: For the action plug-in only.
+    description: The uploaded archive. Only the action plugin sets this option.
     type: path
 """
 EXAMPLES = """
@@ -38,7 +38,7 @@ EXAMPLES = """
 """
 RETURN = """
 program:
-  description: The program of the wanted version.
+  description: The path of the edgekube executable with the requested version.
   returned: when O(state=present)
   type: str
 unpacked:
@@ -57,7 +57,7 @@ ENVIRONMENT = {"DEBIAN_FRONTEND": "noninteractive", "EDGEKUBE_SKIP_INSTALL": "1"
 
 def install(module):
     """Install from the archive, or in check mode only unpack the package."""
-    # Not /tmp, which is in memory since Debian 13.
+    # Avoid /tmp, which is stored in memory on Debian 13 and later.
     folder = Path(tempfile.mkdtemp(prefix="edgekube-", dir="/var/tmp"))
     package, kept = str(folder / module.params["bundle"]["package"]), False
     try:
@@ -79,18 +79,22 @@ def install(module):
 
 
 def unneeded(module, *without, weak):
-    """Return the packages that nothing depends on once those named are removed, but in a `weak` way; and these."""
+    """Return the packages that apt would purge, with autoremove, if the packages in `without` were purged.
+
+    `weak` lists the dependency types, such as "Suggests", that do not keep a package installed.
+    """
     strictly = (f"-oAPT::AutoRemove::{kind}Important=false" for kind in weak)
     plan = output_of(module, [*APT, *strictly, "--simulate", "--autoremove", "purge", *without])
     return set(re.findall(r"^(?:Purg|Remv) (\S+)", plan, re.MULTILINE))
 
 
 def remove(module):
-    """Purge the package and what only it needs; what was unneeded before is its owner's business."""
+    """Purge edgekube and the packages that only it needs. Keep packages that were already unused."""
     if module.run_command(["dpkg-query", "--status", "edgekube"])[0]:
         return {"changed": False}
     found = {"edgekube"}
-    # What it recommends, and what it needs that others only recommend.
+    # The first pass finds the packages that edgekube recommends. The second finds those that
+    # edgekube requires and other packages only recommend.
     for weak in (["Suggests"], ["Suggests", "Recommends"]):
         found |= unneeded(module, "edgekube", weak=weak) - unneeded(module, weak=weak)
     names = sorted(found)

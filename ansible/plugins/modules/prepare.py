@@ -1,4 +1,4 @@
-"""Module around `edgekube board prepare`."""
+"""A module that runs `edgekube board prepare`."""
 
 from ansible.module_utils.basic import AnsibleModule
 
@@ -18,7 +18,7 @@ options:
     choices: [present, absent]
     default: present
   skip:
-    description: Parts to leave alone, as C(edgekube board prepare --help) lists them.
+    description: The parts to skip. C(edgekube board prepare --help) lists them.
     type: list
     elements: str
     default: []

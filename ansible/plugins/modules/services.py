@@ -1,4 +1,4 @@
-"""Module around `edgekube install` and `edgekube uninstall`."""
+"""A module that runs `edgekube install` or `edgekube uninstall`."""
 
 import json
 
@@ -15,15 +15,15 @@ author: The edgekube authors
 extends_documentation_fragment: edgekube.fleet.program
 options:
   state:
-    description: V(absent) also ends all pods and deletes all data, local volumes included.
+    description: V(absent) also stops all pods and deletes all data, local volumes included.
     type: str
     choices: [present, absent]
     default: present
   settings:
-    description: The whole of C(/etc/edgekube/config.yaml), which is C(role) and the flags of server and agent.
+    description: The complete contents of C(/etc/edgekube/config.yaml), which are C(role) and the server and agent flags.
     type: dict
   token:
-    description: A join token. It reaches the program by standard input.
+    description: A join token. It is passed to edgekube on standard input.
     type: str
 """
 EXAMPLES = """

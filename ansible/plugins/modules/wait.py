@@ -1,4 +1,4 @@
-"""Module that waits on a server until it, or a node, is healthy."""
+"""A module that runs on a server and waits until that server or a node is healthy."""
 
 import time
 
@@ -15,14 +15,14 @@ author: The edgekube authors
 extends_documentation_fragment: edgekube.fleet.program
 options:
   node:
-    description: Also wait until this node is Ready and its agent answers a request.
+    description: Also wait until this node is Ready and its agent responds to a request.
     type: str
   etcd:
     description: Also wait until every member of etcd is a healthy voter.
     type: bool
     default: false
   timeout:
-    description: Seconds.
+    description: The maximum time to wait, in seconds.
     type: int
     default: 300
 """
@@ -42,13 +42,13 @@ GET = ("get", "--request-timeout=10s", "--raw")
 
 
 def conditions(params):
-    """Yield what has to become true, each with the arguments of a command that succeeds when it is."""
+    """Yield (description, arguments) for each condition. The command succeeds when the condition is met."""
     yield "the API is ready", [*GET, "/readyz"]
     if params["etcd"]:
         yield "all members of etcd are healthy", ["etcd", "member-list", "--wait=1", "--timeout=10s"]
     if node := params["node"]:
-        # The Ready condition outlasts an agent that does not come back; only a living one lists its logs.
-        yield f"the agent of {node} answers", [*GET, f"/api/v1/nodes/{node}/proxy/logs/"]
+        # A node stays Ready for a while after its agent has stopped. Only a running agent can list its logs.
+        yield f"the agent of {node} responds", [*GET, f"/api/v1/nodes/{node}/proxy/logs/"]
         yield f"node {node} is Ready", [*GET, f"/api/v1/nodes/{node}/proxy/healthz"]
 
 
@@ -62,7 +62,7 @@ def main():
             if time.monotonic() > deadline:
                 module.fail_json(
                     msg=f"timed out after {seconds} s waiting until {what}: {result[2].strip()}\n"
-                    "See `sudo edgekube status` on that host."
+                    "For details, run `sudo edgekube status` on that host."
                 )
             time.sleep(1)
     module.exit_json(changed=False)

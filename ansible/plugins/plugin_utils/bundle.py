@@ -1,4 +1,4 @@
-"""Chooses a host's part of a bundle: the folder that `edgekube bundle` or `make deb` wrote."""
+"""Select the files that a host needs from a bundle, the output of `edgekube bundle` or `make deb`."""
 
 import io
 import re
@@ -9,7 +9,11 @@ CHECKSUMS = "SHA256SUMS"
 
 
 def select(folder, architecture, *, release, version=""):
-    """Return the package, the repository of dependencies and the images for a host; raises ValueError."""
+    """Return the package, the dependency repository and the images for a host.
+
+    Raises:
+        ValueError: The bundle has no unique matching package, or no dependencies for the host's release.
+    """
     packages = {
         file.name.split("_")[1]: file.name for file in folder.glob("edgekube_*_*.deb")
         if file.name.endswith(f"_{architecture}.deb")
@@ -21,12 +25,14 @@ def select(folder, architecture, *, release, version=""):
     ]
     if len(matching) != 1:
         raise ValueError(
-            f"{folder}: expected one edgekube_{version or '*'}_{architecture}.deb, found the versions {sorted(packages)}; "
-            "set airgap_dir to the output of `edgekube bundle`, and edgekube_version if it has several"
+            f"{folder}: expected one edgekube_{version or '*'}_{architecture}.deb, found the versions {sorted(packages)}. "
+            "Set airgap_dir to the output of `edgekube bundle`. If it has several versions, set edgekube_version."
         )
     repository = f"debs/{release}-{architecture}" if (folder / "install.sh").exists() else ""
     if repository and not any(name.startswith(f"{repository}/") for name in checksums(folder)):
-        raise ValueError(f"{folder} has no {repository}; make it with `edgekube bundle --release {release}`")
+        raise ValueError(
+            f"{folder} has no {repository}. Create it with `edgekube bundle --release {release}`"
+        )
     images = {
         value: str(folder / name) for name, value in checksums(folder).items() if name.startswith("images/")
     }
@@ -43,7 +49,7 @@ def checksums(folder):
 
 
 def files_to_send(bundle, installed):
-    """Return the relative paths that a host needs; `installed` has the versions of its packages by name."""
+    """Return the relative paths that a host needs. `installed` maps its package names to versions."""
     repository = bundle["repository"]
     if not repository:
         return [bundle["package"]]
@@ -56,7 +62,7 @@ def files_to_send(bundle, installed):
 
 
 def write_archive(path, folder, *, names):
-    """Write a tar file that is a bundle itself: these files, and their checksums."""
+    """Write a tar archive with the named files and their checksums, so that it is a valid bundle itself."""
     text = "".join(
         f"{value}  {name}\n" for name, value in checksums(folder).items() if name in names
     ).encode()

@@ -1,16 +1,19 @@
-"""Which nodes may be hosts of an inventory: a board chooses its name and its address itself."""
+"""Decide which nodes are safe to add to an inventory.
+
+A node chooses its own name and address, so a compromised node could impersonate another host.
+"""
 
 import ipaddress
 import re
 from collections import Counter
 
 CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
-"""A label that no board can give itself."""
+"""A node cannot set this label on itself, so the label can be trusted."""
 LOCAL_OR_ADDRESS = re.compile(r"localhost|[0-9.]+")
 
 
 def address_of(node):
-    """Return a node's first IP address, None if it has none. The board wrote it: nothing else may reach ssh."""
+    """Return a node's first valid IP address, or None. Validation keeps arbitrary text from reaching SSH."""
     for entry in node.get("status", {}).get("addresses", ()):
         try:
             return str(ipaddress.ip_address(entry["address"].partition("%")[0]))
@@ -20,12 +23,18 @@ def address_of(node):
 
 
 def is_server(node):
-    """Tell whether a node runs on a server's machine."""
+    """Return whether a node runs on the same machine as a server."""
     return CONTROL_PLANE in node["metadata"].get("labels", {})
 
 
-def objections(nodes, servers, *, groups):
-    """Return why nodes are left out, by name; `servers` are addresses, `groups` names."""
+def skip_reasons(nodes, servers, *, groups):
+    """Return the reason for skipping each unsafe node, by node name.
+
+    Args:
+        nodes: The Node objects of the cluster.
+        servers: The IP addresses of the servers.
+        groups: The names of the inventory's groups.
+    """
     claimed = Counter(map(address_of, nodes))
     found = {}
     for node in nodes:
@@ -35,12 +44,12 @@ def objections(nodes, servers, *, groups):
         elif is_server(node):
             continue
         elif name in groups or LOCAL_OR_ADDRESS.fullmatch(name):
-            # `hosts: server` and `delegate_to: localhost` would mean this board, which then gets their secrets.
-            found[name] = "its name means other machines in a play"
+            # `hosts: server` or `delegate_to: localhost` would select this node and send it secrets.
+            found[name] = "its name would be confused with a group or another host"
         elif address in servers or claimed[address] > 1:
-            found[name] = f"another machine has its address {address}, too"
+            found[name] = f"another machine also has the address {address}"
         elif _is_local(ipaddress.ip_address(address)):
-            found[name] = f"its address {address} is not of a LAN"
+            found[name] = f"its address {address} is not a LAN address"
     return found
 
 

@@ -2,11 +2,11 @@
 argument_specs:
   main:
     short_description: Run an agent, join the cluster and wait until the node is Ready
-    description: Follows the role C(board). The role C(edgekube) documents the variables that both kinds of hosts share.
+    description: Run this role after C(board). The role C(edgekube) documents the variables that servers and agents share.
     options:
       extra_agent_args:
-        description: Flags of C(edgekube agent), or of C(k3s agent).
+        description: Extra flags for C(edgekube agent). Flags of C(k3s agent) are translated.
         type: str
       agent_config_yaml:
-        description: The same as YAML text.
+        description: The same settings as O(extra_agent_args), written as YAML text.
         type: str

@@ -1,14 +1,14 @@
 ---
-- name: Create a temporary folder
+- name: Create a temporary directory
   ansible.builtin.tempfile:
     path: /var/tmp
     prefix: edgekube-
     state: directory
   register: backup_temporary
 
-- name: Send and unpack
+- name: Upload and unpack the backup
   block:
-    - name: Send the files
+    - name: Upload the files
       ansible.builtin.copy:
         src: "{{ item.stat.path }}"
         dest: "{{ backup_temporary.path }}/{{ item.item.kind }}"
@@ -43,7 +43,7 @@
             chdir: "{{ backup_temporary.path }}"
           changed_when: true
   always:
-    - name: Remove the temporary folder
+    - name: Remove the temporary directory
       ansible.builtin.file:
         path: "{{ backup_temporary.path }}"
         state: absent

@@ -4,16 +4,16 @@
     backup_folder: "{{ backup_root }}/{{ backup_name or 'latest' }}"
     backup_contents: "{{ lookup('ansible.builtin.file', [backup_root, backup_name or 'latest', 'contents.json'] | path_join) | from_json }}"
 
-- name: Check that the backup is of this cluster, and that only one server has a state
+- name: Check that the backup belongs to this cluster and that only one server has data
   ansible.builtin.assert:
     that:
       - "[ansible_facts.edgekube.server_of, ansible_facts.edgekube.node_of] is subset(['', backup_contents.cluster])"
       - inventory_hostname == edgekube_primary or not ansible_facts.edgekube.server_of or edgekube_primary not in ansible_play_hosts
-    fail_msg: This host is in another cluster than the backup's, or is a further server; run edgekube.fleet.reset on it first.
+    fail_msg: This host belongs to a different cluster than the backup, or is an additional server. Run edgekube.fleet.reset on it first.
     quiet: true
 
-# A board that still has its card keeps its volumes: they are newer.
-- name: Check the host's files
+# A node that is still in the cluster keeps its volumes, because they are newer than the backup.
+- name: Verify the checksums of the backup files for this host
   ansible.builtin.stat:
     path: "{{ backup_keys if item.kind == 'key' else backup_folder }}/{{ item.name }}"
     follow: true
@@ -29,6 +29,6 @@
     ansible_become: false
     backup_volume_files: "{{ backup_contents.files | selectattr('kind', '==', 'volumes') | selectattr('node', '==', edgekube_node_name) | list }}"
 
-- name: Put the files back
+- name: Restore the files
   ansible.builtin.include_tasks: put_back.yml
   when: backup_checked.results | length > 0 and not ansible_check_mode

@@ -1,5 +1,5 @@
 ---
-- name: Create folders that only their owner can read
+- name: Create directories that only their owner can read
   ansible.builtin.file:
     path: "{{ item }}"
     state: directory
@@ -10,8 +10,8 @@
   vars:
     ansible_become: false
 
-# As the login user: with become, fetch would hold a whole file in the board's memory.
-- name: Create a temporary folder
+# Run as the login user. With become, the fetch module would load each file completely into the board's memory.
+- name: Create a temporary directory
   ansible.builtin.tempfile:
     path: /var/tmp
     prefix: edgekube-
@@ -20,7 +20,7 @@
   vars:
     ansible_become: false
 
-- name: Save and fetch
+- name: Create and download the backup
   block:
     - name: Save a snapshot
       ansible.builtin.shell:
@@ -31,7 +31,7 @@
       changed_when: true
       when: inventory_hostname == edgekube_primary
 
-    # tar ends with 1 when a pod has changed a file meanwhile.
+    # tar exits with 1 if a pod changed a file while tar was reading it.
     - name: Archive the volumes
       ansible.builtin.shell:
         cmd: |
@@ -52,13 +52,13 @@
       register: backup_fetched
       vars:
         ansible_become: false
-        # Nothing that a board says becomes a path here unchecked.
+        # A node may be compromised, so its output is hashed before it becomes part of a path on the control node.
         backup_destinations:
           volumes: "{{ hostvars[edgekube_primary].backup_folder }}/volumes-{{ inventory_hostname }}.tar.gz"
           snapshot: "{{ hostvars[edgekube_primary].backup_folder }}/snapshot"
           key: "{{ backup_keys }}/{{ edgekube_context }}-{{ (backup_snapshot.stdout_lines | default(['']) | last | hash('sha256'))[:12] }}"
   always:
-    - name: Remove the temporary folder
+    - name: Remove the temporary directory
       ansible.builtin.file:
         path: "{{ backup_temporary.path }}"
         state: absent
@@ -75,12 +75,12 @@
         dest: "{{ backup_folder }}/contents.json"
         mode: "0600"
 
-    - name: Mark it as the latest
+    - name: Mark this backup as the latest
       ansible.builtin.file:
         src: "{{ backup_folder | basename }}"
         dest: "{{ backup_root }}/latest"
         state: link
 
-    - name: Report where it is
+    - name: Report the location of the backup
       ansible.builtin.debug:
-        msg: "Saved {{ backup_folder }}. It cannot be restored without {{ backup_fetched.results[-1].dest }}: keep a copy elsewhere."
+        msg: "Saved {{ backup_folder }}. It cannot be restored without {{ backup_fetched.results[-1].dest }}, so keep a copy elsewhere."

@@ -1,15 +1,15 @@
 ---
 argument_specs:
   main:
-    short_description: Install the package, and prepare firmware settings and system
-    description: Starts no service. Needs the facts of the playbook C(edgekube.fleet.preflight).
+    short_description: Install the package, and configure the firmware and the operating system
+    description: This role starts no service. It requires the facts that the playbook C(edgekube.fleet.preflight) gathers.
     options:
       board_prepare:
         description: Run C(edgekube board prepare).
         type: bool
         default: true
       board_skip:
-        description: Parts of it to leave alone, such as V(journal) or V(zram).
+        description: The parts of C(edgekube board prepare) to skip, such as V(journal) or V(zram).
         type: list
         elements: str
         default: []

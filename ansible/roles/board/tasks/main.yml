@@ -5,7 +5,7 @@
   register: board_package
   notify: Remove the package that check mode unpacked
 
-- name: Prepare firmware settings and system
+- name: Configure the firmware and the operating system
   edgekube.fleet.prepare:
     program: "{{ board_package.program }}"
     skip: "{{ board_skip }}"

@@ -2,13 +2,13 @@
 argument_specs:
   main:
     short_description: Variables and facts that all roles of the collection share
-    description: Changes nothing. Variables without a prefix are named as in k3s-ansible.
+    description: This role changes nothing. Variables without the C(edgekube_) prefix have the same names as in k3s-ansible.
     options:
       airgap_dir:
-        description: The output of C(edgekube bundle) or C(make deb), on the control node. By default C(bundle) beside the inventory.
+        description: The output of C(edgekube bundle) or C(make deb) on the control node. The default is C(bundle) next to the inventory.
         type: path
       edgekube_bundle:
-        description: Takes the place of O(airgap_dir), in an inventory that also serves k3s.
+        description: Overrides O(airgap_dir). Use it if the same inventory also installs k3s.
         type: path
       edgekube_keyring:
         description: >-
@@ -16,22 +16,22 @@ argument_specs:
           or a bundle that was signed with this key.
         type: str
       edgekube_version:
-        description: The version to install. By default the only one in the bundle.
+        description: The version to install. It is required only if the bundle contains several versions.
         type: str
       api_endpoint:
-        description: Name or address at which boards and the control node reach the API. By default the first server's.
+        description: The host name or address that nodes and the control node use to reach the API. The default is the first server.
         type: str
       apiserver_endpoint:
-        description: A free address of the LAN, which the leading server holds.
+        description: An unused address on the LAN. The leading server holds it as a virtual IP address.
         type: str
       api_port:
-        description: Port of the API. By default 6443.
+        description: The port of the API server. The default is 6443.
         type: int
       extra_server_args:
-        description: Flags for servers and for their own agents, of edgekube or k3s.
+        description: Extra edgekube or k3s flags for the servers and for the agents that run on them.
         type: str
       extra_agent_args:
-        description: Flags for agents, of edgekube or k3s.
+        description: Extra edgekube or k3s flags for the agents.
         type: str
       server_config_yaml:
         description: The same as O(extra_server_args), as YAML text.
@@ -40,20 +40,20 @@ argument_specs:
         description: The same as O(extra_agent_args), as YAML text.
         type: str
       edgekube_settings:
-        description: Keys of C(/etc/edgekube/config.yaml). They win over all of the above.
+        description: Settings for C(/etc/edgekube/config.yaml). They take precedence over the other variables.
         type: dict
         default: {}
       registries_config_yaml:
-        description: Text of C(/etc/edgekube/registries.yaml), with mirrors and passwords of registries.
+        description: The contents of C(/etc/edgekube/registries.yaml), which configures registry mirrors and credentials.
         type: str
       kubeconfig:
-        description: The file on the control node that gets the cluster's context. By default the one that kubectl uses.
+        description: The kubeconfig on the control node to which the context is added. The default is the file that kubectl uses.
         type: path
       cluster_context:
-        description: Name of that context, and of backups. By default C(edgekube).
+        description: The name of the kubeconfig context and of the cluster's backup directory. The default is C(edgekube).
         type: str
       edgekube_program:
-        description: The edgekube program on the control node. Set it in the inventory, or by C(-e).
+        description: The edgekube executable on the control node. Set it in the inventory or with C(-e).
         type: str
         default: edgekube
       edgekube_timeout:
@@ -61,10 +61,10 @@ argument_specs:
         type: int
         default: 300
       edgekube_batch:
-        description: How many running agents are changed or rebooted at once, as for C(serial). By default one, then 25%.
+        description: How many running agents to change or reboot at once, in the format of C(serial). The default is one, then 25%.
         type: raw
       edgekube_replace:
-        description: A blank host takes over the Node of its name, with labels, taints and pods.
+        description: Let a freshly flashed host take over the existing Node with its name, including labels, taints and pods.
         type: bool
         default: false
       edgekube_drain:

@@ -8,7 +8,7 @@
   register: edgekube_archive
   diff: false
 
-- name: Import it, and keep only its checksum
+- name: Import the archive and keep only its checksum
   ansible.builtin.shell:
     cmd: |
       set -e

@@ -1,11 +1,11 @@
 ---
-# Takes edgekube_role_settings, and edgekube_token_flags, which are empty where the host needs no token.
+# The caller sets edgekube_role_settings and edgekube_token_flags. The flags are empty if the host needs no token.
 - name: Create a join token
   ansible.builtin.command:
     argv: "{{ ['edgekube', 'token', 'create', '--ttl=1h', '--description=for ' ~ inventory_hostname] + edgekube_token_flags }}"
   environment: "{{ edgekube_primary_environment }}"
   delegate_to: "{{ edgekube_primary }}"
-  # The server is a small board, and its sshd takes ten sessions.
+  # Limit concurrency, because the server is a small board and sshd allows only ten sessions by default.
   throttle: 4
   when: edgekube_token_flags | length > 0 and not ansible_check_mode
   register: edgekube_token
@@ -13,7 +13,7 @@
   failed_when: false
   no_log: true
 
-- name: Report why there is no token
+- name: Report why the token could not be created
   ansible.builtin.fail:
     msg: "{{ edgekube_primary }}: {{ edgekube_token.stderr or edgekube_token.msg }}"
   when: edgekube_token.rc | default(0) != 0
@@ -31,7 +31,7 @@
 - name: Set up the node
   when: edgekube_given.settings.role | default('') != 'server'
   block:
-    - name: Write the settings of registries
+    - name: Write the registry configuration
       ansible.builtin.copy:
         content: "{{ registries_config_yaml }}"
         dest: /etc/edgekube/registries.yaml
@@ -39,8 +39,8 @@
       when: registries_config_yaml | default('', true) | length > 0
       diff: false
 
-    # Without this, a return to an earlier bundle would keep the later image of the same name.
-    - name: Forget the checksums of archives that are no longer in the bundle
+    # Without this, a rollback to an earlier bundle would keep the newer image with the same name.
+    - name: Delete the checksums of archives that are no longer in the bundle
       ansible.builtin.file:
         path: "{{ ansible_facts.edgekube.data_dir }}/agent/imported/{{ item }}"
         state: absent
@@ -58,5 +58,5 @@
       ansible.builtin.include_tasks: join.yml
       when: not ansible_facts.edgekube.node_of and not ansible_check_mode
 
-- name: Wait until it is healthy
+- name: Wait until the host is healthy
   ansible.builtin.import_tasks: wait.yml

@@ -1,20 +1,20 @@
 ---
-- name: Wait until the board has joined, or asks for approval
+- name: Wait until the node has joined or has requested approval
   edgekube.fleet.board_facts:
   register: edgekube_joining
   until: edgekube_joining.ansible_facts.edgekube.node_of != '' or edgekube_joining.ansible_facts.edgekube.join_code != ''
   retries: "{{ edgekube_timeout | int // 2 }}"
   delay: 2
 
-- name: Approve the board
+- name: Approve the join request
   when: not ansible_facts.edgekube.node_of
   block:
-    - name: Check that it may take over the Node of its name
+    - name: Check that the host may replace the existing Node with its name
       ansible.builtin.assert:
         that: edgekube_replace | bool
         fail_msg: >-
           {{ ansible_facts.edgekube.join_status }}
-          If this is {{ edgekube_node_name }} with a new card, run again with -e edgekube_replace=true.
+          If this is {{ edgekube_node_name }} with a new SD card, run the playbook again with -e edgekube_replace=true.
         quiet: true
 
     - name: Approve the code that the board shows

@@ -21,7 +21,7 @@
   failed_when: false
   no_log: true
 
-- name: Report on the kubeconfig
+- name: Report the result of the kubeconfig update
   ansible.builtin.debug:
     msg: "{{ edgekube_merge.stdout_lines + edgekube_merge.stderr_lines }}"
   failed_when: edgekube_merge.rc != 0

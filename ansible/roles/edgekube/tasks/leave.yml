@@ -1,5 +1,5 @@
 ---
-- name: Ask a server that stays
+- name: Run the removal on a server that remains in the cluster
   environment: "{{ edgekube_primary_environment }}"
   delegate_to: "{{ edgekube_primary }}"
   block:
@@ -10,7 +10,7 @@
       changed_when: false
       check_mode: false
 
-    # A dead host cannot tell its name.
+    # An unreachable host cannot report its node name, so use its settings, its address or its inventory name.
     - name: Find the host's node
       ansible.builtin.set_fact:
         edgekube_node_name: >-
@@ -23,10 +23,10 @@
         edgekube_at_address: "{{ edgekube_members | selectattr('address', '==', edgekube_address) | map(attribute='name') | list }}"
         edgekube_by_address: "{{ edgekube_at_address | length == 1 and inventory_hostname not in edgekube_members | map(attribute='name') }}"
 
-    - name: Check that a dead host was found
+    - name: Check that the node of an unreachable host was found
       ansible.builtin.assert:
         that: ansible_facts.edgekube is defined or edgekube_is_server or edgekube_node_name in edgekube_member_names
-        fail_msg: No node has this host's name or address; see `edgekube board list`, and use `edgekube board remove NAME`.
+        fail_msg: No node has this host's name or address. Find it with `edgekube board list`, then run `edgekube board remove NAME`.
         quiet: true
 
     - name: Drain the node

@@ -10,5 +10,5 @@
   delegate_to: "{{ item }}"
   delegate_facts: true
   ignore_unreachable: true
-  # Else Ansible ends the play all the same, and calls that a success.
+  # Without this, an unreachable server would still end the play, and Ansible would report success.
   any_errors_fatal: false

@@ -1,6 +1,7 @@
 ---
-# Later plays take their hosts from this. Servers that are down come before those that run, which need them for a quorum;
-# but none can join before the only one has started etcd.
+# Later plays read their host lists from this fact. Stopped servers come before running ones, because the running
+# ones need them for a quorum. The exception is a new cluster or one with a single server. There the primary server
+# comes first, because the others cannot join until it has started etcd.
 - name: Order the hosts
   ansible.builtin.set_fact:
     edgekube_order:

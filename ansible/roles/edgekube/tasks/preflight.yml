@@ -12,7 +12,7 @@
     edgekube_hosts: "{{ ansible_play_hosts | map('extract', hostvars, ['ansible_facts', 'edgekube']) | list }}"
     edgekube_names: "{{ ansible_play_hosts | map('extract', hostvars, 'edgekube_claimed_name') | list }}"
   block:
-    - name: Check that there is a server, or that a cluster may be founded
+    - name: Check that a cluster exists or that a new one can be created
       ansible.builtin.assert:
         that:
           - edgekube_servers | length > 0
@@ -21,8 +21,9 @@
             edgekube_installed_servers | length > 0 or edgekube_restoring | default(false)
             or edgekube_hosts | selectattr('node_of') | list == []
         fail_msg: >-
-          No host of the group "server" has a cluster. A new one needs all servers in the run, and boards that are in no cluster.
-          If the server's card was lost, run edgekube.fleet.restore; to begin anew, edgekube.fleet.reset.
+          No host in the group "server" has a cluster. To create one, include all servers in the run, and use only hosts
+          that have not joined a cluster. If the server's SD card was lost, run edgekube.fleet.restore.
+          To start over, run edgekube.fleet.reset.
         quiet: true
 
     - name: Check that no two hosts have the same node name
@@ -30,12 +31,13 @@
         that: edgekube_names | unique | length == edgekube_names | length
         fail_msg: >-
           Hosts have the same name: {{ dict(ansible_play_hosts | zip(edgekube_names)) }}.
-          Give them host names of their own, or a node-name in edgekube_settings.
+          Give each host a unique host name, or set node-name in edgekube_settings.
         quiet: true
 
-    - name: Check the bundle, and edgekube on the control node
+    - name: Check the bundle and the edgekube executable on the control node
       ansible.builtin.command:
-        # A host's facts can set its variables: no agent may name a program for the control node.
+        # A host's facts can override its variables. Read this one from the server, so that a compromised agent
+        # cannot choose the program that runs on the control node.
         argv: >-
           {{ [hostvars[edgekube_primary].edgekube_program | default('edgekube')]
              + (['bundle', '--verify', item, '--keyring', edgekube_key_file | expanduser] if edgekube_key_file
@@ -56,18 +58,18 @@
     edgekube_clusters: "{{ [ansible_facts.edgekube.server_of, ansible_facts.edgekube.node_of, edgekube_primary_facts.server_of] }}"
     edgekube_problems:
       - >-
-        {{ 'It belongs to another cluster than ' ~ edgekube_primary ~ '; run edgekube.fleet.reset on it first.'
+        {{ 'This host belongs to a different cluster than ' ~ edgekube_primary ~ '. Run edgekube.fleet.reset on it first.'
            if edgekube_clusters | select | unique | length > 1 else '' }}
       - >-
-        {{ 'It is a server, but not in the group "server"; move it there, or run edgekube.fleet.remove_node.'
+        {{ 'This host is a server, but it is not in the group "server". Move it there, or run edgekube.fleet.remove_node.'
            if ansible_facts.edgekube.server_of and not edgekube_is_server else '' }}
       - >-
-        {{ 'Several servers, and apiserver_endpoint, need etcd; make the bundle with --include etcd-server, or install that package.'
+        {{ 'Multiple servers and apiserver_endpoint require etcd. Create the bundle with --include etcd-server, or install that package.'
            if edgekube_needs_etcd and not ansible_facts.edgekube.has_etcd and 'etcd-server' not in edgekube_files.included else '' }}
       - >-
         {{ extra_manifests | default([]) | reject('file') | map('regex_replace', '^', 'extra_manifests: no file ') | join(' ') }}
 
-- name: Name the settings of k3s that have no effect
+- name: List the k3s settings that are ignored
   ansible.builtin.debug:
     msg: "Ignored: {{ edgekube_ignored | join(', ') }}"
   when: edgekube_ignored | length > 0

@@ -1,5 +1,5 @@
 ---
-- name: Wait until the cluster can do without this server
+- name: Wait until etcd can keep its quorum without this server
   edgekube.fleet.wait:
     etcd: true
     timeout: "{{ edgekube_timeout }}"

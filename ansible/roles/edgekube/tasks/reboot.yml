@@ -7,7 +7,7 @@
   ansible.builtin.reboot:
     reboot_timeout: "{{ edgekube_timeout }}"
 
-- name: Wait until it is healthy
+- name: Wait until the host is healthy
   ansible.builtin.import_tasks: wait.yml
   when: ansible_facts.edgekube.node_of != '' or ansible_facts.edgekube.server_is_running
 

@@ -6,7 +6,8 @@ edgekube_installed_servers: >-
   {{ edgekube_servers | map('extract', hostvars)
      | selectattr('ansible_facts.edgekube.server_of', 'defined') | selectattr('ansible_facts.edgekube.server_of')
      | map(attribute='inventory_hostname') | list }}
-# The server that makes tokens and answers questions. A blank card in the first server must not found a second cluster.
+# The server that creates tokens and runs API commands. Servers that already have data are preferred,
+# so that a first server with a freshly flashed SD card does not create a second cluster.
 edgekube_primary: "{{ (edgekube_installed_servers + edgekube_servers) | reject('in', edgekube_leaving | default([])) | first }}"
 edgekube_primary_facts: "{{ hostvars[edgekube_primary].ansible_facts.edgekube }}"
 edgekube_primary_address: "{{ hostvars[edgekube_primary].ansible_host | default(edgekube_primary) }}"

@@ -2,10 +2,10 @@
 - name: Gather facts
   edgekube.fleet.board_facts:
 
-- name: Undo what the program has done
+- name: Undo the changes that edgekube made
   when: ansible_facts.edgekube.version != ''
   block:
-    - name: Restore firmware settings and system
+    - name: Restore the firmware and operating system settings
       edgekube.fleet.prepare:
         state: absent
 

@@ -7,7 +7,7 @@
     edgekube_role_settings: "{{ server_settings | combine(server_optional_settings | dict2items | selectattr('value') | items2dict) }}"
     edgekube_token_flags: "{{ ['--role=server'] if server_is_joining else [] }}"
 
-- name: Create the folder of manifests
+- name: Create the manifests directory
   ansible.builtin.file:
     path: "{{ ansible_facts.edgekube.data_dir }}/server/manifests"
     state: directory
@@ -21,21 +21,21 @@
     mode: "0600"
   loop: "{{ extra_manifests | default([]) }}"
 
-- name: Write the address pool of load balancers
+- name: Write the address pool for LoadBalancer Services
   ansible.builtin.copy:
     content: "{{ server_address_pool | to_nice_yaml }}"
     dest: "{{ ansible_facts.edgekube.data_dir }}/server/manifests/address-pool.yaml"
     mode: "0600"
   when: metal_lb_ip_range is defined
 
-- name: Give the login user a context
+- name: Add a kubeconfig context for the login user
   ansible.builtin.command:
     argv: [edgekube, kubeconfig, --merge, --data-dir, "{{ ansible_facts.edgekube.data_dir }}"]
   register: server_user_context
   changed_when: "' written to ' in server_user_context.stdout"
   when: user_kubectl | default(false) | bool
 
-- name: Give the control node a context
+- name: Add a kubeconfig context on the control node
   ansible.builtin.import_role:
     name: edgekube.fleet.edgekube
     tasks_from: kubeconfig
