@@ -1,7 +1,7 @@
 #!/bin/sh
-# Installs edgekube from this folder, without a network.
-#   sh install.sh                            the packages only; the last line is "changed" or "unchanged"
-#   sh install.sh server|agent|both [FLAG…]  and then `edgekube install` with these arguments, and the images
+# Install edgekube from the bundle in this directory, without network access.
+#   sh install.sh                            Install only the packages. The last line is "changed" or "unchanged".
+#   sh install.sh server|agent|both [FLAG…]  Also run `edgekube install` with these arguments, and import the images.
 # If EDGEKUBE_KEYRING names a public key (the output of `gpg --export`), the bundle must be signed with that key.
 set -eu
 fail() { echo "error: $*" >&2; exit 1; }
@@ -11,7 +11,7 @@ bundle=$(dirname "$(readlink -f "$0")")
 [ "$(id -u)" = 0 ] || fail "this needs root: sudo sh $0 $*"
 if [ -n "${EDGEKUBE_KEYRING:-}" ]; then
     keyring=$(readlink -e "$EDGEKUBE_KEYRING") || fail "EDGEKUBE_KEYRING=$EDGEKUBE_KEYRING: no such file"
-    # apt brings gpgv on Debian 12 and sqv on Debian 13.
+    # apt depends on gpgv on Debian 12 and on sqv on Debian 13, so one of them is installed.
     if command -v gpgv >/dev/null; then
         gpgv --keyring "$keyring" "$bundle/SHA256SUMS.sig" "$bundle/SHA256SUMS" >&2
     else
@@ -27,11 +27,11 @@ fi
 architecture=$(dpkg --print-architecture)
 release=$(. /etc/os-release && echo "${VERSION_CODENAME:-}")
 package=$(grep -o "edgekube_.*_$architecture\.deb$" "$bundle/SHA256SUMS") ||
-    fail "the bundle has no package for $architecture; add one: edgekube bundle --package FILE"
+    fail "the bundle has no package for $architecture. To add one, run: edgekube bundle --package FILE"
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-# apt takes no blanks in the name of a source.
+# apt does not accept spaces in the path of a source.
 ln -s "$bundle" "$work/bundle"
 repository=$work/bundle/debs/$release-$architecture
 export DEBIAN_FRONTEND=noninteractive EDGEKUBE_SKIP_INSTALL=1

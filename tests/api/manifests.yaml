@@ -1,4 +1,4 @@
-# Objects as people write them; all are valid.
+# Valid manifests, written the way users typically write them.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web, namespace: default, labels: {app: web}}

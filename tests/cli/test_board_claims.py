@@ -28,7 +28,7 @@ def test_the_inventory_leaves_out_who_passes_for_another_machine(name, address):
         node("pi1", "10.0.0.3"),
         node(name, address),
     ]
-    assert CLAIMS["objections"](nodes, {"10.0.0.1", "10.0.0.2"}, groups={"server"}).keys() == {name}
+    assert CLAIMS["skip_reasons"](nodes, {"10.0.0.1", "10.0.0.2"}, groups={"server"}).keys() == {name}
 
 
 def test_what_follows_two_dashes_is_a_name_and_never_an_option():

@@ -12,15 +12,15 @@
         wait: true
         wait_sleep: 1
         definition: {spec: {selector: {matchLabels: {app: web}}, template: "{{ template }}"}}
-    - name: The same again changes nothing
+    - name: Check that repeating the task changes nothing
       kubernetes.core.k8s: *present
     - name: Scale
       kubernetes.core.k8s_scale: {<<: *web, replicas: 2, wait_sleep: 1, wait_timeout: 120}
-    - name: Listed pods have their kind
+    - name: Check that listed pods include their kind
       kubernetes.core.k8s_info: {kind: Pod, namespace: default, label_selectors: [app=web]}
       register: pods
       failed_when: pods.resources | map(attribute='kind') | list != ['Pod', 'Pod']
-    - name: Apply on the server
+    - name: Use server-side apply
       kubernetes.core.k8s:
         <<: *web
         apply: true

@@ -17,7 +17,7 @@ from .browser import chromium, go, inspect, visit
 pytestmark = pytest.mark.timeout(600)
 MARKUP = "<img src=x onerror=console.log(1)>"
 COUNTING = "n=0; until rm /tmp/end 2>/dev/null; do n=$((n+1)); echo line $n; sleep 0.2; done"
-RUNS = re.compile(r"Everything (is all right|runs)\.")
+RUNS = re.compile(r"Everything is (all right|running)\.")
 """A lab's boards have the clock and the disk of this machine, which may need a look."""
 
 
@@ -115,7 +115,7 @@ async def test_without_a_server_all_is_ink_and_dated_and_live_again_without_a_re
         cluster.lab.link("master", "down")  # Else this machine's kernel would close the connections.
         cut = time.monotonic()
         try:
-            await expect(page.locator("main.old .asof")).to_have_text(re.compile(r"As it was at \d+:\d\d"))
+            await expect(page.locator("main.old .asof")).to_have_text(re.compile(r"Last updated at \d+:\d\d"))
             print(f"\nserver gone: on the page after {time.monotonic() - cut:.1f} s")
             cluster.lab.power("master", "off")
             cluster.lab.power("master", "on")
@@ -154,7 +154,7 @@ async def test_a_log_is_followed_over_a_cut_and_a_restart_and_stands_still_for_a
 
         cluster.lab.link("node1", "down")
         try:
-            await expect(page.locator(".nothing")).to_contain_text("Its log is kept there")
+            await expect(page.locator(".nothing")).to_contain_text("The log is stored on that node")
             before = await lines.count()
         finally:
             cluster.lab.link("node1", "up")
@@ -164,7 +164,7 @@ async def test_a_log_is_followed_over_a_cut_and_a_restart_and_stands_still_for_a
 
         cluster.kubectl("exec", "counter", "--", "touch", "/tmp/end")
         await expect(page.locator(".mark + p span")).to_have_text("line 1")
-        await page.get_by_role("button", name="The run before").click()
+        await page.get_by_role("button", name="Previous run").click()
         await expect(box).to_contain_text(f"line {numbers[-1]}")
         await inspect(page, "pod")
     cluster.kubectl("delete", "pod", "counter")
@@ -199,7 +199,7 @@ async def test_markup_in_conditions_events_and_logs_is_text(cluster, browser):
     async with visit(browser, link(cluster, "--as=ann"), failing_requests=True) as page:
         await go(page, pod, "liar")
         await expect(page.locator(".nothing")).to_have_text(
-            ["You may not see logs.", "You may not see events."]
+            ["You do not have permission to view logs.", "You do not have permission to view events."]
         )
         await inspect(page, "not-allowed")
 
@@ -219,17 +219,17 @@ async def test_one_board_is_approved_and_one_refused_by_who_may(cluster, browser
             stack.enter_context(subprocess.Popen(lab.command("client1", agent)))
             stack.callback(lab.power, "client1", "off")
         async with visit(browser, link(cluster, "--as=joe")) as page:
-            await go(page, "/joining", "2 boards want to join.")
-            await expect(page.get_by_text("You may not approve boards.")).to_be_visible()
+            await go(page, "/joining", "2 boards are waiting to join.")
+            await expect(page.get_by_text("You do not have permission to approve boards.")).to_be_visible()
             assert await page.locator(".joining button").count() == 0
         # The new board's interfaces appear beside the browser, which drops its connections for that.
         async with visit(browser, link(cluster), failing_requests=True) as page:
-            await go(page, "/joining", "2 boards want to join.")
+            await go(page, "/joining", "2 boards are waiting to join.")
             code = await page.locator(".joining li", has_text="workshop").locator(".code").inner_text()
             assert code in (tmp_path / "workshop" / "join-status.json").read_text()
-            await page.get_by_role("button", name="Refuse stranger").click()
-            await expect(page.get_by_text("Refused")).to_be_visible()
+            await page.get_by_role("button", name="Deny stranger").click()
+            await expect(page.get_by_text("Denied")).to_be_visible()
             await inspect(page, "joining")
             await page.get_by_role("button", name="Approve workshop").click()
-            await expect(page.get_by_text("Approved, and ready")).to_be_visible()
+            await expect(page.get_by_text("Approved and ready")).to_be_visible()
         assert "stranger" not in cluster.kubectl("get", "nodes")

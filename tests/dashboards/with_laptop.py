@@ -81,7 +81,7 @@ def pass_a_day(fleet, name):
 
 async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, served, link, browser):
     async with visit(browser, link, failing_requests=True) as page:
-        await go(page, "/", "No board yet.")
+        await go(page, "/", "No boards yet.")
         await inspect(page, "empty")
         await fleet.client.post(SERVICE_ACCOUNTS, Key("default", ""), "", {"metadata": {"name": "default"}})
         await fleet.add(
@@ -101,7 +101,7 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
                 name, temperatureCelsius=40 + len(name), flashWearPercent=6 * len(name), underVoltageCount=0
             )
         await expect(page.locator(".verdict")).to_contain_text(
-            re.compile(r"Everything is all right.*All 5 boards work.*All 4 workloads run.*Next to do")
+            re.compile(r"Everything is all right.*All 5 boards work.*All 4 workloads run.*Plan to replace")
         )
         await inspect(page, "all-well")
         pass_a_day(fleet, "attic")
@@ -118,8 +118,8 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
         for name, path, heading in (
             ("home", "/", "frigate keeps restarting, greenhouse is down."), ("board", "/board/attic", "attic"),
             ("silent", "/board/greenhouse", "greenhouse"), ("place", "/place/House", "House"),
-            ("workloads", "/workloads", "frigate and irrigation do not run."), ("history", "/history", "4 interruptions"),
-            ("not-found", "/board/cellar", "cellar is not here."),
+            ("workloads", "/workloads", "frigate and irrigation are not running."), ("history", "/history", "4 interruptions"),
+            ("not-found", "/board/cellar", "cellar was not found."),
         ):  # fmt: skip
             await go(page, path, heading)
             assert heading.rstrip(".") in await page.title()
@@ -188,7 +188,7 @@ async def test_a_thousand_boards_are_drawn_once_a_frame_and_only_where_they_chan
         # The place that has the tray's one stop for the Tab key may change, too.
         assert neighbours <= set(seen["cells"]) and len(seen["cells"]) <= len(neighbours) + 2 * len(ROLES)
         await inspect(page, "thousand")
-        await page.get_by_role("button", name="Heat").click()
+        await page.get_by_role("button", name="Temperature").click()
         await expect(page.locator(".heat-2[data-says]").first).to_be_visible()
         await page.locator(".tray [tabindex='0']").press("ArrowRight")
         await expect(page.locator("#readout")).to_contain_text("-oven: ")

@@ -1,5 +1,6 @@
-/* For LD_PRELOAD: the wall clock is off by the seconds (an int64) in the file $CLOCK_OFFSET_FILE, which may change.
- * Unlike libfaketime it leaves all other clocks and all waits alone, as setting a machine's clock does. */
+/* An LD_PRELOAD library that shifts the wall clock. The file $CLOCK_OFFSET_FILE holds the offset in seconds
+ * as an int64, and it may change while the process runs.
+ * Unlike libfaketime, this does not affect other clocks or timeouts, just like setting a real machine's clock. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>

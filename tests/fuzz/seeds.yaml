@@ -1,4 +1,4 @@
-# Valid objects, one of many kinds; what is tried is made of them.
+# Valid objects of many kinds. The fuzzer mutates them to generate its inputs.
 {apiVersion: v1, kind: ConfigMap, metadata: {name: a, labels: {x: y}, annotations: {n: m}}, data: {k: v}, binaryData: {b: AAEC}}
 ---
 {apiVersion: v1, kind: Secret, metadata: {name: a}, type: Opaque, data: {k: dg==}, stringData: {s: t}}

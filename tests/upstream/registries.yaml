@@ -1,7 +1,7 @@
 mirrors:
-  # mirror.py, on the lab's client.
+  # The mirror is mirror.py, which runs on the lab's client machine.
   "*":
     endpoint: ["http://10.50.0.250:5000"]
-  # Tests run a registry without TLS on their node, and count on containerd's trust in localhost.
+  # Some tests run a registry without TLS on their node, because containerd allows plain HTTP for localhost.
   localhost:5000:
     endpoint: ["http://localhost:5000"]

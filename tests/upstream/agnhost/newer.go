@@ -1,4 +1,4 @@
-// What suites after v1.20 ask of agnhost, as its README describes it.
+// Features of agnhost that the Kubernetes test suites after v1.20 require, based on its README.
 package main
 
 import (
@@ -62,7 +62,7 @@ func tcpReset() *cobra.Command {
 	return command
 }
 
-// fakeRegistryServer serves /var/registry, where the file of a tag holds its manifest's digest.
+// fakeRegistryServer serves /var/registry. Each tag is a file that contains the digest of its manifest.
 func fakeRegistryServer() *cobra.Command {
 	command := &cobra.Command{Use: "fake-registry-server"}
 	port := command.Flags().Int("port", 5000, "of HTTP")
@@ -87,7 +87,7 @@ func fakeRegistryServer() *cobra.Command {
 	return command
 }
 
-// coreDNS stands in for the image's /coredns: it answers with the lines `ADDRESS NAME` of a Corefile.
+// coreDNS replaces the image's /coredns. It resolves names from the `ADDRESS NAME` lines of a Corefile.
 func coreDNS() *cobra.Command {
 	command := &cobra.Command{Use: "coredns -conf FILE", DisableFlagParsing: true}
 	command.Run = func(_ *cobra.Command, args []string) {

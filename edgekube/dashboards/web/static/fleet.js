@@ -14,7 +14,7 @@ const MAX_SHOWN = 12;
 
 function verdict(tasks) {
   const now = tasks.filter((t) => t.level === "down"), cutOff = tasks.filter((t) => t.problem?.type === "CutOff"), first = now.length ? now : cutOff;
-  if (!tasks.length) return "Everything is healthy.";
+  if (!tasks.length) return "Everything is all right.";
   if (!first.length) return `Everything is running. ${plural(tasks.length, "problem needs", "problems need")} attention.`;
   if (first.length < 3) return `${first.map((t) => t.title).join(", ")}.`;
   return now.length ? `${now.length} problems need attention now.` : `${cutOff.length} zones are offline.`;

@@ -1,4 +1,4 @@
-// What suites after v1.20 ask of `agnhost connect`.
+// Features of `agnhost connect` that the Kubernetes test suites after v1.20 require.
 package connect
 
 import (
@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// connectUDP succeeds if anything answers a datagram.
+// connectUDP sends a datagram and succeeds if it receives any response.
 func connectUDP(dest string, timeout time.Duration) {
 	connection, err := net.Dial("udp", dest)
 	if err == nil {

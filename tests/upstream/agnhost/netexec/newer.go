@@ -1,4 +1,4 @@
-// What suites after v1.20 ask of `agnhost netexec`, as agnhost's README describes it.
+// Features of `agnhost netexec` that the Kubernetes test suites after v1.20 require, based on agnhost's README.
 package netexec
 
 import (
