@@ -377,7 +377,7 @@ async def test_pulls_in_words(rig, pod_of):
     pulled = next(e.message for e in rig.notes.events if e.reason == "Pulled")
     assert (
         pulled
-        == 'Successfully pulled image "127.0.0.1:1/x" in 0ms (0ms including waiting). Image size: 1048576 bytes.'
+        == 'Successfully pulled image "127.0.0.1:1/x" in 0s (0s including waiting). Image size: 1048576 bytes.'
     )
 
 
