@@ -100,8 +100,8 @@ async def test_a_board_without_its_link_is_blue(cluster, browser, mqtt):
     async with visit(browser, link(cluster)) as page:
         cluster.lab.link("node2", "down")
         try:
-            await expect(page.locator(".card:has(.cell.is-alone)")).to_contain_text("On its own")
-            assert await page.locator(".is-down").count() == 0
+            await expect(page.locator(".card:has(.cell.is-autonomous)")).to_contain_text("On its own")
+            assert await page.locator(".is-critical").count() == 0
         finally:
             cluster.lab.link("node2", "up")
         await go(page, "/history", "interruption")

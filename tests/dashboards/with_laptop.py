@@ -152,7 +152,7 @@ async def test_a_hidden_page_has_no_watches_and_misses_nothing(fleet, api_server
         await fleet.add("sim", annotations={"edgekube.io/data-budget": "50M"})
         fleet.measure("sim", received=60_000_000)
         await page.get_by_role("button", name="Data").click()
-        await expect(page.locator(".is-watch[data-says='sim: 120 %']")).to_be_visible()
+        await expect(page.locator(".is-warning[data-says='sim: 120 %']")).to_be_visible()
         await inspect(page, "data")
 
 

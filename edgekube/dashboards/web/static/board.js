@@ -26,7 +26,7 @@ function Health({ board: b }) {
     ["CPU", metric("cpuPercent", "% busy"), false, "average of all cores"],
   ];
   return html`<dl class="health">${all.map(([label, value, isBad, note]) => html`<div class=${isBad ? "over" : ""}><dt>${label}</dt>
-    <dd>${value ? html`${isBad && html`<${StatusLight} level="watch" />`}<b>${nonBreaking(value)}</b><small>${nonBreaking(note)}</small>` : html`<small>${b.isOffline || !u.time ? "unknown" : "not measured by this board"}</small>`}</dd></div>`)}</dl>`;
+    <dd>${value ? html`${isBad && html`<${StatusLight} level="warning" />`}<b>${nonBreaking(value)}</b><small>${nonBreaking(note)}</small>` : html`<small>${b.isOffline || !u.time ? "unknown" : "not measured by this board"}</small>`}</dd></div>`)}</dl>`;
 }
 
 const roundUp = (values) => 2 * Math.ceil(Math.max(1, ...values) / 2);

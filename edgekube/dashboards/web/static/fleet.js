@@ -13,7 +13,7 @@ import { Workloads } from "./workloads.js";
 const MAX_SHOWN = 12;
 
 function verdict(tasks) {
-  const now = tasks.filter((t) => t.level === "down"), cutOff = tasks.filter((t) => t.problem?.type === "CutOff"), first = now.length ? now : cutOff;
+  const now = tasks.filter((t) => t.level === "critical"), cutOff = tasks.filter((t) => t.problem?.type === "CutOff"), first = now.length ? now : cutOff;
   if (!tasks.length) return "Everything is all right.";
   if (!first.length) return `Everything is running. ${plural(tasks.length, "problem needs", "problems need")} attention.`;
   if (first.length < 3) return `${first.map((t) => t.title).join(", ")}.`;
@@ -32,8 +32,8 @@ export function Fleet() {
       <div><h1 tabindex="-1" aria-live="polite">${verdict(tasks)}</h1><${Summary} tasks=${tasks} /></div>
     </section>
     <div class=${tasks.length ? "overview" : ""}>
-      ${tasks.length > 0 && html`<div key="tasks"><${Tasks} title="Urgent" list=${tasks.filter((t) => t.level === "down")} />
-        <${Tasks} title="Not urgent" list=${tasks.filter((t) => t.level !== "down")} brief /></div>`}
+      ${tasks.length > 0 && html`<div key="tasks"><${Tasks} title="Urgent" list=${tasks.filter((t) => t.level === "critical")} />
+        <${Tasks} title="Not urgent" list=${tasks.filter((t) => t.level !== "critical")} brief /></div>`}
       ${isLarge ? html`<div key="tray"><${Tray} boards=${boards} />${workloads.length > 0 && html`<h2>Workloads</h2><${Workloads} list=${workloads.slice(0, MAX_SHOWN)} />`}</div>`
         : html`<section><h2>${plural(boards.length, "board")}</h2><${Cards} boards=${boards}>${waiting > 0 &&
           html`<li><a class="card empty" href="#/joining"><${Icon} name="joining" />${plural(waiting, "board is waiting", "boards are waiting")} to join</a></li>`}<//></section>`}
@@ -42,13 +42,13 @@ export function Fleet() {
 
 /* Show how many nodes are working. If there are no problems, also show which SD card will wear out next. */
 function Summary({ tasks }) {
-  const { boards, workloads } = state.fleet, alone = boards.filter((b) => b.level === "alone").length;
-  const working = boards.filter((b) => b.status === "Ready").length + alone, wanted = workloads.filter((w) => w.want), running = wanted.filter((w) => w.have >= w.want).length;
+  const { boards, workloads } = state.fleet, autonomous = boards.filter((b) => b.level === "autonomous").length;
+  const working = boards.filter((b) => b.status === "Ready").length + autonomous, wanted = workloads.filter((w) => w.want), running = wanted.filter((w) => w.have >= w.want).length;
   const share = (n, all, noun, verb) => (n < all ? `${count(n)} of ${plural(all, noun)} ${verb}${n === 1 ? "s" : ""}` : all === 1 ? `The ${noun} ${verb}s` : `${all === 2 ? "Both" : `All ${count(all)}`} ${noun}s ${verb}`);
   const worn = boards.filter((b) => b.usage.flashWearPercent >= 50).reduce((a, b) => (a?.usage.flashWearPercent > b.usage.flashWearPercent ? a : b), null);
   const interruptions = recentInterruptions(1).length;
-  return html`<p>${share(working, boards.length, "board", "work")}${alone > 0 && `, ${alone} of them offline and autonomous`}.${" "}
-      ${!tasks.length && !alone && wanted.length > 0 && `${share(running, wanted.length, "workload", "run")}. `}
+  return html`<p>${share(working, boards.length, "board", "work")}${autonomous > 0 && `, ${autonomous} of them offline and autonomous`}.${" "}
+      ${!tasks.length && !autonomous && wanted.length > 0 && `${share(running, wanted.length, "workload", "run")}. `}
       ${interruptions > 0 && html`<a href="#/history" onClick=${() => set({ period: 1 })}>${plural(interruptions, "interruption")} in 24 hours</a>`}</p>
     ${!tasks.length && worn && html`<p>Plan to replace the SD card of <a href="#/board/${worn.name}">${worn.name}</a>. ${nonBreaking(`${worn.usage.flashWearPercent} %`)} of its lifetime is used.</p>`}`;
 }
@@ -80,9 +80,9 @@ const Card = ({ board: b }) => html`<li><a class="card" href="#/board/${b.name}"
 
 /* The page for one zone, such as a shop or a house. It lists the nodes in that zone. */
 export function Place({ path: [name] }) {
-  const boards = state.fleet.boards.filter((b) => b.place === name), well = boards.filter((b) => b.level === "well").length;
+  const boards = state.fleet.boards.filter((b) => b.place === name), healthy = boards.filter((b) => b.level === "healthy").length;
   if (!boards.length) return html`<${NotFound} name=${name} />`;
-  return html`<h1 tabindex="-1">${name}</h1><p class="says"><${StatusLight} level=${LEVELS[worst(boards)]} />${well} of ${plural(boards.length, "board")} ${well === 1 ? "is" : "are"} healthy</p><${Cards} boards=${boards} />`;
+  return html`<h1 tabindex="-1">${name}</h1><p class="says"><${StatusLight} level=${LEVELS[worst(boards)]} />${healthy} of ${plural(boards.length, "board")} ${healthy === 1 ? "is" : "are"} healthy</p><${Cards} boards=${boards} />`;
 }
 
 /* The page that lists all nodes with the same type of problem. */

@@ -14,7 +14,7 @@ async function isAllowed(permission) {
 
 function Outcome({ joinRequest: { name, decision } }) {
   const isReady = state.fleet.board(name)?.status === "Ready";
-  const [level, text] = { Approved: ["well", isReady ? "Approved and ready" : "Approved, ready in a minute"], Denied: ["gone", "Denied"] }[decision.type] || ["down", decision.message];
+  const [level, text] = { Approved: ["healthy", isReady ? "Approved and ready" : "Approved, ready in a minute"], Denied: ["gone", "Denied"] }[decision.type] || ["critical", decision.message];
   return html`<p class="says" role="status"><${StatusLight} level=${level} />${text}</p>`;
 }
 
@@ -28,7 +28,7 @@ class JoinRequest extends Component {
   }
   render({ joinRequest: a, mayDecide }, { failure, isBusy }) {
     const button = (text, type, cssClass) => html`<button class=${cssClass} disabled=${isBusy || state.connection !== "live"} aria-label="${text} ${a.name}" onClick=${() => this.decide(type)}>${text}</button>`;
-    return html`<li class=${a.decision ? "done" : ""}><${Picture} board=${{ model: a.model, level: "well" }} />
+    return html`<li class=${a.decision ? "done" : ""}><${Picture} board=${{ model: a.model, level: "healthy" }} />
       <div><h2>${a.name}</h2><small>${[a.model, a.address].filter(Boolean).join(", ")}<br />${a.serial ? `Serial ${a.serial}` : "No serial number"}<br />Requested at ${when(a.requestedAt)}, ${duration(a.requestedAt)} ago</small>
         ${a.reason !== "NoToken" && html`<p class="note">${a.message}</p>`}${failure && html`<p class="note" role="alert"><b>The request failed: ${failure}</b></p>`}
         ${a.needsPin && !a.decision && html`<p class="note">This board found several clusters. Approve it with the PIN that it shows:</p><${Command} text="edgekube board approve ${a.code.replace(/[^\w-]/g, "")} --pin PIN" />`}</div>

@@ -15,7 +15,7 @@ const PAGES = new Map(Object.entries({ place: Place, problem: Problem, board: Bo
 const NAV = [["", "fleet", "Fleet"], ["workloads", "workloads", "Workloads"], ["history", "history", "History"], ["joining", "joining", "Joining"]];
 const IS_ON_LAPTOP = location.protocol === "http:";
 
-const SignIn = () => html`<main class="signin"><${Picture} board=${{ model: "", level: "well" }} /><h1 tabindex="-1">Sign in with a link.</h1>
+const SignIn = () => html`<main class="signin"><${Picture} board=${{ model: "", level: "healthy" }} /><h1 tabindex="-1">Sign in with a link.</h1>
   <p>Run this command on a computer where kubectl works, and open the link that it prints. Each link can be used once.</p><${Command} text=${IS_ON_LAPTOP ? "edgekube dashboard" : "edgekube dashboard --phone"} /></main>`;
 
 /* This banner appears above all content, because the state of the cluster is unknown while the server is unreachable. */
@@ -62,7 +62,7 @@ function Page({ level, title }) {
 }
 
 /* The browser tab also shows the status. Each level has a color and an SVG path for the tab's icon. */
-const TAB = { well: ["2c8461", "M10 17l4 4 8-9"], watch: ["a86200", "M16 10v7M16 21.5v.1"], down: ["c02a1c", "M12 12l8 8M20 12l-8 8"], gone: ["7f8c85", "M12 16h8"] };
+const TAB = { healthy: ["2c8461", "M10 17l4 4 8-9"], warning: ["a86200", "M16 10v7M16 21.5v.1"], critical: ["c02a1c", "M12 12l8 8M20 12l-8 8"], gone: ["7f8c85", "M12 16h8"] };
 
 function draw() {
   const { connection, fleet, now } = state, { title = "edgekube" } = session(), level = connection === "live" && !sources.boards.isDenied ? LEVELS[worst(fleet.tasks)] : "gone";

@@ -2,7 +2,7 @@
 
 import { tasksOf } from "./tasks.js";
 
-const LEVEL_OF = { Critical: "down", Warning: "watch", Autonomous: "alone", Healthy: "well" };
+const LEVEL_OF = { Critical: "critical", Warning: "warning", Autonomous: "autonomous", Healthy: "healthy" };
 export const ORDER = new Intl.Collator("en", { numeric: true });
 export const idOf = ({ namespace, kind, name }) => `${namespace}/${kind.toLowerCase()}/${name}`;
 

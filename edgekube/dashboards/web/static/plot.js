@@ -20,7 +20,7 @@ export class Plot extends Component {
     const line = (u) => {
       if (!limit) return;
       const y = u.valToPos(limit, "y", true);
-      Object.assign(u.ctx, { strokeStyle: color("--watch"), lineWidth: devicePixelRatio });
+      Object.assign(u.ctx, { strokeStyle: color("--warning"), lineWidth: devicePixelRatio });
       u.ctx.setLineDash([4 * devicePixelRatio, 4 * devicePixelRatio]);
       u.ctx.beginPath(); u.ctx.moveTo(u.bbox.left, y); u.ctx.lineTo(u.bbox.left + u.bbox.width, y); u.ctx.stroke();
       u.ctx.setLineDash([]);

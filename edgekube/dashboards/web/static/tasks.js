@@ -1,7 +1,7 @@
 // The list of problems that the user has to fix. The server supplies the causes and remedies (see remedies.py).
 
-/* The status levels, worst first. They correspond to Critical, Warning, Autonomous and Healthy in the API. */
-export const LEVELS = ["down", "watch", "alone", "well"];
+/* The status levels, worst first. */
+export const LEVELS = ["critical", "warning", "autonomous", "healthy"];
 export const worst = (items) => items.reduce((least, item) => Math.min(least, LEVELS.indexOf(item.level)), 3);
 
 export function groupBy(items, keyOf) {
@@ -15,9 +15,9 @@ export function groupBy(items, keyOf) {
 
 /* Return [level, status text] for a workload on one node. */
 export function runState({ board, run }) {
-  if (board.isOffline) return board.level === "alone" ? ["alone", "was running when its node went offline"] : ["down", "its node is offline"];
-  if (run.problem?.nodes.includes(board.name)) return ["down", run.problem.what];
-  return run.reason ? ["gone", "is not ready yet"] : ["well", "is running"];
+  if (board.isOffline) return board.level === "autonomous" ? ["autonomous", "was running when its node went offline"] : ["critical", "its node is offline"];
+  if (run.problem?.nodes.includes(board.name)) return ["critical", run.problem.what];
+  return run.reason ? ["gone", "is not ready yet"] : ["healthy", "is running"];
 }
 
 /* Return the tasks, worst and newest first. Three or more nodes with the same problem share one task. */
@@ -29,7 +29,7 @@ export function tasksOf(boards, workloads) {
   const groups = groupBy(each, ({ problem, board }) => (problem.type === "CutOff" ? `CutOff ${board.place}` : problem.type));
   const found = [...groups.values()].flatMap((group) => {
     const { problem, board } = group[0], shared = { ...group[0], boards: group.length, since: new Date(Math.min(...group.map((t) => t.since))) };
-    if (problem.type === "CutOff") return { ...shared, level: "watch", title: `${board.place} ${problem.singular}`, href: `#/place/${board.place}` };
+    if (problem.type === "CutOff") return { ...shared, level: "warning", title: `${board.place} ${problem.singular}`, href: `#/place/${board.place}` };
     if (group.length < 3) return group;
     const same = (field) => group.every((t) => t[field] === shared[field]) && shared[field];
     return { ...shared, title: `${group.length.toLocaleString("en")} ${problem.plural}`, names: group.map((t) => t.board.name), run: same("run"),

@@ -7,7 +7,7 @@ import { set, state } from "./state.js";
 import { LEVELS, groupBy, worst } from "./tasks.js";
 import { plural } from "./words.js";
 
-const LEVEL_WORDS = { down: ["critical", "critical"], watch: ["needs attention", "need attention"], alone: ["autonomous", "autonomous"], well: ["healthy", "healthy"] };
+const LEVEL_WORDS = { critical: ["critical", "critical"], warning: ["needs attention", "need attention"], autonomous: ["autonomous", "autonomous"], healthy: ["healthy", "healthy"] };
 const dataPercent = (b) => (b.dataBudgetBytes ? Math.floor((100 * (b.usage.dataTodayBytes ?? 0)) / b.dataBudgetBytes) : 0);
 /* The ways to color the cells. The value comes from `read` if present, otherwise from the usage field named by the key. */
 const COLOR_MODES = {
@@ -21,14 +21,14 @@ const COLOR_MODES = {
 const MAX_NAMED_ZONES = 24;
 
 const valueOf = (b) => (b.isOffline ? undefined : COLOR_MODES[state.colorMode].read?.(b) ?? b.usage[state.colorMode]);
-const isBad = (b) => (state.colorMode === "state" ? b.level !== "well" : valueOf(b) >= COLOR_MODES[state.colorMode].limit);
+const isBad = (b) => (state.colorMode === "state" ? b.level !== "healthy" : valueOf(b) >= COLOR_MODES[state.colorMode].limit);
 
 /* Return [CSS class, status text] for a node in the selected color mode. */
 function cellOf(b) {
   const { colorMode, only } = state, { steps, unit } = COLOR_MODES[colorMode], value = valueOf(b);
   if (colorMode === "state") return [`is-${b.level}${only && only !== b.level ? " dim" : ""}`, b.problems[0]?.summary || "Working"];
   if (value === undefined) return ["is-gone", "no data"];
-  return [isBad(b) ? "is-watch" : `heat-${steps.filter((step) => value >= step).length}`, value + unit];
+  return [isBad(b) ? "is-warning" : `heat-${steps.filter((step) => value >= step).length}`, value + unit];
 }
 
 /* One zone. It renders again only when one of its nodes or the view has changed. */
@@ -68,7 +68,7 @@ const Levels = ({ boards }) => LEVELS.map((level) => html`<button aria-pressed=$
   <span class="cell is-${level}"></span>${plural(boards.filter((b) => b.level === level).length, ...LEVEL_WORDS[level])}</button>`);
 
 const Ramp = ({ steps, limit, unit }) => html`<span>under ${steps[0]}${unit}</span><span class="ramp">${[0, 1, 2, 3, 4].map((i) => html`<i class="cell heat-${i}"></i>`)}</span>
-  <span>over ${steps[3]}${unit}</span><span><i class="cell is-watch"></i> too high, ${limit}${unit} or more</span><span><i class="cell is-gone"></i> no data</span>`;
+  <span>over ${steps[3]}${unit}</span><span><i class="cell is-warning"></i> too high, ${limit}${unit} or more</span><span><i class="cell is-gone"></i> no data</span>`;
 
 function showReadout({ target }) {
   if (target.dataset.says) document.getElementById("readout").textContent = target.dataset.says;

@@ -7,9 +7,9 @@ import { Watched, sources, state } from "./state.js";
 import { groupBy, runState } from "./tasks.js";
 import { count, day, nonBreaking, since } from "./words.js";
 
-const LEGEND = { down: "not running", gone: "not ready yet", alone: "running on an offline node", well: "running" };
+const LEGEND = { critical: "not running", gone: "not ready yet", autonomous: "running on an offline node", healthy: "running" };
 const byLevel = (w) => groupBy(w.runs, (place) => runState(place)[0]);
-const isOff = (w) => w.want > 0 && (sources.boards.isDenied ? !w.have : !["well", "alone"].some((level) => byLevel(w).has(level)));
+const isOff = (w) => w.want > 0 && (sources.boards.isDenied ? !w.have : !["healthy", "autonomous"].some((level) => byLevel(w).has(level)));
 
 function WorkloadName({ workload: w }) {
   const restarts = w.runs.reduce((sum, { run }) => sum + run.restarts, 0);
@@ -17,10 +17,10 @@ function WorkloadName({ workload: w }) {
 }
 
 function Running({ workload: w, levels }) {
-  const missing = levels.get("down") || [], alone = levels.get("alone")?.length;
-  if (w.want < 2) return !w.want ? "No pods are requested" : levels.has("well") ? "Running" : alone ? "Running on an offline node" : levels.has("gone") ? "Not ready yet" : "Not running";
+  const missing = levels.get("critical") || [], autonomous = levels.get("autonomous")?.length;
+  if (w.want < 2) return !w.want ? "No pods are requested" : levels.has("healthy") ? "Running" : autonomous ? "Running on an offline node" : levels.has("gone") ? "Not ready yet" : "Not running";
   return html`${count(w.have)} of ${count(w.want)} are ready${missing.slice(0, 3).map(({ board }, i) =>
-    html`${i ? ", " : ", not running on "}<a href="#/board/${board.name}">${board.name}</a>`)}${missing.length > 3 && ` and ${missing.length - 3} more`}${alone && `, ${alone} on offline nodes`}`;
+    html`${i ? ", " : ", not running on "}<a href="#/board/${board.name}">${board.name}</a>`)}${missing.length > 3 && ` and ${missing.length - 3} more`}${autonomous && `, ${autonomous} on offline nodes`}`;
 }
 
 /* The view for large fleets. Each workload has a bar with one segment per status, starting with the failed pods. */
@@ -80,7 +80,7 @@ export function Workload({ path: [namespace, kind, name, on, podName, containerN
   if (!w) return html`<${NotFound} name=${name} />`;
   const online = w.runs.filter(({ board }) => !board.isOffline), t = w.problem, levels = byLevel(w);
   const { board, run } = w.runs.find(({ board }) => board.name === on) || online.find(({ run }) => run.reason) || online[0] || w.runs[0] || {};
-  const level = t?.level || (levels.has("well") && levels.has("down") ? "watch" : Object.keys(LEGEND).find((each) => levels.has(each)) || "gone");
+  const level = t?.level || (levels.has("healthy") && levels.has("critical") ? "warning" : Object.keys(LEGEND).find((each) => levels.has(each)) || "gone");
   const show = (pods) => html`<${Pod} workload=${w} board=${board} pods=${pods} podName=${podName || run?.pod} containerName=${containerName} />`;
   return html`<h1 tabindex="-1">${w.name}</h1>
     <p class="says"><${StatusLight} level=${level} /><span>${t?.since ? since(`It ${t.what}`, t.since) : html`<${Running} workload=${w} levels=${levels} />`}</span></p>
