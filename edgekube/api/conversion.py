@@ -9,7 +9,8 @@ from typing import Any
 
 import msgspec
 
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
+
 _EVENT_FIELDS = {
     "involvedObject": "regarding", "message": "note", "reportingComponent": "reportingController",
     "source": "deprecatedSource", "count": "deprecatedCount", "firstTimestamp": "deprecatedFirstTimestamp",
@@ -22,21 +23,21 @@ METRICS, BEHAVIOR, CONDITIONS, CURRENT = (
 )
 
 
-def _event(tree: Tree) -> Tree:
+def _event(tree: JsonObject) -> JsonObject:
     """Return a core event as events.k8s.io/v1 shows it."""
     renamed = {_EVENT_FIELDS.get(name, name): value for name, value in tree.items()}
     renamed.setdefault("eventTime", None)
     return {**renamed, "apiVersion": "events.k8s.io/v1"}
 
 
-def _core_event(tree: Tree) -> Tree:
+def _core_event(tree: JsonObject) -> JsonObject:
     back = {new: old for old, new in _EVENT_FIELDS.items()}
     renamed = {back.get(name, name): value for name, value in tree.items()}
     renamed.setdefault("involvedObject", {})
     return {**renamed, "apiVersion": "v1"}
 
 
-def _autoscaler_v1(tree: Tree) -> Tree:
+def _autoscaler_v1(tree: JsonObject) -> JsonObject:
     """Return an autoscaling/v2 autoscaler as v1 shows it (pkg/apis/autoscaling/v1/conversion.go)."""
     spec, status = dict(tree.get("spec") or {}), dict(tree.get("status") or {})
     metadata = dict(tree.get("metadata") or {})
@@ -63,13 +64,13 @@ def _autoscaler_v1(tree: Tree) -> Tree:
     return {**shown, "status": {"currentReplicas": 0, "desiredReplicas": 0, **status}}
 
 
-def _cpu_share(metric: Tree) -> int | None:
+def _cpu_share(metric: JsonObject) -> int | None:
     source = metric.get("resource") or {}
     share: int | None = (source.get("target") or {}).get("averageUtilization")
     return share if metric.get("type") == "Resource" and source.get("name") == "cpu" else None
 
 
-def _autoscaler_v2(tree: Tree) -> Tree:
+def _autoscaler_v2(tree: JsonObject) -> JsonObject:
     spec, status = dict(tree.get("spec") or {}), dict(tree.get("status") or {})
     metadata = dict(tree.get("metadata") or {})
     notes = dict(metadata.get("annotations") or {})
@@ -103,7 +104,7 @@ def _kept(text: str) -> Any:
         return None
 
 
-CONVERSIONS: Mapping[tuple[str, str, str], Callable[[Tree], Tree]] = {
+CONVERSIONS: Mapping[tuple[str, str, str], Callable[[JsonObject], JsonObject]] = {
     ("v1", "events.k8s.io/v1", "Event"): _event,
     ("events.k8s.io/v1", "v1", "Event"): _core_event,
     ("autoscaling/v2", "autoscaling/v1", "HorizontalPodAutoscaler"): _autoscaler_v1,
@@ -112,7 +113,7 @@ CONVERSIONS: Mapping[tuple[str, str, str], Callable[[Tree], Tree]] = {
 """From, to, kind."""
 
 
-def convert(tree: Tree, api_version: str) -> Tree:
+def convert(tree: JsonObject, api_version: str) -> JsonObject:
     """Return an object in another version; the same object if it is of that version already."""
     before = tree.get("apiVersion", "")
     if before == api_version:

@@ -7,16 +7,15 @@ instead of by the tables of built-in kinds.
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from edgekube.api import structural
 from edgekube.api.errors import Cause
 from edgekube.api.structural.pruning import PruneMetadata
 from edgekube.api.structural.ratcheting import NEW
 from edgekube.api.validation.field_errors import RATCHETED, FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
-Rules = Callable[[Tree, Tree | None, FieldErrors], None]
+Rules = Callable[[JsonObject, JsonObject | None, FieldErrors], None]
 """Checks an object, and its old form if there is one, by the CEL rules of its schema."""
 BLOCKING_REASONS = frozenset({
     "FieldValueRequired", "FieldValueNotSupported", "FieldValueTooLong", "FieldValueTooMany", "FieldValueTypeInvalid",
@@ -26,7 +25,7 @@ UNCHECKED = (
     "some validation rules were not checked because the object was invalid; correct the existing errors to complete "
     "validation"
 )
-ANY_OBJECT: Tree = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
+ANY_OBJECT: JsonObject = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +53,7 @@ class ScalePaths:
 class CustomKind:
     """One version's schema, printer columns, selectable fields, scale paths and CEL rules."""
 
-    schema: Tree = field(default_factory=lambda: ANY_OBJECT)
+    schema: JsonObject = field(default_factory=lambda: ANY_OBJECT)
     preserve: bool = False
     """spec.preserveUnknownFields, of definitions that were made as v1beta1."""
     columns: Sequence[PrinterColumn] = ()
@@ -68,15 +67,15 @@ class CustomKind:
     revision: str = ""
     """Changes with the definition."""
 
-    def prune(self, tree: Tree, embedded: PruneMetadata | None = None) -> list[str]:
+    def prune(self, tree: JsonObject, embedded: PruneMetadata | None = None) -> list[str]:
         """Drop unknown fields in place; return their paths."""
         return [] if self.preserve else structural.prune(tree, self.schema, embedded=embedded)
 
-    def fill(self, tree: Tree) -> None:
+    def fill(self, tree: JsonObject) -> None:
         """Fill in defaults."""
         structural.fill(tree, self.schema)
 
-    def check(self, tree: Tree, old: Tree | None = None, *, subresource: str = "") -> list[Cause]:
+    def check(self, tree: JsonObject, old: JsonObject | None = None, *, subresource: str = "") -> list[Cause]:
         """Return what is wrong with an object; a status is written too often to run rules for warnings only."""
         errors, spared = FieldErrors(), FieldErrors()
         errors.spared = None if subresource else spared

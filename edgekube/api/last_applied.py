@@ -10,8 +10,8 @@ from typing import Any
 from edgekube.api.managed_fields import field_sets
 from edgekube.api.managed_fields.field_sets import SELF, Fields
 from edgekube.api.patch import merge_patch
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 ANNOTATION = "kubectl.kubernetes.io/last-applied-configuration"
 FIELD_MANAGER = "kubectl"
 """The field manager of `kubectl apply --server-side`."""
@@ -21,7 +21,7 @@ _KEY_DEFAULTS = {"protocol": "TCP"}
 _MISSING = object()
 
 
-def with_last_applied(manifest: Tree) -> Tree:
+def with_last_applied(manifest: JsonObject) -> JsonObject:
     """Return the manifest with a copy of itself in the annotation.
 
     The JSON is formatted as Go formats it, because kubectl compares the text to decide whether anything changed.
@@ -34,7 +34,7 @@ def with_last_applied(manifest: Tree) -> Tree:
     return {**manifest, "metadata": {**manifest["metadata"], "annotations": annotations}}
 
 
-def refresh_annotation(applied: Tree, manifest: Tree, *, max_bytes: int) -> Tree:
+def refresh_annotation(applied: JsonObject, manifest: JsonObject, *, max_bytes: int) -> JsonObject:
     """Store the manifest of a server-side apply in the object's annotation, if the object has the annotation.
 
     Otherwise, a later client-side apply would compare with an outdated manifest and leave removed fields in place.
@@ -53,7 +53,7 @@ def refresh_annotation(applied: Tree, manifest: Tree, *, max_bytes: int) -> Tree
     return {**applied, "metadata": {**applied["metadata"], "annotations": annotations}}
 
 
-def claim_removed_fields(live: Tree, manifest: Tree) -> list[Tree] | None:
+def claim_removed_fields(live: JsonObject, manifest: JsonObject) -> list[JsonObject] | None:
     """Plan the change of ownership that lets server-side apply remove what client-side apply would remove.
 
     Those are the fields that the last applied manifest has and `manifest` lacks. They move to `FIELD_MANAGER`
@@ -99,7 +99,7 @@ def claim_removed_fields(live: Tree, manifest: Tree) -> list[Tree] | None:
     return [own_entry, *entries]
 
 
-def _switches_to_recreate(live: Tree, manifest: Tree) -> bool:
+def _switches_to_recreate(live: JsonObject, manifest: JsonObject) -> bool:
     if (live["apiVersion"], live["kind"]) != ("apps/v1", "Deployment"):
         return False
     strategy = _child(_child(manifest, "f:spec"), "f:strategy")

@@ -6,16 +6,15 @@ Objects and limit items are JSON trees; the messages are Kubernetes' own.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
-from typing import Any
 
 from edgekube.api.pod_resources import amounts, texts_of_pod
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 ANNOTATION = "kubernetes.io/limit-ranger"
 _Check = Callable[[str, str, str, Mapping[str, str], Mapping[str, str]], str]
 
 
-def items_of(ranges: Iterable[Tree], kind: str) -> list[Tree]:
+def items_of(ranges: Iterable[JsonObject], kind: str) -> list[JsonObject]:
     """Return the items of one type (Container, Pod, PersistentVolumeClaim)."""
     return [i for r in ranges for i in (r.get("spec") or {}).get("limits") or () if i.get("type") == kind]
 
@@ -23,7 +22,7 @@ def items_of(ranges: Iterable[Tree], kind: str) -> list[Tree]:
 # --- defaults
 
 
-def apply_defaults(pod: Tree, ranges: Sequence[Tree]) -> None:
+def apply_defaults(pod: JsonObject, ranges: Sequence[JsonObject]) -> None:
     """Give every container of a pod the defaults it lacks, and note it in an annotation."""
     notes: list[str] = []
     for item in items_of(ranges, "Container"):
@@ -37,7 +36,7 @@ def apply_defaults(pod: Tree, ranges: Sequence[Tree]) -> None:
         )
 
 
-def _fill(container: Tree, defaults: Mapping[str, Mapping[str, str]], called: str) -> Iterable[str]:
+def _fill(container: JsonObject, defaults: Mapping[str, Mapping[str, str]], called: str) -> Iterable[str]:
     for side, word in (("requests", "request"), ("limits", "limit")):
         own = (container.get("resources") or {}).get(side) or {}
         added = {name: value for name, value in defaults[side].items() if name not in own}
@@ -49,7 +48,7 @@ def _fill(container: Tree, defaults: Mapping[str, Mapping[str, str]], called: st
 # --- bounds
 
 
-def pod_errors(pod: Tree, ranges: Sequence[Tree]) -> list[str]:
+def pod_errors(pod: JsonObject, ranges: Sequence[JsonObject]) -> list[str]:
     """Return what is outside the bounds of Container and Pod items."""
     spec = pod["spec"]
     problems: list[str] = []
@@ -62,7 +61,7 @@ def pod_errors(pod: Tree, ranges: Sequence[Tree]) -> list[str]:
     return problems
 
 
-def claim_errors(claim: Tree, ranges: Sequence[Tree]) -> list[str]:
+def claim_errors(claim: JsonObject, ranges: Sequence[JsonObject]) -> list[str]:
     """Return what is outside the bounds of PersistentVolumeClaim items."""
     requests = ((claim.get("spec") or {}).get("resources") or {}).get("requests") or {}
     problems: list[str] = []
@@ -79,7 +78,7 @@ def join_errors(problems: Sequence[str]) -> str:
     return distinct[0] if len(distinct) == 1 else f"[{', '.join(distinct)}]"
 
 
-def _bounds(item: Tree, requests: Mapping[str, str], limits: Mapping[str, str]) -> list[str]:
+def _bounds(item: JsonObject, requests: Mapping[str, str], limits: Mapping[str, str]) -> list[str]:
     found = [
         check(item["type"], name, bound, requests, limits)
         for field, check in _CHECKS

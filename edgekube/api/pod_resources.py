@@ -6,11 +6,11 @@ Pods are JSON trees, amounts Decimals (k8s.io/component-helpers/resource, KEP-75
 
 from collections.abc import Iterable, Mapping
 from decimal import Decimal
-from typing import Any, Literal
+from typing import Literal
 
 from edgekube.api import quantity
+from edgekube.lib.json_types import JsonMapping
 
-Tree = Mapping[str, Any]
 Amounts = dict[str, Decimal]
 Side = Literal["requests", "limits"]
 
@@ -40,12 +40,12 @@ def largest(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amount
     return {n: max(left.get(n, right.get(n, Decimal(0))), right.get(n, left.get(n, Decimal(0)))) for n in {**left, **right}}  # fmt: skip
 
 
-def of_container(container: Tree, side: Side) -> Amounts:
+def of_container(container: JsonMapping, side: Side) -> Amounts:
     """Return the resources that one container requests."""
     return amounts((container.get("resources") or {}).get(side))
 
 
-def of_pod(spec: Tree, side: Side) -> Amounts:
+def of_pod(spec: JsonMapping, side: Side) -> Amounts:
     """Return the resources that a whole pod requests, overhead included."""
     total: Amounts = {}
     for container in spec.get("containers") or ():
@@ -59,7 +59,7 @@ def of_pod(spec: Tree, side: Side) -> Amounts:
     return plus(total, overhead)
 
 
-def texts_of_pod(spec: Tree, side: Side) -> dict[str, str]:
+def texts_of_pod(spec: JsonMapping, side: Side) -> dict[str, str]:
     """Return the resources that a whole pod requests as quantities, in the units of its containers."""
     written: dict[str, list[str]] = {}
     for one in (*(spec.get("containers") or ()), *(spec.get("initContainers") or ()), spec):
@@ -68,7 +68,7 @@ def texts_of_pod(spec: Tree, side: Side) -> dict[str, str]:
     return {name: text(amount, *written.get(name, ())) for name, amount in of_pod(spec, side).items()}
 
 
-def _with_init(total: Amounts, containers: Iterable[Tree], side: Side) -> Amounts:
+def _with_init(total: Amounts, containers: Iterable[JsonMapping], side: Side) -> Amounts:
     sidecars: Amounts = {}
     peak: Amounts = {}
     for container in containers:

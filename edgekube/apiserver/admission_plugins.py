@@ -43,9 +43,9 @@ from edgekube.apiserver.node.restriction import NodeRestriction
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
 from edgekube.apiserver.rbac.escalation import EscalationCheck
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.apiserver.webhook_client import WebhookClient
+from edgekube.lib.json_types import JsonObject
 
 
 def admission_chain(  # noqa: PLR0913 - what thirty plug-ins need
@@ -98,7 +98,7 @@ def admission_chain(  # noqa: PLR0913 - what thirty plug-ins need
 def _renewal(codec: Codec) -> Renew:
     """Return what makes an object that a webhook changed whole again."""
 
-    def renew(row: AnyResource, tree: Tree) -> Normalised:
+    def renew(row: AnyResource, tree: JsonObject) -> Normalised:
         found = codec.normalise(tree, row, "Ignore", [])
         defaults.apply(row, found.tree)
         return found

@@ -10,9 +10,10 @@ from edgekube.apiserver.codec import check_kind, from_json, from_yaml
 from edgekube.apiserver.field_manager import decode_managers, reset_fields, set_managed_fields
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
-from edgekube.apiserver.request import Response, Tree, truthy
+from edgekube.apiserver.request import Response, truthy
 from edgekube.apiserver.request_context import RequestContext, answer
 from edgekube.lib.clock import format_time
+from edgekube.lib.json_types import JsonObject
 
 APPLY_PATCH = "application/apply-patch+yaml"
 
@@ -36,7 +37,9 @@ async def apply(context: RequestContext, *, part: SubresourceStrategy = WHOLE_OB
     return answer(await context.services.registry.create(action, await update({})))
 
 
-def apply_update(context: RequestContext, config: Tree) -> Callable[[Tree], Awaitable[Tree]]:
+def apply_update(
+    context: RequestContext, config: JsonObject
+) -> Callable[[JsonObject], Awaitable[JsonObject]]:
     """Return what makes of a live object the one with `config` applied; raises Invalid."""
     manager, query = context.query.get("fieldManager", ""), context.query
     if not manager:
@@ -45,7 +48,7 @@ def apply_update(context: RequestContext, config: Tree) -> Callable[[Tree], Awai
     return _ApplyPatch(context, config, manager=manager, force=truthy(query.get("force"))).of
 
 
-async def configuration(context: RequestContext, api_version: str, kind: str) -> Tree:
+async def configuration(context: RequestContext, api_version: str, kind: str) -> JsonObject:
     """Read the request's configuration, which must be of that kind; raises BadRequest."""
     target = context.target
     config = await context.offload.run(from_yaml, context.request.body)
@@ -68,17 +71,17 @@ async def configuration(context: RequestContext, api_version: str, kind: str) ->
 class _ApplyPatch:
     """The change of a live object that applies a configuration."""
 
-    def __init__(self, context: RequestContext, config: Tree, *, manager: str, force: bool) -> None:
+    def __init__(self, context: RequestContext, config: JsonObject, *, manager: str, force: bool) -> None:
         self._context, self._config, self._manager, self._force = context, config, manager, force
 
-    async def of(self, live: Tree) -> Tree:
+    async def of(self, live: JsonObject) -> JsonObject:
         """Return the object to store."""
         view = self._context.view
         if view is None:
             return await self._applied(live)
         return await view.stored(await self._applied(await view.shown(live) if live else live))
 
-    async def _applied(self, live: Tree) -> Tree:
+    async def _applied(self, live: JsonObject) -> JsonObject:
         context = self._context
         row = context.view.row if context.view else context.target.row
         run = context.offload.run
@@ -104,7 +107,7 @@ class _ApplyPatch:
         return tree
 
     async def _merged(
-        self, row: AnyResource, before: managed_fields.Managers, bare: Tree, *, force: bool
+        self, row: AnyResource, before: managed_fields.Managers, bare: JsonObject, *, force: bool
     ) -> managed_fields.ApplyResult:
         registry, target = self._context.services.registry, self._context.target
         who = managed_fields.manager(managed_fields.APPLY, self._manager, row.api_version, target.subresource)
@@ -125,7 +128,7 @@ class _ApplyPatch:
             name = f"{target.namespace}/{target.name}; {row.api_version}, Kind={row.kind}"
             raise BadRequest(f"failed to create typed patch object ({name}): {error}") from error
 
-    def _wrote_before(self, row: AnyResource, bare: Tree, error: managed_fields.Conflicts) -> bool:
+    def _wrote_before(self, row: AnyResource, bare: JsonObject, error: managed_fields.Conflicts) -> bool:
         """Whether all conflicts are with kubectl's earlier client-side apply of the same values."""
         text = (bare["metadata"].get("annotations") or {}).get(last_applied.ANNOTATION)
         if not text:

@@ -19,9 +19,9 @@ from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Normalised, Schemas
 from edgekube.api.structural.numbers import normalise_numbers
 from edgekube.apiserver.body_limits import SMALL_BYTES, check_json, check_tree
-from edgekube.apiserver.request import Tree
 from edgekube.lib import yaml
 from edgekube.lib.decoding import has_more_values
+from edgekube.lib.json_types import JsonObject
 
 OBJECT_META = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
 ACCEPTED_TYPES = "application/json, application/yaml, application/vnd.kubernetes.protobuf"
@@ -39,7 +39,7 @@ class DecodingError(BadRequest):
         self.why = why
 
 
-class DuplicateFieldBody(Tree):
+class DuplicateFieldBody(JsonObject):
     """A decoded body with duplicate fields; the last value counts."""
 
     duplicates: Sequence[str] = ()
@@ -79,7 +79,7 @@ def from_json(body: bytes) -> Any:
         raise BadRequest(f"error decoding: json parse error: {error}") from error
 
 
-def _sent(tree: Tree, duplicates: Sequence[str], *, yaml: bool = False) -> Tree:
+def _sent(tree: JsonObject, duplicates: Sequence[str], *, yaml: bool = False) -> JsonObject:
     if not duplicates:
         return tree
     sent = DuplicateFieldBody(tree)
@@ -93,7 +93,7 @@ class _Members(tuple[tuple[str, Any], ...]):
     __slots__ = ()
 
 
-def _with_duplicates(tree: Tree, body: bytes) -> Tree:
+def _with_duplicates(tree: JsonObject, body: bytes) -> JsonObject:
     import json  # noqa: PLC0415 - the quick decoder cannot tell
 
     repeats = False
@@ -129,7 +129,7 @@ def _faults(node: Any, path: str, unknown: frozenset[str]) -> Iterator[str]:
             yield from _faults(item, f"{path}[{number}]", unknown)
 
 
-def plain_json(body: bytes) -> Tree | None:
+def plain_json(body: bytes) -> JsonObject | None:
     """Return the object if a body is one in JSON without duplicate fields, as most that is sent as YAML is."""
     try:
         tree = from_json(body) if body.startswith(b"{") else None
@@ -177,7 +177,7 @@ DECODERS: Mapping[str, Callable[[bytes], Any]] = {
 }
 
 
-def decode(body: bytes, content_type: str) -> Tree:
+def decode(body: bytes, content_type: str) -> JsonObject:
     """Return the object in `body`; raises BadRequest or UnsupportedMediaType."""
     decoder = DECODERS.get(content_type.partition(";")[0].strip().lower())
     if decoder is None:
@@ -211,7 +211,9 @@ class Codec:
             self._definitions[wanted] = self.schemas.definition_of(api_version, kind)
         return self._definitions[wanted]
 
-    def normalise(self, tree: Tree, row: AnyResource, validation: str, warnings: list[str]) -> Normalised:
+    def normalise(
+        self, tree: JsonObject, row: AnyResource, validation: str, warnings: list[str]
+    ) -> Normalised:
         """
         Return the tree with the fields of its schema; it must be of the row's kind (absent: assumed).
 
@@ -222,10 +224,10 @@ class Codec:
             return self._custom(tree, row.custom, validation, warnings)
         return self.check(tree, row.api_version, row.kind, validation, warnings)
 
-    def _custom(self, tree: Tree, kind: CustomKind, validation: str, warnings: list[str]) -> Normalised:
+    def _custom(self, tree: JsonObject, kind: CustomKind, validation: str, warnings: list[str]) -> Normalised:
         """Clean a custom resource: its metadata as everybody's, the rest by its own schema."""
 
-        def prune_metadata(obj: Tree) -> list[str]:
+        def prune_metadata(obj: JsonObject) -> list[str]:
             found = self.schemas.normalise(OBJECT_META, obj.get("metadata") or {})
             if found.malformed:
                 raise BadRequest(_cannot(tree["apiVersion"], tree["kind"], found.malformed[0].message))
@@ -238,12 +240,12 @@ class Codec:
         self._report(sent, unknown, validation, warnings)
         return Normalised(tree, tuple(unknown))
 
-    def report(self, tree: Tree, validation: str, warnings: list[str]) -> None:
+    def report(self, tree: JsonObject, validation: str, warnings: list[str]) -> None:
         """Reject duplicate fields, warn of them, or ignore them, as fieldValidation says; raises BadRequest."""
         if isinstance(tree, DuplicateFieldBody):
             self._report(tree, (), validation, warnings)
 
-    def _report(self, tree: Tree, paths: Iterable[str], validation: str, warnings: list[str]) -> None:
+    def _report(self, tree: JsonObject, paths: Iterable[str], validation: str, warnings: list[str]) -> None:
         """Reject unknown and duplicate fields, warn of them, or ignore them, as fieldValidation says; raises BadRequest."""
         unknown = [f'unknown field "{path}"' for path in paths]
         twice = tree if isinstance(tree, DuplicateFieldBody) else NO_DUPLICATES
@@ -254,7 +256,7 @@ class Codec:
             warnings.extend((*twice.duplicates, *unknown))
 
     def check(
-        self, tree: Tree, api_version: str, kind: str, validation: str, warnings: list[str]
+        self, tree: JsonObject, api_version: str, kind: str, validation: str, warnings: list[str]
     ) -> Normalised:
         """Normalise a tree of any kind in the schemas, e.g. that of a subresource."""
         name = self.definition(api_version, kind)
@@ -271,7 +273,7 @@ class Codec:
         return found
 
 
-def check_kind(tree: Tree, api_version: str, kind: str) -> None:
+def check_kind(tree: JsonObject, api_version: str, kind: str) -> None:
     """Set kind and apiVersion when absent; raises BadRequest when they differ."""
     sent = tree.setdefault("apiVersion", api_version), tree.setdefault("kind", kind)
     if sent[0] != api_version:
@@ -287,7 +289,7 @@ def _cannot(api_version: str, kind: str, why: str, *, into: str = "") -> str:
     return f'{kind} in version "{version}" cannot be handled as a {into or kind}: {why}'
 
 
-def encode(tree: Tree) -> bytes:
+def encode(tree: JsonObject) -> bytes:
     """Return the stored form: JSON without resourceVersion, identity first."""
     metadata = tree["metadata"]
     if "resourceVersion" in metadata:
@@ -297,7 +299,7 @@ def encode(tree: Tree) -> bytes:
     return msgspec.json.encode(ordered)
 
 
-def encode_status(status: Tree) -> bytes:
+def encode_status(status: JsonObject) -> bytes:
     """Return a `Status` as Go's json.Encoder writes it: HTML's signs escaped, and a line feed at the end."""
     body = msgspec.json.encode(status)
     for sign in b"<>&":

@@ -16,10 +16,11 @@ from edgekube.api.selectors import FieldMatcher
 from edgekube.apiserver import field_selectors, verbs
 from edgekube.apiserver.cache import WatchEvent
 from edgekube.apiserver.lists import item_batches, list_of, without_items
-from edgekube.apiserver.request import Event, Events, Response, Tree
+from edgekube.apiserver.request import Event, Events, Response
 from edgekube.apiserver.request_context import RequestContext, VerbHandler
 from edgekube.apiserver.versions import ServedVersion
 from edgekube.apiserver.watch_stream import close, event
+from edgekube.lib.json_types import JsonObject
 
 
 def selecting(view: ServedVersion, verb: str, *, selector: str) -> VerbHandler | None:
@@ -58,7 +59,7 @@ class ConvertedSelection:
         events = await context.services.list_watch.watch(context.target, _unselected(context))
         return Response(events=self._events(events))
 
-    async def _page(self, context: RequestContext) -> tuple[Sequence[bytes], Tree]:
+    async def _page(self, context: RequestContext) -> tuple[Sequence[bytes], JsonObject]:
         listed = await context.services.list_watch.list(context.target, _unselected(context))
         items, metadata = list[bytes](), without_items(listed)["metadata"]
         metadata.pop("remainingItemCount", None)
@@ -83,7 +84,7 @@ class ConvertedSelection:
             return None
         return item if all(matches) else event("ADDED" if matches[-1] else "DELETED", item.raw)
 
-    async def _matches(self, stored: list[Tree]) -> Sequence[bool]:
+    async def _matches(self, stored: list[JsonObject]) -> Sequence[bool]:
         paths = field_selectors.paths_of(self.view.row)
         return [
             self.matcher.matches({label: _text(tree, paths[label]) for label in self.matcher.keys})

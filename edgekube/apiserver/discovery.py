@@ -15,8 +15,9 @@ import msgspec
 
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.negotiation import offers
-from edgekube.apiserver.request import JSON, Response, Tree
+from edgekube.apiserver.request import JSON, Response
 from edgekube.apiserver.request_info import not_served
+from edgekube.lib.json_types import JsonObject
 
 AGGREGATED = "application/json;g=apidiscovery.k8s.io;v={version};as=APIGroupDiscoveryList"
 AGGREGATED_VERSIONS = ("v2", "v2beta1")
@@ -57,7 +58,7 @@ class ExtensionGroupVersion:
 
     group: str
     version: str
-    resources: Sequence[Tree] = ()
+    resources: Sequence[JsonObject] = ()
     fresh: bool = True
 
     @property
@@ -111,7 +112,7 @@ class Discovery:
             body=body, content_type=AGGREGATED.format(version=version), headers=[("Vary", "Accept")]
         )
 
-    def _plain(self, parts: Sequence[str]) -> Tree:
+    def _plain(self, parts: Sequence[str]) -> JsonObject:
         match parts:
             case ["api"]:
                 return {"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []}
@@ -129,7 +130,7 @@ class Discovery:
                 return self._resources(group, version)
         raise not_served()
 
-    def _resources(self, group: str, version: str) -> Tree:
+    def _resources(self, group: str, version: str) -> JsonObject:
         rows = [row for row in self._rows if (row.group, row.version) == (group, version)]
         if not rows:
             raise not_served()
@@ -165,20 +166,20 @@ def _versions(rows: Iterable[Part]) -> list[str]:
     return list(dict.fromkeys(row.version for row in rows))
 
 
-def _group(group: str, rows: Sequence[Part]) -> Tree:
+def _group(group: str, rows: Sequence[Part]) -> JsonObject:
     versions = [{"groupVersion": f"{group}/{version}", "version": version} for version in _versions(rows)]
     return {"name": group, "versions": versions, "preferredVersion": versions[0]}
 
 
-def _group_item(group: str, rows: Sequence[Part]) -> Tree:
+def _group_item(group: str, rows: Sequence[Part]) -> JsonObject:
     versions = [
         _version_item(version, [row for row in rows if row.version == version]) for version in _versions(rows)
     ]
     return {"metadata": {"name": group, "creationTimestamp": None}, "versions": versions}
 
 
-def _version_item(version: str, rows: Sequence[Part]) -> Tree:
-    items: list[Tree] = []
+def _version_item(version: str, rows: Sequence[Part]) -> JsonObject:
+    items: list[JsonObject] = []
     fresh = True
     for row in rows:
         if isinstance(row, ExtensionGroupVersion):
@@ -189,9 +190,9 @@ def _version_item(version: str, rows: Sequence[Part]) -> Tree:
     return {"version": version, "resources": items, "freshness": "Current" if fresh else "Stale"}
 
 
-def _extension_items(extension: ExtensionGroupVersion) -> Iterable[Tree]:
+def _extension_items(extension: ExtensionGroupVersion) -> Iterable[JsonObject]:
     """Return an extension server's resources as the aggregated form has them."""
-    items: dict[str, Tree] = {}
+    items: dict[str, JsonObject] = {}
     for entry in sorted(extension.resources, key=lambda one: "/" in one["name"]):
         name, _, below = entry["name"].partition("/")
         kind = _kind(
@@ -216,8 +217,8 @@ def _kind(group: str, version: str, kind: str) -> dict[str, str]:
     return {"group": group, "version": version, "kind": kind}
 
 
-def _resource_item(row: AnyResource) -> Tree:
-    item: Tree = {
+def _resource_item(row: AnyResource) -> JsonObject:
+    item: JsonObject = {
         "resource": row.plural,
         "responseKind": _kind(row.group, row.version, row.kind),
         "scope": row.scope.value,
@@ -232,7 +233,7 @@ def _resource_item(row: AnyResource) -> Tree:
     return item
 
 
-def _sub_item(row: AnyResource, name: str) -> Tree:
+def _sub_item(row: AnyResource, name: str) -> JsonObject:
     sub = SUBRESOURCES.get(name, OTHER_SUBRESOURCE)
     kind = _kind(sub.group, sub.version, sub.kind) if sub.kind else _kind(row.group, row.version, row.kind)
     return {"subresource": name, "responseKind": kind, "verbs": list(sub.verbs)}

@@ -18,10 +18,11 @@ from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Response
 from edgekube.apiserver.request_context import RequestContext, check_body, success
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.lib.clock import format_time
+from edgekube.lib.json_types import JsonObject
 
 POLICY, BUDGET = "policy/v1", "PodDisruptionBudget"
 DISRUPTED_PODS_LIMIT = 2000
@@ -73,18 +74,18 @@ async def evict(context: RequestContext) -> Response:
     return success(context, code=201)
 
 
-def needs_budget(pod: Tree) -> bool:
+def needs_budget(pod: JsonObject) -> bool:
     """Whether a disruption budget applies: not to pods that are pending, finished or terminating."""
     phase = (pod.get("status") or {}).get("phase", "")
     return phase in GUARDED_PHASES and "deletionTimestamp" not in pod["metadata"]
 
 
-def is_ready(pod: Tree) -> bool:
+def is_ready(pod: JsonObject) -> bool:
     """Whether a pod is healthy, as budgets count."""
     return is_condition_true(pod, "Ready")
 
 
-def may_evict_unhealthy(budget: Tree, pod: Tree) -> bool:
+def may_evict_unhealthy(budget: JsonObject, pod: JsonObject) -> bool:
     """Whether the pod is not ready and may go for that reason (KEP-3017)."""
     if is_ready(pod):
         return False
@@ -95,7 +96,7 @@ def may_evict_unhealthy(budget: Tree, pod: Tree) -> bool:
     return bool(desired > 0 and state.get("currentHealthy", 0) >= desired)
 
 
-def take_disruption(budget: Tree, pod_name: str, now: datetime) -> None:
+def take_disruption(budget: JsonObject, pod_name: str, now: datetime) -> None:
     """Take one disruption from a budget's status; raises TooManyRequests or Forbidden."""
     fields, state = budget["metadata"], budget.setdefault("status", {})
     name = fields["name"]
@@ -117,7 +118,7 @@ def take_disruption(budget: Tree, pod_name: str, now: datetime) -> None:
         _exhausted(budget, now)
 
 
-async def _permitted(context: RequestContext, action: WriteRequest, pod: Tree) -> bool:
+async def _permitted(context: RequestContext, action: WriteRequest, pod: JsonObject) -> bool:
     """Return whether a disruption was spent on the pod; False: it needs none."""
     # A mirror pod counts for no budget, and its node chose its labels.
     if not needs_budget(pod) or is_mirror(pod):
@@ -135,7 +136,7 @@ async def _permitted(context: RequestContext, action: WriteRequest, pod: Tree) -
     if not found or may_evict_unhealthy(found[0], pod):
         return False
 
-    def update(budget: Tree) -> Tree:
+    def update(budget: JsonObject) -> JsonObject:
         take_disruption(budget, pod["metadata"]["name"], registry.now())
         return budget
 
@@ -151,7 +152,7 @@ async def _remove(context: RequestContext, action: WriteRequest, options: Delete
     """Set the pod's condition DisruptionTarget, then delete it."""
     registry, target = context.services.registry, context.target
 
-    def condemned(pod: Tree) -> Tree:
+    def condemned(pod: JsonObject) -> JsonObject:
         version = pod["metadata"]["resourceVersion"]
         _check_uid(target, options, pod)
         if options.resource_version and options.resource_version != version:
@@ -168,13 +169,13 @@ async def _remove(context: RequestContext, action: WriteRequest, options: Delete
     await registry.delete(action, options)
 
 
-def _check_uid(target: RequestTarget, options: DeleteOptions, pod: Tree) -> None:
+def _check_uid(target: RequestTarget, options: DeleteOptions, pod: JsonObject) -> None:
     uid = pod["metadata"]["uid"]
     if options.uid and options.uid != uid:
         raise errors.precondition(target.row, target.name, options.uid, uid)
 
 
-def _condition(obj: Tree, condition: Tree, now: datetime) -> None:
+def _condition(obj: JsonObject, condition: JsonObject, now: datetime) -> None:
     """Set a condition; it changes its time only when its status changes."""
     state = obj.setdefault("status", {})
     others, before = [], None
@@ -192,7 +193,7 @@ def _condition(obj: Tree, condition: Tree, now: datetime) -> None:
     state["conditions"] = [*others, {**condition, "lastTransitionTime": since}]
 
 
-def _exhausted(budget: Tree, now: datetime) -> None:
+def _exhausted(budget: JsonObject, now: datetime) -> None:
     _condition(
         budget,
         {
@@ -203,7 +204,7 @@ def _exhausted(budget: Tree, now: datetime) -> None:
     )  # fmt: skip
 
 
-def _why_none(name: str, state: Tree) -> str:
+def _why_none(name: str, state: JsonObject) -> str:
     for condition in state.get("conditions") or ():
         if condition.get("type") == "DisruptionAllowed" and condition.get("reason") == "SyncFailed":
             message = condition.get("message", "")

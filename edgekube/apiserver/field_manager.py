@@ -8,10 +8,10 @@ from edgekube.api import managed_fields
 from edgekube.api.managed_fields import BuiltInSchemas, FieldSchema, Manager, Managers, versioned_entries
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.api.schema import Schemas
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.versions import Convert, VersionRegistry
+from edgekube.lib.json_types import JsonObject
 
-RESET_ENTRIES: list[Tree] = [{}]
+RESET_ENTRIES: list[JsonObject] = [{}]
 """What a client sends to forget all owners."""
 NOT_STATUS, OTHER = frozenset({"f:status"}), frozenset({"f:spec", "f:data"})
 
@@ -41,7 +41,7 @@ class FieldManager:
         return managed_fields.DEDUCED if name is None else self._built_in.of(name)
 
     def record_update(
-        self, row: AnyResource, new: Tree, old: Tree | None, *, manager: str, subresource: str, now: str,
+        self, row: AnyResource, new: JsonObject, old: JsonObject | None, *, manager: str, subresource: str, now: str,
         sent: bytes | None = None,
     ) -> None:  # fmt: skip
         """
@@ -62,7 +62,7 @@ class FieldManager:
         )  # fmt: skip
         set_managed_fields(new, found)
 
-    def owned_in_other_version(self, row: AnyResource, owned: Tree | None, version: str) -> bool:
+    def owned_in_other_version(self, row: AnyResource, owned: JsonObject | None, version: str) -> bool:
         """Whether managed fields of `owned` are kept in another version than that of `row`."""
         if self._versions.shown(row) is None:
             return False
@@ -78,13 +78,13 @@ class FieldManager:
         return found
 
     def _form(self, row: AnyResource, convert: Convert) -> versioned_entries.VersionedSchema:
-        async def converted(tree: Tree) -> Tree:
+        async def converted(tree: JsonObject) -> JsonObject:
             return (await convert([tree], row.api_version))[0]
 
         return versioned_entries.VersionedSchema(self.field_schema_of(row), converted)
 
     async def update_across_versions(
-        self, row: AnyResource, new: Tree, old: Tree | None, *, manager: str, version: str, subresource: str,
+        self, row: AnyResource, new: JsonObject, old: JsonObject | None, *, manager: str, version: str, subresource: str,
         now: str, sent: bytes | None = None,
     ) -> None:  # fmt: skip
         """Set the managed fields of `new`, stored as `row`, after an update through `version`; see `record_update`."""
@@ -99,7 +99,7 @@ class FieldManager:
         set_managed_fields(new, found)
 
     @staticmethod
-    def _owners(new: Tree, old: Tree) -> Managers:
+    def _owners(new: JsonObject, old: JsonObject) -> Managers:
         """Return the owners before the write; a client may have changed them on purpose."""
         before = (old.get("metadata") or {}).get("managedFields") or []
         sent = new["metadata"].get("managedFields")
@@ -121,7 +121,7 @@ def reset_fields(row: AnyResource, subresource: str) -> Container[str]:
     return NOT_STATUS if "status" in row.subresources else ()
 
 
-def decode_managers(entries: Sequence[Tree], *, known: bool = False) -> Managers:
+def decode_managers(entries: Sequence[JsonObject], *, known: bool = False) -> Managers:
     """Decode managed fields; none when they are invalid. `known`: the server wrote them, so they are valid."""
     try:
         return managed_fields.decode(entries, known=known)
@@ -129,7 +129,7 @@ def decode_managers(entries: Sequence[Tree], *, known: bool = False) -> Managers
         return {}
 
 
-def set_managed_fields(tree: Tree, managers: Managers) -> None:
+def set_managed_fields(tree: JsonObject, managers: Managers) -> None:
     """Write the owners into an object."""
     entries = managed_fields.encode(managers)
     if entries:
@@ -138,7 +138,7 @@ def set_managed_fields(tree: Tree, managers: Managers) -> None:
         tree["metadata"].pop("managedFields", None)
 
 
-def _bare(tree: Tree) -> Tree:
+def _bare(tree: JsonObject) -> JsonObject:
     """Return an object without its managed fields, which nobody manages."""
     meta = tree.get("metadata")
     if not meta or "managedFields" not in meta:

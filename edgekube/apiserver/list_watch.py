@@ -17,12 +17,13 @@ from edgekube.apiserver.cache.snapshot import select_page_cooperatively
 from edgekube.apiserver.cache.watcher import WatchFilter
 from edgekube.apiserver.lists import list_of_entries
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.request import Events, Response, Tree, truthy
+from edgekube.apiserver.request import Events, Response, truthy
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.apiserver.watch_stream import WatchOptions, WatchStream, error_stream
 from edgekube.lib.base64url import decode_base64url, encode_base64url
 from edgekube.lib.decoding import decode_json
+from edgekube.lib.json_types import JsonObject
 
 VERSION_MATCHES = ("", "NotOlderThan", "Exact")
 DEFAULT_WATCH_SECONDS = (1800, 3600)
@@ -100,7 +101,7 @@ class ListWatch:
         if token is None or token.rv == INCONSISTENT:
             shown = 0 if token is None else await self._caches.store.revision()
             token = ContinueToken(page.revision, "", self._issuer, _now(), shown)
-        metadata: Tree = {"resourceVersion": str(max(page.revision, token.shown))}
+        metadata: JsonObject = {"resourceVersion": str(max(page.revision, token.shown))}
         if page.next:
             metadata["continue"] = msgspec.structs.replace(token, after=page.next).text()
             if page.remaining is not None:

@@ -10,7 +10,8 @@ import msgspec
 
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.cache import CacheEntry, WatchCache
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Response
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.time_budget import TimeBudget
 
 ITEMS, END = b'"items":[', b"]}"
@@ -19,13 +20,13 @@ MAX_BATCH_BYTES = 256 << 10
 """The size of a batch bounds the memory for decoded items, and the size of a request to a conversion webhook."""
 
 
-def list_of(row: AnyResource, items: Iterable[bytes], *, metadata: Tree | None = None) -> Response:
+def list_of(row: AnyResource, items: Iterable[bytes], *, metadata: JsonObject | None = None) -> Response:
     """Return a `…List` of encoded objects."""
     return _list(row, list(items), metadata=metadata or {})
 
 
 def list_of_entries(
-    row: AnyResource, entries: Sequence[CacheEntry], *, cache: WatchCache, metadata: Tree
+    row: AnyResource, entries: Sequence[CacheEntry], *, cache: WatchCache, metadata: JsonObject
 ) -> Response:
     """Return a `…List` of objects from `cache`; those of a custom resource may be stored in several versions."""
     type_meta = _type_meta(row)
@@ -35,7 +36,7 @@ def list_of_entries(
     return _list(row, parts, metadata=metadata, type_meta=type_meta)
 
 
-def _list(row: AnyResource, parts: list[bytes], *, metadata: Tree, type_meta: bytes = b"") -> Response:
+def _list(row: AnyResource, parts: list[bytes], *, metadata: JsonObject, type_meta: bytes = b"") -> Response:
     empty = {"kind": row.list_kind, "apiVersion": row.api_version, "metadata": metadata, "items": ()}
     parts[:1] = [b"".join((msgspec.json.encode(empty).removesuffix(END), type_meta, *parts[:1]))]
     parts[-1] += END
@@ -46,9 +47,9 @@ def _type_meta(row: AnyResource) -> bytes:
     return msgspec.json.encode({"kind": row.kind, "apiVersion": row.api_version})[:-1] + b","
 
 
-def without_items(listed: Response) -> Tree:
+def without_items(listed: Response) -> JsonObject:
     """Return kind, apiVersion and metadata of a list."""
-    tree: Tree = msgspec.json.decode(listed.parts[0].partition(ITEMS)[0] + ITEMS + END)
+    tree: JsonObject = msgspec.json.decode(listed.parts[0].partition(ITEMS)[0] + ITEMS + END)
     return tree
 
 

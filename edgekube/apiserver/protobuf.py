@@ -10,8 +10,9 @@ from edgekube.api import protobuf
 from edgekube.api.protobuf.encode import encode_fields, encode_parts
 from edgekube.apiserver.codec import field_table
 from edgekube.apiserver.negotiation import PROTOBUF, not_acceptable
-from edgekube.apiserver.request import JSON, Events, Response, Tree
+from edgekube.apiserver.request import JSON, Events, Response
 from edgekube.apiserver.watch_stream import WatchStream, reframed
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.protobuf import write_bytes
 from edgekube.lib.time_budget import TimeBudget
 
@@ -37,7 +38,7 @@ async def answer(response: Response, *, fallback: bool) -> Response:
     return response
 
 
-async def _further_items(slices: Iterator[bytes], identity: Tree) -> Sequence[bytes]:
+async def _further_items(slices: Iterator[bytes], identity: JsonObject) -> Sequence[bytes]:
     """Encode the slices of a list after its first: each begins with a comma, and the last one closes the list."""
     found = []
     budget = TimeBudget()
@@ -48,7 +49,7 @@ async def _further_items(slices: Iterator[bytes], identity: Tree) -> Sequence[by
     return found
 
 
-def encoded(tree: Tree) -> bytes:
+def encoded(tree: JsonObject) -> bytes:
     """Return an object in its envelope."""
     return protobuf.encode(tree, table=field_table())
 

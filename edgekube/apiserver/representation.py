@@ -9,9 +9,10 @@ from edgekube.api.errors import BadRequest
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.lists import END, MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches, without_items
 from edgekube.apiserver.printers import printer_of
-from edgekube.apiserver.request import Event, Events, Response, Tree
+from edgekube.apiserver.request import Event, Events, Response
 from edgekube.apiserver.request_context import RequestContext
 from edgekube.apiserver.watch_stream import close, event
+from edgekube.lib.json_types import JsonObject
 
 META = "meta.k8s.io/v1"
 INCLUDES = ("", "Metadata", "Object", "None")
@@ -35,20 +36,24 @@ class ResponseTransformer:
             response.events = self._events(row, response.events, transform, include, version=version)
             return response
 
-        def shape(tree: Tree) -> Tree:
+        def shape(tree: JsonObject) -> JsonObject:
             return _in_version(
                 self._shape(row, tree, transform, include, listed=context.verb in LISTS), version
             )
 
         is_long = len(response.parts) > MAX_BATCH_ITEMS
         if is_long or (len(response.parts) > 1 and response.length > MAX_BATCH_BYTES):
-            needed = printer_of(row).shape if is_long and (transform, include) == ("Table", "") else Tree
+            needed = (
+                printer_of(row).shape if is_long and (transform, include) == ("Table", "") else JsonObject
+            )
             return await _shape_in_batches(response, shape, decode=msgspec.json.Decoder(needed).decode)
         if (tree := msgspec.json.decode(response.body)).get("kind") != "Status":
             response.body = msgspec.json.encode(shape(tree))
         return response
 
-    def _shape(self, row: AnyResource, tree: Tree, transform: str, include: str, *, listed: bool) -> Tree:
+    def _shape(
+        self, row: AnyResource, tree: JsonObject, transform: str, include: str, *, listed: bool
+    ) -> JsonObject:
         items = tree["items"] if listed else [tree]
         if transform == "Table":
             fields = tree["metadata"]
@@ -65,11 +70,17 @@ class ResponseTransformer:
         }
 
     def table(
-        self, row: AnyResource, items: list[Tree], metadata: Tree, include: str, *, headers: bool = True
-    ) -> Tree:
+        self,
+        row: AnyResource,
+        items: list[JsonObject],
+        metadata: JsonObject,
+        include: str,
+        *,
+        headers: bool = True,
+    ) -> JsonObject:
         """Return a Table of objects."""
         printer, now = printer_of(row), self._now()
-        table: Tree = {"kind": "Table", "apiVersion": META, "metadata": metadata}
+        table: JsonObject = {"kind": "Table", "apiVersion": META, "metadata": metadata}
         table["columnDefinitions"] = [column.tree() for column in printer.columns] if headers else None
         shown = INCLUDE[include]
         table["rows"] = [{"cells": printer.cells(item, now), "object": shown(item)} for item in items]
@@ -98,8 +109,8 @@ class ResponseTransformer:
             await close(events)
 
     def _table_event(
-        self, row: AnyResource, happened: Event, tree: Tree, include: str, *, headers: bool
-    ) -> Tree:
+        self, row: AnyResource, happened: Event, tree: JsonObject, include: str, *, headers: bool
+    ) -> JsonObject:
         """Return one event's Table; a bookmark's has one row without cells that carries the metadata."""
         meta = {"resourceVersion": tree["metadata"].get("resourceVersion", "")}
         if happened.type != "BOOKMARK":
@@ -115,7 +126,7 @@ class ResponseTransformer:
 
 
 async def _shape_in_batches(
-    listed: Response, shape: Callable[[Tree], Tree], *, decode: Callable[[bytes], Tree]
+    listed: Response, shape: Callable[[JsonObject], JsonObject], *, decode: Callable[[bytes], JsonObject]
 ) -> Response:
     """Transform a long list, of which only a few items are decoded at a time."""
     empty, parts = without_items(listed), []
@@ -127,7 +138,7 @@ async def _shape_in_batches(
     return Response(body=parts)
 
 
-def _in_version(shaped: Tree, version: str) -> Tree:
+def _in_version(shaped: JsonObject, version: str) -> JsonObject:
     """Return a representation in a version of meta.k8s.io; v1beta1 differs from v1 in its name only."""
     if version != META:
         for tree in (shaped, *shaped.get("items", ()), *(row["object"] for row in shaped.get("rows", ()))):
@@ -136,25 +147,25 @@ def _in_version(shaped: Tree, version: str) -> Tree:
     return shaped
 
 
-def partial_of(tree: Tree) -> Tree:
+def partial_of(tree: JsonObject) -> JsonObject:
     """Return an object's metadata as PartialObjectMetadata."""
     return {"kind": "PartialObjectMetadata", "apiVersion": META, "metadata": tree["metadata"]}
 
 
-def _row_metadata(tree: Tree) -> Tree | None:
+def _row_metadata(tree: JsonObject) -> JsonObject | None:
     """Without managedFields, which no column shows: reading them takes kubectl most of its time."""
     tree["metadata"].pop("managedFields", None)
     return partial_of(tree)
 
 
-def _nothing(_tree: Tree) -> Tree | None:
+def _nothing(_tree: JsonObject) -> JsonObject | None:
     return None
 
 
-def _whole(tree: Tree) -> Tree | None:
+def _whole(tree: JsonObject) -> JsonObject | None:
     return tree
 
 
-INCLUDE: dict[str, Callable[[Tree], Tree | None]] = {
+INCLUDE: dict[str, Callable[[JsonObject], JsonObject | None]] = {
     "": _row_metadata, "Metadata": partial_of, "Object": _whole, "None": _nothing,
 }  # fmt: skip

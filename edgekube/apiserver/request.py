@@ -1,14 +1,13 @@
 """Requests and responses, independent of HTTP."""
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
 
 from edgekube.apiserver.authn.user import User
 from edgekube.client.base import RawWatchEvent
 
-Tree = dict[str, Any]
 JSON = "application/json"
 REPEATABLE_PARAMETER = "exclude"
 """The only query parameter that may be repeated. It names the checks that a health endpoint skips."""

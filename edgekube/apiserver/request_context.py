@@ -20,10 +20,11 @@ from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.write_request import WriteRequest, WriteResult
-from edgekube.apiserver.request import Request, Response, Tree
+from edgekube.apiserver.request import Request, Response
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.versions import ServedVersion, VersionRegistry
 from edgekube.apiserver.write_options import FIELD_MANAGER_LENGTH
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.workers import WorkerThreads
 
 WHOLE_OBJECT_SUBRESOURCES = frozenset({"", "status"})
@@ -63,7 +64,7 @@ class RequestContext(msgspec.Struct):
     warnings: list[str] = msgspec.field(default_factory=list)
     view: ServedVersion | None = None
     """The served version, when it is not the storage version."""
-    sent: Tree | None = None
+    sent: JsonObject | None = None
     """The body, if it was decoded in a thread; as it is stored, once it was converted."""
     offload: Offload = msgspec.field(default_factory=Offload)
 
@@ -77,7 +78,7 @@ class RequestContext(msgspec.Struct):
         agent = self.request.headers.get("user-agent", "").partition("/")[0]
         return self.query.get("fieldManager", "") or agent[:FIELD_MANAGER_LENGTH] or "unknown"
 
-    def tree(self) -> Tree:
+    def tree(self) -> JsonObject:
         """Decode the body; raises BadRequest or UnsupportedMediaType."""
         if self.sent is not None:
             return self.sent
@@ -113,9 +114,9 @@ class RequestContext(msgspec.Struct):
         self.services.authorization.require(self.request.user, access)
 
     async def review(
-        self, asked: Tree, kind: tuple[str, str], *, verb: str = "create", old: Tree | None = None,
+        self, asked: JsonObject, kind: tuple[str, str], *, verb: str = "create", old: JsonObject | None = None,
         target: RequestTarget | None = None,
-    ) -> Tree:  # fmt: skip
+    ) -> JsonObject:  # fmt: skip
         """Run webhooks and policies for a subresource's request; return the body as they left it."""
         attributes = Attributes(
             verb=verb, target=target or self.target, obj=asked, old=old, user=self.request.user,
@@ -126,7 +127,7 @@ class RequestContext(msgspec.Struct):
         return attributes.obj
 
 
-def check_body(context: RequestContext, tree: Tree, api_version: str, kind: str) -> Tree:
+def check_body(context: RequestContext, tree: JsonObject, api_version: str, kind: str) -> JsonObject:
     """Return a body of `kind`, normalised by its schema; raises BadRequest or Invalid."""
     check_kind(tree, api_version, kind)
     validation = context.query.get("fieldValidation", "")
@@ -149,7 +150,7 @@ def success(context: RequestContext, *, code: int = 200, uid: str = "") -> Respo
     """Return a `Status` with status Success."""
     target = context.target
     details = {"name": target.name, "group": target.row.group, "kind": target.row.plural, "uid": uid}
-    status: Tree = {"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"}
+    status: JsonObject = {"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"}
     if code == 200:
         status["details"] = {name: value for name, value in details.items() if value}
     else:

@@ -24,12 +24,13 @@ from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.user import UNAUTHENTICATED, User
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Response
 from edgekube.apiserver.request_context import RequestContext, VerbHandler, check_body
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.subresources import bind_pod
+from edgekube.lib.json_types import JsonObject
 
-Answer = Callable[[RequestContext, Tree], Awaitable[Response]]
+Answer = Callable[[RequestContext, JsonObject], Awaitable[Response]]
 SELF_REVIEW_BYTES = 8 << 10
 """Of the only bodies that somebody without any right has decoded."""
 
@@ -63,7 +64,7 @@ class ReadOnlyResource:
     verbs: Mapping[str, VerbHandler]
 
 
-def _with_status(tree: Tree, status: Tree) -> Response:
+def _with_status(tree: JsonObject, status: JsonObject) -> Response:
     answer = {
         "kind": tree["kind"],
         "apiVersion": tree["apiVersion"],
@@ -74,12 +75,12 @@ def _with_status(tree: Tree, status: Tree) -> Response:
     return Response(code=201, body=msgspec.json.encode(answer))
 
 
-async def self_subject_review(context: RequestContext, tree: Tree) -> Response:
+async def self_subject_review(context: RequestContext, tree: JsonObject) -> Response:
     """SelfSubjectReview."""
     return _with_status(tree, {"userInfo": context.request.user.tree()})
 
 
-async def token_review(context: RequestContext, tree: Tree) -> Response:
+async def token_review(context: RequestContext, tree: JsonObject) -> Response:
     """TokenReview."""
     spec = tree.get("spec") or {}
     token, asked, tokens = spec.get("token", ""), spec.get("audiences") or (), context.services.tokens
@@ -99,7 +100,7 @@ async def token_review(context: RequestContext, tree: Tree) -> Response:
     return _with_status(tree, {"authenticated": True, "user": user.tree(), "audiences": meant})
 
 
-def _access(tree: Tree) -> AccessRequest:
+def _access(tree: JsonObject) -> AccessRequest:
     """Return the authorization attributes of an access review; raises Invalid."""
     spec, found = tree.get("spec") or {}, FieldErrors()
     one, other = spec.get("resourceAttributes"), spec.get("nonResourceAttributes")
@@ -127,19 +128,19 @@ def _access(tree: Tree) -> AccessRequest:
     return AccessRequest(verb=path.get("verb", ""), path=path.get("path", ""))
 
 
-def _judged(context: RequestContext, tree: Tree, user: User, access: AccessRequest) -> Response:
+def _judged(context: RequestContext, tree: JsonObject, user: User, access: AccessRequest) -> Response:
     authorization = context.services.authorization
     reason = authorization.reason(user, access)
     answer = {"allowed": authorization.allows(user, access)}
     return _with_status(tree, answer | ({"reason": reason} if reason else {}))
 
 
-async def self_subject_access_review(context: RequestContext, tree: Tree) -> Response:
+async def self_subject_access_review(context: RequestContext, tree: JsonObject) -> Response:
     """SelfSubjectAccessReview."""
     return _judged(context, tree, context.request.user, _access(tree))
 
 
-async def subject_access_review(context: RequestContext, tree: Tree) -> Response:
+async def subject_access_review(context: RequestContext, tree: JsonObject) -> Response:
     """SubjectAccessReview."""
     spec, access = tree.get("spec") or {}, _access(tree)
     user = User(
@@ -148,7 +149,7 @@ async def subject_access_review(context: RequestContext, tree: Tree) -> Response
     return _judged(context, tree, user, access)
 
 
-async def local_subject_access_review(context: RequestContext, tree: Tree) -> Response:
+async def local_subject_access_review(context: RequestContext, tree: JsonObject) -> Response:
     """LocalSubjectAccessReview: about the namespace it is posted to, and no other."""
     asked = ((tree.get("spec") or {}).get("resourceAttributes") or {}).get("namespace", "")
     if asked != context.target.namespace:
@@ -156,7 +157,7 @@ async def local_subject_access_review(context: RequestContext, tree: Tree) -> Re
     return await subject_access_review(context, tree)
 
 
-async def self_subject_rules_review(context: RequestContext, tree: Tree) -> Response:
+async def self_subject_rules_review(context: RequestContext, tree: JsonObject) -> Response:
     """SelfSubjectRulesReview: what roles give, or everything."""
     user, parts = context.request.user, context.services
     namespace = (tree.get("spec") or {}).get("namespace", "")
@@ -187,12 +188,12 @@ _NAMES = {
 }
 
 
-def _listed(rule: PolicyRule, *fields: str) -> Tree:
+def _listed(rule: PolicyRule, *fields: str) -> JsonObject:
     parts = {_NAMES[name]: list(getattr(rule, name)) for name in fields}
     return {"verbs": list(rule.verbs), **{name: values for name, values in parts.items() if values}}
 
 
-async def create_binding(context: RequestContext, tree: Tree) -> Response:
+async def create_binding(context: RequestContext, tree: JsonObject) -> Response:
     """Binding with the pod's name in its metadata."""
     name = (tree.get("metadata") or {}).get("name", "")
     if not name:

@@ -10,8 +10,9 @@ from edgekube.api.resource import AnyResource
 from edgekube.apiserver import apply, verbs
 from edgekube.apiserver.label_selector_text import selector_text
 from edgekube.apiserver.registry.errors import wrong_name
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Response
 from edgekube.apiserver.request_context import RequestContext, VerbHandler, check_body
+from edgekube.lib.json_types import JsonObject
 
 SCALE_KIND = ("autoscaling/v1", "Scale")
 WORKLOAD_PATHS = ScalePaths(("spec", "replicas"), ("status", "replicas"), ("spec", "selector"))
@@ -23,7 +24,7 @@ def scale_paths_of(row: AnyResource) -> ScalePaths:
     return row.custom.scale if row.custom is not None and row.custom.scale else WORKLOAD_PATHS
 
 
-def scale_of(row: AnyResource, obj: Tree, version: str) -> Tree:
+def scale_of(row: AnyResource, obj: JsonObject, version: str) -> JsonObject:
     """Return an object's scale."""
     places, fields = scale_paths_of(row), obj["metadata"]
     wanted, selector = _at(obj, places.spec), _selector(_at(obj, places.selector))
@@ -57,10 +58,10 @@ async def get(context: RequestContext) -> Response:
     return Response(body=msgspec.json.encode(scale))
 
 
-async def _set(context: RequestContext, update: Callable[[Tree], Tree]) -> Response:
+async def _set(context: RequestContext, update: Callable[[JsonObject], JsonObject]) -> Response:
     row = context.target.row
 
-    async def scaled(tree: Tree) -> Tree:
+    async def scaled(tree: JsonObject) -> JsonObject:
         version = tree["metadata"]["resourceVersion"]
         scale = await context.offload.run(
             lambda: check_body(context, update(scale_of(row, tree, version)), *SCALE_KIND)
@@ -104,12 +105,12 @@ async def _apply(context: RequestContext) -> Response:
         for name, value in config["metadata"].items()
         if name in {"name", "resourceVersion", "uid"}
     }
-    parent: Tree = {"apiVersion": row.api_version, "kind": row.kind, "metadata": meta}
+    parent: JsonObject = {"apiVersion": row.api_version, "kind": row.kind, "metadata": meta}
     if "replicas" in (config.get("spec") or {}):
         _put(parent, scale_paths_of(row).spec, config["spec"]["replicas"])
     update = apply.apply_update(context, parent)
 
-    async def scaled(tree: Tree) -> Tree:
+    async def scaled(tree: JsonObject) -> JsonObject:
         version = tree["metadata"]["resourceVersion"]
         new = await update(tree)
         scale = await context.review(
@@ -125,7 +126,7 @@ async def _apply(context: RequestContext) -> Response:
     return Response(body=msgspec.json.encode(scale_of(row, obj, obj["metadata"]["resourceVersion"])))
 
 
-def _put(tree: Tree, path: tuple[str, ...], value: Any) -> None:
+def _put(tree: JsonObject, path: tuple[str, ...], value: Any) -> None:
     *way, last = path
     for step in way:
         tree[step] = dict(tree.get(step) or {})

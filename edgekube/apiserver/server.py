@@ -49,7 +49,6 @@ from edgekube.apiserver.registry.leases import renew_held_leases
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.apiserver.representation import ResponseTransformer
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_context import ApiServices
 from edgekube.apiserver.serving.listener import Listener
 from edgekube.apiserver.serving.server import ExtraRoute, HttpServer
@@ -60,6 +59,7 @@ from edgekube.apiserver.webhook_client import WebhookClient
 from edgekube.client.base import ApiTransport
 from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import utcnow
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import Collector, MetricFamily, Sample
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.store.base import Store, StoreError
@@ -324,7 +324,7 @@ class ApiServer:
         """Return all resources served here, also those that are not stored."""
         return (*self.scheme, *(entry.row for entry in reviews.NOT_STORED))
 
-    def _schema_of(self, row: AnyResource) -> Tree:
+    def _schema_of(self, row: AnyResource) -> JsonObject:
         return self._definitions.schema_of(row)
 
     def _discover(self) -> Discovery:

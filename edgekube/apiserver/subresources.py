@@ -19,10 +19,11 @@ from edgekube.apiserver.registry.subresource_strategy import (
     RESIZE,
     STATUS,
 )
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Response
 from edgekube.apiserver.request_context import RequestContext, VerbHandler, check_body, success
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.lib.clock import format_time, utcnow
+from edgekube.lib.json_types import JsonObject
 
 MIN_TOKEN_SECONDS, MAX_TOKEN_SECONDS = 600, 1 << 32
 
@@ -38,7 +39,7 @@ async def bind(context: RequestContext) -> Response:
     return await bind_pod(context, context.target, binding)
 
 
-async def bind_pod(context: RequestContext, target: RequestTarget, binding: Tree) -> Response:
+async def bind_pod(context: RequestContext, target: RequestTarget, binding: JsonObject) -> Response:
     """Set spec.nodeName and the PodScheduled condition."""
     binding = await context.review(
         binding, ("v1", "Binding"), target=msgspec.structs.replace(target, subresource="binding")
@@ -48,7 +49,7 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Tree
     topology = await topology_labels(context.services.registry.storage, node)
     meta = {**meta, "labels": {**meta.get("labels", {}), **topology}}
 
-    def bound(pod: Tree) -> None:
+    def bound(pod: JsonObject) -> None:
         name, spec = target.name, pod["spec"]
         if meta.get("uid"):
             pod_uid = pod["metadata"]["uid"]
@@ -79,7 +80,7 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Tree
     return success(context, code=201)
 
 
-def _node_of(binding: Tree) -> str:
+def _node_of(binding: JsonObject) -> str:
     node = binding.get("target") or {}
     if not node.get("name"):
         raise BadRequest("binding: target.name is required")

@@ -18,9 +18,10 @@ from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions, options_from
 from edgekube.apiserver.registry.strategy import strategy_of
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Response
 from edgekube.apiserver.request_context import RequestContext, VerbHandler, answer, success
 from edgekube.apiserver.request_info import RequestTarget
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.time_budget import TimeBudget
 
 PATCH_TYPES = (
@@ -75,10 +76,10 @@ async def patch_(context: RequestContext, *, part: SubresourceStrategy = WHOLE_O
 
     run, row = context.offload.run, context.target.row
 
-    async def plain(tree: Tree) -> Tree:
+    async def plain(tree: JsonObject) -> JsonObject:
         return await run(apply_patch, context, tree, row.api_version, row.kind)
 
-    async def viewed(tree: Tree) -> Tree:
+    async def viewed(tree: JsonObject) -> JsonObject:
         view = context.view
         assert view is not None
         form = await run(apply_patch, context, await view.shown(tree), view.row.api_version, view.row.kind)
@@ -98,7 +99,7 @@ async def patch_(context: RequestContext, *, part: SubresourceStrategy = WHOLE_O
         raise errors.invalid("", "", "", [cause]) from error
 
 
-def apply_patch(context: RequestContext, tree: Tree, api_version: str, kind: str) -> Tree:
+def apply_patch(context: RequestContext, tree: JsonObject, api_version: str, kind: str) -> JsonObject:
     """Return `tree`, an object of that kind, with the request's patch applied."""
     media = context.request.headers.get("content-type", "").partition(";")[0].strip()
     if media not in PATCH_TYPES or media == apply.APPLY_PATCH:
@@ -128,7 +129,7 @@ def _unaccepted(accepted: Sequence[str]) -> UnsupportedMediaType:
     )
 
 
-def _object(tree: object) -> Tree:
+def _object(tree: object) -> JsonObject:
     if not isinstance(tree, dict):
         raise BadRequest("error decoding patch: the result is not an object")
     return tree
@@ -151,7 +152,7 @@ async def delete(context: RequestContext) -> Response:
 
 def delete_options(context: RequestContext) -> DeleteOptions:
     """Read the request's options from body and query."""
-    tree: Tree = {}
+    tree: JsonObject = {}
     if context.request.body:
         sent = context.tree()
         if sent.get("kind", "DeleteOptions") != "DeleteOptions":

@@ -15,10 +15,11 @@ from edgekube.api.errors import Cause, InternalError
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import ALTERNATE_VERSIONS
 from edgekube.apiserver.lists import item_batches, list_of, without_items
-from edgekube.apiserver.request import Event, Events, Response, Tree
+from edgekube.apiserver.request import Event, Events, Response
 from edgekube.apiserver.watch_stream import close, event
+from edgekube.lib.json_types import JsonObject
 
-Convert = Callable[[list[Tree], str], Awaitable[list[Tree]]]
+Convert = Callable[[list[JsonObject], str], Awaitable[list[JsonObject]]]
 """Turns objects into those of another apiVersion; raises StatusError."""
 
 
@@ -30,18 +31,18 @@ class ServedVersion:
     storage: AnyResource
     convert: Convert
 
-    async def stored(self, tree: Tree) -> Tree:
+    async def stored(self, tree: JsonObject) -> JsonObject:
         """Convert an object to the storage version; a custom resource gets this version's defaults first."""
         if self.row.custom is not None:
             self.row.custom.fill(tree)
         return (await self.convert([tree], self.storage.api_version))[0]
 
-    async def shown(self, tree: Tree) -> Tree:
+    async def shown(self, tree: JsonObject) -> JsonObject:
         """Convert a stored object to this version."""
         return (await self.convert([tree], self.row.api_version))[0]
 
     async def validate(
-        self, rules: Callable[..., Awaitable[Sequence[Cause]]], new: Tree, *old: Tree
+        self, rules: Callable[..., Awaitable[Sequence[Cause]]], new: JsonObject, *old: JsonObject
     ) -> Sequence[Cause]:
         """Check a custom resource by this version's schema; only then `new` loses what the stored version lacks."""
         assert self.storage.custom is not None
@@ -126,17 +127,17 @@ class VersionRegistry:
                 del self._kinds[kind]
 
 
-async def convert_built_in(trees: list[Tree], api_version: str) -> list[Tree]:
+async def convert_built_in(trees: list[JsonObject], api_version: str) -> list[JsonObject]:
     """Convert objects of built-in kinds."""
     return [convert(tree, api_version) for tree in trees]
 
 
-async def change_api_version(trees: list[Tree], api_version: str) -> list[Tree]:
+async def change_api_version(trees: list[JsonObject], api_version: str) -> list[JsonObject]:
     """Convert by changing apiVersion only (strategy None)."""
     return [{**tree, "apiVersion": api_version} for tree in trees]
 
 
-async def refuse_conversion(trees: list[Tree], api_version: str) -> list[Tree]:
+async def refuse_conversion(trees: list[JsonObject], api_version: str) -> list[JsonObject]:
     """Refuse what only a webhook can convert: objects that merely claim the version would lose fields."""
     for tree in trees:
         if tree.get("apiVersion") != api_version:

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
 
 import msgspec
 
@@ -12,11 +11,11 @@ from edgekube.api.resource import AnyResource
 from edgekube.apiserver import field_selectors
 from edgekube.apiserver.cache import CacheEntry, Decode, SelectableField, WatchCache, entry_decoder
 from edgekube.apiserver.registry.store_keys import prefix_of
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
 from edgekube.store.base import Record, Store
 
 Path = tuple[str, str]
-Tree = dict[str, Any]
 FRESH_TIMEOUT_SECONDS = 10.0
 """Seconds a request waits for the cache to catch up with the store."""
 
@@ -41,9 +40,9 @@ def _selectable(row: AnyResource) -> dict[str, SelectableField]:
     }
 
 
-def _defaults(schema: Tree) -> Tree:
+def _defaults(schema: JsonObject) -> JsonObject:
     """Return the part of a schema that has defaults; {} when it has none."""
-    found: Tree = {"default": schema["default"]} if "default" in schema else {}
+    found: JsonObject = {"default": schema["default"]} if "default" in schema else {}
     below = {
         name: left for name, inner in (schema.get("properties") or {}).items() if (left := _defaults(inner))
     }
@@ -60,7 +59,7 @@ class _EntryDecoders:
     """Selectable fields and schema defaults by which a resource's entries are decoded."""
 
     selectable: Mapping[str, SelectableField]
-    defaults: Tree
+    defaults: JsonObject
 
     @classmethod
     def of(cls, row: AnyResource) -> "_EntryDecoders":

@@ -13,10 +13,10 @@ import msgspec
 
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.proxy.service_dialer import ServiceDialer
-from edgekube.apiserver.request import Tree
 from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.hosts import url_host
+from edgekube.lib.json_types import JsonObject
 
 if TYPE_CHECKING:
     import aiohttp
@@ -35,7 +35,7 @@ class WebhookClient:
     def __init__(self, dialer: ServiceDialer) -> None:
         self._dialer = dialer
 
-    async def post(self, config: Tree, body: Tree, *, seconds: float) -> Tree:
+    async def post(self, config: JsonObject, body: JsonObject, *, seconds: float) -> JsonObject:
         """Return the answer to `body`; raises WebhookError."""
         url = _url(config, seconds)
         try:
@@ -47,7 +47,7 @@ class WebhookClient:
         except (StatusError, OSError) as error:
             raise WebhookError(f'Post "{url.geturl()}": {error}') from error
 
-    async def _address(self, config: Tree, url: SplitResult, stack: AsyncExitStack) -> str:
+    async def _address(self, config: JsonObject, url: SplitResult, stack: AsyncExitStack) -> str:
         """Return the URL with an address at which the Service is reachable from here."""
         service = config.get("service")
         if config.get("url") or not service:
@@ -58,7 +58,7 @@ class WebhookClient:
         return url._replace(netloc=f"{shown}:{port}").geturl()
 
 
-def _url(config: Tree, seconds: float) -> SplitResult:
+def _url(config: JsonObject, seconds: float) -> SplitResult:
     """Return the URL with the timeout as a parameter; its host is the name in the server's certificate."""
     service = config.get("service") or {}
     host = f"{service.get('name', '')}.{service.get('namespace', '')}.svc:{service.get('port', 443)}"
@@ -67,7 +67,7 @@ def _url(config: Tree, seconds: float) -> SplitResult:
     return asked._replace(query=f"{query}timeout={seconds:g}s")
 
 
-async def _post(url: str, name: str, body: Tree, bundle: str, seconds: float) -> Tree:
+async def _post(url: str, name: str, body: JsonObject, bundle: str, seconds: float) -> JsonObject:
     import aiohttp  # noqa: PLC0415 - the client is only for those who have webhooks
 
     timeout = aiohttp.ClientTimeout(total=seconds)
@@ -103,7 +103,7 @@ async def _bounded(content: "aiohttp.StreamReader") -> bytes:
     return bytes(raw)
 
 
-def _decoded(raw: bytes) -> Tree:
+def _decoded(raw: bytes) -> JsonObject:
     if len(raw) > RESPONSE_LIMIT:
         raise WebhookError("the response is too large")
     try:

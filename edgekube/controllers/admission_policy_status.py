@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
 from itertools import product
-from typing import Any
 
 import msgspec
 
@@ -19,8 +18,8 @@ from edgekube.api.types import meta_v1
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 MAX_KINDS = 10
 """Kinds against which a policy is checked at most."""
 _META = {"$ref": "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"}
@@ -36,7 +35,7 @@ class AdmissionPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Fields of a policy that this controller reads."""
 
     metadata: meta_v1.ObjectMeta = meta_v1.ObjectMeta()
-    spec: Tree = {}
+    spec: JsonObject = {}
     status: PolicyStatus = PolicyStatus()
 
 
@@ -44,7 +43,7 @@ _ROW: AnyResource = VALIDATING_POLICIES
 POLICIES: Resource[AdmissionPolicy] = replace(_ROW, type=AdmissionPolicy)
 
 
-def matched_resources(spec: Tree, scheme: Scheme) -> list[AnyResource]:
+def matched_resources(spec: JsonObject, scheme: Scheme) -> list[AnyResource]:
     """Return the resources that matchConstraints names; rules with a wildcard are ignored."""
     found: dict[tuple[str, str, str], AnyResource] = {}
     for rule in spec.get("matchConstraints", {}).get("resourceRules", ()):
@@ -59,7 +58,9 @@ def matched_resources(spec: Tree, scheme: Scheme) -> list[AnyResource]:
     return [found[key] for key in sorted(found)]
 
 
-def type_check_warnings(spec: Tree, kinds: Mapping[str, CelType], params: CelType) -> Iterator[Tree]:
+def type_check_warnings(
+    spec: JsonObject, kinds: Mapping[str, CelType], params: CelType
+) -> Iterator[JsonObject]:
     """Yield a warning for each expression that has a type error for one of `kinds`."""
     scopes = {name: _scope(spec, kind, params) for name, kind in kinds.items()}
     for index, validation in enumerate(spec.get("validations", ())):
@@ -71,7 +72,7 @@ def type_check_warnings(spec: Tree, kinds: Mapping[str, CelType], params: CelTyp
                 yield {"fieldRef": f"spec.validations[{index}].{field}", "warning": told}
 
 
-def _scope(spec: Tree, kind: CelType, params: CelType) -> Mapping[str, CelType]:
+def _scope(spec: JsonObject, kind: CelType, params: CelType) -> Mapping[str, CelType]:
     given = {**SCOPE, "object": kind, "oldObject": kind, "params": params}
     declared: dict[str, CelType] = {}
     for one in spec.get("variables", ()):

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import msgspec
 
@@ -13,8 +12,8 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.lib.clock import format_time
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 DANGLING = "Dangling"
 
 
@@ -22,8 +21,8 @@ class FlowControlObject(msgspec.Struct, frozen=True, kw_only=True):
     """Fields of a FlowSchema or PriorityLevelConfiguration that this controller reads."""
 
     metadata: meta_v1.ObjectMeta = meta_v1.ObjectMeta()
-    spec: Tree = {}
-    status: Tree = {}
+    spec: JsonObject = {}
+    status: JsonObject = {}
 
     @property
     def level(self) -> str:
@@ -36,7 +35,7 @@ def _typed(row: AnyResource) -> Resource[FlowControlObject]:
     return replace(row, type=FlowControlObject)
 
 
-def conditions(schema: FlowControlObject, *, found: bool, now: str) -> Sequence[Tree] | None:
+def conditions(schema: FlowControlObject, *, found: bool, now: str) -> Sequence[JsonObject] | None:
     """Return the new conditions; None if they are up to date."""
     desired = {
         "status": "False" if found else "True",
@@ -45,7 +44,7 @@ def conditions(schema: FlowControlObject, *, found: bool, now: str) -> Sequence[
         + ("and it exists" if found else "but there is no such object"),
     }
     held = schema.status.get("conditions") or []
-    old: Tree = next((one for one in held if one["type"] == DANGLING), {})
+    old: JsonObject = next((one for one in held if one["type"] == DANGLING), {})
     if desired.items() <= old.items():
         return None
     since = old["lastTransitionTime"] if old.get("status") == desired["status"] else now

@@ -4,9 +4,8 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
 
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
 
 
 @dataclass(frozen=True)
@@ -45,7 +44,7 @@ BOOL, INT, UINT, DOUBLE, STRING, BYTES = map(CelType, ("bool", "int", "uint", "d
 DURATION, TIMESTAMP = CelType("duration"), CelType("timestamp")
 _PLAIN = {"boolean": BOOL, "number": DOUBLE, "integer": INT}
 _TEXTS = {"byte": BYTES, "duration": DURATION, "date": TIMESTAMP, "date-time": TIMESTAMP, "datetime": UNKNOWN}
-_IDENTITY: Tree = {
+_IDENTITY: JsonObject = {
     "apiVersion": {"type": "string"}, "kind": {"type": "string"},
     "metadata": {"type": "object", "properties": {"name": {"type": "string"}, "generateName": {"type": "string"}}},
 }  # fmt: skip
@@ -67,15 +66,17 @@ def record(name: str, /, **fields: CelType) -> CelType:
     return CelType(name, (), lambda: fields)
 
 
-Find = Callable[[str], Tree]
+Find = Callable[[str], JsonObject]
 """Returns the definition that a `$ref` names."""
 
 
-def _nowhere(_name: str) -> Tree:
+def _nowhere(_name: str) -> JsonObject:
     return {}
 
 
-def type_of_schema(schema: Tree, name: str, find: Find = _nowhere, *, root: bool = False) -> CelType | None:
+def type_of_schema(
+    schema: JsonObject, name: str, find: Find = _nowhere, *, root: bool = False
+) -> CelType | None:
     """Return the type of a schema; None when it is unspecified, and rules cannot access the field."""
     if "$ref" in schema:
         schema = find(schema["$ref"])
@@ -97,11 +98,11 @@ def type_of_schema(schema: Tree, name: str, find: Find = _nowhere, *, root: bool
     return UNKNOWN if not kind and "oneOf" in schema else _PLAIN.get(kind or "")
 
 
-def _inner(schema: Tree, name: str, find: Find) -> CelType | None:
+def _inner(schema: JsonObject, name: str, find: Find) -> CelType | None:
     return type_of_schema(schema, name, find, root=bool(schema.get("x-kubernetes-embedded-resource")))
 
 
-def _fields(schema: Tree, name: str, find: Find, *, root: bool) -> Mapping[str, CelType]:
+def _fields(schema: JsonObject, name: str, find: Find, *, root: bool) -> Mapping[str, CelType]:
     properties = schema.get("properties") or {}
     if root and not _identified(properties):
         properties = {**properties, **_IDENTITY}
@@ -113,7 +114,7 @@ def _fields(schema: Tree, name: str, find: Find, *, root: bool) -> Mapping[str, 
     }
 
 
-def _identified(properties: Tree) -> bool:
+def _identified(properties: JsonObject) -> bool:
     """Whether a schema specifies apiVersion, kind and metadata by itself."""
     metadata = properties.get("metadata", {})
     named = "$ref" in metadata or {"name", "generateName"} <= (metadata.get("properties") or {}).keys()

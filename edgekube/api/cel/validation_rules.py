@@ -17,8 +17,8 @@ from edgekube.api.structural.schema import EMBEDDED, RULES, field_path, field_sc
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.lib.clock import parse_datetime
 from edgekube.lib.duration import parse_openapi_duration
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 REASONS = ("FieldValueInvalid", "FieldValueForbidden", "FieldValueRequired", "FieldValueDuplicate")
 
 
@@ -42,20 +42,20 @@ class _Node:
 
     type: str
     convert: bool
-    schema: Tree
+    schema: JsonObject
     rules: tuple[Rule, ...] = ()
     fields: "dict[str, _Node]" = field(default_factory=dict)
     items: "_Node | None" = None
     more: "_Node | None" = None
 
 
-def compiled_rules(schema: Tree) -> Callable[[Tree, Tree | None, FieldErrors], None] | None:
+def compiled_rules(schema: JsonObject) -> Callable[[JsonObject, JsonObject | None, FieldErrors], None] | None:
     """Return a function that validates objects by a schema's rules; None when it has none."""
     node = _compile(schema)
     if node is None:
         return None
 
-    def check(tree: Tree, old: Tree | None, errors: FieldErrors) -> None:
+    def check(tree: JsonObject, old: JsonObject | None, errors: FieldErrors) -> None:
         try:
             spared = _Run(errors.spared, Budget()) if errors.spared else None
             _Run(errors, Budget(), spared).node(node, tree, NEW if old is None else old, "")
@@ -65,7 +65,7 @@ def compiled_rules(schema: Tree) -> Callable[[Tree, Tree | None, FieldErrors], N
     return check
 
 
-def check_rules(schema: Tree, path: str, errors: FieldErrors) -> None:
+def check_rules(schema: JsonObject, path: str, errors: FieldErrors) -> None:
     """Note the rules of a definition that cannot be compiled, or may cost too much."""
     for where, rule, node in _rules_in(schema, path):
         if not rule.get("rule", "").strip():
@@ -81,7 +81,7 @@ def check_rules(schema: Tree, path: str, errors: FieldErrors) -> None:
         check_cost(schema, path, errors)
 
 
-def _scope(schema: Tree, *, optional_old: bool, root: bool) -> Mapping[str, CelType]:
+def _scope(schema: JsonObject, *, optional_old: bool, root: bool) -> Mapping[str, CelType]:
     itself = type_of_schema(schema, "self", root=root or bool(schema.get(EMBEDDED))) or UNKNOWN
     return {"self": itself, "oldSelf": CelType("optional", (itself,)) if optional_old else itself}
 
@@ -97,7 +97,7 @@ def _refused(text: str, scope: Mapping[str, CelType], wanted: str) -> str:
     return why
 
 
-def _rules_in(schema: Tree, path: str) -> Iterator[tuple[str, Tree, Tree]]:
+def _rules_in(schema: JsonObject, path: str) -> Iterator[tuple[str, JsonObject, JsonObject]]:
     """Yield every rule with its place and the schema it belongs to."""
     for number, rule in enumerate(schema.get(RULES) or ()):
         yield f"{path}.{RULES}[{number}]", rule, schema
@@ -108,7 +108,7 @@ def _rules_in(schema: Tree, path: str) -> Iterator[tuple[str, Tree, Tree]]:
             yield from _rules_in(schema[word], f"{path}.{word}")
 
 
-def _compile(schema: Tree) -> _Node | None:
+def _compile(schema: JsonObject) -> _Node | None:
     fields = {n: node for n, inner in (schema.get("properties") or {}).items() if (node := _compile(inner))}
     items = _compile(schema["items"]) if isinstance(schema.get("items"), dict) else None
     more = schema.get("additionalProperties")
@@ -119,7 +119,7 @@ def _compile(schema: Tree) -> _Node | None:
     return _Node(schema.get("type", ""), _needs(schema), schema, rules, fields, items, others)
 
 
-def _rule(rule: Tree) -> Rule:
+def _rule(rule: JsonObject) -> Rule:
     program, told = compile_expression(rule["rule"]), rule.get("messageExpression")
     return Rule(
         rule["rule"].strip(), program, rule.get("message", ""), compile_expression(told) if told else None,
@@ -128,7 +128,7 @@ def _rule(rule: Tree) -> Rule:
     )  # fmt: skip
 
 
-def _needs(schema: Tree) -> bool:
+def _needs(schema: JsonObject) -> bool:
     """Whether values have to be converted to CEL types: times, doubles, nulls, names that are not identifiers."""
     if schema.get("type") == "number" or schema.get("format") in _FORMATS or schema.get("nullable"):
         return True
@@ -223,7 +223,7 @@ def _note(errors: FieldErrors, reason: str, path: str, kind: str, message: str) 
         errors.invalid(path, kind, message)
 
 
-def _cel(value: Any, schema: Tree | None) -> Any:
+def _cel(value: Any, schema: JsonObject | None) -> Any:
     """Return a value as rules see it: a null field is absent, and `namespace` is there escaped and as it is."""
     if value is None or schema is None:
         return value

@@ -1,25 +1,26 @@
 """Defaults of webhook configurations and admission policies."""
 
-from edgekube.api.defaults.fill import Tree, fill, fill_empty, items, present
+from edgekube.api.defaults.fill import fill, fill_empty, items, present
+from edgekube.lib.json_types import JsonObject
 
 WEBHOOK_SECONDS = 10
 HTTPS = 443
 
 
-def validating_webhooks(tree: Tree) -> None:
+def validating_webhooks(tree: JsonObject) -> None:
     """Set the defaults of a ValidatingWebhookConfiguration."""
     for hook in items(tree, "webhooks"):
         _webhook(hook)
 
 
-def mutating_webhooks(tree: Tree) -> None:
+def mutating_webhooks(tree: JsonObject) -> None:
     """Set the defaults of a MutatingWebhookConfiguration."""
     for hook in items(tree, "webhooks"):
         _webhook(hook)
         fill(hook, {"reinvocationPolicy": "Never"})
 
 
-def validating_policy(tree: Tree) -> None:
+def validating_policy(tree: JsonObject) -> None:
     """Set the defaults of a ValidatingAdmissionPolicy."""
     spec = tree.setdefault("spec", {})
     fill(spec, {"failurePolicy": "Fail"})
@@ -27,19 +28,19 @@ def validating_policy(tree: Tree) -> None:
         _match_resources(constraints)
 
 
-def mutating_policy(tree: Tree) -> None:
+def mutating_policy(tree: JsonObject) -> None:
     """Set the defaults of a MutatingAdmissionPolicy."""
     validating_policy(tree)
     fill(tree["spec"], {"reinvocationPolicy": "Never"})
 
 
-def validating_policy_binding(tree: Tree) -> None:
+def validating_policy_binding(tree: JsonObject) -> None:
     """Set the defaults of a ValidatingAdmissionPolicyBinding."""
     for constraints in present(tree.setdefault("spec", {}), ("matchResources",)):
         _match_resources(constraints)
 
 
-def _webhook(hook: Tree) -> None:
+def _webhook(hook: JsonObject) -> None:
     fill(hook, {"failurePolicy": "Fail", "matchPolicy": "Equivalent", "timeoutSeconds": WEBHOOK_SECONDS})
     for selector in ("namespaceSelector", "objectSelector"):
         hook.setdefault(selector, {})
@@ -49,7 +50,7 @@ def _webhook(hook: Tree) -> None:
         fill_empty(rule, {"scope": "*"})
 
 
-def _match_resources(constraints: Tree) -> None:
+def _match_resources(constraints: JsonObject) -> None:
     fill(constraints, {"matchPolicy": "Equivalent"})
     for selector in ("namespaceSelector", "objectSelector"):
         constraints.setdefault(selector, {})

@@ -1,13 +1,14 @@
 """Defaults of HorizontalPodAutoscalers (pkg/apis/autoscaling/v2/defaults.go)."""
 
-from edgekube.api.defaults.fill import Tree, fill, fill_empty
+from edgekube.api.defaults.fill import fill, fill_empty
+from edgekube.lib.json_types import JsonObject
 
 
-def _policy(kind: str, value: int) -> Tree:
+def _policy(kind: str, value: int) -> JsonObject:
     return {"type": kind, "value": value, "periodSeconds": 15}
 
 
-def horizontal_pod_autoscaler(tree: Tree) -> None:
+def horizontal_pod_autoscaler(tree: JsonObject) -> None:
     """Set the defaults of an autoscaler: 80 % of the CPU requested, and the gaps of a behavior that is given."""
     spec = tree.setdefault("spec", {})
     fill(spec, {"minReplicas": 1})
@@ -22,5 +23,5 @@ def horizontal_pod_autoscaler(tree: Tree) -> None:
     _rules(behavior.setdefault("scaleDown", {}), [_policy("Percent", 100)])
 
 
-def _rules(rules: Tree, policies: list[Tree]) -> None:
+def _rules(rules: JsonObject, policies: list[JsonObject]) -> None:
     fill_empty(rules, {"selectPolicy": "Max", "policies": policies})

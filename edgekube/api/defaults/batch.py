@@ -1,7 +1,8 @@
 """Defaults of Jobs and CronJobs (pkg/apis/batch/v1)."""
 
 from edgekube.api.defaults import pod
-from edgekube.api.defaults.fill import Tree, fill, fill_empty, items
+from edgekube.api.defaults.fill import fill, fill_empty, items
+from edgekube.lib.json_types import JsonObject
 
 _JOB = {"completionMode": "NonIndexed", "suspend": False, "manualSelector": False}
 _CRON_JOB = {
@@ -10,7 +11,7 @@ _CRON_JOB = {
 _BACKOFF, _NO_BACKOFF_LIMIT = 6, 2**31 - 1
 
 
-def job(tree: Tree) -> None:
+def job(tree: JsonObject) -> None:
     """Set the defaults of a Job; one without labels gets its template's."""
     spec = tree.setdefault("spec", {})
     if "completions" not in spec and "parallelism" not in spec:
@@ -26,7 +27,7 @@ def job(tree: Tree) -> None:
         tree["metadata"]["labels"] = dict(labels)
 
 
-def cron_job(tree: Tree) -> None:
+def cron_job(tree: JsonObject) -> None:
     """Set the defaults of a CronJob and of its pods' spec."""
     spec = tree.setdefault("spec", {})
     fill_empty(spec, {"concurrencyPolicy": _CRON_JOB["concurrencyPolicy"]})
@@ -37,13 +38,13 @@ def cron_job(tree: Tree) -> None:
     _on_conditions(made["spec"])
 
 
-def _failure_policy(spec: Tree) -> None:
+def _failure_policy(spec: JsonObject) -> None:
     _on_conditions(spec)
     by_default = "Failed" if "podFailurePolicy" in spec else "TerminatingOrFailed"
     fill(spec, {"podReplacementPolicy": by_default})
 
 
-def _on_conditions(spec: Tree) -> None:
+def _on_conditions(spec: JsonObject) -> None:
     for rule in items(spec.get("podFailurePolicy", {}), "rules"):
         for pattern in items(rule, "onPodConditions"):
             fill_empty(pattern, {"status": "True"})

@@ -2,10 +2,11 @@
 
 from base64 import b64encode
 
-from edgekube.api.defaults.fill import Tree, fill_empty
+from edgekube.api.defaults.fill import fill_empty
+from edgekube.lib.json_types import JsonObject
 
 
-def secret(tree: Tree) -> None:
+def secret(tree: JsonObject) -> None:
     """Set the defaults of a Secret; `stringData` is only for writing and becomes `data`."""
     fill_empty(tree, {"type": "Opaque"})
     plain = tree.pop("stringData", {})

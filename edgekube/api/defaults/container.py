@@ -1,7 +1,8 @@
 """Defaults of containers: image pull policy, probes, ports, environment."""
 
-from edgekube.api.defaults.fill import Tree, fill, fill_empty, items, present
+from edgekube.api.defaults.fill import fill, fill_empty, items, present
 from edgekube.api.pull_policy import default_pull_policy
+from edgekube.lib.json_types import JsonObject
 
 _TERMINATION = {"terminationMessagePath": "/dev/termination-log", "terminationMessagePolicy": "File"}
 _PROBE = {"timeoutSeconds": 1, "periodSeconds": 10, "successThreshold": 1, "failureThreshold": 3}
@@ -9,7 +10,7 @@ _HTTP_GET = {"path": "/", "scheme": "HTTP"}
 _PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
 
 
-def container(tree: Tree) -> None:
+def container(tree: JsonObject) -> None:
     """Set the defaults of a container, init container or ephemeral container."""
     tree.setdefault("resources", {})
     fill_empty(tree, _TERMINATION)
@@ -25,7 +26,7 @@ def container(tree: Tree) -> None:
         references(variable.get("valueFrom", {}))
 
 
-def references(source: Tree) -> None:
+def references(source: JsonObject) -> None:
     """Set the defaults of a downward API source: of a variable or of a file in a volume."""
     if "fieldRef" in source:
         fill_empty(source["fieldRef"], {"apiVersion": "v1"})
@@ -33,20 +34,20 @@ def references(source: Tree) -> None:
         fill_empty(source["resourceFieldRef"], {"divisor": "0"})
 
 
-def limits_as_requests(tree: Tree) -> None:
+def limits_as_requests(tree: JsonObject) -> None:
     """Request what is limited, where nothing is requested."""
     resources = tree.get("resources", {})
     if limits := resources.get("limits"):
         resources["requests"] = {**limits, **resources.get("requests", {})}
 
 
-def host_ports(tree: Tree) -> None:
+def host_ports(tree: JsonObject) -> None:
     """On the host's network a port of a container is a port of the host."""
     for port in items(tree, "ports"):
         fill_empty(port, {"hostPort": port.get("containerPort", 0)})
 
 
-def _handler(handler: Tree) -> None:
+def _handler(handler: JsonObject) -> None:
     if "httpGet" in handler:
         fill_empty(handler["httpGet"], _HTTP_GET)
     if "grpc" in handler:

@@ -1,9 +1,10 @@
 """Defaults of CustomResourceDefinitions (apiextensions/v1/defaults.go)."""
 
-from edgekube.api.defaults.fill import Tree, fill, fill_empty
+from edgekube.api.defaults.fill import fill, fill_empty
+from edgekube.lib.json_types import JsonObject
 
 
-def custom_definition(tree: Tree) -> None:
+def custom_definition(tree: JsonObject) -> None:
     """Set the defaults of a definition: names that follow from the kind, no conversion, the storage version."""
     spec = tree.setdefault("spec", {})
     names = spec.setdefault("names", {})

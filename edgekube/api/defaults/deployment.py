@@ -1,13 +1,14 @@
 """Defaults of Deployments."""
 
 from edgekube.api.defaults import pod
-from edgekube.api.defaults.fill import Tree, fill, fill_empty
+from edgekube.api.defaults.fill import fill, fill_empty
+from edgekube.lib.json_types import JsonObject
 
 _SPEC = {"replicas": 1, "revisionHistoryLimit": 10, "progressDeadlineSeconds": 600}
 _ROLLING_UPDATE = {"maxUnavailable": "25%", "maxSurge": "25%"}
 
 
-def deployment(tree: Tree) -> None:
+def deployment(tree: JsonObject) -> None:
     """Set the defaults of a Deployment."""
     spec = tree.setdefault("spec", {})
     fill(spec, _SPEC)

@@ -1,18 +1,19 @@
 """Defaults of flow schemas and priority levels."""
 
-from edgekube.api.defaults.fill import Tree, fill, fill_empty
+from edgekube.api.defaults.fill import fill, fill_empty
+from edgekube.lib.json_types import JsonObject
 
 PRECEDENCE = 1000
 SHARES = 30
 QUEUING = {"queues": 64, "handSize": 8, "queueLengthLimit": 50}
 
 
-def flow_schema(tree: Tree) -> None:
+def flow_schema(tree: JsonObject) -> None:
     """Set the defaults of a FlowSchema."""
     fill_empty(tree.setdefault("spec", {}), {"matchingPrecedence": PRECEDENCE})
 
 
-def priority_level(tree: Tree) -> None:
+def priority_level(tree: JsonObject) -> None:
     """Set the defaults of a PriorityLevelConfiguration."""
     spec = tree.setdefault("spec", {})
     exempt, limited = spec.get("exempt"), spec.get("limited")

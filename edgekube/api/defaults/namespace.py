@@ -1,12 +1,13 @@
 """Defaults of Namespaces."""
 
-from edgekube.api.defaults.fill import Tree, fill_empty
+from edgekube.api.defaults.fill import fill_empty
+from edgekube.lib.json_types import JsonObject
 
 NAME_LABEL = "kubernetes.io/metadata.name"
 FINALIZER = "kubernetes"
 
 
-def namespace(tree: Tree) -> None:
+def namespace(tree: JsonObject) -> None:
     """Set the defaults of a Namespace; one that is being deleted keeps the finalizers it has."""
     metadata = tree.setdefault("metadata", {})
     if name := metadata.get("name"):

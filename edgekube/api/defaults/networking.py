@@ -1,16 +1,17 @@
 """Defaults of ingress classes and network policies."""
 
-from edgekube.api.defaults.fill import Tree, fill, fill_empty, items
+from edgekube.api.defaults.fill import fill, fill_empty, items
+from edgekube.lib.json_types import JsonObject
 
 
-def ingress_class(tree: Tree) -> None:
+def ingress_class(tree: JsonObject) -> None:
     """Set the defaults of an IngressClass: its parameters are cluster-scoped."""
     parameters = tree.get("spec", {}).get("parameters")
     if parameters:
         fill(parameters, {"scope": "Cluster"})
 
 
-def network_policy(tree: Tree) -> None:
+def network_policy(tree: JsonObject) -> None:
     """Set the defaults of a NetworkPolicy: policyTypes has Ingress, and Egress when there are egress rules."""
     spec = tree.setdefault("spec", {})
     spec.setdefault("podSelector", {})

@@ -1,9 +1,9 @@
 """Defaults of Nodes."""
 
-from edgekube.api.defaults.fill import Tree
+from edgekube.lib.json_types import JsonObject
 
 
-def node(tree: Tree) -> None:
+def node(tree: JsonObject) -> None:
     """Set the defaults of a Node: without reservations all it has can be allocated; of its ranges the first has two places."""
     spec = tree.get("spec", {})
     ranges = spec.get("podCIDRs") or [""]

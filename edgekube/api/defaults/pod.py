@@ -2,14 +2,15 @@
 
 from edgekube.api import quantity
 from edgekube.api.defaults import container, volumes
-from edgekube.api.defaults.fill import Tree, fill, fill_empty, items
+from edgekube.api.defaults.fill import fill, fill_empty, items
 from edgekube.api.pod_resources import texts_of_pod
+from edgekube.lib.json_types import JsonObject
 
 CONTAINERS = ("containers", "initContainers")
 _SPEC = {"dnsPolicy": "ClusterFirst", "restartPolicy": "Always", "schedulerName": "default-scheduler"}
 
 
-def pod(tree: Tree) -> None:
+def pod(tree: JsonObject) -> None:
     """Set the defaults of a Pod: those of a template, and those that only pods have."""
     spec = tree.setdefault("spec", {})
     pod_spec(spec)
@@ -22,7 +23,7 @@ def pod(tree: Tree) -> None:
             container.host_ports(one)
 
 
-def pod_level_resources(spec: Tree) -> None:
+def pod_level_resources(spec: JsonObject) -> None:
     """
     Complete the resources of a pod that has some of its own (KEP-2837).
 
@@ -41,13 +42,13 @@ def pod_level_resources(spec: Tree) -> None:
             own.setdefault("limits", {}).setdefault(name, max(amount, requests[name], key=quantity.parse))
 
 
-def template(tree: Tree) -> None:
+def template(tree: JsonObject) -> None:
     """Set the defaults of a PodTemplateSpec."""
     tree.setdefault("metadata", {})
     pod_spec(tree.setdefault("spec", {}))
 
 
-def pod_spec(spec: Tree) -> None:
+def pod_spec(spec: JsonObject) -> None:
     """Set the defaults of a PodSpec."""
     fill_empty(spec, _SPEC)
     spec.setdefault("securityContext", {})

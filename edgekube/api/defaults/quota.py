@@ -1,9 +1,10 @@
 """Defaults of LimitRanges (pkg/apis/core/v1/defaults.go)."""
 
-from edgekube.api.defaults.fill import Tree, fill, items
+from edgekube.api.defaults.fill import fill, items
+from edgekube.lib.json_types import JsonObject
 
 
-def limit_range(tree: Tree) -> None:
+def limit_range(tree: JsonObject) -> None:
     """Set the default requests and limits of containers from their bounds."""
     for item in items(tree.get("spec", {}), "limits"):
         if item.get("type") != "Container":

@@ -1,9 +1,10 @@
 """Defaults of ResourceClaims and their templates (pkg/apis/resource/v1/defaults.go)."""
 
-from edgekube.api.defaults.fill import Tree, fill_empty, items, present
+from edgekube.api.defaults.fill import fill_empty, items, present
+from edgekube.lib.json_types import JsonObject
 
 
-def claim(tree: Tree) -> None:
+def claim(tree: JsonObject) -> None:
     """Set the defaults of a ResourceClaim."""
     for request in items(tree.setdefault("spec", {}).setdefault("devices", {}), "requests"):
         for each in (*present(request, ["exactly"]), *items(request, "firstAvailable")):
@@ -14,6 +15,6 @@ def claim(tree: Tree) -> None:
                 fill_empty(each, {"count": 1})
 
 
-def template(tree: Tree) -> None:
+def template(tree: JsonObject) -> None:
     """Set the defaults of a ResourceClaimTemplate."""
     claim(tree.setdefault("spec", {}))

@@ -1,8 +1,9 @@
 """Defaults of priority classes."""
 
-from edgekube.api.defaults.fill import Tree, fill
+from edgekube.api.defaults.fill import fill
+from edgekube.lib.json_types import JsonObject
 
 
-def priority_class(tree: Tree) -> None:
+def priority_class(tree: JsonObject) -> None:
     """Set the defaults of a PriorityClass."""
     fill(tree, {"preemptionPolicy": "PreemptLowerPriority", "value": 0})

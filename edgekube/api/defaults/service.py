@@ -1,11 +1,12 @@
 """Defaults of Services."""
 
-from edgekube.api.defaults.fill import Tree, fill, fill_empty, items
+from edgekube.api.defaults.fill import fill, fill_empty, items
+from edgekube.lib.json_types import JsonObject
 
 STICKY_SECONDS = 10800
 
 
-def service(tree: Tree) -> None:
+def service(tree: JsonObject) -> None:
     """Set the defaults of a Service; admission allocates addresses and node ports."""
     spec = tree.setdefault("spec", {})
     fill_empty(spec, {"sessionAffinity": "None", "type": "ClusterIP"})
@@ -26,7 +27,7 @@ def service(tree: Tree) -> None:
             fill(entry, {"ipMode": "VIP"})
 
 
-def _traffic(spec: Tree) -> None:
+def _traffic(spec: JsonObject) -> None:
     kind = spec["type"]
     if kind in ("NodePort", "LoadBalancer") or (kind == "ClusterIP" and spec.get("externalIPs")):
         fill_empty(spec, {"externalTrafficPolicy": "Cluster"})

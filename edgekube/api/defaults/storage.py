@@ -1,14 +1,15 @@
 """Defaults of storage classes and CSI drivers."""
 
-from edgekube.api.defaults.fill import Tree, fill
+from edgekube.api.defaults.fill import fill
+from edgekube.lib.json_types import JsonObject
 
 
-def storage_class(tree: Tree) -> None:
+def storage_class(tree: JsonObject) -> None:
     """Set the defaults of a StorageClass."""
     fill(tree, {"reclaimPolicy": "Delete", "volumeBindingMode": "Immediate"})
 
 
-def csi_driver(tree: Tree) -> None:
+def csi_driver(tree: JsonObject) -> None:
     """Set the defaults of a CSIDriver."""
     spec = tree.setdefault("spec", {})
     fill(spec, {

@@ -3,8 +3,9 @@
 from typing import Any
 
 from edgekube.api.defaults.container import references
-from edgekube.api.defaults.fill import Tree, fill, fill_empty, items
+from edgekube.api.defaults.fill import fill, fill_empty, items
 from edgekube.api.pull_policy import default_pull_policy
+from edgekube.lib.json_types import JsonObject
 
 FILE_MODE = 0o644
 _BY_SOURCE: dict[str, dict[str, Any]] = {
@@ -20,7 +21,7 @@ _BY_SOURCE: dict[str, dict[str, Any]] = {
 }
 
 
-def volume(tree: Tree) -> None:
+def volume(tree: JsonObject) -> None:
     """Set the defaults of a pod's volume; one without a source is an emptyDir."""
     if not tree.keys() - {"name"}:
         tree["emptyDir"] = {}
@@ -36,7 +37,7 @@ def volume(tree: Tree) -> None:
         fill(claim.setdefault("spec", {}), {"volumeMode": "Filesystem"})
 
 
-def persistent_volume(tree: Tree) -> None:
+def persistent_volume(tree: JsonObject) -> None:
     """Set the defaults of a PersistentVolume."""
     spec = tree.setdefault("spec", {})
     fill_empty(spec, {"persistentVolumeReclaimPolicy": "Retain"})
@@ -45,24 +46,24 @@ def persistent_volume(tree: Tree) -> None:
     fill_empty(tree.setdefault("status", {}), {"phase": "Pending"})
 
 
-def persistent_volume_claim(tree: Tree) -> None:
+def persistent_volume_claim(tree: JsonObject) -> None:
     """Set the defaults of a PersistentVolumeClaim."""
     fill(tree.setdefault("spec", {}), {"volumeMode": "Filesystem"})
     fill_empty(tree.setdefault("status", {}), {"phase": "Pending"})
 
 
-def pod_certificate_request(tree: Tree) -> None:
+def pod_certificate_request(tree: JsonObject) -> None:
     """Set the defaults of the request that is made for a podCertificate volume."""
     fill(tree.setdefault("spec", {}), {"maxExpirationSeconds": 86400})
 
 
-def _sources(tree: Tree) -> None:
+def _sources(tree: JsonObject) -> None:
     for name, values in _BY_SOURCE.items():
         if name in tree:
             fill(tree[name], values)
 
 
-def _projection(source: Tree) -> None:
+def _projection(source: JsonObject) -> None:
     for file in items(source.get("downwardAPI", {}), "items"):
         references(file)
     if "serviceAccountToken" in source:

@@ -1,13 +1,14 @@
 """Defaults of StatefulSets, DaemonSets, ReplicationControllers and PodTemplates (pkg/apis/{apps,core}/v1)."""
 
 from edgekube.api.defaults import pod, volumes
-from edgekube.api.defaults.fill import Tree, fill, fill_empty, items
+from edgekube.api.defaults.fill import fill, fill_empty, items
+from edgekube.lib.json_types import JsonObject
 
 _STATEFUL_SET = {"replicas": 1, "revisionHistoryLimit": 10}
 _RETENTION = {"whenDeleted": "Retain", "whenScaled": "Retain"}
 
 
-def stateful_set(tree: Tree) -> None:
+def stateful_set(tree: JsonObject) -> None:
     """Set the defaults of a StatefulSet."""
     spec = tree.setdefault("spec", {})
     fill_empty(spec, {"podManagementPolicy": "OrderedReady"})
@@ -23,7 +24,7 @@ def stateful_set(tree: Tree) -> None:
         volumes.persistent_volume_claim(claim)
 
 
-def daemon_set(tree: Tree) -> None:
+def daemon_set(tree: JsonObject) -> None:
     """Set the defaults of a DaemonSet."""
     spec = tree.setdefault("spec", {})
     fill(spec, {"revisionHistoryLimit": 10})
@@ -34,7 +35,7 @@ def daemon_set(tree: Tree) -> None:
     pod.template(spec.setdefault("template", {}))
 
 
-def replication_controller(tree: Tree) -> None:
+def replication_controller(tree: JsonObject) -> None:
     """Set the defaults of a ReplicationController: its selector and labels are its template's."""
     spec = tree.setdefault("spec", {})
     fill(spec, {"replicas": 1})
@@ -46,6 +47,6 @@ def replication_controller(tree: Tree) -> None:
     pod.template(template)
 
 
-def pod_template(tree: Tree) -> None:
+def pod_template(tree: JsonObject) -> None:
     """Set the defaults of a PodTemplate."""
     pod.template(tree.setdefault("template", {}))

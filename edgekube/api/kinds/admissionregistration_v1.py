@@ -1,20 +1,18 @@
 """Rows of the admissionregistration.k8s.io group. Only the API server reads them, as trees."""
 
-from typing import Any
-
 from edgekube.api.resource import Resource, Scope
+from edgekube.lib.json_types import JsonObject
 
 GROUP = "admissionregistration.k8s.io"
-Tree = dict[str, Any]
 
 
-def _row(kind: str, plural: str, subresources: tuple[str, ...] = ()) -> Resource[Tree]:
+def _row(kind: str, plural: str, subresources: tuple[str, ...] = ()) -> Resource[JsonObject]:
     return Resource(
         GROUP,
         "v1",
         kind,
         plural,
-        Tree,
+        JsonObject,
         scope=Scope.CLUSTER,
         categories=("api-extensions",),
         subresources=subresources,

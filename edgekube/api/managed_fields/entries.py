@@ -12,8 +12,8 @@ from edgekube.api.managed_fields.field_schema import FieldSchema
 from edgekube.api.managed_fields.field_sets import Fields
 from edgekube.api.managed_fields.merge import merge, remove
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 APPLY, UPDATE = "Apply", "Update"
 MOST_UPDATES = 10
 ANCIENT, BEFORE = "ancient-changes", "before-first-apply"
@@ -69,7 +69,7 @@ class Conflicts(EdgekubeError):
         self.found = found
 
 
-def decode(entries: Sequence[Tree], *, known: bool = False) -> dict[Manager, OwnedFields]:
+def decode(entries: Sequence[JsonObject], *, known: bool = False) -> dict[Manager, OwnedFields]:
     """Read metadata.managedFields; raises InvalidManagedFields. `known`: the sets of fields are well formed."""
     found: dict[Manager, OwnedFields] = {}
     for entry in entries:
@@ -98,14 +98,14 @@ def _well_formed(fields: Any) -> bool:
     )
 
 
-def encode(managers: Managers) -> list[Tree]:
+def encode(managers: Managers) -> list[JsonObject]:
     """Return the entries, those that apply first, then by age."""
     entries = []
     for who in sorted(
         managers, key=lambda m: (m.operation, managers[m].time, m.name, m.api_version, m.subresource)
     ):
         owned = managers[who]
-        entry: Tree = {
+        entry: JsonObject = {
             "manager": who.name, "operation": who.operation, "apiVersion": owned.api_version, "time": owned.time,
             "fieldsType": FORMAT, "fieldsV1": owned.fields,
         }  # fmt: skip
@@ -122,8 +122,8 @@ def encode(managers: Managers) -> list[Tree]:
 
 def updated(
     managers: Managers,
-    old: Tree,
-    new: Tree,
+    old: JsonObject,
+    new: JsonObject,
     *,
     field_schema: FieldSchema,
     who: Manager,
@@ -197,14 +197,14 @@ def _capped(managers: dict[Manager, OwnedFields]) -> dict[Manager, OwnedFields]:
 class ApplyResult:
     """The object and its managers after an apply."""
 
-    tree: Tree
+    tree: JsonObject
     managers: Managers
 
 
 def applied(
     managers: Managers,
-    live: Tree,
-    config: Tree,
+    live: JsonObject,
+    config: JsonObject,
     *,
     field_schema: FieldSchema,
     who: Manager,

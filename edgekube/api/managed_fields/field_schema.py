@@ -6,8 +6,7 @@ from typing import Any
 
 from edgekube.api.managed_fields import field_sets
 from edgekube.api.structural import schema as structural
-
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
 
 
 class Ownership(Enum):
@@ -94,7 +93,7 @@ KEY_DEFAULTS = {"protocol": "TCP"}
 class BuiltInSchemas:
     """Ownership schemas of built-in kinds, created on first access."""
 
-    def __init__(self, definition: Callable[[str], Tree]) -> None:
+    def __init__(self, definition: Callable[[str], JsonObject]) -> None:
         self._definition = definition
         self._schemas: dict[str, FieldSchema] = {}
 
@@ -105,7 +104,7 @@ class BuiltInSchemas:
             known = self._schemas[name] = self._read(self._definition(name))
         return known
 
-    def _read(self, spec: Tree) -> FieldSchema:
+    def _read(self, spec: JsonObject) -> FieldSchema:
         if "$ref" in spec:
             found = self.of(spec["$ref"])
             return WHOLE if spec.get("x-kubernetes-map-type") == "atomic" else found
@@ -121,10 +120,10 @@ class BuiltInSchemas:
             return WHOLE
         return FieldSchema(Ownership.STRUCT, Children(lambda name: self._field(properties, name), properties))
 
-    def _field(self, properties: Tree, name: str) -> FieldSchema | None:
+    def _field(self, properties: JsonObject, name: str) -> FieldSchema | None:
         return self._read(properties[name]) if name in properties else None
 
-    def _list(self, spec: Tree) -> FieldSchema:
+    def _list(self, spec: JsonObject) -> FieldSchema:
         kind, items = spec.get("x-kubernetes-list-type"), spec.get("items") or {}
         if kind == "set":
             return FieldSchema(Ownership.SET)
@@ -137,7 +136,7 @@ class BuiltInSchemas:
         )
 
 
-def of_schema(schema: Tree, metadata: FieldSchema | None = None) -> FieldSchema:
+def of_schema(schema: JsonObject, metadata: FieldSchema | None = None) -> FieldSchema:
     """Return the ownership schema of a structural schema; `metadata` is that of the root's metadata."""
     if schema.get(structural.INT_OR_STRING) or schema.get(structural.MAP_TYPE) == "atomic":
         return WHOLE
@@ -165,7 +164,7 @@ def of_schema(schema: Tree, metadata: FieldSchema | None = None) -> FieldSchema:
     return FieldSchema(Ownership.STRUCT, children)
 
 
-def _schema_list(schema: Tree) -> FieldSchema:
+def _schema_list(schema: JsonObject) -> FieldSchema:
     kind, items = schema.get(structural.LIST_TYPE), schema.get("items") or {}
     if kind == "set":
         return FieldSchema(Ownership.SET)

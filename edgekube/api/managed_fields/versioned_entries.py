@@ -18,7 +18,6 @@ from edgekube.api.managed_fields.entries import (
     Manager,
     Managers,
     OwnedFields,
-    Tree,
     applied_entry,
     take_over,
     versions_of,
@@ -27,6 +26,7 @@ from edgekube.api.managed_fields.entries import (
 )
 from edgekube.api.managed_fields.field_schema import FieldSchema
 from edgekube.api.managed_fields.merge import merge, remove
+from edgekube.lib.json_types import JsonObject
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class VersionedSchema:
     """The ownership schema of one API version; `convert` converts objects to it."""
 
     field_schema: FieldSchema
-    convert: Callable[[Tree], Awaitable[Tree]]
+    convert: Callable[[JsonObject], Awaitable[JsonObject]]
 
 
 Forms = Mapping[str, VersionedSchema]
@@ -42,7 +42,7 @@ Forms = Mapping[str, VersionedSchema]
 
 
 async def updated(
-    managers: Managers, old: Tree, new: Tree, *, forms: Forms, who: Manager, now: str, ignored: Container[str] = (),
+    managers: Managers, old: JsonObject, new: JsonObject, *, forms: Forms, who: Manager, now: str, ignored: Container[str] = (),
 ) -> dict[Manager, OwnedFields]:  # fmt: skip
     """Return the owners after an ordinary write through the version of `who`; see `entries.updated`."""
     if not managers and old.get("metadata", {}).get("uid"):
@@ -53,7 +53,7 @@ async def updated(
 
 
 async def applied(
-    managers: Managers, live: Tree, config: Tree, *, forms: Forms, who: Manager, version: str, now: str,
+    managers: Managers, live: JsonObject, config: JsonObject, *, forms: Forms, who: Manager, version: str, now: str,
     force: bool, ignored: Container[str] = (),
 ) -> ApplyResult:  # fmt: skip
     """Apply a configuration of `version`, which `live` is of too; see `entries.applied`."""
@@ -76,8 +76,8 @@ async def applied(
 
 
 async def _pruned(
-    merged: Tree, last: OwnedFields, owners: Iterable[OwnedFields], version: str, forms: Forms
-) -> Tree:
+    merged: JsonObject, last: OwnedFields, owners: Iterable[OwnedFields], version: str, forms: Forms
+) -> JsonObject:
     """Return `merged` without the fields that were applied last time and have no owner now."""
     owned: dict[str, field_sets.Fields] = {}
     for one in owners:
@@ -107,7 +107,7 @@ def _known(managers: Managers, forms: Forms) -> dict[Manager, OwnedFields]:
 
 
 async def _changes(
-    old: Tree, new: Tree, versions: Iterable[str], forms: Forms, *, here: str = ""
+    old: JsonObject, new: JsonObject, versions: Iterable[str], forms: Forms, *, here: str = ""
 ) -> Mapping[str, FieldChanges]:
     """Return what changed, as each version sees it."""
     found = {}
@@ -117,5 +117,5 @@ async def _changes(
     return found
 
 
-async def _in(tree: Tree, here: str, version: str, forms: Forms) -> Tree:
+async def _in(tree: JsonObject, here: str, version: str, forms: Forms) -> JsonObject:
     return tree if here == version else await forms[version].convert(tree)

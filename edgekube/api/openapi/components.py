@@ -1,13 +1,12 @@
 """Schemas of an OpenAPI document: all definitions reachable from the served kinds."""
 
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from edgekube.api.schema import Schemas
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
-_EMPTY: Tree = {"string": "", "integer": 0, "boolean": False, "number": 0}
-_WRITTEN_ANEW: dict[str, Tree] = {
+_EMPTY: JsonObject = {"string": "", "integer": 0, "boolean": False, "number": 0}
+_WRITTEN_ANEW: dict[str, JsonObject] = {
     "io.k8s.apimachinery.pkg.util.intstr.IntOrString": {
         "format": "int-or-string",
         "oneOf": [{"type": "integer"}, {"type": "string"}],
@@ -15,15 +14,15 @@ _WRITTEN_ANEW: dict[str, Tree] = {
 }
 
 
-def reference(name: str) -> Tree:
+def reference(name: str) -> JsonObject:
     """Return a reference to a definition."""
     return {"$ref": f"#/components/schemas/{name}"}
 
 
-def components(schemas: Schemas, roots: Iterable[str]) -> Tree:
+def components(schemas: Schemas, roots: Iterable[str]) -> JsonObject:
     """Return the schemas of `roots` and all they refer to, by name."""
     texts: dict[str, dict[str, dict[str, str]]] = {}
-    found: Tree = {}
+    found: JsonObject = {}
     waiting = sorted(roots)
     while waiting:
         name = waiting.pop()
@@ -38,7 +37,7 @@ def components(schemas: Schemas, roots: Iterable[str]) -> Tree:
     return dict(sorted(found.items()))
 
 
-def _references(node: Tree) -> Iterator[str]:
+def _references(node: JsonObject) -> Iterator[str]:
     if ref := node.get("$ref"):
         yield ref
     for inner in (node.get("items"), node.get("additionalProperties"), *node.get("properties", {}).values()):
@@ -46,7 +45,7 @@ def _references(node: Tree) -> Iterator[str]:
             yield from _references(inner)
 
 
-def _schema(name: str, definition: Tree, texts: dict[str, str]) -> Tree:
+def _schema(name: str, definition: JsonObject, texts: dict[str, str]) -> JsonObject:
     schema = {**definition, **_WRITTEN_ANEW.get(name, {})}
     if texts.get(""):
         schema["description"] = texts[""]
@@ -59,14 +58,14 @@ def _schema(name: str, definition: Tree, texts: dict[str, str]) -> Tree:
     return schema
 
 
-def _property(spec: Tree, text: str, *, needed: bool) -> Tree:
+def _property(spec: JsonObject, text: str, *, needed: bool) -> JsonObject:
     node = _node(spec, needed=needed)
     if text:
         node["description"] = text
     return node
 
 
-def _node(spec: Tree, *, needed: bool) -> Tree:
+def _node(spec: JsonObject, *, needed: bool) -> JsonObject:
     # A reference cannot stand beside a description in OpenAPI 3.0, so it is wrapped.
     node = {key: value for key, value in spec.items() if key != "$ref"}
     if "$ref" in spec:

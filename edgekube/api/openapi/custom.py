@@ -1,13 +1,12 @@
 """OpenAPI schemas of custom resources (apiextensions controller/openapi/builder)."""
 
 from collections.abc import Callable
-from typing import Any
 
 from edgekube.api.openapi.components import reference
 from edgekube.api.resource import AnyResource
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
-SchemaOf = Callable[[AnyResource], Tree]
+SchemaOf = Callable[[AnyResource], JsonObject]
 """Returns the schema of a custom resource as its definition has it, texts included."""
 _META = "io.k8s.apimachinery.pkg.apis.meta.v1"
 ROOTS = (f"{_META}.ObjectMeta", f"{_META}.ListMeta")
@@ -23,7 +22,7 @@ def name_of(row: AnyResource) -> str:
     return f"{domain}.{row.version}.{row.kind}"
 
 
-def schemas(row: AnyResource, schema: Tree) -> Tree:
+def schemas(row: AnyResource, schema: JsonObject) -> JsonObject:
     """Return the schemas of a custom resource and of a list of them."""
     name = name_of(row)
     return {
@@ -41,7 +40,7 @@ def schemas(row: AnyResource, schema: Tree) -> Tree:
     }
 
 
-def _whole(row: AnyResource, schema: Tree, kind: str, more: Tree) -> Tree:
+def _whole(row: AnyResource, schema: JsonObject, kind: str, more: JsonObject) -> JsonObject:
     identity = {field: {"type": "string", "description": text} for field, text in _TEXTS.items()}
     return {
         **schema,
@@ -50,7 +49,7 @@ def _whole(row: AnyResource, schema: Tree, kind: str, more: Tree) -> Tree:
     }
 
 
-def _metadata(kind: str) -> Tree:
+def _metadata(kind: str) -> JsonObject:
     return {
         "description": "Standard object's metadata.",
         "allOf": [reference(f"{_META}.{kind}")],

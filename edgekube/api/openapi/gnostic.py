@@ -9,9 +9,9 @@ from typing import Annotated, Any
 import msgspec
 
 from edgekube.lib import protobuf
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.protobuf import Message
 
-Tree = dict[str, Any]
 _METHODS = ("get", "put", "post", "delete", "patch")
 
 
@@ -160,7 +160,7 @@ class _Document(Message, frozen=True):
     definitions: Annotated[_NamedSchemas | None, 9] = None
 
 
-def encode(tree: Tree) -> bytes:
+def encode(tree: JsonObject) -> bytes:
     """Encode an OpenAPI v2 document, given as a JSON tree, as gnostic's Document message."""
     document = _Document(
         swagger=tree["swagger"],
@@ -171,12 +171,12 @@ def encode(tree: Tree) -> bytes:
     return protobuf.encode(document)
 
 
-def _path_item(item: Tree) -> _PathItem:
+def _path_item(item: JsonObject) -> _PathItem:
     operations = {method: _operation(item[method]) for method in _METHODS if method in item}
     return _PathItem(**operations, parameters=_parameters(item))
 
 
-def _operation(operation: Tree) -> _Operation:
+def _operation(operation: JsonObject) -> _Operation:
     responses = tuple(
         _NamedResponseValue(code, _ResponseValue(_response(response)))
         for code, response in operation["responses"].items()
@@ -192,16 +192,16 @@ def _operation(operation: Tree) -> _Operation:
     )
 
 
-def _response(response: Tree) -> _Response:
+def _response(response: JsonObject) -> _Response:
     schema = _SchemaItem(_schema(response["schema"])) if "schema" in response else None
     return _Response(response["description"], schema)
 
 
-def _parameters(owner: Tree) -> tuple[_ParametersItem, ...]:
+def _parameters(owner: JsonObject) -> tuple[_ParametersItem, ...]:
     return tuple(_ParametersItem(_parameter(parameter)) for parameter in owner.get("parameters", ()))
 
 
-def _parameter(parameter: Tree) -> _Parameter:
+def _parameter(parameter: JsonObject) -> _Parameter:
     name = parameter["name"]
     location = parameter["in"]
     required = parameter.get("required", False)
@@ -214,11 +214,11 @@ def _parameter(parameter: Tree) -> _Parameter:
     return _Parameter(non_body=non_body)
 
 
-def _named_schemas(schemas: Tree) -> _NamedSchemas:
+def _named_schemas(schemas: JsonObject) -> _NamedSchemas:
     return _NamedSchemas(tuple(_NamedSchema(name, _schema(schema)) for name, schema in schemas.items()))
 
 
-def _schema(schema: Tree) -> _Schema:
+def _schema(schema: JsonObject) -> _Schema:
     return _Schema(
         ref=schema.get("$ref", ""),
         format=schema.get("format", ""),
@@ -241,14 +241,14 @@ def _schema(schema: Tree) -> _Schema:
     )
 
 
-def _additional_properties(schema: Tree) -> _SchemaItem | None:
+def _additional_properties(schema: JsonObject) -> _SchemaItem | None:
     if "additionalProperties" not in schema:
         return None
     value = schema["additionalProperties"]
     return _SchemaItem(_schema(value)) if isinstance(value, dict) else _SchemaItem(boolean=bool(value))
 
 
-def _extensions(owner: Tree) -> tuple[_NamedAny, ...]:
+def _extensions(owner: JsonObject) -> tuple[_NamedAny, ...]:
     return tuple(_NamedAny(name, _any(value)) for name, value in owner.items() if name.startswith("x-"))
 
 

@@ -3,14 +3,14 @@
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from edgekube.api.openapi import custom
 from edgekube.api.openapi.components import reference
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _META = "io.k8s.apimachinery.pkg.apis.meta.v1"
 _EVERYWHERE = "ForAllNamespaces"
 _STATUS = f"{_META}.Status"
@@ -95,9 +95,9 @@ _QUERIES: dict[str, tuple[tuple[str, str], ...]] = {
 _QUERIES["deletecollection"] = (*_QUERIES["delete"], *_QUERIES["list"])
 
 
-def paths(schemas: Schemas, rows: Iterable[AnyResource]) -> tuple[Tree, set[str]]:
+def paths(schemas: Schemas, rows: Iterable[AnyResource]) -> tuple[JsonObject, set[str]]:
     """Return the paths of `rows` and the definitions they refer to."""
-    found: Tree = {}
+    found: JsonObject = {}
     roots = set(_ALWAYS)
     for row in rows:
         own, listed = _kinds(schemas, row)
@@ -122,7 +122,7 @@ def paths(schemas: Schemas, rows: Iterable[AnyResource]) -> tuple[Tree, set[str]
 _ID_VERBS = {"get": "read", "post": "create", "put": "replace", "deletecollection": "delete"}
 
 
-def _identified(item: Tree, row: AnyResource, suffix: str = "") -> Tree:
+def _identified(item: JsonObject, row: AnyResource, suffix: str = "") -> JsonObject:
     """Give the operations of a path the names and tags that generated clients make methods and classes of."""
     words = re.split(r"[.-]", row.group.removesuffix(".k8s.io") or "core")
     group = "".join(word.capitalize() for word in words)
@@ -157,9 +157,9 @@ def _path(row: AnyResource, *rest: str) -> str:
     return row.path("{namespace}", *rest)
 
 
-def _collection(row: AnyResource, own: _Kind, listed: _Kind | None) -> Tree:
+def _collection(row: AnyResource, own: _Kind, listed: _Kind | None) -> JsonObject:
     answer = listed.definition if listed else own.definition
-    item: Tree = {}
+    item: JsonObject = {}
     if "list" in row.verbs:
         item["get"] = _operation("list", own, answer=answer)
     if "create" in row.verbs:
@@ -176,8 +176,8 @@ _ITEM = {"get": "get", "update": "put", "patch": "patch", "delete": "delete"}
 """Verbs of one object, and HTTP's names of them."""
 
 
-def _item(row: AnyResource, own: _Kind) -> Tree:
-    item: Tree = {}
+def _item(row: AnyResource, own: _Kind) -> JsonObject:
+    item: JsonObject = {}
     for verb, method in _ITEM.items():
         if verb not in row.verbs:
             continue
@@ -187,8 +187,8 @@ def _item(row: AnyResource, own: _Kind) -> Tree:
     return _with_parameters(item, row, named=True)
 
 
-def _subresource(row: AnyResource, sub: _Subresource, kind: _Kind) -> Tree:
-    item: Tree = {}
+def _subresource(row: AnyResource, sub: _Subresource, kind: _Kind) -> JsonObject:
+    item: JsonObject = {}
     for method in sub.methods:
         if sub.options:
             options = kind._replace(kind=sub.options.format(row.kind))
@@ -199,8 +199,8 @@ def _subresource(row: AnyResource, sub: _Subresource, kind: _Kind) -> Tree:
     return _with_parameters(item, row, named=True)
 
 
-def _operation(action: str, kind: _Kind, *, answer: str, body: str = "") -> Tree:
-    operation: Tree = {
+def _operation(action: str, kind: _Kind, *, answer: str, body: str = "") -> JsonObject:
+    operation: JsonObject = {
         "parameters": [
             {"in": "query", "name": name, "schema": {"type": of, "uniqueItems": True}}
             for name, of in _QUERIES.get(action, ())
@@ -216,16 +216,16 @@ def _operation(action: str, kind: _Kind, *, answer: str, body: str = "") -> Tree
     return without_empty(operation)
 
 
-def without_empty(tree: Tree) -> Tree:
+def without_empty(tree: JsonObject) -> JsonObject:
     """Return a path or an operation without empty lists, which do not survive Go's parser and encoder."""
     return {name: value for name, value in tree.items() if value != []}
 
 
-def _content(definition: str, media: tuple[str, ...]) -> Tree:
+def _content(definition: str, media: tuple[str, ...]) -> JsonObject:
     return {name: {"schema": reference(definition)} for name in media}
 
 
-def _with_parameters(item: Tree, row: AnyResource, *, named: bool) -> Tree:
+def _with_parameters(item: JsonObject, row: AnyResource, *, named: bool) -> JsonObject:
     names = (["name"] if named else []) + (["namespace"] if row.namespaced else [])
     item["parameters"] = [
         {"in": "path", "name": name, "required": True, "schema": {"type": "string", "uniqueItems": True}}

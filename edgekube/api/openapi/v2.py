@@ -9,15 +9,17 @@ from edgekube.api.openapi.custom import SchemaOf
 from edgekube.api.openapi.paths import paths, without_empty
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 V3, V2 = "#/components/schemas/", "#/definitions/"
 _KEPT = frozenset({"oneOf", "anyOf", "not", "nullable"})
 """Words v2 does not have."""
 _PRESERVE, _KINDS = "x-kubernetes-preserve-unknown-fields", "x-kubernetes-group-version-kind"
 
 
-def document(schemas: Schemas, rows: Iterable[AnyResource], version: str, *, schema_of: SchemaOf) -> Tree:
+def document(
+    schemas: Schemas, rows: Iterable[AnyResource], version: str, *, schema_of: SchemaOf
+) -> JsonObject:
     """Return the whole document."""
     rows = tuple(rows)
     described, roots = paths(schemas, [row for row in rows if row.custom is None])
@@ -34,18 +36,18 @@ def document(schemas: Schemas, rows: Iterable[AnyResource], version: str, *, sch
     }
 
 
-def _v2_path(item: Tree) -> Tree:
+def _v2_path(item: JsonObject) -> JsonObject:
     return {
         name: _v2_operation(value) if name in _METHODS else _v2_parameters(value)
         for name, value in item.items()
     }
 
 
-def _v2_parameters(parameters: Iterable[Tree]) -> list[Tree]:
+def _v2_parameters(parameters: Iterable[JsonObject]) -> list[JsonObject]:
     return [{name: one[name] for name in one if name != "schema"} | one["schema"] for one in parameters]
 
 
-def _v2_operation(operation: Tree) -> Tree:
+def _v2_operation(operation: JsonObject) -> JsonObject:
     found = {**operation, "parameters": _v2_parameters(operation.get("parameters", ()))}
     body = found.pop("requestBody", {}).get("content", {})
     answer = operation["responses"]["200"].get("content", {})
@@ -56,11 +58,11 @@ def _v2_operation(operation: Tree) -> Tree:
     return without_empty(found) | {"consumes": list(body) or ["*/*"], "produces": list(answer) or ["*/*"]}
 
 
-def _content(by_media_type: Tree) -> Tree:
+def _content(by_media_type: JsonObject) -> JsonObject:
     return next(({"schema": _schema(one["schema"])} for one in by_media_type.values()), {})
 
 
-def merge_definitions(definitions: Tree, others: Iterable[Tree]) -> Tree:
+def merge_definitions(definitions: JsonObject, others: Iterable[JsonObject]) -> JsonObject:
     """
     Return definitions with those of extension servers.
 
@@ -93,14 +95,14 @@ def _renamed(value: Any, names: Mapping[str, str], old: str = V2, new: str = V2)
     return value
 
 
-def closure(definitions: Tree, group: str, version: str) -> Tree:
+def closure(definitions: JsonObject, group: str, version: str) -> JsonObject:
     """Return the definitions of a group version's kinds, and what they refer to; raises KeyError, TypeError."""
     waiting = [
         name
         for name, schema in definitions.items()
         if any(kind["group"] == group and kind["version"] == version for kind in schema.get(_KINDS, ()))
     ]
-    found: Tree = {}
+    found: JsonObject = {}
     while waiting:
         name = waiting.pop()
         if name not in found:
@@ -116,12 +118,12 @@ def _references(value: Any) -> list[str]:
     return [name for inner in value for name in _references(inner)] if isinstance(value, list) else []
 
 
-def to_v2(schema: Any) -> Tree:
+def to_v2(schema: Any) -> JsonObject:
     """Return a v3 schema in v2's words."""
     return _schema(schema)
 
 
-def to_v3(definitions: Tree, paths: Tree, title: str) -> Tree:
+def to_v3(definitions: JsonObject, paths: JsonObject, title: str) -> JsonObject:
     """
     Return definitions and paths as a v3 document.
 
@@ -135,7 +137,7 @@ def to_v3(definitions: Tree, paths: Tree, title: str) -> Tree:
 _METHODS = frozenset({"get", "put", "post", "delete", "options", "head", "patch"})
 
 
-def _paths(paths: Tree) -> Tree:
+def _paths(paths: JsonObject) -> JsonObject:
     return {
         path: without_empty(
             {
@@ -148,7 +150,7 @@ def _paths(paths: Tree) -> Tree:
     }
 
 
-def _operation(operation: Tree) -> Tree:
+def _operation(operation: JsonObject) -> JsonObject:
     kept = {
         name: value
         for name, value in operation.items()
@@ -163,7 +165,7 @@ def _operation(operation: Tree) -> Tree:
     )
 
 
-def _parameters(parameters: list[Tree]) -> list[Tree]:
+def _parameters(parameters: list[JsonObject]) -> list[JsonObject]:
     beside = ("name", "in", "description", "required")
     return [
         {
@@ -175,7 +177,7 @@ def _parameters(parameters: list[Tree]) -> list[Tree]:
     ]
 
 
-def _definition(schema: Any) -> Tree:
+def _definition(schema: Any) -> JsonObject:
     """
     Return a kind's v3 schema in v2's words.
 
@@ -187,9 +189,9 @@ def _definition(schema: Any) -> Tree:
     return {"type": "object", _KINDS: schema[_KINDS]}
 
 
-def _schema(schema: Any) -> Tree:
+def _schema(schema: Any) -> JsonObject:
     """Return a v3 schema in v2's words."""
-    found: Tree = {}
+    found: JsonObject = {}
     for name, value in schema.items():
         if name in _KEPT:
             continue
@@ -208,6 +210,6 @@ def _schema(schema: Any) -> Tree:
     return found
 
 
-def _merged(parts: list[Tree]) -> Tree:
+def _merged(parts: list[JsonObject]) -> JsonObject:
     """Return a reference that v3 wraps to put a text beside it; other compositions are left out."""
     return _schema(parts[0]) if len(parts) == 1 and "$ref" in parts[0] else {}

@@ -18,6 +18,7 @@ from edgekube.api.errors import BadRequest
 from edgekube.api.patch.element_order import check_order, identity, positions, sort_elements
 from edgekube.api.patch.patch_meta import PatchMeta, PatchMetaLookup
 from edgekube.api.patch.tree import clone, json_key, limit_depth
+from edgekube.lib.json_types import JsonObject
 
 DIRECTIVE = "$patch"
 RETAIN = "$retainKeys"
@@ -27,11 +28,9 @@ MAX_REPEATS = 8
 """Items with lists of their own that a patch merges into one and the same: each costs as much as that is large."""
 ATOMIC = PatchMeta((), "", None)
 
-Tree = dict[str, Any]
-
 
 @limit_depth
-def strategic_patch(tree: Any, patch: Any, lookup: PatchMetaLookup | None) -> Tree:
+def strategic_patch(tree: Any, patch: Any, lookup: PatchMetaLookup | None) -> JsonObject:
     """
     Return `tree` after `patch`; the result shares nothing with the arguments. Nulls in the patch remove.
 
@@ -43,7 +42,7 @@ def strategic_patch(tree: Any, patch: Any, lookup: PatchMetaLookup | None) -> Tr
     return _merge(clone(tree) if isinstance(tree, dict) else {}, clone(patch), lookup)
 
 
-def _merge(tree: Tree, patch: Tree, lookup: PatchMetaLookup | None) -> Tree:
+def _merge(tree: JsonObject, patch: JsonObject, lookup: PatchMetaLookup | None) -> JsonObject:
     """Merge `patch` into `tree`; both are modified."""
     directive = patch.pop(DIRECTIVE, None)
     if directive is not None:
@@ -88,7 +87,7 @@ def _merge_lists(before: list[Any], patch: list[Any], field: PatchMeta) -> list[
     return _merge_objects(before, patch, field)
 
 
-def _merge_objects(before: list[Tree], patch: list[Tree], field: PatchMeta) -> list[Tree]:
+def _merge_objects(before: list[JsonObject], patch: list[JsonObject], field: PatchMeta) -> list[JsonObject]:
     key = field.merge_key
     gone, patched, replace = set(), [], False
     for item in patch:
@@ -106,7 +105,9 @@ def _merge_objects(before: list[Tree], patch: list[Tree], field: PatchMeta) -> l
     return _paired([old for old in before if identity(old, key) not in gone], patched, before, field)
 
 
-def _paired(kept: list[Tree], patched: list[Tree], before: list[Tree], field: PatchMeta) -> list[Tree]:
+def _paired(
+    kept: list[JsonObject], patched: list[JsonObject], before: list[JsonObject], field: PatchMeta
+) -> list[JsonObject]:
     """Merge every item of the patch into the one with the same key, or add it."""
     key, merged = field.merge_key, list(kept)
     places, repeats = positions(merged, key), Counter[int]()
@@ -122,7 +123,7 @@ def _paired(kept: list[Tree], patched: list[Tree], before: list[Tree], field: Pa
     return sort_elements(merged, patched, before, key)
 
 
-def _ordered(tree: Tree, patch: Tree, directive: str, lookup: PatchMetaLookup | None) -> None:
+def _ordered(tree: JsonObject, patch: JsonObject, directive: str, lookup: PatchMetaLookup | None) -> None:
     """Merge the list of a `$setElementOrder` together with its patch, in the desired order."""
     name = directive.removeprefix(SET_ORDER)
     order = patch.pop(directive)
@@ -145,7 +146,7 @@ def _ordered(tree: Tree, patch: Tree, directive: str, lookup: PatchMetaLookup | 
     tree[name] = sort_elements(tree[name], order, before, field.merge_key)
 
 
-def _retain(tree: Tree, patch: Tree) -> None:
+def _retain(tree: JsonObject, patch: JsonObject) -> None:
     keep = patch.pop(RETAIN, None)
     if keep is None:
         return
@@ -159,7 +160,7 @@ def _retain(tree: Tree, patch: Tree) -> None:
         del tree[name]
 
 
-def _take_out(tree: Tree, name: str, values: Any) -> None:
+def _take_out(tree: JsonObject, name: str, values: Any) -> None:
     if not isinstance(values, list):
         raise BadRequest(f"invalid patch: {DELETE_FROM}{name} is not a list")
     before = tree.get(name)
@@ -198,7 +199,7 @@ def _patch_meta(lookup: PatchMetaLookup | None, name: str) -> PatchMeta:
     return (lookup.field(name) if lookup is not None else None) or ATOMIC
 
 
-def _key_of(item: Tree, key: str) -> Any:
+def _key_of(item: JsonObject, key: str) -> Any:
     if item.get(key) is None:
         raise BadRequest(f"map: {item} does not contain declared merge key: {key}")
     return identity(item, key)
@@ -212,7 +213,7 @@ def _unknown(directive: Any) -> BadRequest:
     return BadRequest(f"unknown patch type found: {directive}")
 
 
-ON_OBJECT: Mapping[str, Callable[[Tree], Tree | None]] = {
+ON_OBJECT: Mapping[str, Callable[[JsonObject], JsonObject | None]] = {
     "replace": _plain,
     "delete": lambda _patch: {},
     "merge": lambda _patch: None,

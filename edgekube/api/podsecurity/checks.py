@@ -1,10 +1,10 @@
 """Common parts of Pod Security checks: the pod under check, violations and their wording."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
 
-Tree = Mapping[str, Any]
+from edgekube.lib.json_types import JsonMapping
+
 FIELDS = ("initContainers", "containers", "ephemeralContainers")
 
 
@@ -23,13 +23,13 @@ class Violation:
 class Pod:
     """The pod under check: metadata, spec and the standard's minor version."""
 
-    metadata: Tree
-    spec: Tree
+    metadata: JsonMapping
+    spec: JsonMapping
     minor: int
     """The version of the standards: 31 is v1.31."""
 
     @property
-    def security(self) -> Tree:
+    def security(self) -> JsonMapping:
         """The pod's own securityContext."""
         return self.spec.get("securityContext") or {}
 
@@ -38,13 +38,13 @@ class Pod:
         """Whether it can only run on Windows."""
         return (self.spec.get("os") or {}).get("name") == "windows"
 
-    def containers(self) -> Iterator[tuple[Tree, Tree]]:
+    def containers(self) -> Iterator[tuple[JsonMapping, JsonMapping]]:
         """Yield every container with its securityContext."""
         for field in FIELDS:
             for container in self.spec.get(field) or ():
                 yield container, container.get("securityContext") or {}
 
-    def named(self, test: Callable[[Tree], bool]) -> list[str]:
+    def named(self, test: Callable[[JsonMapping], bool]) -> list[str]:
         """Return the names of containers whose securityContext passes a test."""
         return [container["name"] for container, security in self.containers() if test(security)]
 

@@ -5,7 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from edgekube.api.podsecurity import baseline, restricted
-from edgekube.api.podsecurity.checks import Check, Pod, Tree, Violation
+from edgekube.api.podsecurity.checks import Check, Pod, Violation
+from edgekube.lib.json_types import JsonMapping
 
 PREFIX = "pod-security.kubernetes.io/"
 LEVELS = ("privileged", "baseline", "restricted")
@@ -99,7 +100,7 @@ def label_errors(labels: Mapping[str, str]) -> list[tuple[str, str, str]]:
     return found
 
 
-def violations(standard: Standard, metadata: Tree, spec: Tree) -> list[Violation]:
+def violations(standard: Standard, metadata: JsonMapping, spec: JsonMapping) -> list[Violation]:
     """Return what a pod (or a template) does that the standard does not allow."""
     if standard.level == "privileged":
         return []

@@ -15,19 +15,19 @@ from edgekube.api.pod_resources import text
 from edgekube.api.quota.claims import claim_in_scope, claim_names, claim_usage
 from edgekube.api.quota.devices import device_names, device_usage
 from edgekube.api.quota.pods import missing_in_pod, pod_in_scope, pod_names, pod_usage
+from edgekube.lib.json_types import JsonMapping
 
-Tree = Mapping[str, Any]
 Usage = dict[str, str]
 COUNT = "count/"
 PLAIN_COUNTS = frozenset({"configmaps", "replicationcontrollers", "resourcequotas", "secrets"})
 """Resources whose bare name is a quota name too."""
 
 
-def _no_scope(_scope: Tree, _obj: Tree) -> bool:
+def _no_scope(_scope: JsonMapping, _obj: JsonMapping) -> bool:
     return False
 
 
-def _nothing_missing(_names: Iterable[str], _obj: Tree) -> str:
+def _nothing_missing(_names: Iterable[str], _obj: JsonMapping) -> str:
     return ""
 
 
@@ -35,20 +35,20 @@ def _nothing_missing(_names: Iterable[str], _obj: Tree) -> str:
 class Evaluator:
     """The quota usage of one resource's objects."""
 
-    usage: Callable[[Tree, float], Usage]
+    usage: Callable[[JsonMapping, float], Usage]
     """Of one object at a time (Unix seconds)."""
     names: Callable[[str], bool]
     """Whether it answers for a quota name."""
-    in_scope: Callable[[Tree, Tree], bool] = _no_scope
+    in_scope: Callable[[JsonMapping, JsonMapping], bool] = _no_scope
     """Whether an object is within a scope (a ScopedResourceSelectorRequirement)."""
-    missing: Callable[[Iterable[str], Tree], str] = _nothing_missing
+    missing: Callable[[Iterable[str], JsonMapping], str] = _nothing_missing
     """What the object must specify and does not; "" when nothing."""
 
 
 # --- services
 
 
-def _service_usage(service: Tree, _now: float) -> Usage:
+def _service_usage(service: JsonMapping, _now: float) -> Usage:
     spec = service.get("spec") or {}
     ports = spec.get("ports") or ()
     kind = spec.get("type", "ClusterIP")
@@ -101,14 +101,14 @@ def resources_of(names: Iterable[str]) -> set[str]:
 # --- scopes
 
 
-def scopes_of(quota: Tree) -> list[Tree]:
+def scopes_of(quota: JsonMapping) -> list[JsonMapping]:
     """Return every scope of a quota as a scope selector expression."""
     spec = quota.get("spec") or {}
     short = [{"scopeName": name, "operator": "Exists"} for name in spec.get("scopes") or ()]
     return [*short, *((spec.get("scopeSelector") or {}).get("matchExpressions") or ())]
 
 
-def matches_quota(quota: Tree, evaluator: Evaluator, obj: Tree, hard: Iterable[str]) -> bool:
+def matches_quota(quota: JsonMapping, evaluator: Evaluator, obj: JsonMapping, hard: Iterable[str]) -> bool:
     """Whether a quota counts an object."""
     return any(map(evaluator.names, hard)) and all(evaluator.in_scope(s, obj) for s in scopes_of(quota))
 
@@ -136,7 +136,7 @@ def minus(left: str, right: str) -> str:
     return text(max(quantity.parse(left) - quantity.parse(right), Decimal(0)), left)
 
 
-def delta(evaluator: Evaluator, obj: Tree, old: Tree | None) -> Usage:
+def delta(evaluator: Evaluator, obj: JsonMapping, old: JsonMapping | None) -> Usage:
     """Return what a write costs more than before, without zeros."""
     new = evaluator.usage(obj, 0)
     before = evaluator.usage(old, 0) if old is not None else {}
@@ -155,7 +155,9 @@ class QuotaDecision:
     charges: tuple[tuple[str, Mapping[str, str]], ...] = ()
 
 
-def decide(quotas: Sequence[Tree], evaluator: Evaluator, obj: Tree, old: Tree | None) -> QuotaDecision:
+def decide(
+    quotas: Sequence[JsonMapping], evaluator: Evaluator, obj: JsonMapping, old: JsonMapping | None
+) -> QuotaDecision:
     """Decide on a write by the status of a namespace's quotas."""
     interesting = []
     for quota in quotas:
@@ -192,17 +194,17 @@ def _pretty(amounts: Mapping[str, str], names: Iterable[str]) -> str:
     return ",".join(f"{name}={amounts[name]}" for name in sorted(names))
 
 
-def charged(quota: Tree, cost: Mapping[str, str]) -> dict[str, Any]:
+def charged(quota: JsonMapping, cost: Mapping[str, str]) -> dict[str, Any]:
     """Return the quota with `cost` added to what is used."""
     return _with_used(quota, {n: plus(quota["status"]["used"].get(n, "0"), c) for n, c in cost.items()})
 
 
-def refunded(quota: Tree, cost: Mapping[str, str]) -> dict[str, Any]:
+def refunded(quota: JsonMapping, cost: Mapping[str, str]) -> dict[str, Any]:
     """Return the quota with `cost` taken from what is used."""
     used = (quota.get("status") or {}).get("used") or {}
     return _with_used(quota, {n: minus(used[n], c) for n, c in cost.items() if n in used})
 
 
-def _with_used(quota: Tree, changes: Mapping[str, str]) -> dict[str, Any]:
+def _with_used(quota: JsonMapping, changes: Mapping[str, str]) -> dict[str, Any]:
     status = quota.get("status") or {}
     return {**quota, "status": {**status, "used": {**(status.get("used") or {}), **changes}}}

@@ -1,14 +1,13 @@
 """Quota usage of Pods (pkg/quota/v1/evaluator/core/pods.go in Kubernetes)."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.pod_resources import texts_of_pod
 from edgekube.lib.clock import parse_time
+from edgekube.lib.json_types import JsonMapping
 
-Tree = Mapping[str, Any]
 _COMPUTE = ("cpu", "memory", "ephemeral-storage")
 _NAMES = frozenset({
     "pods", "count/pods", *_COMPUTE, *(f"{side}.{name}" for side in ("requests", "limits") for name in _COMPUTE)
@@ -34,7 +33,7 @@ def _extended(name: str) -> bool:
     )
 
 
-def pod_usage(pod: Tree, now: float) -> dict[str, str]:
+def pod_usage(pod: JsonMapping, now: float) -> dict[str, str]:
     """Return what one pod uses: ended ones only count as objects."""
     usage = {"count/pods": "1"}
     if not uses_resources(pod, now):
@@ -51,7 +50,7 @@ def pod_usage(pod: Tree, now: float) -> dict[str, str]:
     return usage
 
 
-def uses_resources(pod: Tree, now: float) -> bool:
+def uses_resources(pod: JsonMapping, now: float) -> bool:
     """Whether a pod still uses resources: not when it has ended, or should have been deleted long ago."""
     if (pod.get("status") or {}).get("phase") in TERMINAL_PHASES:
         return False
@@ -62,7 +61,7 @@ def uses_resources(pod: Tree, now: float) -> bool:
     return now <= parse_time(since) + int(grace)
 
 
-def missing_in_pod(names: Iterable[str], pod: Tree) -> str:
+def missing_in_pod(names: Iterable[str], pod: JsonMapping) -> str:
     """Return the limited resources that containers do not specify, and which containers."""
     spec, required = pod["spec"], _REQUIRED.intersection(names)
     whole = _said(spec)
@@ -73,7 +72,7 @@ def missing_in_pod(names: Iterable[str], pod: Tree) -> str:
     return "; ".join(f"{name} for: {','.join(sorted(lacking[name]))}" for name in sorted(lacking))
 
 
-def _said(container: Tree) -> set[str]:
+def _said(container: JsonMapping) -> set[str]:
     resources = container.get("resources") or {}
     requests, limits = resources.get("requests") or {}, resources.get("limits") or {}
     return {*requests, *(f"requests.{name}" for name in requests), *(f"limits.{name}" for name in limits)}
@@ -82,11 +81,11 @@ def _said(container: Tree) -> set[str]:
 # --- scopes
 
 
-def _terminating(pod: Tree) -> bool:
+def _terminating(pod: JsonMapping) -> bool:
     return pod["spec"].get("activeDeadlineSeconds") is not None
 
 
-def _best_effort(pod: Tree) -> bool:
+def _best_effort(pod: JsonMapping) -> bool:
     spec = pod["spec"]
     everybody = [*(spec.get("containers") or ()), *(spec.get("initContainers") or ()), spec]
     return not any(
@@ -98,7 +97,7 @@ def _best_effort(pod: Tree) -> bool:
     )
 
 
-def _across_namespaces(pod: Tree) -> bool:
+def _across_namespaces(pod: JsonMapping) -> bool:
     affinity = pod["spec"].get("affinity") or {}
     for kind in ("podAffinity", "podAntiAffinity"):
         one = affinity.get(kind) or {}
@@ -112,7 +111,7 @@ def _across_namespaces(pod: Tree) -> bool:
     return False
 
 
-_SCOPES: Mapping[str, Callable[[Tree], bool]] = {
+_SCOPES: Mapping[str, Callable[[JsonMapping], bool]] = {
     "Terminating": _terminating,
     "NotTerminating": lambda pod: not _terminating(pod),
     "BestEffort": _best_effort,
@@ -127,12 +126,12 @@ _OPERATORS: Mapping[str, Callable[[str, Iterable[str]], bool]] = {
 }
 
 
-def selects_class(scope: Tree, name: str) -> bool:
+def selects_class(scope: JsonMapping, name: str) -> bool:
     """Whether a scope's expression holds for the name of a class; "" is none."""
     return _OPERATORS[scope.get("operator", "Exists")](name, scope.get("values") or ())
 
 
-def pod_in_scope(scope: Tree, pod: Tree) -> bool:
+def pod_in_scope(scope: JsonMapping, pod: JsonMapping) -> bool:
     """Whether a pod is within a scope."""
     name = scope.get("scopeName", "")
     if name == "PriorityClass":

@@ -6,7 +6,6 @@ the rules of metadata.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from edgekube.api.errors import Cause
 from edgekube.api.resource import AnyResource
@@ -59,10 +58,10 @@ from edgekube.api.validation import (
     workload,
 )
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
-_Create = Callable[[Tree, FieldErrors], None]
-_Update = Callable[[Tree, Tree, FieldErrors], None]
+_Create = Callable[[JsonObject, FieldErrors], None]
+_Update = Callable[[JsonObject, JsonObject, FieldErrors], None]
 
 _CREATE: dict[tuple[str, str], _Create] = {
     ("networking.k8s.io", "Ingress"): ingress.ingress,
@@ -196,7 +195,7 @@ _CREATE_IN_VERSION: dict[tuple[str, str], _Create] = {("events.k8s.io/v1", "Even
 """Rules of one version, for what comes in its words."""
 
 
-def create_as(resource: AnyResource, tree: Tree) -> list[Cause]:
+def create_as(resource: AnyResource, tree: JsonObject) -> list[Cause]:
     """Return what is wrong with a new object, as this version of its kind has it."""
     errors = FieldErrors()
     rules = _CREATE_IN_VERSION.get((resource.api_version, resource.kind))
@@ -205,7 +204,7 @@ def create_as(resource: AnyResource, tree: Tree) -> list[Cause]:
     return errors.causes
 
 
-def update_as(api_version: str, tree: Tree, old: Tree) -> list[Cause]:
+def update_as(api_version: str, tree: JsonObject, old: JsonObject) -> list[Cause]:
     """Return what an update through this version may not change; the trees are of the stored version."""
     errors = FieldErrors()
     if api_version == "events.k8s.io/v1":
@@ -213,7 +212,7 @@ def update_as(api_version: str, tree: Tree, old: Tree) -> list[Cause]:
     return errors.causes
 
 
-def create(resource: AnyResource, tree: Tree) -> list[Cause]:
+def create(resource: AnyResource, tree: JsonObject) -> list[Cause]:
     """Return what is wrong with a new object."""
     errors = FieldErrors()
     metadata.create(resource, tree.get("metadata", {}), errors)
@@ -227,7 +226,7 @@ def create(resource: AnyResource, tree: Tree) -> list[Cause]:
     return errors.causes
 
 
-def part(resource: AnyResource, tree: Tree, old: Tree, subresource: str) -> Sequence[Cause]:
+def part(resource: AnyResource, tree: JsonObject, old: JsonObject, subresource: str) -> Sequence[Cause]:
     """Return what is wrong with a write to a subresource; most have no rules and cost nothing."""
     meta, before = tree.get("metadata", {}), old.get("metadata", {})
     # Invalid metadata would fail all later updates; another namespace would be another key in every cache.
@@ -240,7 +239,7 @@ def part(resource: AnyResource, tree: Tree, old: Tree, subresource: str) -> Sequ
     return _new_in_part(resource, tree, old, subresource)
 
 
-def _new_in_part(resource: AnyResource, tree: Tree, old: Tree, subresource: str) -> list[Cause]:
+def _new_in_part(resource: AnyResource, tree: JsonObject, old: JsonObject, subresource: str) -> list[Cause]:
     """Return what the rules of a subresource find, and did not in what was stored before they were there."""
     errors = FieldErrors()
     if rules := _UPDATE_OF_SUBRESOURCE.get((resource.group, resource.kind, subresource)):
@@ -252,7 +251,7 @@ def _new_in_part(resource: AnyResource, tree: Tree, old: Tree, subresource: str)
     return errors.causes
 
 
-def update(resource: AnyResource, tree: Tree, old: Tree, *, subresource: str = "") -> list[Cause]:
+def update(resource: AnyResource, tree: JsonObject, old: JsonObject, *, subresource: str = "") -> list[Cause]:
     """Return what is wrong with `tree` as the successor of `old`.
 
     A subresource (status, scale, binding …) writes its own part, so the rules of the rest

@@ -2,14 +2,13 @@
 
 import re
 from collections.abc import Sequence
-from typing import Any
 
 from edgekube.api.validation import names, policy_expressions
 from edgekube.api.validation.field_errors import FieldErrors, repeated
 from edgekube.api.validation.label_selector import label_selector
 from edgekube.api.validation.webhooks import compiles, match_conditions, rule
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _IDENTIFIER = re.compile("[A-Za-z_][A-Za-z0-9_]*")
 _REASONS = ("Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized")
 _ACTIONS = ("Audit", "Deny", "Warn")
@@ -18,7 +17,7 @@ _REINVOCATIONS = ("IfNeeded", "Never")
 _PATCHES = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"}
 
 
-def policy(tree: Tree, errors: FieldErrors) -> None:
+def policy(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ValidatingAdmissionPolicy."""
     spec = tree.get("spec", {})
     _common(spec, errors)
@@ -30,7 +29,7 @@ def policy(tree: Tree, errors: FieldErrors) -> None:
     _annotations(spec.get("auditAnnotations", ()), errors)
 
 
-def _common(spec: Tree, errors: FieldErrors) -> None:
+def _common(spec: JsonObject, errors: FieldErrors) -> None:
     if spec.get("failurePolicy") not in ("Fail", "Ignore"):
         errors.unsupported("spec.failurePolicy", spec.get("failurePolicy"), ("Fail", "Ignore"))
     if "paramKind" in spec:
@@ -48,7 +47,7 @@ def _common(spec: Tree, errors: FieldErrors) -> None:
     policy_expressions.check(spec, errors)
 
 
-def mutating_policy(tree: Tree, errors: FieldErrors) -> None:
+def mutating_policy(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a MutatingAdmissionPolicy."""
     spec = tree.get("spec", {})
     _common(spec, errors)
@@ -72,19 +71,19 @@ def mutating_policy(tree: Tree, errors: FieldErrors) -> None:
             errors.required(f"{path}.{field}", f"must be specified when patchType is {kind}")
 
 
-def mutating_binding(tree: Tree, errors: FieldErrors) -> None:
+def mutating_binding(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a MutatingAdmissionPolicyBinding."""
     _binding(tree.get("spec", {}), errors)
 
 
-def binding(tree: Tree, errors: FieldErrors) -> None:
+def binding(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ValidatingAdmissionPolicyBinding."""
     spec = tree.get("spec", {})
     _binding(spec, errors)
     _actions(spec.get("validationActions", ()), errors)
 
 
-def _binding(spec: Tree, errors: FieldErrors) -> None:
+def _binding(spec: JsonObject, errors: FieldErrors) -> None:
     name = spec.get("policyName", "")
     if name:
         errors.each("spec.policyName", name, names.subdomain(name))
@@ -112,7 +111,7 @@ def _actions(actions: Sequence[str], errors: FieldErrors) -> None:
         )  # fmt: skip
 
 
-def _match(match: Tree, path: str, errors: FieldErrors) -> None:
+def _match(match: JsonObject, path: str, errors: FieldErrors) -> None:
     if match.get("matchPolicy") not in ("Equivalent", "Exact"):
         errors.unsupported(f"{path}.matchPolicy", match.get("matchPolicy"), ("Equivalent", "Exact"))
     for field in ("namespaceSelector", "objectSelector"):
@@ -125,7 +124,7 @@ def _match(match: Tree, path: str, errors: FieldErrors) -> None:
                 errors.each(f"{here}.resourceNames[{number}]", name, names.path_segment(name))
 
 
-def _param_kind(kind: Tree, path: str, errors: FieldErrors) -> None:
+def _param_kind(kind: JsonObject, path: str, errors: FieldErrors) -> None:
     version, what = kind.get("apiVersion", ""), kind.get("kind", "")
     if not version:
         errors.required(f"{path}.apiVersion")
@@ -139,7 +138,7 @@ def _param_kind(kind: Tree, path: str, errors: FieldErrors) -> None:
         errors.each(f"{path}.kind", what, names.label_1035(what.lower()))
 
 
-def _param_ref(ref: Tree, path: str, errors: FieldErrors) -> None:
+def _param_ref(ref: JsonObject, path: str, errors: FieldErrors) -> None:
     name, selector = ref.get("name"), ref.get("selector")
     if name and selector is not None:
         errors.forbidden(f"{path}.name", "name and selector are mutually exclusive")
@@ -155,7 +154,7 @@ def _param_ref(ref: Tree, path: str, errors: FieldErrors) -> None:
         errors.one_of(ref, "parameterNotFoundAction", path, supported=_NOT_FOUND)
 
 
-def _variable(variable: Tree, path: str, errors: FieldErrors) -> None:
+def _variable(variable: JsonObject, path: str, errors: FieldErrors) -> None:
     name = variable.get("name", "")
     if not name:
         errors.required(f"{path}.name")
@@ -164,7 +163,7 @@ def _variable(variable: Tree, path: str, errors: FieldErrors) -> None:
     _expression(variable, "expression", path, errors)
 
 
-def _validation(validation: Tree, path: str, errors: FieldErrors) -> None:
+def _validation(validation: JsonObject, path: str, errors: FieldErrors) -> None:
     _expression(validation, "expression", path, errors)
     if validation.get("messageExpression", "").strip():
         compiles(validation["messageExpression"], f"{path}.messageExpression", errors)
@@ -179,7 +178,7 @@ def _validation(validation: Tree, path: str, errors: FieldErrors) -> None:
         errors.unsupported(f"{path}.reason", validation["reason"], _REASONS)
 
 
-def _expression(tree: Tree, field: str, path: str, errors: FieldErrors) -> None:
+def _expression(tree: JsonObject, field: str, path: str, errors: FieldErrors) -> None:
     text = tree.get(field, "")
     if text.strip():
         compiles(text, f"{path}.{field}", errors)
@@ -187,7 +186,7 @@ def _expression(tree: Tree, field: str, path: str, errors: FieldErrors) -> None:
         errors.required(f"{path}.{field}", f"{field} is not specified")
 
 
-def _annotations(annotations: list[Tree], errors: FieldErrors) -> None:
+def _annotations(annotations: list[JsonObject], errors: FieldErrors) -> None:
     seen: set[str] = set()
     for index, annotation in enumerate(annotations):
         path, key = f"spec.auditAnnotations[{index}]", annotation.get("key", "")

@@ -1,16 +1,15 @@
 """Validation of APIServices (kube-aggregator's pkg/apis/apiregistration/validation)."""
 
 import base64
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 HIGHEST_GROUP, HIGHEST_VERSION = 20000, 1000
 
 
-def api_service(tree: Tree, errors: FieldErrors) -> None:
+def api_service(tree: JsonObject, errors: FieldErrors) -> None:
     """Check an APIService."""
     spec = tree.get("spec", {})
     group, version = spec.get("group", ""), spec.get("version", "")
@@ -39,7 +38,7 @@ def api_service(tree: Tree, errors: FieldErrors) -> None:
         )
 
 
-def status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
     """Check an APIService's status."""
     for index, condition in enumerate(tree.get("status", {}).get("conditions", ())):
         if condition.get("status") not in ("True", "False", "Unknown"):
@@ -55,7 +54,7 @@ def _name(name: str, wanted: str, errors: FieldErrors) -> None:
         errors.invalid("metadata.name", name, f'must be `spec.version+"."+spec.group`: "{wanted}"')
 
 
-def _local(spec: Tree, errors: FieldErrors) -> None:
+def _local(spec: JsonObject, errors: FieldErrors) -> None:
     if spec.get("caBundle"):
         size = len(base64.b64decode(spec["caBundle"]))
         errors.invalid("spec.caBundle", f"{size} bytes", "local APIServices may not have a caBundle")

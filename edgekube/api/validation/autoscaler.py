@@ -1,14 +1,12 @@
 """Validation of HorizontalPodAutoscalers (pkg/apis/autoscaling/validation)."""
 
-from typing import Any
-
 from edgekube.api import quantity
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector
 from edgekube.api.validation.resources import container_resource
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 LONGEST_PERIOD, LONGEST_WINDOW = 1800, 3600
 _SOURCES = {
     "ContainerResource": "containerResource", "External": "external", "Object": "object", "Pods": "pods",
@@ -17,7 +15,7 @@ _SOURCES = {
 _ONE_TARGET = "must specify either a target"
 
 
-def autoscaler(tree: Tree, errors: FieldErrors) -> None:
+def autoscaler(tree: JsonObject, errors: FieldErrors) -> None:
     """Check an autoscaler."""
     spec = tree.get("spec", {})
     least, most = spec.get("minReplicas"), spec.get("maxReplicas", 0)
@@ -42,13 +40,13 @@ def autoscaler(tree: Tree, errors: FieldErrors) -> None:
             _rules(rules, f"spec.behavior.{direction}", errors)
 
 
-def _reference(about: Tree, path: str, errors: FieldErrors) -> None:
+def _reference(about: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("kind", "name"):
         if errors.given(about, field, path):
             errors.each(f"{path}.{field}", about[field], names.path_segment(about[field]))
 
 
-def _metric(metric: Tree, path: str, errors: FieldErrors) -> None:
+def _metric(metric: JsonObject, path: str, errors: FieldErrors) -> None:
     kind = metric.get("type", "")
     errors.one_of(metric, "type", path, supported=tuple(_SOURCES))
     for other, field in _SOURCES.items():
@@ -76,7 +74,7 @@ def _metric(metric: Tree, path: str, errors: FieldErrors) -> None:
     _one_target(kind, source.get("target", {}), here, errors)
 
 
-def _one_target(kind: str, target: Tree, here: str, errors: FieldErrors) -> None:
+def _one_target(kind: str, target: JsonObject, here: str, errors: FieldErrors) -> None:
     if "averageValue" in target and kind == "External" and "value" in target:
         errors.forbidden(
             f"{here}.target.value", "may not set both a target value for metric and a per-pod target"
@@ -87,14 +85,14 @@ def _one_target(kind: str, target: Tree, here: str, errors: FieldErrors) -> None
         )
 
 
-def _identifier(metric: Tree, path: str, errors: FieldErrors) -> None:
+def _identifier(metric: JsonObject, path: str, errors: FieldErrors) -> None:
     if errors.given(metric, "name", path):
         errors.each(f"{path}.name", metric["name"], names.path_segment(metric["name"]))
     if "selector" in metric:
         label_selector(metric["selector"], f"{path}.selector", errors)
 
 
-def _target(target: Tree, path: str, errors: FieldErrors) -> None:
+def _target(target: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.one_of(target, "type", path, supported=("Utilization", "Value", "AverageValue"))
     share = target.get("averageUtilization")
     if share is not None and share < 1:
@@ -106,7 +104,7 @@ def _target(target: Tree, path: str, errors: FieldErrors) -> None:
         errors.required(path, f"{_ONE_TARGET} raw value or a target utilization")
 
 
-def _rules(rules: Tree, path: str, errors: FieldErrors) -> None:
+def _rules(rules: JsonObject, path: str, errors: FieldErrors) -> None:
     window = rules.get("stabilizationWindowSeconds")
     if window is not None and not 0 <= window <= LONGEST_WINDOW:
         text = (

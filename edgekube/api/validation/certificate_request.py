@@ -8,12 +8,11 @@ that the PEM holds a well-formed request. That its signature is good is for the 
 import base64
 import binascii
 import re
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors, repeated
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 USAGES = (
     "any", "cert sign", "client auth", "code signing", "content commitment", "crl sign", "data encipherment",
     "decipher only", "digital signature", "email protection", "encipher only", "ipsec end system", "ipsec tunnel",
@@ -28,7 +27,7 @@ _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----\r?\n(.*?)-----END \1-----", 
 _SIGNER_LENGTH = 571
 
 
-def certificate_request(tree: Tree, errors: FieldErrors) -> None:
+def certificate_request(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a new CertificateSigningRequest."""
     spec = tree.get("spec", {})
     request = spec.get("request", "")
@@ -47,27 +46,27 @@ def certificate_request(tree: Tree, errors: FieldErrors) -> None:
     conditions(tree, errors)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check an update of the main resource: status is not its business."""
     _kept(tree, old, errors, approves=False)
     _certificate(tree, old, errors, signs=False)
 
 
-def status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check an update of `/status`: a certificate may be put in, a decision may not."""
     _kept(tree, old, errors, approves=False)
     _certificate(tree, old, errors, signs=True)
     conditions(tree, errors)
 
 
-def approval(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def approval(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check an update of `/approval`: a decision may be added."""
     _kept(tree, old, errors, approves=True)
     _certificate(tree, old, errors, signs=False)
     conditions(tree, errors)
 
 
-def conditions(tree: Tree, errors: FieldErrors) -> None:
+def conditions(tree: JsonObject, errors: FieldErrors) -> None:
     """Check the conditions of a request."""
     seen: set[str] = set()
     for index, condition in enumerate(tree.get("status", {}).get("conditions", ())):
@@ -162,11 +161,11 @@ def signer_name(name: str, path: str, errors: FieldErrors) -> None:
         errors.too_long(path, _SIGNER_LENGTH)
 
 
-def _of_type(tree: Tree, kind: str) -> list[Tree]:
+def _of_type(tree: JsonObject, kind: str) -> list[JsonObject]:
     return [c for c in tree.get("status", {}).get("conditions", ()) if c.get("type") == kind]
 
 
-def _kept(tree: Tree, old: Tree, errors: FieldErrors, *, approves: bool) -> None:
+def _kept(tree: JsonObject, old: JsonObject, errors: FieldErrors, *, approves: bool) -> None:
     field = "status.conditions"
     for kind in KNOWN:
         new, before = _of_type(tree, kind), _of_type(old, kind)
@@ -180,7 +179,7 @@ def _kept(tree: Tree, old: Tree, errors: FieldErrors, *, approves: bool) -> None
             errors.forbidden(field, f'updates may not modify a condition of type "{kind}"')
 
 
-def _certificate(tree: Tree, old: Tree, errors: FieldErrors, *, signs: bool) -> None:
+def _certificate(tree: JsonObject, old: JsonObject, errors: FieldErrors, *, signs: bool) -> None:
     new, before = (t.get("status", {}).get("certificate", "") for t in (tree, old))
     if new == before:
         return

@@ -1,14 +1,11 @@
 """Validation of PersistentVolumeClaims and of their templates."""
 
-from typing import Any
-
 from edgekube.api import quantity
 from edgekube.api.annotations import STORAGE_CLASS_ANNOTATION
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors
 from edgekube.api.validation.label_selector import label_selector
-
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
 
 _ACCESS_MODES = ("ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod")
 _MODES = ("Block", "Filesystem")
@@ -19,12 +16,12 @@ _RESIZE_STATES = (
 )  # fmt: skip
 
 
-def claim(tree: Tree, errors: FieldErrors) -> None:
+def claim(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a PersistentVolumeClaim."""
     claim_spec(tree.get("spec", {}), "spec", errors)
 
 
-def ephemeral(source: Tree, path: str, errors: FieldErrors) -> None:
+def ephemeral(source: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a pod's generic ephemeral volume."""
     if not errors.given(source, "volumeClaimTemplate", path):
         return
@@ -37,7 +34,7 @@ def ephemeral(source: Tree, path: str, errors: FieldErrors) -> None:
     claim_spec(template.get("spec", {}), f"{here}.spec", errors)
 
 
-def claim_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
+def claim_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check the spec of a claim or of its template."""
     modes_and_classes(spec, path, errors, no_mode="at least 1 access mode is required")
     label_selector(spec.get("selector", {}), f"{path}.selector", errors)
@@ -56,7 +53,7 @@ def claim_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
         errors.invalid(path, f"{path}.dataSource", "must match dataSourceRef")
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change: all but a volume and a class that were unset, and size and attributes once bound."""
     spec, before, status = tree.get("spec", {}), old.get("spec", {}), old.get("status", {})
     notes, had_notes = (each.get("metadata", {}).get("annotations") or {} for each in (tree, old))
@@ -82,7 +79,7 @@ def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         errors.forbidden("spec.resources.requests.storage", "field can not be less than status.capacity")
 
 
-def status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
     """Check a claim's status."""
     now = tree.get("status", {})
     for field in ("capacity", "allocatedResources"):
@@ -99,16 +96,16 @@ def status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
             errors.unsupported("status.allocatedResourceStatuses", state, _RESIZE_STATES)
 
 
-def _without_size(spec: Tree) -> Tree:
+def _without_size(spec: JsonObject) -> JsonObject:
     resources = spec.get("resources", {})
     return {**spec, "resources": {**resources, "requests": {**resources.get("requests", {}), "storage": ""}}}
 
 
-def _requested(tree: Tree) -> int:
+def _requested(tree: JsonObject) -> int:
     return quantity.value(tree.get("spec", {}).get("resources", {}).get("requests", {}).get("storage", "0"))
 
 
-def modes_and_classes(spec: Tree, path: str, errors: FieldErrors, *, no_mode: str = "") -> None:
+def modes_and_classes(spec: JsonObject, path: str, errors: FieldErrors, *, no_mode: str = "") -> None:
     """Check what claims and volumes both have."""
     errors.well_formed(
         spec, path, storageClassName=names.subdomain, volumeAttributesClassName=names.subdomain

@@ -2,12 +2,10 @@
 
 import re
 from collections.abc import Sequence
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors, repeated
-
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
 
 _STATES = ("False", "True", "Unknown")
 _REASON = re.compile("[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?")
@@ -17,7 +15,7 @@ _REASON_ERROR = (
 )
 
 
-def standard(conditions: Sequence[Tree], path: str, errors: FieldErrors) -> None:
+def standard(conditions: Sequence[JsonObject], path: str, errors: FieldErrors) -> None:
     """Check a list of metav1.Condition."""
     _unique(conditions, path, errors)
     for index, condition in enumerate(conditions):
@@ -31,7 +29,7 @@ def standard(conditions: Sequence[Tree], path: str, errors: FieldErrors) -> None
             errors.invalid(f"{here}.reason", condition["reason"], _REASON_ERROR)
 
 
-def keyed(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+def keyed(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
     """Check a status of which no more is asked than that each condition has a type of its own."""
     conditions = tree.get("status", {}).get("conditions", ())
     _unique(conditions, "status.conditions", errors)
@@ -39,7 +37,7 @@ def keyed(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
         errors.given(condition, "type", f"status.conditions[{index}]")
 
 
-def _unique(conditions: Sequence[Tree], path: str, errors: FieldErrors) -> None:
+def _unique(conditions: Sequence[JsonObject], path: str, errors: FieldErrors) -> None:
     types = [condition.get("type", "") for condition in conditions]
     for index in sorted(repeated(types)):
         errors.duplicate(f"{path}[{index}].type", types[index])

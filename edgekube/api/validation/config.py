@@ -1,14 +1,13 @@
 """Validation of ConfigMaps and Secrets."""
 
 from base64 import b64decode
-from typing import Any
 
 import msgspec
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 LIMIT = 1024 * 1024
 _FROZEN = "field is immutable when `immutable` is set"
 _DOCKER_JSON = "kubernetes.io/dockerconfigjson"
@@ -20,7 +19,7 @@ _KEYS_OF_TYPE: dict[str, tuple[str, ...]] = {
 }
 
 
-def config_map(tree: Tree, errors: FieldErrors) -> None:
+def config_map(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ConfigMap."""
     data, binary = tree.get("data", {}), tree.get("binaryData", {})
     for key in data:
@@ -36,12 +35,12 @@ def config_map(tree: Tree, errors: FieldErrors) -> None:
         errors.too_long("", LIMIT)
 
 
-def config_map_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def config_map_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     _frozen(tree, old, ("data", "binaryData"), errors)
 
 
-def secret(tree: Tree, errors: FieldErrors) -> None:
+def secret(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a Secret."""
     data = tree.get("data", {})
     for key in data:
@@ -51,13 +50,13 @@ def secret(tree: Tree, errors: FieldErrors) -> None:
     _keys_of_type(tree, data, errors)
 
 
-def secret_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def secret_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     errors.unchanged(tree, old, "type", "")
     _frozen(tree, old, ("data", "stringData"), errors)
 
 
-def _keys_of_type(tree: Tree, data: Tree, errors: FieldErrors) -> None:
+def _keys_of_type(tree: JsonObject, data: JsonObject, errors: FieldErrors) -> None:
     kind = tree.get("type", "")
     for key in _KEYS_OF_TYPE.get(kind, ()):
         if key not in data or (key == "ssh-privatekey" and not data[key]):
@@ -81,7 +80,7 @@ def _is_json(text: str) -> bool:
     return True
 
 
-def _frozen(tree: Tree, old: Tree, fields: tuple[str, ...], errors: FieldErrors) -> None:
+def _frozen(tree: JsonObject, old: JsonObject, fields: tuple[str, ...], errors: FieldErrors) -> None:
     if not old.get("immutable"):
         return
     if not tree.get("immutable"):

@@ -1,7 +1,6 @@
 """Validation of containers, init containers and ephemeral containers."""
 
 from collections.abc import Callable
-from typing import Any
 
 from edgekube.api.validation import names, security
 from edgekube.api.validation.container_extras import extras
@@ -11,8 +10,8 @@ from edgekube.api.validation.references import field_reference, resource_referen
 from edgekube.api.validation.resources import requirements
 from edgekube.api.validation.service import PROTOCOLS
 from edgekube.api.validation.volumes import relative_path
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _PULL_POLICIES = ("Always", "IfNotPresent", "Never")
 _SOURCES = ("configMapKeyRef", "fieldRef", "fileKeyRef", "resourceFieldRef", "secretKeyRef")
 _ONE_SOURCE = (
@@ -21,7 +20,7 @@ _ONE_SOURCE = (
 _NOT_EPHEMERAL = ("ports", "livenessProbe", "readinessProbe", "startupProbe", "lifecycle")
 
 
-def container(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+def container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     """Check one container; `volumes` are those of its pod."""
     if errors.given(tree, "name", path):
         errors.each(f"{path}.name", tree["name"], names.label(tree["name"]))
@@ -41,7 +40,7 @@ def container(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[
     extras(tree, path, errors, volumes=volumes)
 
 
-def init_container(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+def init_container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     """Check one init container; only one that goes on running (restartPolicy Always) has probes and hooks."""
     container(tree, path, errors, volumes=volumes)
     if tree.get("restartPolicy") != "Always":
@@ -52,7 +51,7 @@ def init_container(tree: Tree, path: str, errors: FieldErrors, *, volumes: froze
                 )
 
 
-def ephemeral_container(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+def ephemeral_container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     """Check one ephemeral container: a visitor without ports, probes or resources."""
     container(tree, path, errors, volumes=volumes)
     for name in (*_NOT_EPHEMERAL, "resources", "resizePolicy", "restartPolicy", "restartPolicyRules"):
@@ -60,7 +59,7 @@ def ephemeral_container(tree: Tree, path: str, errors: FieldErrors, *, volumes: 
             errors.forbidden(f"{path}.{name}", "cannot be set for an Ephemeral Container")
 
 
-def ports(given: list[Tree], path: str, errors: FieldErrors) -> None:
+def ports(given: list[JsonObject], path: str, errors: FieldErrors) -> None:
     """Check a container's ports."""
     seen: set[str] = set()
     for index, port in enumerate(given):
@@ -82,7 +81,7 @@ def ports(given: list[Tree], path: str, errors: FieldErrors) -> None:
         errors.one_of(port, "protocol", here, supported=PROTOCOLS)
 
 
-def _environment(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _environment(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, variable in enumerate(tree.get("env", ())):
         here = f"{path}.env[{index}]"
         if errors.given(variable, "name", here):
@@ -102,7 +101,7 @@ def _environment(tree: Tree, path: str, errors: FieldErrors) -> None:
                 errors.each(f"{here}.{name}.name", text, names.as_prefix(names.subdomain, text))
 
 
-def _value_from(variable: Tree, path: str, errors: FieldErrors) -> None:
+def _value_from(variable: JsonObject, path: str, errors: FieldErrors) -> None:
     source = variable["valueFrom"]
     found = [name for name in _SOURCES if name in source]
     if not found:
@@ -115,14 +114,14 @@ def _value_from(variable: Tree, path: str, errors: FieldErrors) -> None:
         _CHECKS[name](source[name], f"{path}.{name}", errors)
 
 
-def _key_reference(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _key_reference(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.given(tree, "name", path)
     errors.well_formed(tree, path, name=names.subdomain)
     if errors.given(tree, "key", path):
         errors.each(f"{path}.key", tree["key"], names.config_key(tree["key"]))
 
 
-def _file_reference(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _file_reference(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("volumeName", "path", "key"):
         errors.given(tree, field, path)
     if tree.get("key"):
@@ -131,7 +130,7 @@ def _file_reference(tree: Tree, path: str, errors: FieldErrors) -> None:
         errors.invalid(f"{path}.path", tree["path"], "must not contain '..'")
 
 
-_CHECKS: dict[str, Callable[[Tree, str, FieldErrors], None]] = {
+_CHECKS: dict[str, Callable[[JsonObject, str, FieldErrors], None]] = {
     "configMapKeyRef": _key_reference,
     "secretKeyRef": _key_reference,
     "fileKeyRef": _file_reference,
@@ -140,7 +139,7 @@ _CHECKS: dict[str, Callable[[Tree, str, FieldErrors], None]] = {
 }
 
 
-def _mounts(mounts: list[Tree], path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+def _mounts(mounts: list[JsonObject], path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     seen: set[str] = set()
     for index, mount in enumerate(mounts):
         here = f"{path}[{index}]"

@@ -1,12 +1,10 @@
 """Validation of containers: resize policies, block devices, profiles (pkg/apis/core/validation)."""
 
-from typing import Any
-
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.pod_extras import apparmor
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 MAX_RESTART_RULES, MAX_EXIT_CODES = 20, 255
 _HUGE = "hugepages-"
 
@@ -14,7 +12,7 @@ _HUGE = "hugepages-"
 _CLAIMED = frozenset({"persistentVolumeClaim", "ephemeral"})
 
 
-def extras(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+def extras(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     """Check the small things of a container; `volumes` are those of its pod."""
     _resize_policies(tree.get("resizePolicy", ()), f"{path}.resizePolicy", errors)
     _devices(tree, path, errors, volumes=volumes)
@@ -38,7 +36,7 @@ def extras(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str
         )
 
 
-def targets(spec: Tree, path: str, errors: FieldErrors) -> None:
+def targets(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check that ephemeral containers look at containers that exist and mount no part of a volume."""
     known = {one.get("name") for field in ("containers", "initContainers") for one in spec.get(field, ())}
     for index, one in enumerate(spec.get("ephemeralContainers", ())):
@@ -54,7 +52,7 @@ def targets(spec: Tree, path: str, errors: FieldErrors) -> None:
                     )
 
 
-def within_pod(spec: Tree, path: str, errors: FieldErrors) -> None:
+def within_pod(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check what containers may have only in some pods."""
     grace = spec.get("terminationGracePeriodSeconds", 0)
     for field in ("initContainers", "containers"):
@@ -74,7 +72,7 @@ def within_pod(spec: Tree, path: str, errors: FieldErrors) -> None:
                 _block_volumes(one, spec, here, errors)
 
 
-def _block_volumes(container: Tree, spec: Tree, path: str, errors: FieldErrors) -> None:
+def _block_volumes(container: JsonObject, spec: JsonObject, path: str, errors: FieldErrors) -> None:
     others = {one["name"] for one in spec.get("volumes", ()) if not one.keys() & _CLAIMED}
     for index, device in enumerate(container["volumeDevices"]):
         if device["name"] in others:
@@ -82,7 +80,7 @@ def _block_volumes(container: Tree, spec: Tree, path: str, errors: FieldErrors) 
             errors.invalid(f"{path}.volumeDevices[{index}].name", device["name"], why)
 
 
-def env_files(spec: Tree, path: str, errors: FieldErrors) -> None:
+def env_files(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check that variables are read from files in emptyDir volumes of the pod (KEP-3721)."""
     volumes = {one.get("name"): one for one in spec.get("volumes", ())}
     for field in ("initContainers", "containers", "ephemeralContainers"):
@@ -98,7 +96,7 @@ def env_files(spec: Tree, path: str, errors: FieldErrors) -> None:
                     errors.not_found(here, name)
 
 
-def _restart_rules(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _restart_rules(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a container's own restart policy (KEP-5307, KEP-5532)."""
     rules = tree.get("restartPolicyRules", ())
     if "restartPolicy" in tree:
@@ -119,7 +117,7 @@ def _restart_rules(tree: Tree, path: str, errors: FieldErrors) -> None:
             errors.too_many(f"{here}.exitCodes.values", count, MAX_EXIT_CODES)
 
 
-def _resize_policies(policies: list[Tree], path: str, errors: FieldErrors) -> None:
+def _resize_policies(policies: list[JsonObject], path: str, errors: FieldErrors) -> None:
     seen: set[str] = set()
     for index, policy in enumerate(policies):
         name = policy.get("resourceName", "")
@@ -132,7 +130,7 @@ def _resize_policies(policies: list[Tree], path: str, errors: FieldErrors) -> No
         )
 
 
-def _devices(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+def _devices(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
     mounted = {mount.get("name") for mount in tree.get("volumeMounts", ())}
     seen: set[str] = set()
     for index, device in enumerate(tree.get("volumeDevices", ())):
@@ -152,13 +150,13 @@ def _devices(tree: Tree, path: str, errors: FieldErrors, *, volumes: frozenset[s
             seen.add(where)
 
 
-def _huge_pages(resources: Tree, path: str, errors: FieldErrors) -> None:
+def _huge_pages(resources: JsonObject, path: str, errors: FieldErrors) -> None:
     asked = resources.get("limits", {}).keys() | resources.get("requests", {}).keys()
     if any(name.startswith(_HUGE) for name in asked) and not asked & {"cpu", "memory"}:
         errors.forbidden(path, "HugePages require cpu or memory")
 
 
-def _mount(mount: Tree, path: str, errors: FieldErrors) -> None:
+def _mount(mount: JsonObject, path: str, errors: FieldErrors) -> None:
     recursive = mount.get("recursiveReadOnly")
     if recursive is None:
         return

@@ -1,14 +1,12 @@
 """Validation of CSI drivers, nodes and capacities (pkg/apis/storage/validation)."""
 
-from typing import Any
-
 from edgekube.api.quantity import parse
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import IMMUTABLE, NOT_NEGATIVE, FieldErrors, repeated
 from edgekube.api.validation.label_selector import label_selector
 from edgekube.api.validation.storage import driver_name
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _GROUP_POLICIES = ("File", "None", "ReadWriteOnceWithFSType")
 _MODES = ("Ephemeral", "Persistent")
 _NODE_ID_LENGTH = 256
@@ -17,7 +15,7 @@ _LONGEST_TOKEN = 1 << 32
 _SHORTEST_PERIOD = 10
 
 
-def csi_driver(tree: Tree, errors: FieldErrors) -> None:
+def csi_driver(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a CSIDriver."""
     driver_name(tree["metadata"].get("name", ""), "metadata.name", errors)
     spec = tree.get("spec", {})
@@ -47,14 +45,14 @@ def csi_driver(tree: Tree, errors: FieldErrors) -> None:
         )
 
 
-def csi_driver_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def csi_driver_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     for field in ("attachRequired", "volumeLifecycleModes"):
         errors.unchanged(spec, before, field, "spec")
 
 
-def csi_node(tree: Tree, errors: FieldErrors) -> None:
+def csi_node(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a CSINode."""
     seen: set[str] = set()
     for index, driver in enumerate(tree.get("spec", {}).get("drivers", ())):
@@ -66,7 +64,7 @@ def csi_node(tree: Tree, errors: FieldErrors) -> None:
         _node_driver(driver, path, errors)
 
 
-def csi_node_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def csi_node_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check immutable fields: those of drivers that stay."""
     before = {driver.get("name"): driver for driver in old.get("spec", {}).get("drivers", ())}
     for index, driver in enumerate(tree.get("spec", {}).get("drivers", ())):
@@ -75,11 +73,11 @@ def csi_node_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
             errors.invalid(f"spec.drivers[{index}]", driver, IMMUTABLE)
 
 
-def _fixed(driver: Tree) -> Tree:
+def _fixed(driver: JsonObject) -> JsonObject:
     return {name: value for name, value in driver.items() if name != "allocatable"}
 
 
-def _node_driver(driver: Tree, path: str, errors: FieldErrors) -> None:
+def _node_driver(driver: JsonObject, path: str, errors: FieldErrors) -> None:
     node = driver.get("nodeID", "")
     if not node:
         errors.required(f"{path}.nodeID")
@@ -96,7 +94,7 @@ def _node_driver(driver: Tree, path: str, errors: FieldErrors) -> None:
         errors.each(f"{path}.topologyKeys", key, names.qualified(key))
 
 
-def csi_storage_capacity(tree: Tree, errors: FieldErrors) -> None:
+def csi_storage_capacity(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a CSIStorageCapacity."""
     name = tree.get("storageClassName", "")
     errors.each("storageClassName", name, names.subdomain(name))
@@ -107,7 +105,7 @@ def csi_storage_capacity(tree: Tree, errors: FieldErrors) -> None:
             errors.invalid(field, tree[field], NOT_NEGATIVE)
 
 
-def csi_storage_capacity_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def csi_storage_capacity_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     for field in ("nodeTopology", "storageClassName"):
         errors.unchanged(tree, old, field, "")

@@ -1,20 +1,19 @@
 """Validation of CustomResourceDefinitions (apiextensions/validation)."""
 
 from collections.abc import Sequence
-from typing import Any
 
 from edgekube.api import cel, jsonpath, structural
 from edgekube.api.validation import names, webhooks
 from edgekube.api.validation.field_errors import IMMUTABLE, FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 COLUMN_TYPES = ("boolean", "date", "integer", "number", "string")
 COLUMN_FORMATS = ("byte", "date", "date-time", "double", "float", "int32", "int64", "password")
 MOST_FIELDS, LONGEST_WARNING = 8, 256
 SELECTABLE = frozenset({"string", "boolean", "integer"})
 
 
-def custom_definition(tree: Tree, errors: FieldErrors) -> None:
+def custom_definition(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a definition."""
     spec = tree.get("spec", {})
     group, plural = spec.get("group", ""), spec.get("names", {}).get("plural", "")
@@ -33,7 +32,7 @@ def custom_definition(tree: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.preserveUnknownFields", value=True, detail="must be false in order to use defaults in the schema, or set x-kubernetes-preserve-unknown-fields")  # fmt: skip
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change once it is established."""
     new, before = tree.get("spec", {}), old.get("spec", {})
     established = any(
@@ -53,7 +52,7 @@ def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
             errors.invalid("status.storedVersions[0]", stored, "must appear in spec.versions")
 
 
-def _names(given: Tree, path: str, errors: FieldErrors) -> None:
+def _names(given: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("plural", "singular", "kind", "listKind"):
         if errors.given(given, field, path):
             text = given[field]
@@ -65,7 +64,7 @@ def _names(given: Tree, path: str, errors: FieldErrors) -> None:
         errors.invalid(f"{path}.listKind", given["listKind"], "kind and listKind may not be the same")
 
 
-def _versions(spec: Tree, errors: FieldErrors) -> None:
+def _versions(spec: JsonObject, errors: FieldErrors) -> None:
     versions, seen = spec.get("versions", ()), set()
     if not versions:
         errors.required("spec.versions", "must have at least one version")
@@ -81,7 +80,7 @@ def _versions(spec: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.versions", [v.get("name") for v in versions], "must have exactly one version marked as storage version")  # fmt: skip
 
 
-def _version(version: Tree, path: str, errors: FieldErrors) -> None:
+def _version(version: JsonObject, path: str, errors: FieldErrors) -> None:
     warning, where = version.get("deprecationWarning", ""), f"{path}.deprecationWarning"
     if warning and not version.get("deprecated"):
         errors.invalid(where, warning, "can only be set for deprecated versions")
@@ -101,14 +100,14 @@ def _version(version: Tree, path: str, errors: FieldErrors) -> None:
     _selectable(version.get("selectableFields", ()), schema or {}, f"{path}.selectableFields", errors)
 
 
-def _selectable(chosen: Sequence[Tree], schema: Tree, path: str, errors: FieldErrors) -> None:
+def _selectable(chosen: Sequence[JsonObject], schema: JsonObject, path: str, errors: FieldErrors) -> None:
     seen = set[str]()
     for number, field in enumerate(chosen):
         where, text = f"{path}[{number}].jsonPath", field.get("jsonPath", "")
         if not text:
             errors.required(where)
             continue
-        found: Tree | None = schema
+        found: JsonObject | None = schema
         for name in jsonpath.fields(text) or ("",):
             found = ((found or {}).get("properties") or {}).get(name)
         if text.startswith(".metadata"):
@@ -124,7 +123,7 @@ def _selectable(chosen: Sequence[Tree], schema: Tree, path: str, errors: FieldEr
         errors.too_many(path, len(seen), MOST_FIELDS)
 
 
-def _column(column: Tree, path: str, errors: FieldErrors) -> None:
+def _column(column: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.given(column, "name", path)
     errors.one_of(column, "type", path, supported=COLUMN_TYPES)
     if column.get("format"):
@@ -141,7 +140,7 @@ def _column(column: Tree, path: str, errors: FieldErrors) -> None:
             errors.invalid(f"{path}.jsonPath", column["jsonPath"], str(error))
 
 
-def _scale(scale: Tree, path: str, errors: FieldErrors) -> None:
+def _scale(scale: JsonObject, path: str, errors: FieldErrors) -> None:
     roots = {"specReplicasPath": (".spec",), "statusReplicasPath": (".status",), "labelSelectorPath": (".spec", ".status")}  # fmt: skip
     for field, starts in roots.items():
         text = scale.get(field)
@@ -156,7 +155,7 @@ def _scale(scale: Tree, path: str, errors: FieldErrors) -> None:
             errors.invalid(f"{path}.{field}", text, f"should be a json path under {below}")
 
 
-def _conversion(conversion: Tree, path: str, errors: FieldErrors) -> None:
+def _conversion(conversion: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.one_of(conversion, "strategy", path, supported=("None", "Webhook"))
     webhook = conversion.get("webhook")
     if conversion.get("strategy") != "Webhook":

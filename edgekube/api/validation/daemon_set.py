@@ -1,15 +1,12 @@
 """Validation of DaemonSets (pkg/apis/apps/validation)."""
 
-from typing import Any
-
 from edgekube.api.validation import workload
 from edgekube.api.validation.deployment import share_of_pods
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 
-
-def daemon_set(tree: Tree, errors: FieldErrors) -> None:
+def daemon_set(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a DaemonSet."""
     spec = tree.get("spec", {})
     for name in ("minReadySeconds", "revisionHistoryLimit"):
@@ -21,12 +18,12 @@ def daemon_set(tree: Tree, errors: FieldErrors) -> None:
         _rolling_update(strategy.get("rollingUpdate", {}), "spec.updateStrategy.rollingUpdate", errors)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")
 
 
-def _rolling_update(rolling: Tree, path: str, errors: FieldErrors) -> None:
+def _rolling_update(rolling: JsonObject, path: str, errors: FieldErrors) -> None:
     unavailable, surge = rolling.get("maxUnavailable", 0), rolling.get("maxSurge", 0)
     share_of_pods(unavailable, f"{path}.maxUnavailable", errors)
     share_of_pods(surge, f"{path}.maxSurge", errors)

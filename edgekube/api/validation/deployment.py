@@ -1,15 +1,13 @@
 """Validation of Deployments."""
 
-from typing import Any
-
 from edgekube.api.validation import names, workload
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _NUMBERS = ("replicas", "minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds")
 
 
-def deployment(tree: Tree, errors: FieldErrors) -> None:
+def deployment(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a Deployment."""
     spec = tree.get("spec", {})
     for name in _NUMBERS:
@@ -21,7 +19,7 @@ def deployment(tree: Tree, errors: FieldErrors) -> None:
     _strategy(spec.get("strategy", {}), errors)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")
 
@@ -41,7 +39,7 @@ def share_of_pods(value: int | str, path: str, errors: FieldErrors) -> None:
         errors.invalid(path, value, "must not be greater than 100%")
 
 
-def _strategy(strategy: Tree, errors: FieldErrors) -> None:
+def _strategy(strategy: JsonObject, errors: FieldErrors) -> None:
     path = "spec.strategy"
     rolling = strategy.get("rollingUpdate")
     errors.one_of(strategy, "type", path, supported=("Recreate", "RollingUpdate"))
@@ -51,7 +49,7 @@ def _strategy(strategy: Tree, errors: FieldErrors) -> None:
         _rolling_update(rolling or {}, f"{path}.rollingUpdate", errors)
 
 
-def _rolling_update(rolling: Tree, path: str, errors: FieldErrors) -> None:
+def _rolling_update(rolling: JsonObject, path: str, errors: FieldErrors) -> None:
     unavailable, surge = rolling.get("maxUnavailable", 0), rolling.get("maxSurge", 0)
     share_of_pods(unavailable, f"{path}.maxUnavailable", errors)
     int_or_percent(surge, f"{path}.maxSurge", errors)

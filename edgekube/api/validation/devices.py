@@ -13,8 +13,8 @@ from edgekube.api.validation import conditions, metadata, names
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors, repeated
 from edgekube.api.validation.placement import node_selector
 from edgekube.api.validation.resources import is_extended
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 MAX_ITEMS, MAX_SUBREQUESTS, MAX_TAINTS, MAX_RESERVATIONS = 32, 8, 16, 256
 MAX_EXPRESSION_BYTES = MAX_PARAMETER_BYTES = 10 * 1024
 _DEVICE = record(
@@ -26,7 +26,7 @@ _NO_REQUEST = (
 )
 
 
-def device_class(tree: Tree, errors: FieldErrors) -> None:
+def device_class(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a DeviceClass."""
     spec = tree.get("spec", {})
     _selectors(spec, "spec", errors)
@@ -36,24 +36,24 @@ def device_class(tree: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.extendedResourceName", name, "must be a valid extended resource name")
 
 
-def claim(tree: Tree, errors: FieldErrors) -> None:
+def claim(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ResourceClaim."""
     _device_claim(tree.get("spec", {}).get("devices", {}), "spec.devices", errors)
 
 
-def template(tree: Tree, errors: FieldErrors) -> None:
+def template(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ResourceClaimTemplate."""
     spec = tree.get("spec", {})
     metadata.labels(spec.get("metadata", {}).get("labels", {}), "spec.metadata.labels", errors)
     _device_claim(spec.get("spec", {}).get("devices", {}), "spec.spec.devices", errors)
 
 
-def spec_unchanged(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def spec_unchanged(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check an update of a claim or a template."""
     errors.unchanged(tree, old, "spec", "")
 
 
-def claim_status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def claim_status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a write to a ResourceClaim's status."""
     status, before = tree.get("status", {}), old.get("status", {})
     users = []
@@ -78,7 +78,7 @@ def claim_status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     _allocation(tree, errors)
 
 
-def _allocation(tree: Tree, errors: FieldErrors) -> None:
+def _allocation(tree: JsonObject, errors: FieldErrors) -> None:
     status, requests = tree.get("status", {}), _request_names(tree["spec"].get("devices", {}))
     allocated = set()
     for where, result in list_items(
@@ -96,17 +96,17 @@ def _allocation(tree: Tree, errors: FieldErrors) -> None:
         conditions.standard(device.get("conditions", ()), f"{where}.conditions", errors)
 
 
-def _device_id(tree: Tree) -> str:
+def _device_id(tree: JsonObject) -> str:
     return "/".join(filter(None, map(tree.get, ("driver", "pool", "device", "shareID"))))
 
 
-def driver_name(tree: Tree, path: str, errors: FieldErrors) -> None:
+def driver_name(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check the field `driver`."""
     if errors.given(tree, "driver", path):
         errors.each(f"{path}.driver", tree["driver"], names.subdomain(tree["driver"].lower()))
 
 
-def pod_claims(spec: Tree, path: str, errors: FieldErrors) -> None:
+def pod_claims(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check `resourceClaims` of a pod's spec, and that its containers name only those."""
     entries = named_items(spec, f"{path}.resourceClaims", errors) if "resourceClaims" in spec else []
     sources = ("resourceClaimName", "resourceClaimTemplateName")
@@ -121,7 +121,7 @@ def pod_claims(spec: Tree, path: str, errors: FieldErrors) -> None:
                     errors.not_found(f"{path}.{group}[{number}].resources.claims[{index}]", used.get("name"))
 
 
-def _device_claim(devices: Tree, path: str, errors: FieldErrors) -> None:
+def _device_claim(devices: JsonObject, path: str, errors: FieldErrors) -> None:
     for where, request in named_items(devices, f"{path}.requests", errors):
         exactly_one(request, where, errors, fields=("exactly", "firstAvailable"))
         if "exactly" in request:
@@ -142,7 +142,7 @@ def _device_claim(devices: Tree, path: str, errors: FieldErrors) -> None:
                 errors.invalid(below, name, _NO_REQUEST)
 
 
-def _request_names(devices: Tree) -> set[str]:
+def _request_names(devices: JsonObject) -> set[str]:
     requests = devices.get("requests", ())
     below = (
         f"{one.get('name')}/{each.get('name')}" for one in requests for each in one.get("firstAvailable", ())
@@ -150,7 +150,7 @@ def _request_names(devices: Tree) -> set[str]:
     return {*(one.get("name") for one in requests), *below}
 
 
-def _configurations(tree: Tree, path: str, errors: FieldErrors) -> list[tuple[str, Tree]]:
+def _configurations(tree: JsonObject, path: str, errors: FieldErrors) -> list[tuple[str, JsonObject]]:
     found = list(list_items(tree, f"{path}.config", errors))
     for where, config in found:
         if errors.given(config, "opaque", where):
@@ -163,7 +163,7 @@ def _configurations(tree: Tree, path: str, errors: FieldErrors) -> list[tuple[st
     return found
 
 
-def _request(request: Tree, path: str, errors: FieldErrors) -> None:
+def _request(request: JsonObject, path: str, errors: FieldErrors) -> None:
     if errors.given(request, "deviceClassName", path):
         errors.each(
             f"{path}.deviceClassName", request["deviceClassName"], names.subdomain(request["deviceClassName"])
@@ -188,7 +188,7 @@ def _request(request: Tree, path: str, errors: FieldErrors) -> None:
     _selectors(request, path, errors)
 
 
-def _selectors(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _selectors(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     from edgekube.api.cel.value_size import check_selector_size  # noqa: PLC0415 - it imports this package
 
     for where, selector in list_items(tree, f"{path}.selectors", errors):
@@ -206,7 +206,7 @@ def _selectors(tree: Tree, path: str, errors: FieldErrors) -> None:
 
 
 def list_items(
-    tree: Tree, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS
+    tree: JsonObject, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS
 ) -> Iterator[tuple[str, Any]]:
     """Yield paths and items of the list that `path` ends in, unless it is too long."""
     found = tree.get(path.rpartition(".")[2], ())
@@ -217,8 +217,8 @@ def list_items(
 
 
 def named_items(
-    tree: Tree, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS
-) -> list[tuple[str, Tree]]:
+    tree: JsonObject, path: str, errors: FieldErrors, *, limit: int = MAX_ITEMS
+) -> list[tuple[str, JsonObject]]:
     """Return paths and items of a list whose items have unique names."""
     found = list(list_items(tree, path, errors, limit=limit))
     twice = repeated(each.get("name") for _, each in found)
@@ -230,7 +230,7 @@ def named_items(
     return found
 
 
-def exactly_one(tree: Tree, path: str, errors: FieldErrors, *, fields: Sequence[str]) -> None:
+def exactly_one(tree: JsonObject, path: str, errors: FieldErrors, *, fields: Sequence[str]) -> None:
     """Check that one of the fields is set."""
     if sum(bool(tree.get(name)) for name in fields) != 1:
         errors.required(path, f"exactly one of {', '.join(f'`{name}`' for name in fields)} is required")

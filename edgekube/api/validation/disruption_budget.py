@@ -1,16 +1,13 @@
 """Validation of PodDisruptionBudgets (pkg/apis/policy/validation)."""
 
-from typing import Any
-
 from edgekube.api.validation import conditions, names, workload
 from edgekube.api.validation.deployment import int_or_percent
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 
-
-def disruption_budget(tree: Tree, errors: FieldErrors) -> None:
+def disruption_budget(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a PodDisruptionBudget."""
     spec = tree.get("spec", {})
     if "minAvailable" in spec and "maxUnavailable" in spec:
@@ -30,7 +27,7 @@ def disruption_budget(tree: Tree, errors: FieldErrors) -> None:
         )
 
 
-def status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a PodDisruptionBudget's status."""
     workload.counts(tree, old, errors)
     conditions.standard(tree.get("status", {}).get("conditions", ()), "status.conditions", errors)

@@ -1,14 +1,12 @@
 """Validation of edgekube's own annotations of Pods and Nodes."""
 
 from collections.abc import Mapping
-from typing import Any
 
 from edgekube.api.boards import LINK_ANNOTATION, LINK_KINDS
 from edgekube.api.budgets import PARSERS
 from edgekube.api.cut_off import RUN, STOP, WHEN_CUT_OFF
 from edgekube.api.validation.field_errors import FieldErrors
-
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
 
 
 def when_cut_off(annotations: Mapping[str, str], path: str, errors: FieldErrors) -> None:
@@ -17,7 +15,7 @@ def when_cut_off(annotations: Mapping[str, str], path: str, errors: FieldErrors)
         errors.invalid(f"{path}[{WHEN_CUT_OFF}]", value, f'must be "{RUN}" or "{STOP}"')
 
 
-def when_cut_off_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def when_cut_off_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Refuse what a board that is away would not learn: the server would take a running pod for stopped."""
     now, before = (_annotations(each).get(WHEN_CUT_OFF) == STOP for each in (tree, old))
     if now != before:
@@ -28,7 +26,7 @@ def when_cut_off_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         errors.forbidden("spec.tolerations", f"may not change in a pod with {WHEN_CUT_OFF}: {STOP}")
 
 
-def budgets(tree: Tree, errors: FieldErrors) -> None:
+def budgets(tree: JsonObject, errors: FieldErrors) -> None:
     """Check the budgets of a Node."""
     annotations = _annotations(tree)
     for name in sorted(PARSERS.keys() & annotations.keys()):
@@ -38,7 +36,7 @@ def budgets(tree: Tree, errors: FieldErrors) -> None:
             errors.invalid(f"metadata.annotations[{name}]", annotations[name], str(error))
 
 
-def link(tree: Tree, errors: FieldErrors) -> None:
+def link(tree: JsonObject, errors: FieldErrors) -> None:
     """Check what a Node says of its link: a misspelt `metered` would cost money."""
     if (value := _annotations(tree).get(LINK_ANNOTATION)) and value not in LINK_KINDS:
         errors.invalid(
@@ -46,5 +44,5 @@ def link(tree: Tree, errors: FieldErrors) -> None:
         )
 
 
-def _annotations(tree: Tree) -> Mapping[str, str]:
+def _annotations(tree: JsonObject) -> Mapping[str, str]:
     return tree.get("metadata", {}).get("annotations") or {}

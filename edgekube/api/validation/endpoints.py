@@ -1,14 +1,13 @@
 """Validation of Endpoints and EndpointSlices."""
 
 import re
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.service import PROTOCOLS, app_protocol
 from edgekube.api.validation.service_traffic import special_address
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _FAMILIES = ("FQDN", "IPv4", "IPv6")
 MOST_ENDPOINTS = 1000
 MOST_ADDRESSES = 100
@@ -17,7 +16,7 @@ _POD_ADDRESS = r"10(\.(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])){3}"
 """10.0.0.0/8 has nothing special, and most endpoints: parsing them all at each change of one is spared."""
 
 
-def endpoints(tree: Tree, errors: FieldErrors) -> None:
+def endpoints(tree: JsonObject, errors: FieldErrors) -> None:
     """Check an Endpoints object."""
     for index, subset in enumerate(tree.get("subsets", ())):
         path = f"subsets[{index}]"
@@ -43,7 +42,7 @@ def endpoints(tree: Tree, errors: FieldErrors) -> None:
             app_protocol(port, here, errors)
 
 
-def endpoint_slice(tree: Tree, errors: FieldErrors) -> None:
+def endpoint_slice(tree: JsonObject, errors: FieldErrors) -> None:
     """Check an EndpointSlice."""
     family = tree.get("addressType", "")
     if not family:
@@ -58,26 +57,26 @@ def endpoint_slice(tree: Tree, errors: FieldErrors) -> None:
     _slice_ports(tree.get("ports", ()), errors)
 
 
-def endpoint_slice_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def endpoint_slice_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     errors.unchanged(tree, old, "addressType", "")
 
 
-def _special(address: str, tree: Tree) -> list[str]:
+def _special(address: str, tree: JsonObject) -> list[str]:
     """Return why an address cannot be an endpoint's; a server without a network has only its loopback."""
     meta = tree.get("metadata", {})
     own = (meta.get("namespace"), meta.get("name")) == ("default", "kubernetes")
     return [] if own else special_address(address)
 
 
-def _host(endpoint: Tree, path: str, errors: FieldErrors) -> None:
+def _host(endpoint: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check the names of an endpoint; DNS answers are made of its hostname."""
     # Most nodes' names are labels, which are known by heart.
     if "hostname" in endpoint or ("nodeName" in endpoint and names.label(endpoint["nodeName"])):
         errors.well_formed(endpoint, path, hostname=names.label, nodeName=names.subdomain)
 
 
-def _endpoint(endpoint: Tree, path: str, piece: Tree, *, errors: FieldErrors) -> None:
+def _endpoint(endpoint: JsonObject, path: str, piece: JsonObject, *, errors: FieldErrors) -> None:
     family = piece.get("addressType", "")
     addresses = endpoint.get("addresses", ())
     _host(endpoint, path, errors)
@@ -102,7 +101,7 @@ def _endpoint(endpoint: Tree, path: str, piece: Tree, *, errors: FieldErrors) ->
             errors.each(here, address, _special(address, piece))
 
 
-def _slice_ports(ports: list[Tree], errors: FieldErrors) -> None:
+def _slice_ports(ports: list[JsonObject], errors: FieldErrors) -> None:
     seen: set[str] = set()
     if len(ports) > MOST_PORTS:
         errors.too_many("ports", len(ports), MOST_PORTS)

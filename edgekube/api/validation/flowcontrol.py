@@ -1,19 +1,18 @@
 """Validation of flow schemas and priority levels (pkg/apis/flowcontrol/validation)."""
 
 from collections.abc import Sequence
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 VERBS = ("create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch")
 HIGHEST_PRECEDENCE = 10000
 MOST_QUEUES = 10_000_000
 EXEMPT = "exempt"
 
 
-def flow_schema(tree: Tree, errors: FieldErrors) -> None:
+def flow_schema(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a FlowSchema."""
     spec = tree.get("spec", {})
     precedence = spec.get("matchingPrecedence", 0)
@@ -41,7 +40,7 @@ def flow_schema(tree: Tree, errors: FieldErrors) -> None:
         _rule(rule, f"spec.rules[{index}]", errors)
 
 
-def _rule(rule: Tree, path: str, errors: FieldErrors) -> None:
+def _rule(rule: JsonObject, path: str, errors: FieldErrors) -> None:
     if not rule.get("subjects"):
         errors.required(f"{path}.subjects", "subjects must contain at least one value")
     for index, subject in enumerate(rule.get("subjects", ())):
@@ -64,7 +63,7 @@ def _rule(rule: Tree, path: str, errors: FieldErrors) -> None:
             errors.each(f"{here}.nonResourceURLs[{number}]", url, _url(url))
 
 
-def _namespaces(one: Tree, here: str, errors: FieldErrors) -> None:
+def _namespaces(one: JsonObject, here: str, errors: FieldErrors) -> None:
     spaces = one.get("namespaces", ())
     if not spaces and not one.get("clusterScope"):
         errors.required(
@@ -89,7 +88,7 @@ def _url(url: str) -> list[str]:
 
 
 def _wildcard(
-    one: Tree, field: str, path: str, *, errors: FieldErrors, supported: Sequence[str] = ()
+    one: JsonObject, field: str, path: str, *, errors: FieldErrors, supported: Sequence[str] = ()
 ) -> None:
     values = one.get(field, ())
     if not values:
@@ -104,7 +103,7 @@ def _wildcard(
 _SUBJECTS = {"User": "user", "Group": "group", "ServiceAccount": "serviceAccount"}
 
 
-def _subject(subject: Tree, path: str, errors: FieldErrors) -> None:
+def _subject(subject: JsonObject, path: str, errors: FieldErrors) -> None:
     kind = subject.get("kind", "")
     if kind not in _SUBJECTS:
         errors.unsupported(f"{path}.kind", kind, sorted(_SUBJECTS))
@@ -126,7 +125,7 @@ def _subject(subject: Tree, path: str, errors: FieldErrors) -> None:
             errors.well_formed(about, f"{path}.serviceAccount", name=names.subdomain)
 
 
-def priority_level(tree: Tree, errors: FieldErrors) -> None:
+def priority_level(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a PriorityLevelConfiguration."""
     spec, name = tree.get("spec", {}), tree["metadata"].get("name", "")
     kind = spec.get("type", "")
@@ -147,7 +146,7 @@ def priority_level(tree: Tree, errors: FieldErrors) -> None:
         errors.unsupported("spec.type", kind, ("Exempt", "Limited"))
 
 
-def _shares(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _shares(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     shares = tree.get("nominalConcurrencyShares")
     if shares is not None and shares < 0:
         errors.invalid(f"{path}.nominalConcurrencyShares", shares, "must be a non-negative integer")
@@ -156,7 +155,7 @@ def _shares(tree: Tree, path: str, errors: FieldErrors) -> None:
         errors.invalid(f"{path}.lendablePercent", percent, "must be between 0 and 100, inclusive")
 
 
-def _limited(limited: Tree, path: str, errors: FieldErrors) -> None:
+def _limited(limited: JsonObject, path: str, errors: FieldErrors) -> None:
     _shares(limited, path, errors)
     borrowing = limited.get("borrowingLimitPercent")
     if borrowing is not None and borrowing < 0:
@@ -177,7 +176,7 @@ def _limited(limited: Tree, path: str, errors: FieldErrors) -> None:
         errors.unsupported(f"{here}.type", kind, ("Queue", "Reject"))
 
 
-def _queuing(queuing: Tree, path: str, errors: FieldErrors) -> None:
+def _queuing(queuing: JsonObject, path: str, errors: FieldErrors) -> None:
     queues, hand = queuing.get("queues", 0), queuing.get("handSize", 0)
     if queuing.get("queueLengthLimit", 0) <= 0:
         errors.invalid(f"{path}.queueLengthLimit", queuing.get("queueLengthLimit", 0), "must be positive")

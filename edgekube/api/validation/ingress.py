@@ -1,11 +1,9 @@
 """Validation of Ingresses and their classes (pkg/apis/networking/validation)."""
 
-from typing import Any
-
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _PATH_TYPES = ("Exact", "ImplementationSpecific", "Prefix")
 _SEQUENCES = ("//", "/./", "/../", "%2f", "%2F")
 _SUFFIXES = ("/..", "/.")
@@ -14,12 +12,12 @@ _NO_ADDRESS = "must be a DNS name, not an IP address"
 _CONTROLLER_LENGTH = 250
 
 
-def ingress(tree: Tree, errors: FieldErrors) -> None:
+def ingress(tree: JsonObject, errors: FieldErrors) -> None:
     """Check an Ingress; that a new one names its class only once is seen to by admission."""
     _spec(tree.get("spec", {}), errors)
 
 
-def status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
     """Check an Ingress' status."""
     balancer = tree.get("status", {}).get("loadBalancer", {})
     for index, entry in enumerate(balancer.get("ingress", ())):
@@ -32,7 +30,7 @@ def status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
                 errors.invalid(f"{path}.hostname", name, _NO_ADDRESS)
 
 
-def _spec(spec: Tree, errors: FieldErrors) -> None:
+def _spec(spec: JsonObject, errors: FieldErrors) -> None:
     rules = spec.get("rules")
     if not rules and "defaultBackend" not in spec:
         errors.invalid("spec", rules, "either `defaultBackend` or `rules` must be specified")
@@ -54,7 +52,7 @@ def _host(host: str) -> list[str]:
     return names.wildcard_subdomain(host) if "*" in host else names.subdomain(host)
 
 
-def _rule(rule: Tree, path: str, errors: FieldErrors) -> None:
+def _rule(rule: JsonObject, path: str, errors: FieldErrors) -> None:
     host = rule.get("host", "")
     if host and not names.ip_address(host):
         errors.invalid(f"{path}.host", host, _NO_ADDRESS)
@@ -71,7 +69,7 @@ def _rule(rule: Tree, path: str, errors: FieldErrors) -> None:
         _backend(entry.get("backend", {}), f"{here}.backend", errors)
 
 
-def _path(entry: Tree, path: str, errors: FieldErrors) -> None:
+def _path(entry: JsonObject, path: str, errors: FieldErrors) -> None:
     text, kind = entry.get("path", ""), entry.get("pathType", "")
     if not kind:
         errors.required(f"{path}.pathType", "pathType must be specified")
@@ -90,7 +88,7 @@ def _path(entry: Tree, path: str, errors: FieldErrors) -> None:
     errors.each(f"{path}.path", text, [f"cannot end with '{bad}'" for bad in _SUFFIXES if text.endswith(bad)])
 
 
-def _backend(backend: Tree, path: str, errors: FieldErrors) -> None:
+def _backend(backend: JsonObject, path: str, errors: FieldErrors) -> None:
     service, resource = backend.get("service"), backend.get("resource")
     if service is not None and resource is not None:
         errors.invalid(path, "", "cannot set both resource and service backends")
@@ -102,7 +100,7 @@ def _backend(backend: Tree, path: str, errors: FieldErrors) -> None:
         errors.invalid(path, "", "resource or service backend is required")
 
 
-def _service(service: Tree, path: str, errors: FieldErrors) -> None:
+def _service(service: JsonObject, path: str, errors: FieldErrors) -> None:
     name = service.get("name", "")
     if name:
         errors.each(f"{path}.service.name", name, names.label(name))
@@ -119,7 +117,7 @@ def _service(service: Tree, path: str, errors: FieldErrors) -> None:
         errors.required(path, "port name or number is required")
 
 
-def typed_reference(reference: Tree, path: str, errors: FieldErrors) -> None:
+def typed_reference(reference: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a TypedLocalObjectReference."""
     group = reference.get("apiGroup")
     if group is not None:
@@ -131,7 +129,7 @@ def typed_reference(reference: Tree, path: str, errors: FieldErrors) -> None:
             errors.required(f"{path}.{field}", f"{field} is required")
 
 
-def ingress_class(tree: Tree, errors: FieldErrors) -> None:
+def ingress_class(tree: JsonObject, errors: FieldErrors) -> None:
     """Check an IngressClass."""
     spec = tree.get("spec", {})
     controller = spec.get("controller", "")
@@ -145,12 +143,12 @@ def ingress_class(tree: Tree, errors: FieldErrors) -> None:
         _parameters(spec["parameters"], "spec.parameters", errors)
 
 
-def ingress_class_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def ingress_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change: the controller."""
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "controller", "spec")
 
 
-def _parameters(reference: Tree, path: str, errors: FieldErrors) -> None:
+def _parameters(reference: JsonObject, path: str, errors: FieldErrors) -> None:
     typed_reference(reference, path, errors)
     errors.one_of(reference, "scope", path, supported=("Cluster", "Namespace"))
     namespace, scope = reference.get("namespace", ""), reference.get("scope")

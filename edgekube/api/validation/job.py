@@ -1,13 +1,11 @@
 """Validation of Jobs (pkg/apis/batch/validation)."""
 
-from typing import Any
-
 from edgekube.api import cron
 from edgekube.api.validation import names, pod_failure, workload
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector, matches
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 INDEXED = "Indexed"
 MOST_INDEXED = 100_000
 CRON_NAME_LENGTH = 52
@@ -26,7 +24,7 @@ _PREFIX = "batch.kubernetes.io/"
 _WHILE_SUSPENDED = ("nodeSelector", "tolerations", "schedulingGates")
 
 
-def job(tree: Tree, errors: FieldErrors) -> None:
+def job(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a Job."""
     spec = tree.get("spec", {})
     _generated(tree, errors)
@@ -50,7 +48,7 @@ def job(tree: Tree, errors: FieldErrors) -> None:
             )
 
 
-def job_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
+def job_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a JobSpec, of a Job or of a CronJob's template; selectors are a Job's own affair."""
     for number in _NUMBERS:
         errors.at_least(spec, number, path)
@@ -71,7 +69,7 @@ def job_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
     _template(spec, path, errors)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change; a suspended Job without pods may get other nodes and resources (KEP-5440)."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     for field in _FROZEN:
@@ -88,7 +86,7 @@ def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.template", spec.get("template"), "field is immutable")
 
 
-def _completions(spec: Tree, before: Tree, errors: FieldErrors) -> None:
+def _completions(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
     """An Indexed Job may grow and shrink, as long as it runs all its indexes at once."""
     wanted, had = spec.get("completions"), before.get("completions")
     if wanted == had:
@@ -102,7 +100,7 @@ def _completions(spec: Tree, before: Tree, errors: FieldErrors) -> None:
         )  # fmt: skip
 
 
-def _movable(template: Tree) -> Tree:
+def _movable(template: JsonObject) -> JsonObject:
     """Return a template without node affinity, tolerations and resources, which may change."""
     meta, spec = dict(template.get("metadata", {})), dict(template.get("spec", {}))
     for field in ("labels", "annotations"):
@@ -116,7 +114,7 @@ def _movable(template: Tree) -> Tree:
     return {**template, "metadata": meta, "spec": spec | ({"affinity": affinity} if affinity else {})}
 
 
-def _generated(tree: Tree, errors: FieldErrors) -> None:
+def _generated(tree: JsonObject, errors: FieldErrors) -> None:
     """Check the labels and selector that the server made."""
     spec, meta = tree.get("spec", {}), tree.get("metadata", {})
     if spec.get("manualSelector") or spec.get("selector") is None:
@@ -134,7 +132,7 @@ def _generated(tree: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.selector", spec["selector"], "`selector` not auto-generated")
 
 
-def _indexes(spec: Tree, path: str, errors: FieldErrors) -> None:
+def _indexes(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     completions, parallelism = spec.get("completions"), spec.get("parallelism") or 0
     if spec.get("completionMode") == INDEXED:
         if completions is None:
@@ -153,7 +151,7 @@ def _indexes(spec: Tree, path: str, errors: FieldErrors) -> None:
         errors.required(f"{path}.backoffLimitPerIndex", "when maxFailedIndexes is specified")
 
 
-def _failed_indexes(spec: Tree, path: str, errors: FieldErrors) -> None:
+def _failed_indexes(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     completions, most = spec.get("completions"), spec.get("maxFailedIndexes")
     if most is not None and completions is not None and most > completions:
         errors.invalid(f"{path}.maxFailedIndexes", most, "must be less than or equal to completions")
@@ -173,7 +171,7 @@ def _failed_indexes(spec: Tree, path: str, errors: FieldErrors) -> None:
         )
 
 
-def _template(spec: Tree, path: str, errors: FieldErrors) -> None:
+def _template(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     template = spec.get("template", {})
     workload.pod_template(template, f"{path}.template", errors)
     policy = template.get("spec", {}).get("restartPolicy")
@@ -187,7 +185,7 @@ def _template(spec: Tree, path: str, errors: FieldErrors) -> None:
         errors.invalid(here, policy, 'only "Never" is supported when podFailurePolicy is specified')
 
 
-def cron_job(tree: Tree, errors: FieldErrors) -> None:
+def cron_job(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a CronJob; the Job's name needs room for the time of the run (eleven characters)."""
     spec = tree.get("spec", {})
     name = tree.get("metadata", {}).get("name", "")
@@ -205,7 +203,7 @@ def cron_job(tree: Tree, errors: FieldErrors) -> None:
     job_spec(inner, path, errors)
 
 
-def _schedule(spec: Tree, errors: FieldErrors) -> None:
+def _schedule(spec: JsonObject, errors: FieldErrors) -> None:
     text, zone = spec.get("schedule", ""), spec.get("timeZone")
     if not text:
         errors.required("spec.schedule")

@@ -4,20 +4,17 @@ Validation of Jobs' status (KEP-4368: other controllers may write it).
 Unlike in Kubernetes a Job may end before it began: a server's clock can be set back while it runs.
 """
 
-from typing import Any
-
 from edgekube.api.validation import workload
 from edgekube.api.validation.field_errors import FieldErrors, repeated
 from edgekube.api.validation.pod_failure import count_indexes
-
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
 
 _FINAL = ("Complete", "Failed", "FailureTarget", "SuccessCriteriaMet")
 _ANY_INDEX = 2**31
 """A Job that was made smaller may have done indexes that it no longer has."""
 
 
-def status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a write to a Job's status."""
     spec, now, before = tree["spec"], tree.get("status", {}), old.get("status", {})
     workload.counts(tree, old, errors)
@@ -43,7 +40,7 @@ def status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     _end(now, before, errors)
 
 
-def _end(now: Tree, before: Tree, errors: FieldErrors) -> None:
+def _end(now: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
     true, was_true = _true(now), _true(before)
     for kind in _FINAL:
         if kind in was_true - true:
@@ -60,5 +57,5 @@ def _end(now: Tree, before: Tree, errors: FieldErrors) -> None:
         errors.invalid("status.completionTime", now["completionTime"], why)
 
 
-def _true(status: Tree) -> set[str]:
+def _true(status: JsonObject) -> set[str]:
     return {each["type"] for each in status.get("conditions", ()) if each["status"] == "True"}

@@ -1,17 +1,15 @@
 """Validation of label selectors."""
 
-from typing import Any
-
 from edgekube.api.selector_operators import expression_matches
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _WITH_VALUES = ("In", "NotIn")
 _WITHOUT_VALUES = ("Exists", "DoesNotExist")
 
 
-def label_selector(selector: Tree, path: str, errors: FieldErrors) -> None:
+def label_selector(selector: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a LabelSelector."""
     metadata.labels(selector.get("matchLabels", {}), f"{path}.matchLabels", errors)
     for index, term in enumerate(selector.get("matchExpressions", ())):
@@ -33,7 +31,7 @@ def label_selector(selector: Tree, path: str, errors: FieldErrors) -> None:
             errors.each(f"{here}.values[{number}]", value, names.label_value(value))
 
 
-def matches(selector: Tree, labels: Tree) -> bool:
+def matches(selector: JsonObject, labels: JsonObject) -> bool:
     """Whether labels fulfil a LabelSelector."""
     wanted = selector.get("matchLabels", {}).items()
     if any(labels.get(key) != value for key, value in wanted):

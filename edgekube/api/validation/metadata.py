@@ -1,12 +1,10 @@
 """Validation of metadata (apimachinery/pkg/api/validation)."""
 
-from typing import Any
-
 from edgekube.api.resource import AnyResource
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 ANNOTATIONS_LIMIT = 256 * 1024
 _FINALIZERS = ("foregroundDeletion", "kubernetes", "orphan")
 _NAMES: dict[tuple[str, str], names.Rule] = {
@@ -30,14 +28,14 @@ _ANY_FINALIZER = frozenset({"apiextensions.k8s.io", "apiregistration.k8s.io"})
 """Groups that are not checked by the core's rules: their finalizers need no domain, nor do custom resources'."""
 
 
-def create(resource: AnyResource, metadata: Tree, errors: FieldErrors) -> None:
+def create(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
     """Check a new object's metadata."""
     _name(resource, metadata, errors)
     _namespace(resource, metadata, errors)
     _common(resource, metadata, errors)
 
 
-def update(resource: AnyResource, metadata: Tree, old: Tree, *, errors: FieldErrors) -> None:
+def update(resource: AnyResource, metadata: JsonObject, old: JsonObject, *, errors: FieldErrors) -> None:
     """Check an object's metadata against its predecessor's."""
     for field in (
         "name",
@@ -62,14 +60,14 @@ def update(resource: AnyResource, metadata: Tree, old: Tree, *, errors: FieldErr
     _common(resource, metadata, errors)
 
 
-def labels(tree: Tree, path: str, errors: FieldErrors) -> None:
+def labels(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a map of labels."""
     for key, value in tree.items():
         errors.each(path, key, names.qualified(key))
         errors.each(path, value, names.label_value(value))
 
 
-def annotations(tree: Tree, path: str, errors: FieldErrors) -> None:
+def annotations(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a map of annotations; keys may be upper case."""
     size = 0
     for key, value in tree.items():
@@ -86,7 +84,7 @@ def finalizer(name: str, path: str, errors: FieldErrors) -> None:
         errors.invalid(path, name, "name is neither a standard finalizer name nor is it fully qualified")
 
 
-def _name(resource: AnyResource, metadata: Tree, errors: FieldErrors) -> None:
+def _name(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
     rule = _NAMES.get((resource.group, resource.kind), names.subdomain)
     name, prefix = metadata.get("name", ""), metadata.get("generateName", "")
     if prefix:
@@ -97,7 +95,7 @@ def _name(resource: AnyResource, metadata: Tree, errors: FieldErrors) -> None:
         errors.required("metadata.name", "name or generateName is required")
 
 
-def _namespace(resource: AnyResource, metadata: Tree, errors: FieldErrors) -> None:
+def _namespace(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
     namespace = metadata.get("namespace", "")
     if not resource.namespaced:
         if namespace:
@@ -108,7 +106,7 @@ def _namespace(resource: AnyResource, metadata: Tree, errors: FieldErrors) -> No
         errors.each("metadata.namespace", namespace, names.label(namespace))
 
 
-def _common(resource: AnyResource, metadata: Tree, errors: FieldErrors) -> None:
+def _common(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
     labels(metadata.get("labels", {}), "metadata.labels", errors)
     annotations(metadata.get("annotations", {}), "metadata.annotations", errors)
     errors.at_least(metadata, "generation", "metadata")
@@ -126,7 +124,7 @@ def _common(resource: AnyResource, metadata: Tree, errors: FieldErrors) -> None:
         )
 
 
-def _owners(owners: list[Tree], errors: FieldErrors) -> None:
+def _owners(owners: list[JsonObject], errors: FieldErrors) -> None:
     controllers = []
     for index, owner in enumerate(owners):
         path = f"metadata.ownerReferences[{index}]"

@@ -1,20 +1,19 @@
 """Validation of network policies (pkg/apis/networking/validation)."""
 
 import ipaddress
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _TYPES = ("Egress", "Ingress")
 _PROTOCOLS = ("TCP", "UDP", "SCTP")
 MAX_COMBINATIONS = 10_000
 """Of peers and ports in one policy: each is a packet rule on the boards of its pods."""
 
 
-def network_policy(tree: Tree, errors: FieldErrors) -> None:
+def network_policy(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a NetworkPolicy."""
     spec = tree.get("spec", {})
     label_selector(spec.get("podSelector", {}), "spec.podSelector", errors)
@@ -39,12 +38,12 @@ def network_policy(tree: Tree, errors: FieldErrors) -> None:
             errors.unsupported(f"spec.policyTypes[{index}]", kind, _TYPES)
 
 
-def _combinations(rule: Tree, peers: str) -> int:
+def _combinations(rule: JsonObject, peers: str) -> int:
     count = sum(1 + len((peer.get("ipBlock") or {}).get("except", ())) for peer in rule.get(peers, ()))
     return max(count, 1) * max(len(rule.get("ports", ())), 1)
 
 
-def _port(port: Tree, path: str, errors: FieldErrors) -> None:
+def _port(port: JsonObject, path: str, errors: FieldErrors) -> None:
     if port.get("protocol") and port["protocol"] not in _PROTOCOLS:
         errors.unsupported(f"{path}.protocol", port["protocol"], _PROTOCOLS)
     number, end = port.get("port"), port.get("endPort")
@@ -62,7 +61,7 @@ def _port(port: Tree, path: str, errors: FieldErrors) -> None:
         errors.each(f"{path}.endPort", end, names.port_number(end))
 
 
-def _peer(peer: Tree, path: str, errors: FieldErrors) -> None:
+def _peer(peer: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("podSelector", "namespaceSelector"):
         if field in peer:
             label_selector(peer[field], f"{path}.{field}", errors)
@@ -75,7 +74,7 @@ def _peer(peer: Tree, path: str, errors: FieldErrors) -> None:
         errors.required(path, "must specify a peer")
 
 
-def _block(block: Tree, path: str, errors: FieldErrors) -> None:
+def _block(block: JsonObject, path: str, errors: FieldErrors) -> None:
     whole = block.get("cidr", "")
     if not whole:
         errors.required(f"{path}.cidr")

@@ -1,13 +1,11 @@
 """Validation of NFS, iSCSI and CSI volumes, of pods and persistent ones."""
 
 import re
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.storage import driver_name
-
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
 
 _ISCSI_NAME = re.compile(
     r"iqn\.\d{4}-\d{2}\.[-.A-Za-z0-9]+:[^,;*&$|\s]+|eui.[A-Za-z0-9]{16}|naa.[A-Za-z0-9]{32}"
@@ -19,14 +17,14 @@ _CSI_SECRETS = (
 MAX_LUN = 255
 
 
-def nfs(tree: Tree, path: str, errors: FieldErrors) -> None:
+def nfs(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check an NFS volume."""
     errors.given(tree, "server", path)
     if errors.given(tree, "path", path) and not tree["path"].startswith("/"):
         errors.invalid(f"{path}.path", tree["path"], "must be an absolute path")
 
 
-def iscsi(tree: Tree, path: str, errors: FieldErrors) -> None:
+def iscsi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check an iSCSI volume."""
     errors.given(tree, "targetPortal", path)
     errors.given(tree, "iqn", path)
@@ -40,7 +38,7 @@ def iscsi(tree: Tree, path: str, errors: FieldErrors) -> None:
         errors.required(f"{path}.secretRef")
 
 
-def csi(tree: Tree, path: str, errors: FieldErrors) -> None:
+def csi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a CSI volume; only a persistent one has a handle, and Secrets of other namespaces."""
     driver_name(tree.get("driver", ""), f"{path}.driver", errors)
     is_persistent = "volumeHandle" in tree

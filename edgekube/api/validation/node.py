@@ -1,17 +1,15 @@
 """Validation of Nodes."""
 
-from typing import Any
-
 from edgekube.api import quantity
 from edgekube.api.validation import names
 from edgekube.api.validation.edge_annotations import budgets, link
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _EFFECTS = ("NoSchedule", "PreferNoSchedule", "NoExecute")
 
 
-def node(tree: Tree, errors: FieldErrors) -> None:
+def node(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a Node."""
     spec = tree.get("spec", {})
     _taints(spec.get("taints", ()), errors)
@@ -23,7 +21,7 @@ def node(tree: Tree, errors: FieldErrors) -> None:
     status(tree, {}, errors)
 
 
-def status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
     """Check a Node's status: with one that `node` refuses, nobody could cordon or taint it."""
     budgets(tree, errors)
     for part in ("capacity", "allocatable"):
@@ -32,7 +30,7 @@ def status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
                 errors.invalid(f"status.{part}[{name}]", amount, NOT_NEGATIVE)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change once it is known."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     for field, path, name in (
@@ -43,7 +41,7 @@ def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
             errors.forbidden(path, f'node updates may not change {name} except from "" to valid')
 
 
-def _taints(taints: list[Tree], errors: FieldErrors) -> None:
+def _taints(taints: list[JsonObject], errors: FieldErrors) -> None:
     seen = set()
     for index, taint in enumerate(taints):
         path = f"spec.taints[{index}]"

@@ -1,17 +1,15 @@
 """Validation of PersistentVolumes."""
 
-from typing import Any
-
 from edgekube.api.validation.claims import modes_and_classes, storage
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.placement import node_selector
 from edgekube.api.validation.volumes import PERSISTENT_SOURCES, source
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _RECLAIM = ("Delete", "Recycle", "Retain")
 
 
-def volume(tree: Tree, errors: FieldErrors) -> None:
+def volume(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a PersistentVolume."""
     spec = tree.get("spec", {})
     modes_and_classes(spec, "spec", errors)
@@ -33,7 +31,7 @@ def volume(tree: Tree, errors: FieldErrors) -> None:
         errors.required("spec.csi", "has to be specified when using volumeAttributesClassName")
 
 
-def volume_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def volume_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     if any(spec.get(name) != before.get(name) for name in PERSISTENT_SOURCES):

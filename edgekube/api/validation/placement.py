@@ -1,19 +1,17 @@
 """Validation of a pod's affinity and topology spread constraints."""
 
-from typing import Any
-
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 _PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 _WEIGHT = "must be in the range 1-100"
 _UNSATISFIABLE = ("DoNotSchedule", "ScheduleAnyway")
 
 
-def placement(spec: Tree, path: str, errors: FieldErrors) -> None:
+def placement(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a PodSpec's affinity and topologySpreadConstraints."""
     affinity = spec.get("affinity", {})
     if "nodeAffinity" in affinity:
@@ -24,7 +22,7 @@ def placement(spec: Tree, path: str, errors: FieldErrors) -> None:
     _spread(spec.get("topologySpreadConstraints", ()), f"{path}.topologySpreadConstraints", errors)
 
 
-def node_requirement(term: Tree, path: str, errors: FieldErrors) -> None:
+def node_requirement(term: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a NodeSelectorRequirement."""
     operator, values = term.get("operator", ""), term.get("values", ())
     if operator in ("In", "NotIn"):
@@ -45,7 +43,7 @@ def node_requirement(term: Tree, path: str, errors: FieldErrors) -> None:
     errors.each(f"{path}.key", term.get("key", ""), names.qualified(term.get("key", "")))
 
 
-def node_selector(selector: Tree, path: str, errors: FieldErrors) -> None:
+def node_selector(selector: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a NodeSelector."""
     terms, here = selector.get("nodeSelectorTerms", ()), f"{path}.nodeSelectorTerms"
     if not terms:
@@ -54,7 +52,7 @@ def node_selector(selector: Tree, path: str, errors: FieldErrors) -> None:
         _node_term(term, f"{here}[{index}]", errors)
 
 
-def _node_affinity(affinity: Tree, path: str, errors: FieldErrors) -> None:
+def _node_affinity(affinity: JsonObject, path: str, errors: FieldErrors) -> None:
     if _REQUIRED in affinity:
         node_selector(affinity[_REQUIRED], f"{path}.{_REQUIRED}", errors)
     for index, preferred in enumerate(affinity.get(_PREFERRED, ())):
@@ -63,14 +61,14 @@ def _node_affinity(affinity: Tree, path: str, errors: FieldErrors) -> None:
         _node_term(preferred.get("preference", {}), f"{here}.preference", errors)
 
 
-def _node_term(term: Tree, path: str, errors: FieldErrors) -> None:
+def _node_term(term: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, requirement in enumerate(term.get("matchExpressions", ())):
         node_requirement(requirement, f"{path}.matchExpressions[{index}]", errors)
     for index, requirement in enumerate(term.get("matchFields", ())):
         _node_field(requirement, f"{path}.matchFields[{index}]", errors)
 
 
-def _node_field(requirement: Tree, path: str, errors: FieldErrors) -> None:
+def _node_field(requirement: JsonObject, path: str, errors: FieldErrors) -> None:
     """Nodes are chosen by one field only, their name."""
     key, values = requirement.get("key", ""), requirement.get("values", ())
     if requirement.get("operator") not in ("In", "NotIn"):
@@ -87,7 +85,7 @@ def _node_field(requirement: Tree, path: str, errors: FieldErrors) -> None:
         errors.each(f"{path}.values[{number}]", value, names.subdomain(value))
 
 
-def _pod_affinity(affinity: Tree, path: str, errors: FieldErrors) -> None:
+def _pod_affinity(affinity: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, term in enumerate(affinity.get(_REQUIRED, ())):
         _pod_term(term, f"{path}.{_REQUIRED}[{index}]", errors)
     for index, preferred in enumerate(affinity.get(_PREFERRED, ())):
@@ -96,7 +94,7 @@ def _pod_affinity(affinity: Tree, path: str, errors: FieldErrors) -> None:
         _pod_term(preferred.get("podAffinityTerm", {}), f"{here}.podAffinityTerm", errors)
 
 
-def _pod_term(term: Tree, path: str, errors: FieldErrors) -> None:
+def _pod_term(term: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("labelSelector", "namespaceSelector"):
         if field in term:
             label_selector(term[field], f"{path}.{field}", errors)
@@ -108,7 +106,7 @@ def _pod_term(term: Tree, path: str, errors: FieldErrors) -> None:
         _label_keys(term, field, path, errors)
 
 
-def _topology_key(term: Tree, path: str, errors: FieldErrors) -> None:
+def _topology_key(term: JsonObject, path: str, errors: FieldErrors) -> None:
     key = term.get("topologyKey", "")
     if key:
         errors.each(f"{path}.topologyKey", key, names.qualified(key))
@@ -116,13 +114,13 @@ def _topology_key(term: Tree, path: str, errors: FieldErrors) -> None:
         errors.required(f"{path}.topologyKey", "can not be empty")
 
 
-def _weight(preferred: Tree, path: str, errors: FieldErrors) -> None:
+def _weight(preferred: JsonObject, path: str, errors: FieldErrors) -> None:
     weight = preferred.get("weight", 0)
     if not 1 <= weight <= 100:
         errors.invalid(f"{path}.weight", weight, _WEIGHT)
 
 
-def _spread(constraints: list[Tree], path: str, errors: FieldErrors) -> None:
+def _spread(constraints: list[JsonObject], path: str, errors: FieldErrors) -> None:
     seen = set()
     for index, constraint in enumerate(constraints):
         here = f"{path}[{index}]"
@@ -140,7 +138,7 @@ def _spread(constraints: list[Tree], path: str, errors: FieldErrors) -> None:
         _domains(constraint, here, errors)
 
 
-def _domains(constraint: Tree, path: str, errors: FieldErrors) -> None:
+def _domains(constraint: JsonObject, path: str, errors: FieldErrors) -> None:
     least = constraint.get("minDomains")
     if least is not None and least <= 0:
         errors.invalid(f"{path}.minDomains", least, "must be greater than 0")
@@ -155,7 +153,7 @@ def _domains(constraint: Tree, path: str, errors: FieldErrors) -> None:
     _label_keys(constraint, "matchLabelKeys", path, errors)
 
 
-def _label_keys(term: Tree, field: str, path: str, errors: FieldErrors) -> None:
+def _label_keys(term: JsonObject, field: str, path: str, errors: FieldErrors) -> None:
     if field in term and "labelSelector" not in term:
         errors.forbidden(f"{path}.{field}", "must not be specified when labelSelector is not set")
     for index, key in enumerate(term.get(field, ())):

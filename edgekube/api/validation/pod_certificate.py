@@ -1,14 +1,13 @@
 """Validation of PodCertificateRequests and of the volumes that they are made for (KEP-4317)."""
 
 from datetime import timedelta
-from typing import Any
 
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.certificate_request import signer_name
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.lib.clock import parse_datetime
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 KEY_TYPES = ("RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519")
 PATHS = ("credentialBundlePath", "keyPath", "certificateChainPath")
 VERDICTS = ("Issued", "Denied", "Failed")
@@ -17,7 +16,7 @@ STUB_BYTES, CHAIN_BYTES = 10 << 10, 100 << 10
 REFRESH_MARGIN = timedelta(minutes=10)
 
 
-def projection(tree: Tree, path: str, errors: FieldErrors) -> None:
+def projection(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a podCertificate source of a volume."""
     _terms(tree, path, errors, notes="userAnnotations")
     errors.one_of(tree, "keyType", path, supported=KEY_TYPES)
@@ -25,7 +24,7 @@ def projection(tree: Tree, path: str, errors: FieldErrors) -> None:
         errors.required(path, f"specify at least one of {', '.join(PATHS)}")
 
 
-def request(tree: Tree, errors: FieldErrors) -> None:
+def request(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a new PodCertificateRequest."""
     from edgekube.lib import pod_pki  # noqa: PLC0415 - loads a large library, rarely needed
 
@@ -42,12 +41,12 @@ def request(tree: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.stubPKCS10Request", "<value omitted>", why)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     errors.unchanged(tree, old, "spec", "")
 
 
-def status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a signer's answer, which is given once."""
     answer, before = tree.get("status", {}), old.get("status", {})
     if answer == before:
@@ -66,7 +65,7 @@ def status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         _issued(answer, old["spec"], errors)
 
 
-def _issued(answer: Tree, spec: Tree, errors: FieldErrors) -> None:
+def _issued(answer: JsonObject, spec: JsonObject, errors: FieldErrors) -> None:
     from edgekube.lib import pod_pki  # noqa: PLC0415 - as above
 
     chain, field = pod_pki.read_certificates(answer.get("certificateChain", "")), "status.certificateChain"
@@ -90,7 +89,7 @@ def _issued(answer: Tree, spec: Tree, errors: FieldErrors) -> None:
             errors.invalid(f"status.{name}", answer[name], why)
 
 
-def _terms(tree: Tree, path: str, errors: FieldErrors, *, notes: str) -> None:
+def _terms(tree: JsonObject, path: str, errors: FieldErrors, *, notes: str) -> None:
     """Check what a request takes from its volume."""
     signer, seconds = tree.get("signerName", ""), tree.get("maxExpirationSeconds", DAY)
     signer_name(signer, f"{path}.signerName", errors)

@@ -2,12 +2,11 @@
 
 import re
 from collections.abc import Mapping
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 MOST_SERVERS, MOST_SEARCHES, SEARCHES_LENGTH = 3, 32, 2048
 SYSCTL_LENGTH, HOST_NAME_MAX = 253, 64
 _PART = "[a-z0-9]([-_a-z0-9]*[a-z0-9])?"
@@ -17,7 +16,7 @@ _APPARMOR = ("Localhost", "RuntimeDefault", "Unconfined")
 _POLICIES = ("Never", "PreemptLowerPriority")
 
 
-def extras(spec: Tree, path: str, errors: FieldErrors) -> None:
+def extras(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check the small things of a PodSpec."""
     _gates(spec, path, errors)
     if "hostnameOverride" in spec:
@@ -42,7 +41,7 @@ def extras(spec: Tree, path: str, errors: FieldErrors) -> None:
         errors.one_of(context, "supplementalGroupsPolicy", here, supported=("Merge", "Strict"))
 
 
-def apparmor(context: Tree, path: str, errors: FieldErrors) -> None:
+def apparmor(context: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check the AppArmor profile of a pod or container."""
     if "appArmorProfile" not in context:
         return
@@ -56,7 +55,7 @@ def apparmor(context: Tree, path: str, errors: FieldErrors) -> None:
         errors.invalid(f"{here}.localhostProfile", name, "can only be set when AppArmor type is Localhost")
 
 
-def _hostname_override(spec: Tree, path: str, errors: FieldErrors) -> None:
+def _hostname_override(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     for other in filter(spec.get, ("setHostnameAsFQDN", "hostNetwork")):
         errors.forbidden(path, f"may not be specified when {other} is true")
     name = spec["hostnameOverride"]
@@ -65,7 +64,7 @@ def _hostname_override(spec: Tree, path: str, errors: FieldErrors) -> None:
     errors.each(path, name, names.subdomain(name))
 
 
-def _gates(spec: Tree, path: str, errors: FieldErrors) -> None:
+def _gates(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     seen: set[str] = set()
     for index, gate in enumerate(spec.get("schedulingGates", ())):
         name, here = gate.get("name", ""), f"{path}.schedulingGates[{index}]"
@@ -77,7 +76,7 @@ def _gates(spec: Tree, path: str, errors: FieldErrors) -> None:
         errors.forbidden(f"{path}.nodeName", "cannot be set until all schedulingGates have been cleared")
 
 
-def _dns(config: Tree, path: str, errors: FieldErrors) -> None:
+def _dns(config: JsonObject, path: str, errors: FieldErrors) -> None:
     if len(config.get("nameservers", ())) > MOST_SERVERS:
         errors.invalid(
             f"{path}.nameservers",
@@ -102,7 +101,7 @@ def _dns(config: Tree, path: str, errors: FieldErrors) -> None:
             errors.required(f"{path}.options[{index}]", "must not be empty")
 
 
-def _sysctls(context: Tree, path: str, errors: FieldErrors) -> None:
+def _sysctls(context: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, setting in enumerate(context.get("sysctls", ())):
         name = setting.get("name", "")
         if name and (len(name) > SYSCTL_LENGTH or not _SYSCTL_NAME.fullmatch(name)):
@@ -117,7 +116,7 @@ APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
 
 
 def apparmor_annotations(
-    annotations: Mapping[str, str], spec: Tree, path: str, *, errors: FieldErrors
+    annotations: Mapping[str, str], spec: JsonObject, path: str, *, errors: FieldErrors
 ) -> None:
     """Check the annotations that named AppArmor profiles before there was a field."""
     for key, profile in annotations.items():

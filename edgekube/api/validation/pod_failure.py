@@ -5,8 +5,8 @@ from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors, repeated
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 MOST_RULES, MOST_SUCCESS_RULES = 20, 20
 MOST_CODES, MOST_PATTERNS = 255, 20
 INDEXES_LENGTH = 64 * 1024
@@ -15,7 +15,7 @@ _STATES = ("False", "True", "Unknown")
 _INTERVAL = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?", re.ASCII)
 
 
-def failure_policy(spec: Tree, path: str, errors: FieldErrors) -> None:
+def failure_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a JobSpec's podFailurePolicy."""
     if "podFailurePolicy" not in spec:
         return
@@ -35,7 +35,7 @@ def failure_policy(spec: Tree, path: str, errors: FieldErrors) -> None:
             )
 
 
-def success_policy(spec: Tree, path: str, errors: FieldErrors) -> None:
+def success_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a JobSpec's successPolicy."""
     if "successPolicy" not in spec:
         return
@@ -52,7 +52,7 @@ def success_policy(spec: Tree, path: str, errors: FieldErrors) -> None:
         _success_rule(rule, spec.get("completions") or 0, f"{here}[{index}]", errors=errors)
 
 
-def _rule(rule: Tree, path: str, errors: FieldErrors, *, containers: set[Any]) -> None:
+def _rule(rule: JsonObject, path: str, errors: FieldErrors, *, containers: set[Any]) -> None:
     errors.one_of(rule, "action", path, supported=_ACTIONS)
     codes, patterns = rule.get("onExitCodes"), rule.get("onPodConditions", ())
     if codes is not None:
@@ -69,7 +69,7 @@ def _rule(rule: Tree, path: str, errors: FieldErrors, *, containers: set[Any]) -
         errors.invalid(path, rule, "specifying one of OnExitCodes and OnPodConditions is required")
 
 
-def _exit_codes(codes: Tree, path: str, errors: FieldErrors, *, containers: set[Any]) -> None:
+def _exit_codes(codes: JsonObject, path: str, errors: FieldErrors, *, containers: set[Any]) -> None:
     errors.one_of(codes, "operator", path, supported=("In", "NotIn"))
     name = codes.get("containerName")
     if name is not None and name not in containers:
@@ -94,7 +94,7 @@ def _exit_codes(codes: Tree, path: str, errors: FieldErrors, *, containers: set[
             errors.invalid(f"{path}.values", values, "must be ordered")
 
 
-def _success_rule(rule: Tree, completions: int, path: str, *, errors: FieldErrors) -> None:
+def _success_rule(rule: JsonObject, completions: int, path: str, *, errors: FieldErrors) -> None:
     count, text = rule.get("succeededCount"), rule.get("succeededIndexes")
     if count is None and text is None:
         errors.required(path, "at least one of succeededCount or succeededIndexes must be specified")

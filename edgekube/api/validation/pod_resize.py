@@ -1,18 +1,16 @@
 """Validation of updates through a pod's `resize` subresource (KEP-1287)."""
 
-from typing import Any
-
 from edgekube.api.annotations import MIRROR_ANNOTATION
 from edgekube.api.qos import qos_class
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.pod_spec import pod_spec
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _MUTABLE = ("cpu", "memory")
 _LISTS = ("containers", "initContainers")
 
 
-def resize(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def resize(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a resize: CPU and memory of containers, and never another class of service."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     if MIRROR_ANNOTATION in old.get("metadata", {}).get("annotations", {}):
@@ -36,7 +34,7 @@ def resize(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     pod_spec(spec, "spec", errors)
 
 
-def _container(one: Tree, had: Tree, path: str, *, init: bool, errors: FieldErrors) -> None:
+def _container(one: JsonObject, had: JsonObject, path: str, *, init: bool, errors: FieldErrors) -> None:
     if one.get("resizePolicy") != had.get("resizePolicy"):
         errors.forbidden(f"{path}.resizePolicy", "only cpu and memory resources are mutable")
     restarts = any(
@@ -49,7 +47,7 @@ def _container(one: Tree, had: Tree, path: str, *, init: bool, errors: FieldErro
     _amounts(one.get("resources", {}), had.get("resources", {}), f"{path}.resources", errors=errors)
 
 
-def _amounts(now: Tree, before: Tree, path: str, *, errors: FieldErrors) -> None:
+def _amounts(now: JsonObject, before: JsonObject, path: str, *, errors: FieldErrors) -> None:
     if now.get("claims") != before.get("claims"):
         errors.forbidden("spec", "only cpu and memory resources are mutable")
     for part in ("limits", "requests"):

@@ -1,15 +1,13 @@
 """Validation of PodSpecs, of pods and of templates."""
 
-from typing import Any
-
 from edgekube.api.validation import container_extras, metadata, names, placement, pod_extras, security
 from edgekube.api.validation.container import container, ephemeral_container, init_container
 from edgekube.api.validation.devices import pod_claims
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.resources import pod_level, requirements
 from edgekube.api.validation.volumes import volumes
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _DNS_POLICIES = ("ClusterFirst", "ClusterFirstWithHostNet", "Default", "None")
 _RESTART_POLICIES = ("Always", "Never", "OnFailure")
 _EFFECTS = ("NoSchedule", "PreferNoSchedule", "NoExecute")
@@ -20,7 +18,7 @@ _LISTS = (
 )
 
 
-def pod_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
+def pod_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a PodSpec."""
     known = volumes(spec, path, errors)
     _containers(spec, path, errors, known=known)
@@ -52,7 +50,7 @@ def pod_spec(spec: Tree, path: str, errors: FieldErrors) -> None:
         pod_level(spec, f"{path}.resources", errors)
 
 
-def _containers(spec: Tree, path: str, errors: FieldErrors, *, known: frozenset[str]) -> None:
+def _containers(spec: JsonObject, path: str, errors: FieldErrors, *, known: frozenset[str]) -> None:
     if not spec.get("containers"):
         errors.required(f"{path}.containers")
     seen: set[str] = set()
@@ -66,7 +64,7 @@ def _containers(spec: Tree, path: str, errors: FieldErrors, *, known: frozenset[
             seen.add(name)
 
 
-def _dns(spec: Tree, path: str, errors: FieldErrors) -> None:
+def _dns(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.one_of(spec, "dnsPolicy", path, supported=_DNS_POLICIES)
     config = spec.get("dnsConfig")
     if spec.get("dnsPolicy") == "None":
@@ -81,7 +79,7 @@ def _dns(spec: Tree, path: str, errors: FieldErrors) -> None:
         errors.each(f"{path}.dnsConfig.nameservers[{index}]", server, names.ip_address(server))
 
 
-def _names(spec: Tree, path: str, errors: FieldErrors) -> None:
+def _names(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     for field, rule in (
         ("hostname", names.label),
         ("subdomain", names.label),
@@ -94,7 +92,7 @@ def _names(spec: Tree, path: str, errors: FieldErrors) -> None:
             errors.each(f"{path}.{field}", spec[field], rule(spec[field]))
 
 
-def tolerations(given: list[Tree], path: str, errors: FieldErrors) -> None:
+def tolerations(given: list[JsonObject], path: str, errors: FieldErrors) -> None:
     """Check a list of Tolerations."""
     for index, toleration in enumerate(given):
         here = f"{path}[{index}]"
@@ -122,7 +120,7 @@ def tolerations(given: list[Tree], path: str, errors: FieldErrors) -> None:
             )
 
 
-def _host(spec: Tree, path: str, errors: FieldErrors) -> None:
+def _host(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     if spec.get("shareProcessNamespace") and spec.get("hostPID"):
         errors.invalid(
             f"{path}.securityContext.shareProcessNamespace",

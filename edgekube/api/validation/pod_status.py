@@ -1,18 +1,16 @@
 """Validation of Pods' status (ValidatePodStatusUpdate), above all the addresses that all nodes' rules are made of."""
 
-from typing import Any
-
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _KUBELETS = frozenset(
     {"PodScheduled", "PodReadyToStartContainers", "Initialized", "ContainersReady", "Ready"}
 )
 _ONE_OF_EACH = "may specify no more than one IP for each IP family"
 
 
-def pod_status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def pod_status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a write to a pod's status; what it leaves as it was costs a comparison."""
     status, before = tree.get("status") or {}, old.get("status") or {}
     errors.at_least(status, "observedGeneration", "status")
@@ -25,7 +23,7 @@ def pod_status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         _addresses(status, errors)
 
 
-def _addresses(status: Tree, errors: FieldErrors) -> None:
+def _addresses(status: JsonObject, errors: FieldErrors) -> None:
     for one, many in (("podIP", "podIPs"), ("hostIP", "hostIPs")):
         if text := status.get(one):
             errors.each(f"status.{one}", text, names.ip_address(text))

@@ -1,12 +1,10 @@
 """Validation of updates of Pods: mutable and immutable fields."""
 
-from typing import Any
-
 from edgekube.api.validation.edge_annotations import when_cut_off_update
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.pod_spec import pod_spec
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _FROZEN = (
     "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,"
     "`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),"
@@ -16,7 +14,7 @@ _REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 _LISTS = {"containers": "containers", "initContainers": "init containers"}
 
 
-def pod(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def pod(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check an update of a Pod's metadata and spec."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     if not _same_containers(spec, before, errors):
@@ -32,7 +30,7 @@ def pod(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         errors.forbidden("spec", "\n".join((_FROZEN, *(f"spec.{name} differs" for name in changed))))
 
 
-def ephemeral_containers(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def ephemeral_containers(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check an update through the `ephemeralcontainers` subresource: containers may be added."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     now = {one.get("name"): one for one in spec.get("ephemeralContainers", ())}
@@ -45,7 +43,7 @@ def ephemeral_containers(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     pod_spec(spec, "spec", errors)
 
 
-def _same_containers(spec: Tree, before: Tree, errors: FieldErrors) -> bool:
+def _same_containers(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> bool:
     same = True
     for field, name in _LISTS.items():
         if len(spec.get(field, ())) != len(before.get(field, ())):
@@ -54,7 +52,7 @@ def _same_containers(spec: Tree, before: Tree, errors: FieldErrors) -> bool:
     return same
 
 
-def _deadline(spec: Tree, before: Tree, errors: FieldErrors) -> None:
+def _deadline(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
     had, wanted = before.get("activeDeadlineSeconds"), spec.get("activeDeadlineSeconds")
     if had is None:
         return
@@ -66,7 +64,7 @@ def _deadline(spec: Tree, before: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.activeDeadlineSeconds", wanted, "must be less than or equal to previous value")
 
 
-def _tolerations(spec: Tree, before: Tree, errors: FieldErrors) -> None:
+def _tolerations(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
     now = [_untimed(one) for one in spec.get("tolerations", ())]
     if any(_untimed(one) not in now for one in before.get("tolerations", ())):
         errors.forbidden(
@@ -74,11 +72,11 @@ def _tolerations(spec: Tree, before: Tree, errors: FieldErrors) -> None:
         )
 
 
-def _untimed(toleration: Tree) -> Tree:
+def _untimed(toleration: JsonObject) -> JsonObject:
     return {key: value for key, value in toleration.items() if key != "tolerationSeconds"}
 
 
-def _gates(spec: Tree, before: Tree, errors: FieldErrors) -> None:
+def _gates(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
     had = [gate.get("name") for gate in before.get("schedulingGates", ())]
     for index, gate in enumerate(spec.get("schedulingGates", ())):
         if gate.get("name") not in had:
@@ -88,7 +86,7 @@ def _gates(spec: Tree, before: Tree, errors: FieldErrors) -> None:
             )
 
 
-def _while_gated(spec: Tree, before: Tree, errors: FieldErrors) -> Tree:
+def _while_gated(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> JsonObject:
     """Check the node selection of a pod with scheduling gates, which may only become narrower (KEP-3838); return the rest."""
     had, now = before.get("nodeSelector", {}), spec.get("nodeSelector", {})
     if any(now.get(key) != value for key, value in had.items()):
@@ -104,7 +102,7 @@ def _while_gated(spec: Tree, before: Tree, errors: FieldErrors) -> Tree:
     return {**spec, "nodeSelector": had, "affinity": rest}
 
 
-def _node_affinity(now: Tree, had: Tree, errors: FieldErrors) -> None:
+def _node_affinity(now: JsonObject, had: JsonObject, errors: FieldErrors) -> None:
     path = f"spec.affinity.nodeAffinity.{_REQUIRED}"
     before, after = had.get(_REQUIRED), now.get(_REQUIRED)
     if before is None:
@@ -128,7 +126,7 @@ def _node_affinity(now: Tree, had: Tree, errors: FieldErrors) -> None:
                 break
 
 
-def _changed(spec: Tree, before: Tree) -> list[str]:
+def _changed(spec: JsonObject, before: JsonObject) -> list[str]:
     """Return the fields that differ once all that may change is put aside."""
     left, right = _frozen(spec), _frozen(before)
     if before.get("terminationGracePeriodSeconds", 0) < 0 and spec.get("terminationGracePeriodSeconds") == 1:
@@ -136,7 +134,7 @@ def _changed(spec: Tree, before: Tree) -> list[str]:
     return sorted(name for name in left.keys() | right.keys() if left.get(name) != right.get(name))
 
 
-def _frozen(spec: Tree) -> Tree:
+def _frozen(spec: JsonObject) -> JsonObject:
     kept = {
         name: value
         for name, value in spec.items()

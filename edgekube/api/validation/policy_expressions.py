@@ -9,15 +9,15 @@ from edgekube.api.cel.program import CelError, compile_expression
 from edgekube.api.cel.type_checker import check as check_types
 from edgekube.api.cel.type_checker import type_error
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _LISTS = (
     ("variables", "expression", ()), ("validations", "expression", ("bool",)),
     ("validations", "messageExpression", ("string",)), ("auditAnnotations", "valueExpression", ("string", "null")),
 )  # fmt: skip
 
 
-def check(spec: Tree, errors: FieldErrors) -> None:
+def check(spec: JsonObject, errors: FieldErrors) -> None:
     """Note uses of variables and parameters that the policy does not have, and expressions of another type."""
     declared: dict[str, CelType] = {}
     given = {name: kind for name, kind in SCOPE.items() if name != "params" or "paramKind" in spec}

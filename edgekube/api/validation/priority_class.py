@@ -1,10 +1,8 @@
 """Validation of priority classes (pkg/apis/scheduling/validation)."""
 
-from typing import Any
-
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 HIGHEST = 1_000_000_000
 """The most a user may give a class."""
 SYSTEM = "system-"
@@ -12,7 +10,7 @@ SYSTEM_CLASSES = {"system-node-critical": 2_000_001_000, "system-cluster-critica
 _POLICIES = ("Never", "PreemptLowerPriority")
 
 
-def priority_class(tree: Tree, errors: FieldErrors) -> None:
+def priority_class(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a PriorityClass."""
     name, value = tree["metadata"].get("name", ""), tree.get("value", 0)
     if name.startswith(SYSTEM):
@@ -28,7 +26,7 @@ def priority_class(tree: Tree, errors: FieldErrors) -> None:
         errors.unsupported("preemptionPolicy", policy, _POLICIES)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     if tree.get("value", 0) != old.get("value", 0):
         errors.forbidden("value", "may not be changed in an update.")

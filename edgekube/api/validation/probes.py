@@ -1,18 +1,16 @@
 """Validation of probes and lifecycle hooks."""
 
-from typing import Any
-
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
 _PROBE_HANDLERS = ("exec", "httpGet", "tcpSocket", "grpc")
 _HOOK_HANDLERS = ("exec", "httpGet", "tcpSocket", "sleep")
 _NUMBERS = ("initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold")
 
 
-def probes(container: Tree, path: str, errors: FieldErrors) -> None:
+def probes(container: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a container's probes and hooks."""
     for name in _PROBES:
         if name in container:
@@ -22,7 +20,7 @@ def probes(container: Tree, path: str, errors: FieldErrors) -> None:
             handler(container["lifecycle"][name], _HOOK_HANDLERS, f"{path}.lifecycle.{name}", errors=errors)
 
 
-def handler(tree: Tree, known: tuple[str, ...], path: str, *, errors: FieldErrors) -> None:
+def handler(tree: JsonObject, known: tuple[str, ...], path: str, *, errors: FieldErrors) -> None:
     """Check that there is exactly one handler, and check it."""
     found = [name for name in known if name in tree]
     if not found:
@@ -33,7 +31,7 @@ def handler(tree: Tree, known: tuple[str, ...], path: str, *, errors: FieldError
         _action(name, tree[name], f"{path}.{name}", errors=errors)
 
 
-def _probe(name: str, probe: Tree, path: str, *, errors: FieldErrors) -> None:
+def _probe(name: str, probe: JsonObject, path: str, *, errors: FieldErrors) -> None:
     handler(probe, _PROBE_HANDLERS, path, errors=errors)
     for number in _NUMBERS:
         errors.at_least(probe, number, path)
@@ -46,7 +44,7 @@ def _probe(name: str, probe: Tree, path: str, *, errors: FieldErrors) -> None:
         errors.at_least(probe, "terminationGracePeriodSeconds", path, least=1)
 
 
-def _action(name: str, action: Tree, path: str, *, errors: FieldErrors) -> None:
+def _action(name: str, action: JsonObject, path: str, *, errors: FieldErrors) -> None:
     if name == "exec":
         errors.given(action, "command", path)
         return

@@ -1,13 +1,12 @@
 """Validation of ResourceQuotas and LimitRanges (pkg/apis/core/validation)."""
 
 from collections.abc import Mapping
-from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.validation import names, resources
 from edgekube.api.validation.field_errors import IMMUTABLE, NOT_NEGATIVE, FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 SCOPES = (
     "BestEffort", "CrossNamespacePodAffinity", "NotBestEffort", "NotTerminating", "PriorityClass", "Terminating",
     "VolumeAttributesClass",
@@ -41,14 +40,14 @@ _ONLY_EXISTS = (
 )
 
 
-def resource_quota(tree: Tree, errors: FieldErrors) -> None:
+def resource_quota(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ResourceQuota."""
     spec = tree.get("spec", {})
     _amounts(spec.get("hard", {}), "spec.hard", errors)
     _scopes(spec, errors)
 
 
-def resource_quota_status(tree: Tree, _old: Tree, errors: FieldErrors) -> None:
+def resource_quota_status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
     """Check a ResourceQuota's status."""
     for field in ("hard", "used"):
         _amounts(tree.get("status", {}).get(field, {}), f"status.{field}", errors)
@@ -60,7 +59,7 @@ def _amounts(amounts: Mapping[str, str], path: str, errors: FieldErrors) -> None
         _amount(name, amount, f"{path}[{name}]", errors=errors)
 
 
-def resource_quota_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def resource_quota_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     new, before = tree.get("spec", {}).get("scopes", []), old.get("spec", {}).get("scopes", [])
     if set(new) != set(before):
@@ -86,7 +85,7 @@ def _amount(name: str, amount: str, path: str, *, errors: FieldErrors) -> None:
         errors.invalid(path, amount, "must be an integer")
 
 
-def _scopes(spec: Tree, errors: FieldErrors) -> None:
+def _scopes(spec: JsonObject, errors: FieldErrors) -> None:
     scopes, hard = spec.get("scopes", []), spec.get("hard", {})
     for number, scope in enumerate(scopes):
         if scope not in SCOPES:
@@ -115,7 +114,7 @@ def _applies(scope: str, hard: Mapping[str, str], path: str, errors: FieldErrors
         errors.invalid(path, scope, "unsupported scope applied to resource")
 
 
-def limit_range(tree: Tree, errors: FieldErrors) -> None:
+def limit_range(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a LimitRange."""
     seen: set[str] = set()
     for number, item in enumerate(tree.get("spec", {}).get("limits", ())):
@@ -140,7 +139,7 @@ def limit_range(tree: Tree, errors: FieldErrors) -> None:
         _bounds(item, path, errors)
 
 
-def _limited(item: Tree, path: str, errors: FieldErrors) -> None:
+def _limited(item: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check the names of what an item limits, and that it overcommits only what can be."""
     for field in (*_CALLED, "maxLimitRequestRatio"):
         for name in item.get(field, ()):
@@ -161,7 +160,7 @@ _SHOW_THE_LARGER = frozenset({("min", "defaultRequest"), ("default", "max")})
 _CALLED = {"min": "min", "max": "max", "default": "default", "defaultRequest": "default request"}
 
 
-def _bounds(item: Tree, path: str, errors: FieldErrors) -> None:
+def _bounds(item: JsonObject, path: str, errors: FieldErrors) -> None:
     kinds: dict[str, Mapping[str, str]] = {f: item.get(f, {}) for f in (*_CALLED, "maxLimitRequestRatio")}
     for name in sorted({name for amounts in kinds.values() for name in amounts}):
         for low, high in _PAIRS:

@@ -1,22 +1,20 @@
 """Validation of Roles and bindings (pkg/apis/rbac/validation)."""
 
-from typing import Any
-
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _SUBJECTS = ("ServiceAccount", "User", "Group")
 _GROUP = "rbac.authorization.k8s.io"
 
 
-def role(tree: Tree, errors: FieldErrors) -> None:
+def role(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a Role: it cannot have nonResourceURLs."""
     _rules(tree, errors, namespaced=True)
 
 
-def cluster_role(tree: Tree, errors: FieldErrors) -> None:
+def cluster_role(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ClusterRole."""
     _rules(tree, errors, namespaced=False)
 
@@ -31,23 +29,23 @@ def cluster_role(tree: Tree, errors: FieldErrors) -> None:
             label_selector(selector, f"{path}[{index}]", errors)
 
 
-def role_binding(tree: Tree, errors: FieldErrors) -> None:
+def role_binding(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a RoleBinding."""
     _binding(tree, errors, roles=("Role", "ClusterRole"))
 
 
-def cluster_role_binding(tree: Tree, errors: FieldErrors) -> None:
+def cluster_role_binding(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ClusterRoleBinding."""
     _binding(tree, errors, roles=("ClusterRole",))
 
 
-def binding_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def binding_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a binding's new form: what it refers to stays."""
     if tree.get("roleRef") != old.get("roleRef"):
         errors.invalid("roleRef", tree.get("roleRef"), "cannot change roleRef")
 
 
-def _rules(tree: Tree, errors: FieldErrors, *, namespaced: bool) -> None:
+def _rules(tree: JsonObject, errors: FieldErrors, *, namespaced: bool) -> None:
     for index, rule in enumerate(tree.get("rules") or ()):
         path = f"rules[{index}]"
         if not rule.get("verbs"):
@@ -71,7 +69,7 @@ def _rules(tree: Tree, errors: FieldErrors, *, namespaced: bool) -> None:
                 errors.required(f"{path}.resources", "resource rules must supply at least one resource")
 
 
-def _binding(tree: Tree, errors: FieldErrors, *, roles: tuple[str, ...]) -> None:
+def _binding(tree: JsonObject, errors: FieldErrors, *, roles: tuple[str, ...]) -> None:
     ref = tree.get("roleRef") or {}
     errors.one_of(ref, "apiGroup", "roleRef", supported=(_GROUP,))
     errors.one_of(ref, "kind", "roleRef", supported=roles)

@@ -1,12 +1,10 @@
 """Validation of references to a pod's own fields and resources (the downward API)."""
 
-from typing import Any
-
 from edgekube.api import quantity
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _IN_ENV = (
     "metadata.name", "metadata.namespace", "metadata.uid", "spec.nodeName", "spec.serviceAccountName",
     "status.hostIP", "status.hostIPs", "status.podIP", "status.podIPs",
@@ -28,7 +26,7 @@ _DIVISORS = {
 }
 
 
-def field_reference(tree: Tree, path: str, errors: FieldErrors, *, in_volume: bool) -> None:
+def field_reference(tree: JsonObject, path: str, errors: FieldErrors, *, in_volume: bool) -> None:
     """Check an ObjectFieldSelector of a variable or of a file."""
     if not errors.given(tree, "apiVersion", path) or not errors.given(tree, "fieldPath", path):
         return
@@ -45,7 +43,7 @@ def field_reference(tree: Tree, path: str, errors: FieldErrors, *, in_volume: bo
         errors.unsupported(f"{path}.fieldPath", text, _IN_VOLUME if in_volume else _IN_ENV)
 
 
-def resource_reference(tree: Tree, path: str, errors: FieldErrors) -> None:
+def resource_reference(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a ResourceFieldSelector."""
     if not errors.given(tree, "resource", path):
         return

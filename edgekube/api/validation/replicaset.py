@@ -1,14 +1,11 @@
 """Validation of ReplicaSets."""
 
-from typing import Any
-
 from edgekube.api.validation import workload
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 
-
-def replica_set(tree: Tree, errors: FieldErrors) -> None:
+def replica_set(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ReplicaSet."""
     spec = tree.get("spec", {})
     errors.at_least(spec, "replicas", "spec")
@@ -16,6 +13,6 @@ def replica_set(tree: Tree, errors: FieldErrors) -> None:
     workload.workload(tree, "ReplicaSet", errors)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")

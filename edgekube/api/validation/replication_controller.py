@@ -1,14 +1,11 @@
 """Validation of ReplicationControllers and PodTemplates (pkg/apis/core/validation)."""
 
-from typing import Any
-
 from edgekube.api.validation import metadata, workload
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 
-
-def replication_controller(tree: Tree, errors: FieldErrors) -> None:
+def replication_controller(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ReplicationController."""
     spec = tree.get("spec", {})
     selector, template = spec.get("selector", {}), spec.get("template")
@@ -33,6 +30,6 @@ def replication_controller(tree: Tree, errors: FieldErrors) -> None:
         errors.forbidden("spec.template.spec.activeDeadlineSeconds", why)
 
 
-def pod_template(tree: Tree, errors: FieldErrors) -> None:
+def pod_template(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a PodTemplate."""
     workload.pod_template(tree.get("template", {}), "template", errors)

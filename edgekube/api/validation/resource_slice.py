@@ -2,7 +2,6 @@
 
 import re
 from itertools import permutations
-from typing import Any
 
 from edgekube.api.cel.functions import FUNCTIONS
 from edgekube.api.validation import names
@@ -15,14 +14,14 @@ from edgekube.api.validation.devices import (
     named_items,
 )
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 MAX_DEVICES, MAX_COUNTER_SETS, MAX_VALUE_BYTES = 128, 8, 64
 _PLACES = ("nodeName", "nodeSelector", "allNodes")
 _NAME = re.compile(r"([-a-zA-Z0-9.]{1,63}/)?[A-Za-z_][A-Za-z0-9_]{0,31}")
 
 
-def resource_slice(tree: Tree, errors: FieldErrors) -> None:
+def resource_slice(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ResourceSlice."""
     spec = tree.get("spec", {})
     driver_name(spec, "spec", errors)
@@ -48,7 +47,7 @@ def resource_slice(tree: Tree, errors: FieldErrors) -> None:
             errors.invalid(where, None, f"{why} in the ResourceSlice spec")
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change of a ResourceSlice."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     for name in ("driver", "nodeName"):
@@ -56,12 +55,12 @@ def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     errors.unchanged(spec.get("pool", {}), before.get("pool", {}), "name", "spec.pool")
 
 
-def taint_rule(tree: Tree, errors: FieldErrors) -> None:
+def taint_rule(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a DeviceTaintRule."""
     _taint(tree.get("spec", {}).get("taint", {}), "spec.taint", errors)
 
 
-def _place(tree: Tree, path: str, errors: FieldErrors, *, fields: tuple[str, ...]) -> None:
+def _place(tree: JsonObject, path: str, errors: FieldErrors, *, fields: tuple[str, ...]) -> None:
     exactly_one(tree, path, errors, fields=fields)
     errors.well_formed(tree, path, nodeName=names.subdomain)
     if "nodeSelector" in tree and len(terms := tree["nodeSelector"].get("nodeSelectorTerms", [])) != 1:
@@ -70,7 +69,7 @@ def _place(tree: Tree, path: str, errors: FieldErrors, *, fields: tuple[str, ...
         )
 
 
-def _binding_conditions(device: Tree, path: str, errors: FieldErrors) -> None:
+def _binding_conditions(device: JsonObject, path: str, errors: FieldErrors) -> None:
     for field, other in permutations(("bindingConditions", "bindingFailureConditions")):
         if other in device and field not in device:
             errors.invalid(f"{path}.{field}", None, f"{field} are required to use {other}")
@@ -78,7 +77,7 @@ def _binding_conditions(device: Tree, path: str, errors: FieldErrors) -> None:
             errors.each(where, kind, names.qualified(kind))
 
 
-def _attributes(device: Tree, path: str, errors: FieldErrors) -> None:
+def _attributes(device: JsonObject, path: str, errors: FieldErrors) -> None:
     if (count := len(device.get("attributes", ())) + len(device.get("capacity", ()))) > MAX_ITEMS:
         errors.invalid(
             path, count, f"the total number of attributes and capacities must not exceed {MAX_ITEMS}"
@@ -102,7 +101,7 @@ def _attributes(device: Tree, path: str, errors: FieldErrors) -> None:
             )
 
 
-def _taint(taint: Tree, path: str, errors: FieldErrors) -> None:
+def _taint(taint: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.each(f"{path}.key", taint.get("key", ""), names.qualified(taint.get("key", "")))
     errors.each(f"{path}.value", taint.get("value", ""), names.label_value(taint.get("value", "")))
     errors.one_of(taint, "effect", path, supported=("NoExecute", "NoSchedule", "None"))

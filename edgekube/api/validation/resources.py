@@ -1,18 +1,16 @@
 """Validation of containers' resource requests and limits."""
 
-from typing import Any
-
 from edgekube.api import quantity
 from edgekube.api.pod_resources import texts_of_pod
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import NOT_NEGATIVE, FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _STANDARD = ("cpu", "memory", "ephemeral-storage")
 _NATIVE, _HUGE = "kubernetes.io/", "hugepages-"
 
 
-def requirements(tree: Tree, path: str, errors: FieldErrors) -> None:
+def requirements(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check ResourceRequirements: amounts, names, and that no request is over its limit."""
     limits, requests = tree.get("limits", {}), tree.get("requests", {})
     for part, amounts in (("limits", limits), ("requests", requests)):
@@ -29,7 +27,7 @@ def requirements(tree: Tree, path: str, errors: FieldErrors) -> None:
         _fits(name, amount, limits.get(name), path=f"{path}.requests", errors=errors)
 
 
-def pod_level(spec: Tree, path: str, errors: FieldErrors) -> None:
+def pod_level(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a pod's own resources, which must hold those of its containers (KEP-2837)."""
     own = spec["resources"]
     requirements(own, path, errors)

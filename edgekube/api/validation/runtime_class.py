@@ -1,17 +1,14 @@
 """Validation of runtime classes (pkg/apis/node/validation)."""
 
-from typing import Any
-
 from edgekube.api.errors import Cause
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import FieldErrors, repeated
 from edgekube.api.validation.pod_spec import tolerations
 from edgekube.api.validation.resources import requirements
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 
-
-def runtime_class(tree: Tree, errors: FieldErrors) -> None:
+def runtime_class(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a RuntimeClass."""
     handler = tree.get("handler", "")
     errors.each("handler", handler, names.label(handler))
@@ -25,12 +22,12 @@ def runtime_class(tree: Tree, errors: FieldErrors) -> None:
         errors.duplicate(f"scheduling.tolerations[{index}]", given[index])
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     errors.unchanged(tree, old, "handler", "")
 
 
-def _overhead(overhead: Tree, errors: FieldErrors) -> None:
+def _overhead(overhead: JsonObject, errors: FieldErrors) -> None:
     """The rules are those of limits; only the paths differ."""
     found = FieldErrors()
     requirements({"limits": overhead.get("podFixed", {})}, "overhead", found)

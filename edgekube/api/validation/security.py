@@ -1,17 +1,15 @@
 """Validation of security contexts of pods and containers."""
 
-from typing import Any
-
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.volumes import relative_path
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _ID = "must be between 0 and 2147483647, inclusive"
 _SECCOMP = ("Localhost", "RuntimeDefault", "Unconfined")
 _PROPAGATION = ("Bidirectional", "HostToContainer", "None")
 
 
-def pod(context: Tree, path: str, errors: FieldErrors) -> None:
+def pod(context: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a PodSecurityContext."""
     _ids(context, ("fsGroup", "runAsUser", "runAsGroup"), path, errors=errors)
     for index, group in enumerate(context.get("supplementalGroups", ())):
@@ -29,7 +27,7 @@ def pod(context: Tree, path: str, errors: FieldErrors) -> None:
         seen.add(name)
 
 
-def container(tree: Tree, path: str, errors: FieldErrors) -> None:
+def container(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a container's SecurityContext and what depends on it."""
     context = tree.get("securityContext", {})
     _ids(context, ("runAsUser", "runAsGroup"), path, errors=errors)
@@ -50,14 +48,14 @@ def container(tree: Tree, path: str, errors: FieldErrors) -> None:
             )
 
 
-def _ids(context: Tree, fields: tuple[str, ...], path: str, *, errors: FieldErrors) -> None:
+def _ids(context: JsonObject, fields: tuple[str, ...], path: str, *, errors: FieldErrors) -> None:
     for field in fields:
         value = context.get(field)
         if value is not None and not 0 <= value < 2**31:
             errors.invalid(f"{path}.{field}", value, _ID)
 
 
-def _seccomp(context: Tree, path: str, errors: FieldErrors) -> None:
+def _seccomp(context: JsonObject, path: str, errors: FieldErrors) -> None:
     if "seccompProfile" not in context:
         return
     profile, here = context["seccompProfile"], f"{path}.seccompProfile"

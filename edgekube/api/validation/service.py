@@ -1,13 +1,12 @@
 """Validation of Services."""
 
 from collections.abc import Sequence
-from typing import Any
 
 from edgekube.api.validation import metadata, names
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.service_traffic import external_traffic, needs_health_port
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 PROTOCOLS = ("SCTP", "TCP", "UDP")
 TYPES = ("ClusterIP", "ExternalName", "LoadBalancer", "NodePort")
 HEADLESS = "None"
@@ -16,7 +15,7 @@ FAMILY_POLICIES = ("PreferDualStack", "RequireDualStack", "SingleStack")
 _ONCE = "may not change once set"
 
 
-def service(tree: Tree, errors: FieldErrors) -> None:
+def service(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a Service."""
     spec = tree.get("spec", {})
     kind = spec.get("type", "")
@@ -32,7 +31,7 @@ def service(tree: Tree, errors: FieldErrors) -> None:
     external_traffic(tree, errors)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change: the address and its family, unless the Service was or becomes an alias."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     if spec.get("type") == before.get("type") == "LoadBalancer":
@@ -53,7 +52,7 @@ def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.clusterIPs[1]", addresses, _ONCE)
 
 
-def status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a Service's status: the addresses a load balancer gave it."""
     balancer = tree.get("status", {}).get("loadBalancer", {})
     entries = balancer.get("ingress", ())
@@ -65,7 +64,7 @@ def status(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         _ingress(entry, f"status.loadBalancer.ingress[{index}]", errors)
 
 
-def _ingress(entry: Tree, path: str, errors: FieldErrors) -> None:
+def _ingress(entry: JsonObject, path: str, errors: FieldErrors) -> None:
     address, host = entry.get("ip"), entry.get("hostname")
     if address:
         errors.each(f"{path}.ip", address, names.ip_address(address))
@@ -78,7 +77,7 @@ def _ingress(entry: Tree, path: str, errors: FieldErrors) -> None:
             errors.invalid(f"{path}.hostname", host, "must be a DNS name, not an IP address")
 
 
-def _external_name(spec: Tree, errors: FieldErrors) -> None:
+def _external_name(spec: JsonObject, errors: FieldErrors) -> None:
     name = spec.get("externalName", "").removesuffix(".")
     if name:
         errors.each("spec.externalName", name, names.subdomain(name))
@@ -97,13 +96,13 @@ ALIAS_LACKS = {
 """Fields that are for Services with an address of their own."""
 
 
-def app_protocol(port: Tree, path: str, errors: FieldErrors) -> None:
+def app_protocol(port: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check what a port's protocol is called above TCP or UDP."""
     if "appProtocol" in port:
         errors.each(f"{path}.appProtocol", port["appProtocol"], names.qualified(port["appProtocol"]))
 
 
-def _ports(ports: list[Tree], kind: str, errors: FieldErrors) -> None:
+def _ports(ports: list[JsonObject], kind: str, errors: FieldErrors) -> None:
     seen_names: set[str] = set()
     seen_numbers = set()
     for index, port in enumerate(ports):
@@ -130,7 +129,7 @@ def _ports(ports: list[Tree], kind: str, errors: FieldErrors) -> None:
     _node_ports(ports, errors)
 
 
-def _node_ports(ports: list[Tree], errors: FieldErrors) -> None:
+def _node_ports(ports: list[JsonObject], errors: FieldErrors) -> None:
     seen = set()
     for index, port in enumerate(ports):
         key = (port.get("protocol"), port.get("nodePort", 0))
@@ -139,7 +138,7 @@ def _node_ports(ports: list[Tree], errors: FieldErrors) -> None:
         seen.add(key)
 
 
-def addressing(spec: Tree, errors: FieldErrors) -> None:
+def addressing(spec: JsonObject, errors: FieldErrors) -> None:
     """Check addresses and IP families; also before any are given, so that no wrong Service gets some."""
     if spec.get("type") == "ExternalName":
         return
@@ -154,7 +153,7 @@ def addressing(spec: Tree, errors: FieldErrors) -> None:
         _as_said(addresses, spec.get("ipFamilies", ()), errors)
 
 
-def _families(spec: Tree, errors: FieldErrors) -> None:
+def _families(spec: JsonObject, errors: FieldErrors) -> None:
     seen = set[str]()
     for index, family in enumerate(spec.get("ipFamilies", ())):
         path = f"spec.ipFamilies[{index}]"
@@ -192,7 +191,7 @@ def _as_said(addresses: Sequence[str], families: Sequence[str], errors: FieldErr
             errors.invalid(f"spec.clusterIPs[{index}]", address, detail)
 
 
-def _policy(spec: Tree, kind: str, errors: FieldErrors) -> None:
+def _policy(spec: JsonObject, kind: str, errors: FieldErrors) -> None:
     """Check what only makes sense once addresses are there."""
     if spec.get("clusterIP") == HEADLESS and kind in ("NodePort", "LoadBalancer"):
         errors.invalid("spec.clusterIPs[0]", HEADLESS, f"may not be set to 'None' for {kind} services")

@@ -1,18 +1,17 @@
 """Validation of ServiceCIDRs and IPAddresses (pkg/apis/networking/validation, KEP-1880)."""
 
 import ipaddress
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _MOST = 2
 _ONE_EACH = "may only hold one value for each IP family"
 _MAY_NOT_CHANGE = "field is immutable"
 
 
-def service_cidr(tree: Tree, errors: FieldErrors) -> None:
+def service_cidr(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ServiceCIDR."""
     ranges = tree.get("spec", {}).get("cidrs", ())
     if not ranges:
@@ -27,7 +26,7 @@ def service_cidr(tree: Tree, errors: FieldErrors) -> None:
             errors.invalid("spec", {"cidrs": ranges}, _ONE_EACH)
 
 
-def service_cidr_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def service_cidr_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may change: a range of the other family may be added."""
     ranges, before = tree.get("spec", {}).get("cidrs", []), old.get("spec", {}).get("cidrs", [])
     if ranges == before:
@@ -39,7 +38,7 @@ def service_cidr_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.cidrs[0]", ranges[0], _MAY_NOT_CHANGE)
 
 
-def ip_address(tree: Tree, errors: FieldErrors) -> None:
+def ip_address(tree: JsonObject, errors: FieldErrors) -> None:
     """Check an IPAddress: its name is the address, its parent what has it."""
     name = tree["metadata"].get("name", "")
     errors.each("metadata.name", name, _canonical(name))
@@ -59,7 +58,7 @@ def ip_address(tree: Tree, errors: FieldErrors) -> None:
         errors.each("spec.parentRef.namespace", namespace, names.path_segment(namespace))
 
 
-def ip_address_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def ip_address_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change: to whom an address belongs."""
     spec, before = tree.get("spec", {}), old.get("spec", {})
     if before.get("parentRef"):

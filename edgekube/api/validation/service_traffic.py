@@ -1,12 +1,11 @@
 """Validation of Services: how traffic comes in and is spread (pkg/apis/core/validation, ValidateService)."""
 
 import ipaddress
-from typing import Any
 
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors, shown
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 POLICIES = ("Cluster", "Local")
 DISTRIBUTIONS = ("PreferClose", "PreferSameZone", "PreferSameNode")
 SOURCE_RANGES = "service.beta.kubernetes.io/load-balancer-source-ranges"
@@ -15,7 +14,7 @@ _ONLY_BALANCERS = "may only be used when `type` is 'LoadBalancer'"
 _LONGEST_STICKINESS = 86400
 
 
-def external_traffic(tree: Tree, errors: FieldErrors) -> None:
+def external_traffic(tree: JsonObject, errors: FieldErrors) -> None:
     """Check external traffic of a Service: policies, source ranges, health checks, session affinity."""
     spec = tree.get("spec", {})
     kind = spec.get("type", "")
@@ -28,12 +27,12 @@ def external_traffic(tree: Tree, errors: FieldErrors) -> None:
         errors.one_of(spec, "trafficDistribution", "spec", supported=DISTRIBUTIONS)
 
 
-def needs_health_port(spec: Tree) -> bool:
+def needs_health_port(spec: JsonObject) -> bool:
     """Whether a Service may have a port for its load balancer's health checks."""
     return spec.get("type") == "LoadBalancer" and spec.get("externalTrafficPolicy") == "Local"
 
 
-def _stickiness(spec: Tree, errors: FieldErrors) -> None:
+def _stickiness(spec: JsonObject, errors: FieldErrors) -> None:
     errors.one_of(spec, "sessionAffinity", "spec", supported=("ClientIP", "None"))
     config = spec.get("sessionAffinityConfig")
     path = "spec.sessionAffinityConfig"
@@ -48,7 +47,7 @@ def _stickiness(spec: Tree, errors: FieldErrors) -> None:
             errors.invalid(f"{path}.clientIP.timeoutSeconds", seconds, detail)
 
 
-def _external_addresses(spec: Tree, errors: FieldErrors) -> None:
+def _external_addresses(spec: JsonObject, errors: FieldErrors) -> None:
     for index, text in enumerate(spec.get("externalIPs", ())):
         path, wrong = f"spec.externalIPs[{index}]", names.ip_address(text)
         errors.each(path, text, wrong)
@@ -81,7 +80,7 @@ class _Networks:
 LOCAL_MULTICAST = _Networks("224.0.0.0/24", "ff02::/16")
 
 
-def _source_ranges(tree: Tree, spec: Tree, kind: str, errors: FieldErrors) -> None:
+def _source_ranges(tree: JsonObject, spec: JsonObject, kind: str, errors: FieldErrors) -> None:
     path = "spec.LoadBalancerSourceRanges"
     blocks = spec.get("loadBalancerSourceRanges", ())
     text = (tree.get("metadata", {}).get("annotations") or {}).get(SOURCE_RANGES)
@@ -100,7 +99,7 @@ def _source_ranges(tree: Tree, spec: Tree, kind: str, errors: FieldErrors) -> No
             )
 
 
-def _policies(spec: Tree, kind: str, errors: FieldErrors) -> None:
+def _policies(spec: JsonObject, kind: str, errors: FieldErrors) -> None:
     policy, external = spec.get("externalTrafficPolicy"), kind in ("LoadBalancer", "NodePort")
     external = external or (kind == "ClusterIP" and bool(spec.get("externalIPs")))
     if external:
@@ -114,7 +113,7 @@ def _policies(spec: Tree, kind: str, errors: FieldErrors) -> None:
         errors.required("spec.internalTrafficPolicy")
 
 
-def _balancer(spec: Tree, kind: str, errors: FieldErrors) -> None:
+def _balancer(spec: JsonObject, kind: str, errors: FieldErrors) -> None:
     name = spec.get("loadBalancerClass")
     if name is not None:
         if kind == "LoadBalancer":
@@ -131,7 +130,7 @@ def _balancer(spec: Tree, kind: str, errors: FieldErrors) -> None:
                 errors.invalid(f"spec.ports[{index}].port", KUBELET_PORT, detail)
 
 
-def _health(spec: Tree, errors: FieldErrors) -> None:
+def _health(spec: JsonObject, errors: FieldErrors) -> None:
     path, port = "spec.healthCheckNodePort", spec.get("healthCheckNodePort") or 0
     if port < 0:
         errors.invalid(path, port, "must be greater than or equal to 0")

@@ -9,8 +9,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from edgekube.api.errors import Cause
-
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
 
 
 class SizeLimit(NamedTuple):
@@ -32,11 +31,11 @@ def _values(field: Any) -> list[Any]:
     return found[1:]
 
 
-def _objects(field: Any) -> list[Tree]:
+def _objects(field: Any) -> list[JsonObject]:
     return [value for value in _values(field) if type(value) is dict]
 
 
-def _peer_queries(spec: Tree) -> int:
+def _peer_queries(spec: JsonObject) -> int:
     """Return how many questions about all pods a NetworkPolicy asks, at most."""
     return sum(
         max(sum("ipBlock" not in peer for peer in rule.get(peers, ())), 1)
@@ -110,7 +109,7 @@ LIMITS: Mapping[str, Sequence[SizeLimit]] = {
 }  # fmt: skip
 
 
-def oversized(kind: str, tree: Tree, *, old: Tree | None) -> Cause | None:
+def oversized(kind: str, tree: JsonObject, *, old: JsonObject | None) -> Cause | None:
     """Return the first field of a normalised, built-in object that grows beyond its limit."""
     for path, most, unit in (*_METADATA, *LIMITS.get(kind, (_SPEC, _SELECTOR))):
         if (field := _at(tree, path)) and (size := MEASURES[unit](field)) > most:

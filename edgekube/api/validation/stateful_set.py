@@ -1,12 +1,10 @@
 """Validation of StatefulSets (pkg/apis/apps/validation)."""
 
-from typing import Any
-
 from edgekube.api.validation import claims, metadata, names, workload
 from edgekube.api.validation.deployment import share_of_pods
 from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 _MAY_CHANGE = (
     "replicas", "ordinals", "template", "updateStrategy", "revisionHistoryLimit",
     "persistentVolumeClaimRetentionPolicy", "minReadySeconds",
@@ -19,7 +17,7 @@ _FORBIDDEN = (
 _ONLY_ROLLING = "only allowed for updateStrategy 'RollingUpdate'"
 
 
-def stateful_set(tree: Tree, errors: FieldErrors) -> None:
+def stateful_set(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a StatefulSet."""
     spec = tree.get("spec", {})
     errors.one_of(spec, "podManagementPolicy", "spec", supported=("OrderedReady", "Parallel"))
@@ -43,7 +41,7 @@ def stateful_set(tree: Tree, errors: FieldErrors) -> None:
     workload.workload(_mountable(tree), "StatefulSet", errors)
 
 
-def _mountable(tree: Tree) -> Tree:
+def _mountable(tree: JsonObject) -> JsonObject:
     """Return the StatefulSet with its claims as volumes of the template, which is what its pods will have."""
     spec = tree.get("spec", {})
     template = spec.get("template", {})
@@ -61,14 +59,14 @@ def _mountable(tree: Tree) -> Tree:
     return {**tree, "spec": {**spec, "template": {**template, "spec": inner}}}
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     new, before = tree.get("spec", {}), old.get("spec", {})
     if any(new.get(name) != before.get(name) for name in (new.keys() | before.keys()) - set(_MAY_CHANGE)):
         errors.forbidden("spec", _FORBIDDEN)
 
 
-def _strategy(strategy: Tree, errors: FieldErrors) -> None:
+def _strategy(strategy: JsonObject, errors: FieldErrors) -> None:
     path, rolling = "spec.updateStrategy", strategy.get("rollingUpdate")
     errors.one_of(strategy, "type", path, supported=("OnDelete", "RollingUpdate"))
     if strategy.get("type") == "OnDelete" and rolling is not None:

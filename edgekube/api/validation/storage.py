@@ -1,18 +1,16 @@
 """Validation of storage classes, volume attributes classes and attachments (pkg/apis/storage/validation)."""
 
-from typing import Any
-
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import IMMUTABLE, FieldErrors, repeated
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 MOST_PARAMETERS = 512
 PARAMETERS_SIZE = 256 * 1024
 DRIVER_LENGTH = 63
 _EXACTLY_ONE = "must specify exactly one of inlineVolumeSpec and persistentVolumeName"
 
 
-def storage_class(tree: Tree, errors: FieldErrors) -> None:
+def storage_class(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a StorageClass."""
     provisioner(tree.get("provisioner", ""), "provisioner", errors)
     parameters(tree.get("parameters", {}), "parameters", errors)
@@ -27,7 +25,7 @@ def storage_class(tree: Tree, errors: FieldErrors) -> None:
             _topology(requirement, path, seen, errors=errors)
 
 
-def storage_class_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def storage_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     for field in ("parameters", "provisioner", "reclaimPolicy"):
         if tree.get(field) != old.get(field):
@@ -35,7 +33,7 @@ def storage_class_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
     errors.unchanged(tree, old, "volumeBindingMode", "")
 
 
-def volume_attributes_class(tree: Tree, errors: FieldErrors) -> None:
+def volume_attributes_class(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a VolumeAttributesClass."""
     provisioner(tree.get("driverName", ""), "driverName", errors)
     if not tree.get("parameters"):
@@ -43,14 +41,14 @@ def volume_attributes_class(tree: Tree, errors: FieldErrors) -> None:
     parameters(tree.get("parameters", {}), "parameters", errors)
 
 
-def volume_attributes_class_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def volume_attributes_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     for field in ("driverName", "parameters"):
         if tree.get(field) != old.get(field):
             errors.forbidden(field, f"updates to {field} are forbidden.")
 
 
-def volume_attachment(tree: Tree, errors: FieldErrors) -> None:
+def volume_attachment(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a VolumeAttachment."""
     spec = tree.get("spec", {})
     driver_name(spec.get("attacher", ""), "spec.attacher", errors)
@@ -66,7 +64,7 @@ def volume_attachment(tree: Tree, errors: FieldErrors) -> None:
     errors.each("spec.nodeName", node, names.subdomain(node))
 
 
-def volume_attachment_update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def volume_attachment_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change: the spec."""
     if tree.get("spec") != old.get("spec"):
         errors.invalid("spec", tree.get("spec"), IMMUTABLE)
@@ -101,13 +99,13 @@ def parameters(given: dict[str, str], path: str, errors: FieldErrors) -> None:
         errors.too_long(path, PARAMETERS_SIZE)
 
 
-def _choice(tree: Tree, field: str, supported: tuple[str, ...], *, errors: FieldErrors) -> None:
+def _choice(tree: JsonObject, field: str, supported: tuple[str, ...], *, errors: FieldErrors) -> None:
     value = tree.get(field, "")
     if value not in supported:
         errors.unsupported(field, value, supported)
 
 
-def _topology(requirement: Tree, path: str, seen: set[str], *, errors: FieldErrors) -> None:
+def _topology(requirement: JsonObject, path: str, seen: set[str], *, errors: FieldErrors) -> None:
     key, values = requirement.get("key", ""), requirement.get("values", ())
     if not values:
         errors.required(f"{path}.values")

@@ -1,17 +1,15 @@
 """Validation of ClusterTrustBundles and of their projection into pods (KEP-3257)."""
 
-from typing import Any
-
 from edgekube.api.validation import names
 from edgekube.api.validation.certificate_request import signer_name
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 BUNDLE_BYTES = 1 << 20
 
 
-def trust_bundle(tree: Tree, errors: FieldErrors) -> None:
+def trust_bundle(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ClusterTrustBundle; one of the signer `a.io/b` has a name that begins with `a.io:b:`."""
     spec, name, prefix = tree.get("spec", {}), tree.get("metadata", {}).get("name", ""), ""
     if signer := spec.get("signerName"):
@@ -31,12 +29,12 @@ def trust_bundle(tree: Tree, errors: FieldErrors) -> None:
         errors.invalid("spec.trustBundle", "<value omitted>", why)
 
 
-def update(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
     errors.unchanged(tree.get("spec", {}), old["spec"], "signerName", "spec")
 
 
-def projection(tree: Tree, path: str, errors: FieldErrors) -> None:
+def projection(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check how a volume chooses bundles: by name, or by signer and labels."""
     if bool(tree.get("name")) == bool(tree.get("signerName")):
         errors.invalid(path, tree, "exactly one of name and signerName must be specified")

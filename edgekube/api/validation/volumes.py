@@ -1,14 +1,13 @@
 """Validation of volumes of pods."""
 
 from collections.abc import Callable, Collection
-from typing import Any
 
 from edgekube.api import quantity
 from edgekube.api.validation import claims, names, network_volumes, pod_certificate, trust_bundle
 from edgekube.api.validation.field_errors import FieldErrors, repeated
 from edgekube.api.validation.references import field_reference, resource_reference
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 PERSISTENT_SOURCES = frozenset({
     "awsElasticBlockStore", "azureDisk", "azureFile", "cephfs", "cinder", "csi", "fc", "flexVolume", "flocker",
     "gcePersistentDisk", "glusterfs", "hostPath", "iscsi", "local", "nfs", "photonPersistentDisk",
@@ -37,7 +36,7 @@ _CERTIFICATES = (
 """Sources of projected volumes, with their checks and the fields that name files."""
 
 
-def volumes(spec: Tree, path: str, errors: FieldErrors) -> frozenset[str]:
+def volumes(spec: JsonObject, path: str, errors: FieldErrors) -> frozenset[str]:
     """Check a pod's volumes; return their names."""
     seen: set[str] = set()
     for index, volume in enumerate(spec.get("volumes", ())):
@@ -53,7 +52,7 @@ def volumes(spec: Tree, path: str, errors: FieldErrors) -> frozenset[str]:
     return frozenset(seen)
 
 
-def source(volume: Tree, known: Collection[str], path: str, *, errors: FieldErrors) -> str | None:
+def source(volume: JsonObject, known: Collection[str], path: str, *, errors: FieldErrors) -> str | None:
     """Check that a volume has exactly one source, and that; return its name."""
     found = [name for name in volume if name in known]
     for name in found[1:]:
@@ -74,27 +73,27 @@ def relative_path(text: str, path: str, errors: FieldErrors) -> None:
         errors.invalid(path, text, "must not contain '..'")
 
 
-def _mode(tree: Tree, field: str, path: str, errors: FieldErrors) -> None:
+def _mode(tree: JsonObject, field: str, path: str, errors: FieldErrors) -> None:
     value = tree.get(field)
     if value is not None and not 0 <= value <= 0o777:
         errors.invalid(f"{path}.{field}", value, _MODE)
 
 
-def _host_path(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _host_path(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     if errors.given(tree, "path", path) and ".." in tree["path"].split("/"):
         errors.invalid(f"{path}.path", tree["path"], "must not contain '..'")
     if tree.get("type", "") not in _HOST_PATH_TYPES:
         errors.unsupported(f"{path}.type", tree["type"], _HOST_PATH_TYPES)
 
 
-def _empty_dir(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _empty_dir(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     size = tree.get("sizeLimit")
     if size is not None and quantity.parse(size) < 0:
         errors.forbidden(f"{path}.sizeLimit", "SizeLimit field must be a valid resource quantity")
 
 
-def _keys_of(name: str) -> Callable[[Tree, str, FieldErrors], None]:
-    def check(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _keys_of(name: str) -> Callable[[JsonObject, str, FieldErrors], None]:
+    def check(tree: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.given(tree, name, path)
         _mode(tree, "defaultMode", path, errors)
         _items(tree, path, errors)
@@ -102,7 +101,7 @@ def _keys_of(name: str) -> Callable[[Tree, str, FieldErrors], None]:
     return check
 
 
-def _items(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _items(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     for index, item in enumerate(tree.get("items", ())):
         here = f"{path}.items[{index}]"
         errors.given(item, "key", here)
@@ -111,7 +110,7 @@ def _items(tree: Tree, path: str, errors: FieldErrors) -> None:
         _mode(item, "mode", here, errors)
 
 
-def _downward(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _downward(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     _mode(tree, "defaultMode", path, errors)
     for index, file in enumerate(tree.get("items", ())):
         here = f"{path}.items[{index}]"
@@ -131,20 +130,20 @@ def _downward(tree: Tree, path: str, errors: FieldErrors) -> None:
         _mode(file, "mode", here, errors)
 
 
-def _files(projection: Tree) -> list[str]:
+def _files(projection: JsonObject) -> list[str]:
     """Return the paths that a source of a projected volume names; a token's may be another's, as in Kubernetes."""
     listed = (projection.get(name, {}).get("items", ()) for name in ("secret", "configMap", "downwardAPI"))
     named = (projection.get(name, {}).get(field) for name, _, paths in _CERTIFICATES for field in paths)
     return [text for text in (*(item["path"] for items in listed for item in items), *named) if text]
 
 
-def _distinct_files(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _distinct_files(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     files = [text for one in tree.get("sources", ()) for text in _files(one)]
     for index in sorted(repeated(files)):
         errors.invalid(path, files[index], "conflicting duplicate paths")
 
 
-def _projected(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _projected(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     _distinct_files(tree, path, errors)
     _mode(tree, "defaultMode", path, errors)
     for index, one in enumerate(tree.get("sources", ())):
@@ -167,7 +166,7 @@ def _projected(tree: Tree, path: str, errors: FieldErrors) -> None:
                     relative_path(one[name][field], f"{here}.{name}.{field}", errors)
 
 
-def _token(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _token(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     if tree.get("expirationSeconds", 600) < 600:
         errors.invalid(
             f"{path}.expirationSeconds",
@@ -178,15 +177,15 @@ def _token(tree: Tree, path: str, errors: FieldErrors) -> None:
         relative_path(tree["path"], f"{path}.path", errors)
 
 
-def _image(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _image(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.one_of(tree, "pullPolicy", path, supported=("Always", "IfNotPresent", "Never"))
 
 
-def _claim(tree: Tree, path: str, errors: FieldErrors) -> None:
+def _claim(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     errors.given(tree, "claimName", path)
 
 
-_CHECKS: dict[str, Callable[[Tree, str, FieldErrors], None]] = {
+_CHECKS: dict[str, Callable[[JsonObject, str, FieldErrors], None]] = {
     "hostPath": _host_path,
     "emptyDir": _empty_dir,
     "secret": _keys_of("secretName"),

@@ -1,7 +1,6 @@
 """Validation of webhook configurations (pkg/apis/admissionregistration/validation)."""
 
 from collections.abc import Sequence
-from typing import Any
 from urllib.parse import urlsplit
 
 from edgekube.api.cel import CelError, compile_with
@@ -10,8 +9,8 @@ from edgekube.api.cel.type_checker import type_error
 from edgekube.api.validation import names
 from edgekube.api.validation.field_errors import FieldErrors, repeated
 from edgekube.api.validation.label_selector import label_selector
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 OPERATIONS = ("CONNECT", "CREATE", "DELETE", "UPDATE", "*")
 SCOPES = ("*", "Cluster", "Namespaced")
 REVIEW_VERSIONS = ("v1", "v1beta1")
@@ -20,17 +19,17 @@ _EXACTLY_ONE = "exactly one of url or service is required"
 _SEGMENTS = 3
 
 
-def validating(tree: Tree, errors: FieldErrors) -> None:
+def validating(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ValidatingWebhookConfiguration."""
     _hooks(tree, errors, mutating=False)
 
 
-def mutating(tree: Tree, errors: FieldErrors) -> None:
+def mutating(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a MutatingWebhookConfiguration."""
     _hooks(tree, errors, mutating=True)
 
 
-def _hooks(tree: Tree, errors: FieldErrors, *, mutating: bool) -> None:
+def _hooks(tree: JsonObject, errors: FieldErrors, *, mutating: bool) -> None:
     seen: set[str] = set()
     for index, hook in enumerate(tree.get("webhooks", ())):
         path, name = f"webhooks[{index}]", hook.get("name", "")
@@ -46,7 +45,7 @@ def _hooks(tree: Tree, errors: FieldErrors, *, mutating: bool) -> None:
             _choice(hook, "reinvocationPolicy", path, ("IfNeeded", "Never"), errors=errors)
 
 
-def _hook(hook: Tree, path: str, errors: FieldErrors) -> None:
+def _hook(hook: JsonObject, path: str, errors: FieldErrors) -> None:
     for number, one in enumerate(hook.get("rules", ())):
         rule(one, f"{path}.rules[{number}]", errors)
     _choice(hook, "failurePolicy", path, ("Fail", "Ignore"), errors=errors)
@@ -76,13 +75,15 @@ def _fully_qualified(name: str) -> list[str]:
     return wrong
 
 
-def _choice(tree: Tree, field: str, path: str, supported: Sequence[str], *, errors: FieldErrors) -> None:
+def _choice(
+    tree: JsonObject, field: str, path: str, supported: Sequence[str], *, errors: FieldErrors
+) -> None:
     value = tree.get(field)
     if value is not None and value not in supported:
         errors.unsupported(f"{path}.{field}", value, supported)
 
 
-def rule(one: Tree, path: str, errors: FieldErrors) -> None:
+def rule(one: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a RuleWithOperations."""
     operations = one.get("operations", ())
     if not operations:
@@ -129,7 +130,7 @@ def _resources(resources: list[str], path: str, errors: FieldErrors) -> None:
         )
 
 
-def client_config(config: Tree, path: str, errors: FieldErrors) -> None:
+def client_config(config: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check where a webhook is called."""
     url, service = config.get("url"), config.get("service")
     if (url is None) == (service is None):
@@ -159,7 +160,7 @@ def _url(text: str) -> list[str]:
     return wrong
 
 
-def _service(service: Tree, path: str, errors: FieldErrors) -> None:
+def _service(service: JsonObject, path: str, errors: FieldErrors) -> None:
     for field in ("name", "namespace"):
         if not service.get(field):
             errors.required(f"{path}.{field}", f"service {field} is required")
@@ -199,7 +200,7 @@ def compiles(expression: str, path: str, errors: FieldErrors, *, wanted: str = "
         errors.invalid(path, expression, why)
 
 
-def match_conditions(conditions: Sequence[Tree], path: str, errors: FieldErrors) -> None:
+def match_conditions(conditions: Sequence[JsonObject], path: str, errors: FieldErrors) -> None:
     """Check matchConditions."""
     if len(conditions) > MOST_CONDITIONS:
         errors.too_many(path, len(conditions), MOST_CONDITIONS)

@@ -1,15 +1,11 @@
 """Validation of workloads' selectors, pod templates and status."""
 
-from typing import Any
-
 from edgekube.api.validation import metadata, pod_spec
 from edgekube.api.validation.edge_annotations import when_cut_off
 from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.api.validation.label_selector import label_selector, matches
 from edgekube.api.validation.pod_extras import apparmor_annotations
-
-Tree = dict[str, Any]
-
+from edgekube.lib.json_types import JsonObject
 
 _AT_MOST = (
     ("readyReplicas", "replicas"), ("updatedReplicas", "replicas"), ("fullyLabeledReplicas", "replicas"),
@@ -17,7 +13,7 @@ _AT_MOST = (
 )  # fmt: skip
 
 
-def workload(tree: Tree, kind: str, errors: FieldErrors) -> None:
+def workload(tree: JsonObject, kind: str, errors: FieldErrors) -> None:
     """Check the selector and template of a Deployment or ReplicaSet."""
     spec = tree.get("spec", {})
     chosen = spec.get("selector")
@@ -44,7 +40,7 @@ def workload(tree: Tree, kind: str, errors: FieldErrors) -> None:
         )
 
 
-def counts(tree: Tree, old: Tree, errors: FieldErrors) -> None:
+def counts(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a status whose numbers all count something."""
     status = tree.get("status", {})
     for name, value in status.items():
@@ -58,7 +54,7 @@ def counts(tree: Tree, old: Tree, errors: FieldErrors) -> None:
         errors.invalid("status.collisionCount", count, "cannot be decremented")
 
 
-def pod_template(template: Tree, path: str, errors: FieldErrors) -> None:
+def pod_template(template: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a PodTemplateSpec."""
     meta = template.get("metadata", {})
     metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)

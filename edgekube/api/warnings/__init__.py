@@ -6,13 +6,12 @@ Each function yields texts for the `Warning` header; whole objects by kind, as s
 
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
-from typing import Any
 
 from edgekube.api.resource import AnyResource
 from edgekube.api.warnings import network, pods, storage_and_nodes
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
-Rule = Callable[[Tree], Iterator[str]]
+Rule = Callable[[JsonObject], Iterator[str]]
 
 ONCE = frozenset({"Pod"})
 """Kinds that only their creation is warned of: updates are not by people."""
@@ -44,13 +43,13 @@ DEPRECATED = {
 """What requests for a resource are answered with, whatever they ask."""
 
 
-def created(row: AnyResource, tree: Tree) -> Iterator[str]:
+def created(row: AnyResource, tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a new object."""
     rule = _RULES.get((row.group, row.kind))
     return rule(tree) if rule is not None else iter(())
 
 
-def updated(row: AnyResource, tree: Tree, old: Tree) -> Iterator[str]:
+def updated(row: AnyResource, tree: JsonObject, old: JsonObject) -> Iterator[str]:
     """Yield the warnings of a changed object; none when its spec is unchanged."""
     same = all(
         tree.get(name) == old.get(name) for name in chain(("spec",), tree.keys() - {"metadata", "status"})

@@ -1,7 +1,6 @@
 """Warnings of Services, NetworkPolicies, Ingresses and EndpointSlices."""
 
 from collections.abc import Iterator
-from typing import Any
 
 from edgekube.api.annotations import (
     INGRESS_CLASS_ANNOTATION,
@@ -9,16 +8,15 @@ from edgekube.api.annotations import (
     TOPOLOGY_MODE_ANNOTATION,
 )
 from edgekube.api.warnings.addresses import address, network
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 
-
-def _notes(tree: Tree) -> Tree:
-    found: Tree = tree.get("metadata", {}).get("annotations") or {}
+def _notes(tree: JsonObject) -> JsonObject:
+    found: JsonObject = tree.get("metadata", {}).get("annotations") or {}
     return found
 
 
-def service(tree: Tree) -> Iterator[str]:
+def service(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a Service."""
     spec = tree.get("spec", {})
     if TOPOLOGY_HINTS_ANNOTATION in _notes(tree):
@@ -47,7 +45,7 @@ def service(tree: Tree) -> Iterator[str]:
         yield 'spec.externalName is ignored when spec.type is not "ExternalName"'
 
 
-def policy(tree: Tree) -> Iterator[str]:
+def policy(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a NetworkPolicy."""
     for direction, peers in (("ingress", "from"), ("egress", "to")):
         for number, rule in enumerate(tree.get("spec", {}).get(direction) or ()):
@@ -61,7 +59,7 @@ def policy(tree: Tree) -> Iterator[str]:
                     yield from network(f"{path}.except[{place}]", one)
 
 
-def ingress(tree: Tree) -> Iterator[str]:
+def ingress(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of an Ingress."""
     if INGRESS_CLASS_ANNOTATION in _notes(tree):
         yield (
@@ -70,7 +68,7 @@ def ingress(tree: Tree) -> Iterator[str]:
         )
 
 
-def endpoint_slice(tree: Tree) -> Iterator[str]:
+def endpoint_slice(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of an EndpointSlice."""
     if tree.get("addressType") != "FQDN":
         for number, endpoint in enumerate(tree.get("endpoints") or ()):

@@ -10,8 +10,8 @@ from edgekube.api.warnings.fractional_bytes import fraction, fractions
 from edgekube.api.warnings.node_labels import LABELS, in_terms
 from edgekube.api.warnings.ports import ports
 from edgekube.api.warnings.volume_paths import overlapping_paths
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 CONTAINERS = ("initContainers", "containers", "ephemeralContainers")
 NOTES = {
     "scheduler.alpha.kubernetes.io/critical-pod": 'non-functional in v1.16+; use the "priorityClassName" field instead',
@@ -40,16 +40,16 @@ RECOMMENDED = "which can result in surprising behavior; a DNS label is recommend
 NOTHING = "a null labelSelector results in matching no pod"
 
 
-def pod(tree: Tree) -> Iterator[str]:
+def pod(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a Pod."""
     yield from _named(tree, "the Pod's hostname")
     yield from _whole(tree, "")
 
 
-def template_at(*fields: str) -> Callable[[Tree], Iterator[str]]:
+def template_at(*fields: str) -> Callable[[JsonObject], Iterator[str]]:
     """Return what yields the warnings of the template at a place of an object."""
 
-    def rule(tree: Tree) -> Iterator[str]:
+    def rule(tree: JsonObject) -> Iterator[str]:
         found: Any = tree
         for name in fields:
             found = (found or {}).get(name)
@@ -58,29 +58,29 @@ def template_at(*fields: str) -> Callable[[Tree], Iterator[str]]:
     return rule
 
 
-def named_template_at(*fields: str) -> Callable[[Tree], Iterator[str]]:
+def named_template_at(*fields: str) -> Callable[[JsonObject], Iterator[str]]:
     """Return the same, for objects after which pods are named."""
     template = template_at(*fields)
 
-    def rule(tree: Tree) -> Iterator[str]:
+    def rule(tree: JsonObject) -> Iterator[str]:
         yield from _named(tree, "Pod names and hostnames")
         yield from template(tree)
 
     return rule
 
 
-def _named(tree: Tree, where: str) -> Iterator[str]:
+def _named(tree: JsonObject, where: str) -> Iterator[str]:
     if wrong := names.label(tree["metadata"].get("name", "")):
         yield f"metadata.name: this is used in {where}, {RECOMMENDED}: [{' '.join(wrong)}]"
 
 
-def removed_volume_types(volume: Tree, path: str) -> Iterator[str]:
+def removed_volume_types(volume: JsonObject, path: str) -> Iterator[str]:
     """Yield the kinds of a volume that are none any more."""
     for name in () if PLUGINS.keys().isdisjoint(volume) else PLUGINS.keys() & volume.keys():
         yield f"{path}.{name}: {PLUGINS[name]}"
 
 
-def _whole(tree: Tree, at: str) -> Iterator[str]:
+def _whole(tree: JsonObject, at: str) -> Iterator[str]:
     """Yield the warnings of a PodSpec; only fields that are present are checked, since every create passes here."""
     spec, notes = tree.get("spec") or {}, (tree.get("metadata") or {}).get("annotations")
     if not PLACEMENT.isdisjoint(spec):
@@ -111,7 +111,7 @@ SELDOM = frozenset({"hostAliases", "imagePullSecrets", "overhead", "dnsConfig"})
 GRACE = "must be >= 0; negative values are invalid and will be treated as 1"
 
 
-def _seldom(spec: Tree, path: str) -> Iterator[str]:
+def _seldom(spec: JsonObject, path: str) -> Iterator[str]:
     yield from _repeated(spec.get("hostAliases"), "ip", f"{path}.hostAliases")
     yield from _repeated(spec.get("imagePullSecrets"), "name", f"{path}.imagePullSecrets")
     for index, secret in enumerate(spec.get("imagePullSecrets") or ()):
@@ -124,7 +124,7 @@ def _seldom(spec: Tree, path: str) -> Iterator[str]:
         yield from address(f"{path}.hostAliases[{index}].ip", alias.get("ip", ""))
 
 
-def _placement(spec: Tree, path: str) -> Iterator[str]:
+def _placement(spec: JsonObject, path: str) -> Iterator[str]:
     for key in spec.get("nodeSelector") or ():
         if key in LABELS:
             yield f"{path}.nodeSelector[{key}]: {LABELS[key]}"
@@ -145,7 +145,7 @@ REQUIRED, PREFERRED = (
 )
 
 
-def _affinity(affinity: Tree, path: str) -> Iterator[str]:
+def _affinity(affinity: JsonObject, path: str) -> Iterator[str]:
     nodes = affinity.get("nodeAffinity") or {}
     terms = (nodes.get(REQUIRED) or {}).get("nodeSelectorTerms") or ()
     yield from in_terms(terms, f"{path}.nodeAffinity.{REQUIRED}.nodeSelectorTerms[{{}}]")
@@ -161,7 +161,7 @@ def _affinity(affinity: Tree, path: str) -> Iterator[str]:
                 yield f"{path}.{sort}.{PREFERRED}[{index}].podAffinityTerm.labelSelector: {NOTHING}"
 
 
-def _notes(spec: Tree, notes: Tree, at: str) -> Iterator[str]:
+def _notes(spec: JsonObject, notes: JsonObject, at: str) -> Iterator[str]:
     where = f"{at}metadata.annotations"
     for name in NOTES.keys() & notes.keys():
         yield f"{where}[{name}]: {NOTES[name]}"
@@ -175,7 +175,7 @@ def _notes(spec: Tree, notes: Tree, at: str) -> Iterator[str]:
             yield f"{where}[{APPARMOR}{name}]: {APPARMOR_FIELD}"
 
 
-def _volumes(volumes: Sequence[Tree], path: str) -> Iterator[str]:
+def _volumes(volumes: Sequence[JsonObject], path: str) -> Iterator[str]:
     for index, volume in enumerate(volumes):
         yield from removed_volume_types(volume, f"{path}.volumes[{index}]")
         template = ((volume.get("ephemeral") or {}).get("volumeClaimTemplate") or {}).get("spec")
@@ -185,7 +185,7 @@ def _volumes(volumes: Sequence[Tree], path: str) -> Iterator[str]:
     yield from overlapping_paths(volumes)
 
 
-def _repeated(items: Iterable[Tree] | None, field: str, path: str) -> Iterator[str]:
+def _repeated(items: Iterable[JsonObject] | None, field: str, path: str) -> Iterator[str]:
     seen = set()
     for index, item in enumerate(items or ()):
         value = item.get(field, "")
@@ -194,7 +194,7 @@ def _repeated(items: Iterable[Tree] | None, field: str, path: str) -> Iterator[s
         seen.add(value)
 
 
-def _hidden(variables: Iterable[Tree], path: str) -> Iterator[str]:
+def _hidden(variables: Iterable[JsonObject], path: str) -> Iterator[str]:
     """Yield variables that hide an earlier one of their name without using it."""
     seen = set()
     for index, variable in enumerate(variables):

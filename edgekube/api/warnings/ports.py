@@ -1,14 +1,14 @@
 """Warnings of duplicate container ports."""
 
 from collections.abc import Iterator, Sequence
-from typing import Any
 
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
+
 MOST_COMPARED = 16
 """Definitions of one port that later ones are compared with: a pod may have thousands."""
 
 
-def ports(containers: Sequence[tuple[Tree, str]]) -> Iterator[str]:
+def ports(containers: Sequence[tuple[JsonObject, str]]) -> Iterator[str]:
     """Yield duplicate ports, by number or by name; containers come with their paths."""
     found = [
         (port, f"{path}.ports[{index}]")
@@ -20,8 +20,8 @@ def ports(containers: Sequence[tuple[Tree, str]]) -> Iterator[str]:
         yield from _names(found)
 
 
-def _numbers(found: Sequence[tuple[Tree, str]]) -> Iterator[str]:
-    seen: dict[tuple[int, str], list[tuple[Tree, str]]] = {}
+def _numbers(found: Sequence[tuple[JsonObject, str]]) -> Iterator[str]:
+    seen: dict[tuple[int, str], list[tuple[JsonObject, str]]] = {}
     for port, path in found:
         others = seen.setdefault((port.get("containerPort", 0), port.get("protocol", "TCP")), [])
         for other, where in others:
@@ -31,7 +31,7 @@ def _numbers(found: Sequence[tuple[Tree, str]]) -> Iterator[str]:
             others.append((port, path))
 
 
-def _clash(one: Tree, other: Tree) -> str:
+def _clash(one: JsonObject, other: JsonObject) -> str:
     (host, number), (other_host, other_number) = (
         (port.get("hostIP", ""), port.get("hostPort", 0)) for port in (one, other)
     )
@@ -42,7 +42,7 @@ def _clash(one: Tree, other: Tree) -> str:
     return "dangerously ambiguous" if number == other_number and bool(host) != bool(other_host) else ""
 
 
-def _names(found: Sequence[tuple[Tree, str]]) -> Iterator[str]:
+def _names(found: Sequence[tuple[JsonObject, str]]) -> Iterator[str]:
     seen: dict[str, str] = {}
     for port, path in found:
         name = port.get("name", "")

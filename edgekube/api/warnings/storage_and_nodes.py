@@ -1,27 +1,26 @@
 """Warnings of volumes, claims, nodes, ServiceAccounts, storage and runtime classes."""
 
 from collections.abc import Iterator
-from typing import Any
 
 from edgekube.api.annotations import MOUNTABLE_SECRETS_ANNOTATION
 from edgekube.api.warnings import pods
 from edgekube.api.warnings.addresses import network
 from edgekube.api.warnings.fractional_bytes import fractions
 from edgekube.api.warnings.node_labels import LABELS, in_terms
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 VOLUME_NOTES = {
     "volume.beta.kubernetes.io/storage-class": 'deprecated since v1.8; use "storageClassName" attribute instead',
     "volume.beta.kubernetes.io/mount-options": 'deprecated since v1.31; use "mountOptions" attribute instead',
 }
 
 
-def _notes(tree: Tree) -> Tree:
-    found: Tree = tree.get("metadata", {}).get("annotations") or {}
+def _notes(tree: JsonObject) -> JsonObject:
+    found: JsonObject = tree.get("metadata", {}).get("annotations") or {}
     return found
 
 
-def volume(tree: Tree) -> Iterator[str]:
+def volume(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a PersistentVolume."""
     spec, notes = tree.get("spec", {}), _notes(tree)
     for name, why in VOLUME_NOTES.items():
@@ -39,12 +38,12 @@ def volume(tree: Tree) -> Iterator[str]:
     yield from pods.removed_volume_types(spec, "spec")
 
 
-def claim(tree: Tree) -> Iterator[str]:
+def claim(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a PersistentVolumeClaim."""
     return fractions(tree.get("spec", {}).get("resources"), "spec.resources", ("storage",))
 
 
-def stateful_set(tree: Tree) -> Iterator[str]:
+def stateful_set(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a StatefulSet."""
     spec = tree.get("spec", {})
     yield from pods.template_at("spec", "template")(tree)
@@ -55,7 +54,7 @@ def stateful_set(tree: Tree) -> Iterator[str]:
         yield "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended"
 
 
-def account(tree: Tree) -> Iterator[str]:
+def account(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a ServiceAccount."""
     if MOUNTABLE_SECRETS_ANNOTATION in _notes(tree):
         yield (
@@ -64,7 +63,7 @@ def account(tree: Tree) -> Iterator[str]:
         )
 
 
-def node(tree: Tree) -> Iterator[str]:
+def node(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a Node."""
     spec = tree.get("spec", {})
     if spec.get("externalID"):
@@ -73,7 +72,7 @@ def node(tree: Tree) -> Iterator[str]:
         yield from network(f"spec.podCIDRs[{index}]", one)
 
 
-def storage_class(tree: Tree) -> Iterator[str]:
+def storage_class(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a StorageClass."""
     for number, term in enumerate(tree.get("allowedTopologies") or ()):
         for index, one in enumerate(term.get("matchLabelExpressions") or ()):
@@ -82,7 +81,7 @@ def storage_class(tree: Tree) -> Iterator[str]:
                 yield f"{path}: {one['key']} is {LABELS[one['key']]}"
 
 
-def runtime_class(tree: Tree) -> Iterator[str]:
+def runtime_class(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a RuntimeClass."""
     for key in (tree.get("scheduling") or {}).get("nodeSelector") or ():
         if key in LABELS:

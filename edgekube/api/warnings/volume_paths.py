@@ -1,9 +1,9 @@
 """Warnings of overlapping paths in projected volumes."""
 
 from collections.abc import Iterable, Iterator
-from typing import Any
 
-Tree = dict[str, Any]
+from edgekube.lib.json_types import JsonObject
+
 Files = list[tuple[str, str]]
 """Paths, and where each comes from in text ("" where there is only one place)."""
 SOURCES = {
@@ -11,7 +11,7 @@ SOURCES = {
 }  # fmt: skip
 
 
-def overlapping_paths(volumes: Iterable[Tree]) -> Iterator[str]:
+def overlapping_paths(volumes: Iterable[JsonObject]) -> Iterator[str]:
     """Yield the paths of each volume that get in each other's way."""
     for volume in volumes:
         name = volume.get("name", "")
@@ -27,7 +27,7 @@ def overlapping_paths(volumes: Iterable[Tree]) -> Iterator[str]:
             yield from _told([file for source in sources for file in _projected(source)], name, "Projected")
 
 
-def _projected(source: Tree) -> Files:
+def _projected(source: JsonObject) -> Files:
     if token := source.get("serviceAccountToken"):
         return [(token.get("path", ""), "ServiceAccountToken")]
     for field, (kind, named) in SOURCES.items():

@@ -13,8 +13,8 @@ from edgekube.apiserver.admission.metrics import AdmissionMetrics
 from edgekube.apiserver.admission.reinvocation import ReinvocationContext
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.offload import Offload
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import Histogram
 
 Completion = Callable[[], Awaitable[None] | None]
@@ -27,9 +27,9 @@ class Attributes(msgspec.Struct, kw_only=True):
     verb: str
     """create, update, delete or connect."""
     target: RequestTarget
-    obj: Tree
+    obj: JsonObject
     user: User
-    old: Tree | None = None
+    old: JsonObject | None = None
     dry_run: bool = False
     deleted: bool = False
     """Whether an update removed the object's last finalizer: it is deleted and cannot be rejected any more."""
@@ -87,15 +87,15 @@ T = TypeVar("T")
 class ObjectReader(Protocol):
     """Read access to stored objects, as admission plug-ins have it."""
 
-    async def find(self, row: AnyResource, key: Key) -> Tree | None:
+    async def find(self, row: AnyResource, key: Key) -> JsonObject | None:
         """Return an object's current form."""
         ...
 
-    async def list(self, row: AnyResource, namespace: str) -> Sequence[Tree]:
+    async def list(self, row: AnyResource, namespace: str) -> Sequence[JsonObject]:
         """Return a namespace's objects of one resource; next to free when there are none."""
         ...
 
-    def iterate(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[Tree]:
+    def iterate(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[JsonObject]:
         """Yield what `list` returns, and let others be answered meanwhile: for what there may be thousands of."""
         ...
 

@@ -6,14 +6,14 @@ from edgekube.api.errors import Forbidden
 from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.authn.user import MASTERS, User
 from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 GROUP = "certificates.k8s.io"
 REQUESTS = frozenset({f"certificatesigningrequests.{GROUP}"})
 CLIENT_SIGNER = "kubernetes.io/kube-apiserver-client"
 IDENTITY = {"username": "username", "uid": "uid", "groups": "groups", "extra": "extra"}
 """Fields of spec by the fields of UserInfo that the server itself writes into them."""
-STATEMENTS: Mapping[str, tuple[str, Callable[[Tree], object]]] = {
+STATEMENTS: Mapping[str, tuple[str, Callable[[JsonObject], object]]] = {
     # Labels decide which pods trust a bundle.
     f"clustertrustbundles.{GROUP}": (
         "attest",
@@ -85,7 +85,7 @@ def _may(authorization: AuthorizerChain, attributes: Attributes, *, verb: str) -
     )
 
 
-def _identify(spec: Tree, user: User) -> None:
+def _identify(spec: JsonObject, user: User) -> None:
     info = user.tree()
     for theirs, ours in IDENTITY.items():
         spec.pop(ours, None)
@@ -93,13 +93,13 @@ def _identify(spec: Tree, user: User) -> None:
             spec[ours] = info[theirs]
 
 
-def _signs(new: Tree, old: Tree) -> bool:
+def _signs(new: JsonObject, old: JsonObject) -> bool:
     """Whether a write to status is what only a signer does: a certificate, or the word that it failed."""
     after, before = new.get("status") or {}, old.get("status") or {}
     return after.get("certificate") != before.get("certificate") or _failed(after) != _failed(before)
 
 
-def _failed(status: Tree) -> bool:
+def _failed(status: JsonObject) -> bool:
     return any(condition.get("type") == "Failed" for condition in status.get("conditions") or ())
 
 

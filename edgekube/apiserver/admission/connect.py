@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 from urllib.parse import parse_qsl
 
 from edgekube.apiserver.admission.base import Attributes
-from edgekube.apiserver.request import Tree, truthy
+from edgekube.apiserver.request import truthy
 from edgekube.apiserver.request_context import RequestContext
+from edgekube.lib.json_types import JsonObject
 
 OPTION_KINDS: Mapping[tuple[str, str], str] = {
     ("pods", "exec"): "PodExecOptions",
@@ -36,9 +37,9 @@ async def connect(context: RequestContext, raw_query: str, *, path: str = "") ->
     await context.services.registry.admission.review(attributes)
 
 
-def options_of(kind: str, pairs: Sequence[tuple[str, str]]) -> Tree:
+def options_of(kind: str, pairs: Sequence[tuple[str, str]]) -> JsonObject:
     """Parse the options of a CONNECT request's query."""
-    tree: Tree = {"kind": kind, "apiVersion": "v1"}
+    tree: JsonObject = {"kind": kind, "apiVersion": "v1"}
     for name, value in pairs:
         if name in BOOLEAN_OPTIONS and truthy(value):
             tree[name] = True

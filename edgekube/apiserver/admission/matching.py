@@ -9,7 +9,7 @@ from edgekube.api.selectors import LabelMatcher, label_matcher
 from edgekube.api.types import meta_v1
 from edgekube.api.wildcards import matches_value
 from edgekube.apiserver.admission.base import Attributes
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 EXEMPT_RESOURCES = frozenset({
     "validatingwebhookconfigurations", "mutatingwebhookconfigurations", "validatingadmissionpolicies",
@@ -28,12 +28,12 @@ def is_exempt(attributes: Attributes) -> bool:
     }
 
 
-def rules_match(rules: Iterable[Tree], attributes: Attributes, versions: frozenset[str]) -> bool:
+def rules_match(rules: Iterable[JsonObject], attributes: Attributes, versions: frozenset[str]) -> bool:
     """Whether any rule matches this write; `versions` are all served versions of the resource (matchPolicy Equivalent)."""
     return any(_rule_matches(rule, attributes, versions) for rule in rules)
 
 
-def _rule_matches(rule: Tree, attributes: Attributes, versions: frozenset[str]) -> bool:
+def _rule_matches(rule: JsonObject, attributes: Attributes, versions: frozenset[str]) -> bool:
     row = attributes.target.row
     scope = rule.get("scope", "*")
     if scope != "*" and (scope == "Namespaced") != row.namespaced:
@@ -67,7 +67,7 @@ class Selectors:
     object: LabelMatcher
 
     @classmethod
-    def of(cls, tree: Tree) -> "Selectors":
+    def of(cls, tree: JsonObject) -> "Selectors":
         """Read `namespaceSelector` and `objectSelector`; absent ones match everything."""
         found = [
             label_matcher(msgspec.convert(tree.get(name) or {}, meta_v1.LabelSelector))

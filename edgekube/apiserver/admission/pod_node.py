@@ -10,7 +10,7 @@ from edgekube.api.pod_resources import amounts, of_pod
 from edgekube.api.resource import Key
 from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 TOPOLOGY_LABELS = ("topology.kubernetes.io/zone", "topology.kubernetes.io/region")
 
@@ -72,7 +72,7 @@ class PodResize:
             raise attributes.forbid(f"node didn't have enough allocatable resources: {'; '.join(short)}")
 
 
-def _features(spec: Tree, before: Tree) -> Iterator[str]:
+def _features(spec: JsonObject, before: JsonObject) -> Iterator[str]:
     if spec.get("resources") != before.get("resources"):
         yield RESIZE_POD_LEVEL
     for one, had in zip(spec.get("initContainers", ()), before.get("initContainers", ()), strict=False):

@@ -13,7 +13,7 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.registry.metadata import derived_name
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 CREATE = frozenset({"create"})
 PODS = frozenset({"pods"})
@@ -68,7 +68,7 @@ class ServiceAccount:
         return None
 
 
-def _mountable_secrets(spec: Tree) -> Iterator[tuple[str, str]]:
+def _mountable_secrets(spec: JsonObject) -> Iterator[tuple[str, str]]:
     """
     Yield the location and name of each Secret that `enforce-mountable-secrets` restricts.
 
@@ -88,7 +88,7 @@ def _mountable_secrets(spec: Tree) -> Iterator[tuple[str, str]]:
                 yield f"{called} {container['name']} with {where} referencing secret.secretName", name
 
 
-def _variables(container: Tree) -> Iterator[tuple[str, str]]:
+def _variables(container: JsonObject) -> Iterator[tuple[str, str]]:
     for variable in container.get("env") or ():
         if name := ((variable.get("valueFrom") or {}).get("secretKeyRef") or {}).get("name"):
             yield f"envVar {variable['name']}", name
@@ -122,7 +122,7 @@ def _check_secrets(attributes: Attributes, account: Mapping[str, Any]) -> None:
             raise attributes.forbid(f'imagePullSecrets[{number}].name="{reference.get("name")}" {why}')
 
 
-def mount_token(spec: Tree, account: str) -> None:
+def mount_token(spec: JsonObject, account: str) -> None:
     """Add the projected volume `kube-api-access-…` and mount it wherever its path is free; `account` is a UID."""
     containers = [*spec.get("initContainers", ()), *spec.get("containers", ())]
     bare = [
@@ -140,7 +140,7 @@ def mount_token(spec: Tree, account: str) -> None:
         container["volumeMounts"] = [*(container.get("volumeMounts") or ()), mount]
 
 
-def token_volume(name: str) -> Tree:
+def token_volume(name: str) -> JsonObject:
     """Return the volume in-cluster clients expect: token, ca.crt, namespace."""
     downward = {
         "items": [{"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}}]

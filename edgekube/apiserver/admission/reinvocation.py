@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 
 @dataclass(slots=True)
@@ -31,12 +31,12 @@ class ReinvocationContext:
         if again:
             self.ran.add(key)
 
-    def ended(self, obj: Tree) -> None:
+    def ended(self, obj: JsonObject) -> None:
         """Record the object after all ran; next to free when none has IfNeeded."""
         if self.ran:
             self.output = msgspec.json.encode(obj)
 
-    def needed(self, obj: Tree) -> set[Hashable]:
+    def needed(self, obj: JsonObject) -> set[Hashable]:
         """Return those that run again."""
         if self.ran and msgspec.json.encode(obj) != self.output:
             return self.due | self.ran

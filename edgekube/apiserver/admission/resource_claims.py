@@ -9,7 +9,7 @@ from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.authn.user import NODE_NAME_EXTRA
 from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 ADMIN_LABEL = "resource.kubernetes.io/admin-access"
 
@@ -77,7 +77,7 @@ def _admin_fields(attributes: Attributes) -> Iterator[str]:
                 yield f"status.allocation.devices.results[{at}].adminAccess"
 
 
-def _node_of(allocation: Tree) -> str | None:
+def _node_of(allocation: JsonObject) -> str | None:
     match allocation.get("nodeSelector"):
         case {"nodeSelectorTerms": [{"matchFields": [{"operator": "In", "values": [str(name)]}]}]}:
             return name

@@ -6,7 +6,7 @@ from edgekube.api import quantity
 from edgekube.api.kinds.node_v1 import RUNTIME_CLASSES
 from edgekube.api.resource import Key
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 
 class RuntimeClass:
@@ -34,7 +34,7 @@ class RuntimeClass:
         _schedule(attributes, spec, found.get("scheduling") or {})
 
     @staticmethod
-    def _overhead(attributes: Attributes, spec: Tree, found: Tree) -> None:
+    def _overhead(attributes: Attributes, spec: JsonObject, found: JsonObject) -> None:
         fixed = (found.get("overhead") or {}).get("podFixed") or {}
         if spec.get("overhead") and not _same(spec["overhead"], fixed):
             raise attributes.forbid(
@@ -46,13 +46,13 @@ class RuntimeClass:
             spec["overhead"] = dict(fixed)
 
 
-def _same(one: Tree, other: Tree) -> bool:
+def _same(one: JsonObject, other: JsonObject) -> bool:
     return {name: quantity.parse(value) for name, value in one.items()} == {
         name: quantity.parse(value) for name, value in other.items()
     }
 
 
-def _schedule(attributes: Attributes, spec: Tree, scheduling: Tree) -> None:
+def _schedule(attributes: Attributes, spec: JsonObject, scheduling: JsonObject) -> None:
     wanted, own = scheduling.get("nodeSelector") or {}, spec.get("nodeSelector") or {}
     for key, value in wanted.items():
         if own.get(key, value) != value:
@@ -65,7 +65,7 @@ def _schedule(attributes: Attributes, spec: Tree, scheduling: Tree) -> None:
         spec["tolerations"] = merged(spec.get("tolerations") or (), tolerations)
 
 
-def merged(own: Sequence[Tree], more: Sequence[Tree]) -> list[Tree]:
+def merged(own: Sequence[JsonObject], more: Sequence[JsonObject]) -> list[JsonObject]:
     """Return all tolerations, each once."""
     found = list(own)
     found += [toleration for toleration in more if toleration not in found]

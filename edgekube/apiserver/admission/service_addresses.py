@@ -32,8 +32,8 @@ from edgekube.apiserver.ipallocator.service_fields import (
     ports_of,
 )
 from edgekube.apiserver.registry.errors import invalid
-from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import utcnow
+from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +65,7 @@ class ServiceAddressAllocation:
             first, last, allocations=self.allocated_ports, band=static_port_band(last - first + 1)
         )
 
-    async def load(self, services: Iterable[Tree]) -> None:
+    async def load(self, services: Iterable[JsonObject]) -> None:
         """Mark the addresses of stored Services as allocated, and repair their IPAddress objects."""
         services = tuple(services)
         self.forget()
@@ -82,7 +82,7 @@ class ServiceAddressAllocation:
         self.ranges.retain((), math.inf)
         self.allocated_ports.retain((), math.inf)
 
-    async def repair(self, services: Callable[[], Awaitable[Iterable[Tree]]]) -> None:
+    async def repair(self, services: Callable[[], Awaitable[Iterable[JsonObject]]]) -> None:
         """Release leaked addresses every few minutes, until cancelled."""
         while True:
             await asyncio.sleep(REPAIR_SECONDS)
@@ -112,7 +112,7 @@ class ServiceAddressAllocation:
         if gone or ports:
             attributes.on_success.append(partial(self._give, attributes, gone, ports))
 
-    async def _address(self, attributes: Attributes, old: Tree) -> None:
+    async def _address(self, attributes: Attributes, old: JsonObject) -> None:
         spec = attributes.obj["spec"]
         if spec.get("type", "ClusterIP") == "ExternalName":
             return
@@ -135,7 +135,7 @@ class ServiceAddressAllocation:
         if asked:
             spec["clusterIP"], spec["clusterIPs"] = asked[0], asked
 
-    def _settle(self, attributes: Attributes, before: Tree | None) -> None:
+    def _settle(self, attributes: Attributes, before: JsonObject | None) -> None:
         """Find out which families it has; raises Invalid before any address is drawn."""
         spec = attributes.obj["spec"]
         ip_families.default_cluster_ips(spec, before)
@@ -177,7 +177,7 @@ class ServiceAddressAllocation:
             raise _invalid(attributes, "spec.clusterIPs", failed + "provided IP is already allocated")
         attributes.on_failure.append(partial(self.ranges.release, asked))
 
-    def _node_ports(self, attributes: Attributes, old: Tree) -> None:
+    def _node_ports(self, attributes: Attributes, old: JsonObject) -> None:
         spec, before = attributes.obj["spec"], old["spec"]
         if spec.get("type") not in {"NodePort", "LoadBalancer"}:
             return
@@ -195,7 +195,7 @@ class ServiceAddressAllocation:
             mine.add(number)
             port["nodePort"] = number
 
-    def _health_port(self, attributes: Attributes, old: Tree) -> None:
+    def _health_port(self, attributes: Attributes, old: JsonObject) -> None:
         spec, before = attributes.obj["spec"], old["spec"]
         if not needs_health_port(spec) or (needs_health_port(before) and before.get("healthCheckNodePort")):
             return

@@ -9,7 +9,7 @@ from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 CREATE = frozenset({"create"})
 CLAIMS = frozenset({"persistentvolumeclaims"})
@@ -63,7 +63,7 @@ class ClaimResize:
             )
 
 
-def _asked(claim: Tree) -> str:
+def _asked(claim: JsonObject) -> str:
     requests = ((claim.get("spec") or {}).get("resources") or {}).get("requests") or {}
     return str(requests.get("storage", ""))
 
@@ -110,7 +110,7 @@ class DefaultIngressClass:
             obj.setdefault("spec", {})["ingressClassName"] = found[0]["metadata"]["name"]
 
 
-async def _defaults(storage: ObjectStorage, row: AnyResource, marks: Sequence[str]) -> list[Tree]:
+async def _defaults(storage: ObjectStorage, row: AnyResource, marks: Sequence[str]) -> list[JsonObject]:
     """Return the classes marked as default, the newest first."""
     found = [
         tree

@@ -21,8 +21,8 @@ from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
+from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -64,16 +64,16 @@ def name_of(group: str, version: str) -> str:
     return f"{version}.{group}"
 
 
-def desired_api_services(rows: Iterable[AnyResource]) -> dict[str, Tree]:
+def desired_api_services(rows: Iterable[AnyResource]) -> dict[str, JsonObject]:
     """Return the APIServices of everything served, by name."""
-    found: dict[str, Tree] = {}
+    found: dict[str, JsonObject] = {}
     for row in rows:
         name = name_of(row.group, row.version)
         if name in found:
             continue
         usual = BUILT_IN if row.custom is None else CUSTOM
         group, version = PRIORITIES.get(name, usual)
-        spec: Tree = {"version": row.version, "groupPriorityMinimum": group, "versionPriority": version}
+        spec: JsonObject = {"version": row.version, "groupPriorityMinimum": group, "versionPriority": version}
         if row.group:
             spec["group"] = row.group
         labels = {AUTOMANAGED_LABEL: "onstart" if row.custom is None else "true"}
@@ -85,12 +85,12 @@ def desired_api_services(rows: Iterable[AnyResource]) -> dict[str, Tree]:
 class RegistrationPlan:
     """APIServices to create, replace and delete."""
 
-    create: Sequence[Tree]
-    replace: Sequence[Tree]
+    create: Sequence[JsonObject]
+    replace: Sequence[JsonObject]
     delete: Sequence[str]
 
 
-def plan(desired: Mapping[str, Tree], stored: Iterable[Tree]) -> RegistrationPlan:
+def plan(desired: Mapping[str, JsonObject], stored: Iterable[JsonObject]) -> RegistrationPlan:
     """Compare what should be there with what is."""
     there = {tree["metadata"]["name"]: tree for tree in stored}
     ours = {
@@ -149,5 +149,5 @@ def _action(name: str) -> WriteRequest:
     return WriteRequest(target=RequestTarget(API_SERVICES, "", name), user=SERVER_USER)
 
 
-def _with_spec(spec: Tree, stored: Tree) -> Tree:
+def _with_spec(spec: JsonObject, stored: JsonObject) -> JsonObject:
     return {**stored, "spec": spec}

@@ -19,9 +19,9 @@ from edgekube.apiserver.aggregation.extension_server import (
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.proxy.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.hosts import url_host
+from edgekube.lib.json_types import JsonObject
 
 if TYPE_CHECKING:
     import aiohttp
@@ -40,14 +40,14 @@ class Availability:
 
     reason: str
     message: str
-    resources: Sequence[Tree] | None = None
+    resources: Sequence[JsonObject] | None = None
 
     @property
     def available(self) -> bool:
         """Whether requests may be proxied there."""
         return self.resources is not None
 
-    def condition(self, old: Tree | None, now: str) -> Tree:
+    def condition(self, old: JsonObject | None, now: str) -> JsonObject:
         """Return the condition Available."""
         status = "True" if self.available else "False"
         since = old["lastTransitionTime"] if old and old["status"] == status else now

@@ -18,10 +18,10 @@ from edgekube.apiserver.discovery import ExtensionGroupVersion
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.clock import format_time, utcnow
+from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ class TrackedExtension:
 
     remote: ExtensionServer
     finding: Availability | None = None
-    resources: Sequence[Tree] = ()
+    resources: Sequence[JsonObject] = ()
     document: OpenApiDocument | None = None
     """Its OpenAPI document, as last downloaded."""
     looked: float = 0.0
@@ -128,7 +128,7 @@ class ApiServiceController:
                     name = event.entry.name
                     self._probing[name] = group.create_task(self._watch_over(name), name=f"probe-{name}")
 
-    def _note(self, api_service: Tree) -> bool:
+    def _note(self, api_service: JsonObject) -> bool:
         """Record which server serves a group version; False when it is this one."""
         remote = extension_server_of(api_service)
         if remote is None:
@@ -147,7 +147,7 @@ class ApiServiceController:
             self._stop(remote.name)
         return True
 
-    def _forget(self, api_service: Tree) -> None:
+    def _forget(self, api_service: JsonObject) -> None:
         spec = api_service["spec"]
         self._lose((spec.get("group", ""), spec["version"]), api_service["metadata"]["name"])
 
@@ -188,7 +188,7 @@ class ApiServiceController:
             extended.document = await self._documents.fetch(extended.remote, extended.document)
             extended.looked = now
 
-    async def _local(self, api_service: Tree) -> None:
+    async def _local(self, api_service: JsonObject) -> None:
         try:
             await self._tell(api_service["metadata"]["name"], LOCAL)
         except (StatusError, StoreUnavailable) as error:
@@ -205,7 +205,7 @@ class ApiServiceController:
         if old == desired:
             return
 
-        def update(tree: Tree) -> Tree:
+        def update(tree: JsonObject) -> JsonObject:
             others = [
                 c for c in (tree.get("status") or {}).get("conditions") or () if c["type"] != "Available"
             ]
@@ -216,6 +216,6 @@ class ApiServiceController:
         )
 
 
-def _available(api_service: Tree) -> Tree | None:
+def _available(api_service: JsonObject) -> JsonObject | None:
     conditions = (api_service.get("status") or {}).get("conditions") or ()
     return next((condition for condition in conditions if condition["type"] == "Available"), None)

@@ -10,8 +10,8 @@ from pathlib import Path
 from urllib.parse import quote
 
 from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.request import Tree
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.json_types import JsonObject
 
 REMOTE_HEADER_PREFIX = "x-remote-"
 """Headers that only a front proxy may send: what a client sends of them is dropped."""
@@ -54,7 +54,7 @@ class ExtensionServer:
         return f"/apis/{self.group}/{self.version}"
 
 
-def extension_server_of(api_service: Tree) -> ExtensionServer | None:
+def extension_server_of(api_service: JsonObject) -> ExtensionServer | None:
     """Return the extension server of an APIService; None when this server serves it itself."""
     spec = api_service["spec"]
     service = spec.get("service")

@@ -17,7 +17,7 @@ import msgspec
 from edgekube.api.errors import StatusError
 from edgekube.apiserver.aggregation.availability import AvailabilityProber
 from edgekube.apiserver.aggregation.extension_server import ExtensionServer
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)
 
@@ -111,7 +111,7 @@ def _read(body: bytes, remote: ExtensionServer, *, tag: str, newer: bool) -> Ope
     )  # fmt: skip
 
 
-def _packed(tree: Tree) -> bytes:
+def _packed(tree: JsonObject) -> bytes:
     return gzip.compress(msgspec.json.encode(tree), COMPRESSION_LEVEL)
 
 

@@ -23,7 +23,6 @@ from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.versions import (
     Convert,
@@ -34,6 +33,7 @@ from edgekube.apiserver.versions import (
 )
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.clock import format_time, utcnow
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.workers import WorkerThreads
 from edgekube.store.base import StoreUnavailable
 
@@ -44,11 +44,11 @@ RETRY_SECONDS = 1.0
 CLEANUP_SECONDS = 1.0
 """Until a definition that still has objects is looked at again."""
 
-Compile = Callable[[Tree], Mapping[str, Rules]]
+Compile = Callable[[JsonObject], Mapping[str, Rules]]
 """Returns the CEL rules of a definition's versions."""
 
 
-def compile_rules(definition: Tree) -> Mapping[str, Rules]:
+def compile_rules(definition: JsonObject) -> Mapping[str, Rules]:
     """Compile the rules of every version that has any."""
     found = {}
     for version in definition["spec"]["versions"]:
@@ -58,7 +58,7 @@ def compile_rules(definition: Tree) -> Mapping[str, Rules]:
     return found
 
 
-Converter = Callable[[Tree], Convert]
+Converter = Callable[[JsonObject], Convert]
 """Returns the conversion of a definition with strategy Webhook."""
 
 
@@ -89,13 +89,13 @@ class CrdController:
             if crd_status.is_established(definition):
                 await self._serve(definition)
 
-    def schema_of(self, row: AnyResource) -> Tree:
+    def schema_of(self, row: AnyResource) -> JsonObject:
         """Return a version's schema with its descriptions."""
         entry = self._caches.of(DEFINITIONS).get("", f"{row.plural}.{row.group}")
         versions = msgspec.json.decode(entry.raw)["spec"]["versions"] if entry else ()
         for version in versions:
             if version["name"] == row.version:
-                schema: Tree = (version.get("schema") or {}).get("openAPIV3Schema") or ANY_OBJECT
+                schema: JsonObject = (version.get("schema") or {}).get("openAPIV3Schema") or ANY_OBJECT
                 return schema
         return ANY_OBJECT
 
@@ -133,7 +133,7 @@ class CrdController:
                     # One definition that breaks us must not stop the others.
                     log.exception("CustomResourceDefinition %s", name)
 
-    async def _changed(self, definition: Tree, group: asyncio.TaskGroup) -> None:
+    async def _changed(self, definition: JsonObject, group: asyncio.TaskGroup) -> None:
         meta = definition["metadata"]
         if "deletionTimestamp" in meta:
             if crd_status.FINALIZER in (meta.get("finalizers") or ()) and meta["name"] not in self._cleaning:
@@ -154,7 +154,7 @@ class CrdController:
         own = {id(row) for row in (self._served[name].rows if name in self._served else ())}
         return [row for row in self._scheme if id(row) not in own]
 
-    async def _serve(self, definition: Tree) -> None:
+    async def _serve(self, definition: JsonObject) -> None:
         name, mark = definition["metadata"]["name"], fingerprint(definition)
         before = self._served.get(name)
         if before is not None and before.print == mark:
@@ -177,14 +177,14 @@ class CrdController:
         self._served[name] = _ServedDefinition(rows, mark)
 
     @staticmethod
-    def _storage_row(definition: Tree, rules: Mapping[str, Rules]) -> AnyResource:
+    def _storage_row(definition: JsonObject, rules: Mapping[str, Rules]) -> AnyResource:
         """Return the row objects are kept by, whether that version is served or not."""
         stored = storage_version(definition)
         every = [{**version, "served": True} for version in definition["spec"]["versions"]]
         rows = rows_of({**definition, "spec": {**definition["spec"], "versions": every}}, rules=rules)
         return next(row for row in rows if row.version == stored)
 
-    def _view(self, definition: Tree, rows: Sequence[AnyResource], storage: AnyResource) -> None:
+    def _view(self, definition: JsonObject, rows: Sequence[AnyResource], storage: AnyResource) -> None:
         single = len(definition["spec"]["versions"]) == 1
         stored = (definition.get("status") or {}).get("storedVersions") or ()
         if single and set(stored) <= {storage.version}:
@@ -235,7 +235,7 @@ class CrdController:
             return False
         return True
 
-    async def _delete_objects(self, definition: Tree) -> int:
+    async def _delete_objects(self, definition: JsonObject) -> int:
         """Return how many are left, those with finalizers."""
         name = definition["metadata"]["name"]
         if name not in self._served and not crd_status.is_established(definition):
@@ -250,7 +250,7 @@ class CrdController:
         return len(await self._registry.storage.list_stored(row, ""))
 
     async def _release(self, name: str) -> None:
-        def released(tree: Tree) -> Tree:
+        def released(tree: JsonObject) -> JsonObject:
             meta = tree["metadata"]
             meta["finalizers"] = [f for f in meta.get("finalizers") or () if f != crd_status.FINALIZER]
             return tree
@@ -259,8 +259,8 @@ class CrdController:
             WriteRequest(target=RequestTarget(DEFINITIONS, "", name), user=SERVER_USER), released
         )
 
-    async def _write_status(self, name: str, status: Tree, *, version: str = "") -> None:
-        def update(tree: Tree) -> Tree:
+    async def _write_status(self, name: str, status: JsonObject, *, version: str = "") -> None:
+        def update(tree: JsonObject) -> JsonObject:
             if version not in {"", tree["metadata"]["resourceVersion"]}:
                 return tree
             return {**tree, "status": {**(tree.get("status") or {}), **status}}

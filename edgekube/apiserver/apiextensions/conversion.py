@@ -6,21 +6,21 @@ from collections.abc import Callable
 import msgspec
 
 from edgekube.api.errors import InternalError
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.versions import Convert
 from edgekube.apiserver.webhook_client import WebhookClient, WebhookError
+from edgekube.lib.json_types import JsonObject
 
 TIMEOUT_SECONDS = 30.0
 MUTABLE_METADATA = frozenset({"labels", "annotations"})
 
 
-def webhook_converter(client: WebhookClient) -> Callable[[Tree], Convert]:
+def webhook_converter(client: WebhookClient) -> Callable[[JsonObject], Convert]:
     """Return what makes the conversion of a definition with strategy Webhook."""
 
-    def of(definition: Tree) -> Convert:
+    def of(definition: JsonObject) -> Convert:
         config = definition["spec"]["conversion"]["webhook"]["clientConfig"]
 
-        async def convert(trees: list[Tree], api_version: str) -> list[Tree]:
+        async def convert(trees: list[JsonObject], api_version: str) -> list[JsonObject]:
             others = [tree for tree in trees if tree.get("apiVersion") != api_version]
             if not others:
                 return trees
@@ -32,7 +32,9 @@ def webhook_converter(client: WebhookClient) -> Callable[[Tree], Convert]:
     return of
 
 
-async def _ask(client: WebhookClient, config: Tree, trees: list[Tree], api_version: str) -> list[Tree]:
+async def _ask(
+    client: WebhookClient, config: JsonObject, trees: list[JsonObject], api_version: str
+) -> list[JsonObject]:
     uid = str(uuid.uuid4())
     request = {"uid": uid, "desiredAPIVersion": api_version, "objects": trees}
     body = {"kind": "ConversionReview", "apiVersion": "apiextensions.k8s.io/v1", "request": request}
@@ -53,7 +55,7 @@ async def _ask(client: WebhookClient, config: Tree, trees: list[Tree], api_versi
     return [_kept(old, new, api_version, head) for old, new in zip(trees, found, strict=True)]
 
 
-def _kept(old: Tree, new: object, api_version: str, head: str) -> Tree:
+def _kept(old: JsonObject, new: object, api_version: str, head: str) -> JsonObject:
     """Return the converted object; of the metadata a webhook may change labels and annotations only."""
     if (
         not isinstance(new, dict)

@@ -6,13 +6,13 @@ from edgekube.api.conditions import is_condition_true
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.apiextensions.resources import storage_version
 from edgekube.apiserver.registry.deletion import CRD_FINALIZER
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 ACCEPTED, ESTABLISHED, TERMINATING = "NamesAccepted", "Established", "Terminating"
 FINALIZER = CRD_FINALIZER
 
 
-def naming_status(definition: Tree, others: Iterable[AnyResource], now: str) -> Tree:
+def naming_status(definition: JsonObject, others: Iterable[AnyResource], now: str) -> JsonObject:
     """Return the status with conditions NamesAccepted and Established; names are unique within a group."""
     spec, status = definition["spec"], definition.get("status") or {}
     desired, group = spec["names"], spec["group"]
@@ -45,19 +45,21 @@ def naming_status(definition: Tree, others: Iterable[AnyResource], now: str) -> 
     return {"conditions": conditions, "acceptedNames": accepted, "storedVersions": stored, **seen}
 
 
-def is_established(definition: Tree) -> bool:
+def is_established(definition: JsonObject) -> bool:
     """Whether the definition's resources are served."""
     return is_condition_true(definition, ESTABLISHED)
 
 
-def terminating_status(status: Tree, reason: str, message: str, now: str, *, done: bool = False) -> Tree:
+def terminating_status(
+    status: JsonObject, reason: str, message: str, now: str, *, done: bool = False
+) -> JsonObject:
     """Return the status while its objects are deleted, or after."""
     conditions = list(status.get("conditions") or ())
     _say(conditions, TERMINATING, ("False" if done else "True", reason, message), now)
     return {**status, "conditions": conditions}
 
 
-def _taken(desired: Tree, rows: Iterable[AnyResource]) -> tuple[str, str] | None:
+def _taken(desired: JsonObject, rows: Iterable[AnyResource]) -> tuple[str, str] | None:
     """Return the reason and name of the first conflict, None without one."""
     rows = tuple(rows)
     plurals = {
@@ -76,7 +78,7 @@ def _taken(desired: Tree, rows: Iterable[AnyResource]) -> tuple[str, str] | None
     return None
 
 
-def _say(conditions: list[Tree], kind: str, verdict: tuple[str, str, str], now: str) -> None:
+def _say(conditions: list[JsonObject], kind: str, verdict: tuple[str, str, str], now: str) -> None:
     status, reason, message = verdict
     for number, old in enumerate(conditions):
         if old["type"] == kind:
@@ -86,6 +88,6 @@ def _say(conditions: list[Tree], kind: str, verdict: tuple[str, str, str], now: 
     conditions.append(_condition(kind, (status, reason, message), now))
 
 
-def _condition(kind: str, verdict: tuple[str, str, str], since: str) -> Tree:
+def _condition(kind: str, verdict: tuple[str, str, str], since: str) -> JsonObject:
     status, reason, message = verdict
     return {"type": kind, "status": status, "lastTransitionTime": since, "reason": reason, "message": message}

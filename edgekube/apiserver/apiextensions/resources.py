@@ -7,10 +7,10 @@ import msgspec
 from edgekube.api import jsonpath, structural
 from edgekube.api.custom_resources import ANY_OBJECT, CustomKind, PrinterColumn, Rules, ScalePaths
 from edgekube.api.resource import AnyResource, Resource, Scope
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 
-def rows_of(definition: Tree, *, rules: Mapping[str, Rules] | None = None) -> Sequence[AnyResource]:
+def rows_of(definition: JsonObject, *, rules: Mapping[str, Rules] | None = None) -> Sequence[AnyResource]:
     """Return a row for every served version, the preferred one first; `rules` are CEL rules by version."""
     spec = definition["spec"]
     served = [version for version in spec["versions"] if version.get("served")]
@@ -18,13 +18,13 @@ def rows_of(definition: Tree, *, rules: Mapping[str, Rules] | None = None) -> Se
     return [_row(definition, version, (rules or {}).get(version["name"])) for version in served]
 
 
-def storage_version(definition: Tree) -> str:
+def storage_version(definition: JsonObject) -> str:
     """Return the version objects are stored in."""
     name: str = next(version["name"] for version in definition["spec"]["versions"] if version.get("storage"))
     return name
 
 
-def _row(definition: Tree, version: Tree, rules: Rules | None) -> AnyResource:
+def _row(definition: JsonObject, version: JsonObject, rules: Rules | None) -> AnyResource:
     spec, accepted = definition["spec"], accepted_names(definition)
     subresources = version.get("subresources") or {}
     return Resource(
@@ -36,13 +36,13 @@ def _row(definition: Tree, version: Tree, rules: Rules | None) -> AnyResource:
     )  # fmt: skip
 
 
-def accepted_names(definition: Tree) -> Tree:
+def accepted_names(definition: JsonObject) -> JsonObject:
     """Return the accepted names, or those of the spec while none are accepted."""
-    accepted: Tree = (definition.get("status") or {}).get("acceptedNames") or {}
+    accepted: JsonObject = (definition.get("status") or {}).get("acceptedNames") or {}
     return accepted if accepted.get("plural") else definition["spec"]["names"]
 
 
-def _kind(definition: Tree, version: Tree, rules: Rules | None) -> CustomKind:
+def _kind(definition: JsonObject, version: JsonObject, rules: Rules | None) -> CustomKind:
     schema = (version.get("schema") or {}).get("openAPIV3Schema") or ANY_OBJECT
     scale = (version.get("subresources") or {}).get("scale")
     chosen = [field["jsonPath"] for field in version.get("selectableFields") or ()]
@@ -59,7 +59,7 @@ def _kind(definition: Tree, version: Tree, rules: Rules | None) -> CustomKind:
     )
 
 
-def _deprecation(spec: Tree, version: Tree) -> str:
+def _deprecation(spec: JsonObject, version: JsonObject) -> str:
     group, kind, own = spec["group"], spec["names"]["kind"], version["name"]
     current = (one["name"] for one in spec["versions"] if one.get("served") and not one.get("deprecated"))
     best = min((own, *current), key=priority)
@@ -67,14 +67,14 @@ def _deprecation(spec: Tree, version: Tree) -> str:
     return str(version.get("deprecationWarning", f"{group}/{own} {kind} is deprecated{advice}"))
 
 
-def _column(column: Tree) -> PrinterColumn:
+def _column(column: JsonObject) -> PrinterColumn:
     return PrinterColumn(
         column["name"], column["type"], column["jsonPath"], column.get("format", ""),
         column.get("description", ""), column.get("priority", 0),
     )  # fmt: skip
 
 
-def _scale(scale: Tree) -> ScalePaths:
+def _scale(scale: JsonObject) -> ScalePaths:
     return ScalePaths(
         jsonpath.fields(scale["specReplicasPath"]) or (),
         jsonpath.fields(scale["statusReplicasPath"]) or (),
@@ -94,7 +94,7 @@ def priority(version: str) -> tuple[int, int, int, str]:
     return 3, 0, 0, version
 
 
-def fingerprint(definition: Tree) -> bytes:
+def fingerprint(definition: JsonObject) -> bytes:
     """Return a digest of all that the rows are made from."""
     return msgspec.json.encode([
         definition["spec"], accepted_names(definition), bool(definition["metadata"].get("deletionTimestamp")),

@@ -13,8 +13,8 @@ from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.request import Request, Response
 from edgekube.lib.clock import format_micro_time, utcnow
 from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 BODIES_OF_LEVEL = {"Request": ("request",), "RequestResponse": ("request", "response")}
 AUDIT_ID = re.compile(r"[ -~]{1,64}")
 """What a client may choose: it goes back as a header."""
@@ -63,10 +63,10 @@ class Auditor:
         return None if rule.level == "None" else AuditContext(self.sink, rule, request, access)
 
 
-def _first(rule: Rule, request: Request, access: AccessRequest) -> Tree:
+def _first(rule: Rule, request: Request, access: AccessRequest) -> JsonObject:
     query = "&".join(f"{name}={value}" for name, value in request.query.items())
     chosen = request.headers.get("audit-id", "")
-    event: Tree = {
+    event: JsonObject = {
         "kind": "Event",
         "apiVersion": "audit.k8s.io/v1",
         "level": rule.level,
@@ -87,8 +87,8 @@ def _first(rule: Rule, request: Request, access: AccessRequest) -> Tree:
     return event
 
 
-def _answer(rule: Rule, request: Request, response: Response) -> Tree:
-    found: Tree = {"responseStatus": {"metadata": {}, "code": response.code}}
+def _answer(rule: Rule, request: Request, response: Response) -> JsonObject:
+    found: JsonObject = {"responseStatus": {"metadata": {}, "code": response.code}}
     if response.code >= 400 and (tree := _tree(response.body)):
         found["responseStatus"] |= {
             name: tree[name] for name in ("status", "message", "reason") if name in tree
@@ -102,7 +102,7 @@ def _answer(rule: Rule, request: Request, response: Response) -> Tree:
     return found
 
 
-def _tree(body: bytes) -> Tree:
+def _tree(body: bytes) -> JsonObject:
     """Return a JSON object; {} for anything else."""
     try:
         tree = decode_json(body) if body else None
@@ -111,7 +111,7 @@ def _tree(body: bytes) -> Tree:
     return tree if isinstance(tree, dict) else {}
 
 
-def _strip(tree: Tree) -> None:
+def _strip(tree: JsonObject) -> None:
     items = tree.get("items")
     for each in (tree, *(items if isinstance(items, list) else ())):
         if isinstance(each, dict) and isinstance(each.get("metadata"), dict):

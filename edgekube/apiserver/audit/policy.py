@@ -8,11 +8,11 @@ from edgekube.api.wildcards import matches_url
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.json_types import JsonObject
 
 LEVELS = ("None", "Metadata", "Request", "RequestResponse")
 STAGES = ("RequestReceived", "ResponseStarted", "ResponseComplete", "Panic")
 ALL = "*"
-Tree = dict[str, Any]
 
 
 class InvalidAuditPolicy(EdgekubeError):
@@ -24,7 +24,7 @@ class Rule:
     """One rule of a policy; the first that matches decides."""
 
     level: str
-    tree: Tree
+    tree: JsonObject
     omitted: frozenset[str]
     bare: bool
     """Whether managedFields are left out."""
@@ -85,7 +85,7 @@ def _stages(value: Any, where: str) -> frozenset[str]:
     return stages
 
 
-def _matches(rule: Tree, user: User, access: AccessRequest) -> bool:
+def _matches(rule: JsonObject, user: User, access: AccessRequest) -> bool:
     if (users := rule.get("users")) and user.name not in users:
         return False
     if (groups := rule.get("userGroups")) and not set(groups) & set(user.groups):
@@ -99,13 +99,13 @@ def _matches(rule: Tree, user: User, access: AccessRequest) -> bool:
     return True
 
 
-def _resource(rule: Tree, access: AccessRequest) -> bool:
+def _resource(rule: JsonObject, access: AccessRequest) -> bool:
     if (namespaces := rule.get("namespaces")) and access.namespace not in namespaces:
         return False
     return not rule.get("resources") or any(_group(each, access) for each in rule["resources"])
 
 
-def _group(tree: Tree, access: AccessRequest) -> bool:
+def _group(tree: JsonObject, access: AccessRequest) -> bool:
     if tree.get("group", "") != access.group:
         return False
     if (names := tree.get("resourceNames")) and access.name not in names:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 API = "flowcontrol.apiserver.k8s.io/v1"
 AUTO_UPDATE = "apf.kubernetes.io/autoupdate-spec"
@@ -41,12 +41,12 @@ _SCHEMAS: Sequence[tuple[str, str, int, str, tuple[str, ...], Sequence[tuple[str
 """Name, priority level, precedence, distinguisher, subjects, and resource rules or paths; (): everything."""
 
 
-def levels() -> Iterator[Tree]:
+def levels() -> Iterator[JsonObject]:
     """Yield the PriorityLevelConfigurations."""
     exempt = {"type": "Exempt", "exempt": {"nominalConcurrencyShares": 0, "lendablePercent": 0}}
     yield _object("PriorityLevelConfiguration", "exempt", exempt)
     for name, (shares, lendable, queuing) in _LEVELS.items():
-        response: Tree = {"type": "Reject"}
+        response: JsonObject = {"type": "Reject"}
         if queuing is not None:
             sizes = zip(("queues", "handSize", "queueLengthLimit"), queuing, strict=True)
             response = {"type": "Queue", "queuing": dict(sizes)}
@@ -58,16 +58,16 @@ def levels() -> Iterator[Tree]:
         yield _object("PriorityLevelConfiguration", name, {"type": "Limited", "limited": limited})
 
 
-def schemas() -> Iterator[Tree]:
+def schemas() -> Iterator[JsonObject]:
     """Yield the FlowSchemas."""
     for name, level, precedence, by, subjects, what in _SCHEMAS:
-        rule: Tree = {"subjects": [_subject(subject) for subject in subjects]}
+        rule: JsonObject = {"subjects": [_subject(subject) for subject in subjects]}
         if not isinstance(what, str):
             rule["resourceRules"] = [_resources(*each) for each in what or (("*", "*", "*"),)]
         if not what or isinstance(what, str):
             urls = what.split(",") if isinstance(what, str) else ["*"]
             rule["nonResourceRules"] = [{"verbs": ["get"] if what else ["*"], "nonResourceURLs": urls}]
-        spec: Tree = {
+        spec: JsonObject = {
             "matchingPrecedence": precedence,
             "priorityLevelConfiguration": {"name": level},
             "rules": [rule],
@@ -77,12 +77,12 @@ def schemas() -> Iterator[Tree]:
         yield _object("FlowSchema", name, spec)
 
 
-def _object(kind: str, name: str, spec: Tree) -> Tree:
+def _object(kind: str, name: str, spec: JsonObject) -> JsonObject:
     meta = {"name": name, "annotations": {AUTO_UPDATE: "true"}}
     return {"apiVersion": API, "kind": kind, "metadata": meta, "spec": spec}
 
 
-def _subject(text: str) -> Tree:
+def _subject(text: str) -> JsonObject:
     kind, _, name = text.partition(" ")
     if kind == "ServiceAccount":
         namespace, _, account = name.partition(":")
@@ -90,7 +90,7 @@ def _subject(text: str) -> Tree:
     return {"kind": kind, kind.lower(): {"name": name}}
 
 
-def _resources(verbs: str, group: str, resources: str) -> Tree:
+def _resources(verbs: str, group: str, resources: str) -> JsonObject:
     return {
         "verbs": verbs.split(","), "apiGroups": [group], "resources": resources.split(","),
         "clusterScope": True, "namespaces": ["*"],

@@ -20,8 +20,8 @@ from edgekube.apiserver.flowcontrol.flow_schemas import (
     schema_of,
 )
 from edgekube.apiserver.flowcontrol.queueset import QueueSet
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
 
 TOTAL_SEATS = 300
@@ -171,11 +171,11 @@ class FlowDispatcher:
         self._schemas = sorted(map(schema_of, schemas), key=lambda each: (each.precedence, each.name))
         self._known.clear()
 
-    def _trees(self, row: AnyResource) -> list[Tree]:
+    def _trees(self, row: AnyResource) -> list[JsonObject]:
         return [msgspec.json.decode(entry.raw) for entry in self._caches.of(row).page().entries]
 
 
-def _merged(found: list[Tree], desired: list[Tree]) -> list[Tree]:
+def _merged(found: list[JsonObject], desired: list[JsonObject]) -> list[JsonObject]:
     names = {tree["metadata"]["name"] for tree in found}
     missing = MANDATORY - names
     return [*found, *(tree for tree in desired if tree["metadata"]["name"] in missing)]

@@ -8,7 +8,7 @@ from edgekube.api.wildcards import matches_url, matches_value
 from edgekube.apiserver.authn.user import SERVICE_ACCOUNT_PREFIX, User
 from edgekube.apiserver.authz import AccessRequest
 from edgekube.apiserver.flowcontrol.queueset import QueuingConfig
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 ALL = "*"
 MAX_QUEUES = 1024
@@ -24,7 +24,7 @@ class FlowSchema:
     level: str
     precedence: int
     by: str
-    rules: Sequence[Tree]
+    rules: Sequence[JsonObject]
 
     def matches(self, user: User, access: AccessRequest) -> bool:
         """Whether one of the rules matches user and request."""
@@ -47,7 +47,7 @@ class PriorityLevel:
     queuing: QueuingConfig | None
 
 
-def schema_of(tree: Tree) -> FlowSchema:
+def schema_of(tree: JsonObject) -> FlowSchema:
     """Read a FlowSchema."""
     spec, meta = tree["spec"], tree["metadata"]
     return FlowSchema(
@@ -57,7 +57,7 @@ def schema_of(tree: Tree) -> FlowSchema:
     )  # fmt: skip
 
 
-def priority_levels_of(trees: Sequence[Tree], seats: int) -> list[PriorityLevel]:
+def priority_levels_of(trees: Sequence[JsonObject], seats: int) -> list[PriorityLevel]:
     """Read PriorityLevelConfigurations, and divide `seats` among them by their shares."""
     limited = {tree["metadata"]["name"]: tree["spec"].get("limited") or {} for tree in trees}
     shares = {name: spec.get("nominalConcurrencyShares", 30) for name, spec in limited.items()}
@@ -72,7 +72,7 @@ def priority_levels_of(trees: Sequence[Tree], seats: int) -> list[PriorityLevel]
     return found
 
 
-def _queuing_config(limited: Tree, seats: int) -> QueuingConfig:
+def _queuing_config(limited: JsonObject, seats: int) -> QueuingConfig:
     response = limited.get("limitResponse") or {}
     if response.get("type") != "Queue":
         return QueuingConfig(seats)
@@ -85,7 +85,7 @@ def _queuing_config(limited: Tree, seats: int) -> QueuingConfig:
     )
 
 
-def _subject(subject: Tree, user: User) -> bool:
+def _subject(subject: JsonObject, user: User) -> bool:
     match subject.get("kind"):
         case "User":
             return subject["user"]["name"] in {ALL, user.name}
@@ -98,7 +98,7 @@ def _subject(subject: Tree, user: User) -> bool:
     return False
 
 
-def _request(rule: Tree, access: AccessRequest) -> bool:
+def _request(rule: JsonObject, access: AccessRequest) -> bool:
     if not access.plural:
         return any(
             matches_value(each["verbs"], access.verb)

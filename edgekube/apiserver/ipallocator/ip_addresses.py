@@ -16,8 +16,8 @@ from edgekube.api.resource import Durability, Key
 from edgekube.apiserver.codec import encode
 from edgekube.apiserver.ipallocator.service_fields import addresses_of
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import format_time, parse_datetime
+from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import KeyExists, RevisionMismatch, StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ MANAGED_BY_LABEL = "ipaddress.kubernetes.io/managed-by"
 MANAGER = "ipallocator.k8s.io"
 
 
-def new_ip_address(address: str, owner: Key, now: datetime) -> Tree:
+def new_ip_address(address: str, owner: Key, now: datetime) -> JsonObject:
     """Return the IPAddress of a Service."""
     family = "IPv6" if ":" in address else "IPv4"
     return {
@@ -44,7 +44,7 @@ def new_ip_address(address: str, owner: Key, now: datetime) -> Tree:
     }  # fmt: skip
 
 
-def owner_of(address: Tree) -> Key | None:
+def owner_of(address: JsonObject) -> Key | None:
     """Return the Service of an IPAddress; None when another controller manages it."""
     if (address["metadata"].get("labels") or {}).get(MANAGED_BY_LABEL) != MANAGER:
         return None
@@ -60,7 +60,7 @@ class RepairPlan:
     stale: Sequence[str]
 
 
-def plan(services: Iterable[Tree], addresses: Iterable[Tree], before: datetime) -> RepairPlan:
+def plan(services: Iterable[JsonObject], addresses: Iterable[JsonObject], before: datetime) -> RepairPlan:
     """Compare; objects made since `before` may be those of writes under way."""
     wanted = {
         address: Key(service["metadata"]["namespace"], service["metadata"]["name"])
@@ -85,7 +85,7 @@ class AddressRegistry:
     def __init__(self, storage: ObjectStorage) -> None:
         self._storage = storage
 
-    async def all(self) -> Iterable[Tree]:
+    async def all(self) -> Iterable[JsonObject]:
         """Return every IPAddress."""
         return await self._storage.all(IP_ADDRESSES)
 
@@ -115,7 +115,7 @@ class AddressRegistry:
         except StoreUnavailable as error:
             log.warning("IPAddress %s: %s; deleting it later", address, error)
 
-    async def repair(self, services: Sequence[Tree], now: datetime, grace: timedelta) -> None:
+    async def repair(self, services: Sequence[JsonObject], now: datetime, grace: timedelta) -> None:
         """Make IPAddress objects agree with the Services."""
         addresses = tuple(await self.all())
         owners = {address["metadata"]["name"]: owner_of(address) for address in addresses}

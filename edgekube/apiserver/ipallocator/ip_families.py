@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from edgekube.apiserver.ipallocator.cluster_ips import family_of
 from edgekube.apiserver.ipallocator.service_fields import HEADLESS
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 DUAL_STACK = ("IPv4", "IPv6")
 SINGLE, REQUIRE = "SingleStack", "RequireDualStack"
@@ -24,7 +24,7 @@ class AllocationError:
     message: str
 
 
-def default_cluster_ips(spec: Tree, before: Tree | None) -> None:
+def default_cluster_ips(spec: JsonObject, before: JsonObject | None) -> None:
     """Set clusterIPs from clusterIP, and what an update leaves out from the old spec `before`."""
     addresses = list(spec.get("clusterIPs") or ([spec["clusterIP"]] if spec.get("clusterIP") else ()))
     if before is not None and before.get("type") != "ExternalName":
@@ -35,7 +35,7 @@ def default_cluster_ips(spec: Tree, before: Tree | None) -> None:
         spec["clusterIPs"] = addresses
 
 
-def default_ip_families(spec: Tree, cluster: Sequence[str]) -> AllocationError | None:
+def default_ip_families(spec: JsonObject, cluster: Sequence[str]) -> AllocationError | None:
     """Set ipFamilies and ipFamilyPolicy; `cluster` has its families, the primary first."""
     addresses = list(spec.get("clusterIPs") or ())
     families = list(spec.get("ipFamilies") or ())
@@ -57,13 +57,13 @@ def default_ip_families(spec: Tree, cluster: Sequence[str]) -> AllocationError |
     return None
 
 
-def _finish(spec: Tree, families: list[str], policy: str, possible: Sequence[str]) -> None:
+def _finish(spec: JsonObject, families: list[str], policy: str, possible: Sequence[str]) -> None:
     if policy != SINGLE and len(families) == 1:
         families = [*families, *(family for family in possible if family not in families)]
     spec["ipFamilies"], spec["ipFamilyPolicy"] = families, policy
 
 
-def _carried(spec: Tree, before: Tree, addresses: list[str]) -> list[str]:
+def _carried(spec: JsonObject, before: JsonObject, addresses: list[str]) -> list[str]:
     """Keep what an update leaves out; return its addresses. A change to SingleStack drops the second address."""
     had = list(before.get("clusterIPs") or ())
     for field in ("ipFamilyPolicy", "ipFamilies"):

@@ -20,10 +20,10 @@ from edgekube.apiserver.ipallocator.cluster_ips import DEFAULT_CIDR, ClusterIpAl
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.clock import format_time, utcnow
+from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -39,16 +39,16 @@ IN_USE = (
 )  # fmt: skip
 
 
-def networks_of(cidr: Tree) -> Sequence[Network]:
+def networks_of(cidr: JsonObject) -> Sequence[Network]:
     """Return a ServiceCIDR's networks."""
     return [ipaddress.ip_network(text) for text in cidr["spec"]["cidrs"]]
 
 
-def ready_conditions(cidr: Tree, desired: tuple[str, str, str], now: str) -> list[Tree]:
+def ready_conditions(cidr: JsonObject, desired: tuple[str, str, str], now: str) -> list[JsonObject]:
     """Return its conditions with `desired` as Ready (status, reason, message)."""
     status, reason, message = desired
     before = (cidr.get("status") or {}).get("conditions") or []
-    old: Tree = next((condition for condition in before if condition["type"] == "Ready"), {})
+    old: JsonObject = next((condition for condition in before if condition["type"] == "Ready"), {})
     since = old.get("lastTransitionTime", now) if old.get("status") == status else now
     ready = {
         "lastTransitionTime": since, "message": message, "reason": reason, "status": status, "type": "Ready",
@@ -119,14 +119,14 @@ class ServiceCidrController:
         with suppress(AlreadyExists):
             await self._registry.create(WriteRequest(target=target, user=SERVER_USER), tree)
 
-    def _range(self, cidr: Tree) -> None:
+    def _range(self, cidr: JsonObject) -> None:
         meta = cidr["metadata"]
         if "deletionTimestamp" in meta:
             self._ranges.remove_cidr(meta["name"])
         else:
             self._ranges.add_cidr(meta["name"], networks_of(cidr))
 
-    async def _changed(self, cidr: Tree, group: asyncio.TaskGroup) -> None:
+    async def _changed(self, cidr: JsonObject, group: asyncio.TaskGroup) -> None:
         meta = cidr["metadata"]
         name, ours = meta["name"], FINALIZER in (meta.get("finalizers") or ())
         self._range(cidr)
@@ -168,7 +168,7 @@ class ServiceCidrController:
         return True
 
     async def _finalizers(self, name: str, *, add: bool) -> None:
-        def update(tree: Tree) -> Tree:
+        def update(tree: JsonObject) -> JsonObject:
             meta = tree["metadata"]
             others = [finalizer for finalizer in meta.get("finalizers") or () if finalizer != FINALIZER]
             meta["finalizers"] = [*others, FINALIZER] if add else others
@@ -177,12 +177,12 @@ class ServiceCidrController:
         target = RequestTarget(SERVICE_CIDRS, "", name)
         await self._registry.guaranteed_update(WriteRequest(target=target, user=SERVER_USER), update)
 
-    async def _tell(self, cidr: Tree, ready: tuple[str, str, str]) -> None:
+    async def _tell(self, cidr: JsonObject, ready: tuple[str, str, str]) -> None:
         desired = ready_conditions(cidr, ready, format_time(utcnow()))
         if desired == (cidr.get("status") or {}).get("conditions"):
             return
 
-        def update(tree: Tree) -> Tree:
+        def update(tree: JsonObject) -> JsonObject:
             return {**tree, "status": {**(tree.get("status") or {}), "conditions": desired}}
 
         target = RequestTarget(SERVICE_CIDRS, "", cidr["metadata"]["name"], "status")

@@ -4,17 +4,17 @@ import ipaddress
 from collections.abc import Sequence
 from typing import Any
 
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 HEADLESS = "None"
 
 
-def spec_of(service: Tree) -> dict[str, Any]:
+def spec_of(service: JsonObject) -> dict[str, Any]:
     """Return its spec."""
     return service.get("spec") or {}
 
 
-def addresses_of(service: Tree) -> Sequence[str]:
+def addresses_of(service: JsonObject) -> Sequence[str]:
     """Return its cluster IPs in canonical form (RFC 5952)."""
     spec = spec_of(service)
     every = spec.get("clusterIPs") or (spec.get("clusterIP", ""),)
@@ -29,7 +29,7 @@ def canonical(address: str) -> str:
         return address
 
 
-def ports_of(service: Tree) -> Sequence[int]:
+def ports_of(service: JsonObject) -> Sequence[int]:
     """Return its node ports, that for health checks too."""
     spec = spec_of(service)
     ports = [port["nodePort"] for port in spec.get("ports") or () if port.get("nodePort")]
@@ -37,7 +37,7 @@ def ports_of(service: Tree) -> Sequence[int]:
     return [*ports, health] if health else ports
 
 
-def needs_node_ports(spec: Tree) -> bool:
+def needs_node_ports(spec: JsonObject) -> bool:
     """Whether every port gets a node port."""
     kind = spec.get("type")
     return kind == "NodePort" or (kind == "LoadBalancer" and spec.get("allocateLoadBalancerNodePorts", True))

@@ -12,6 +12,7 @@ from edgekube.apiserver.kubelet import metrics
 from edgekube.apiserver.non_resource_paths import metrics_response
 from edgekube.apiserver.request import Request, Response
 from edgekube.lib.decoding import decode_json
+from edgekube.lib.json_types import JsonObject
 
 SERVER_USER = User("system:apiserver", (MASTERS,))
 
@@ -70,7 +71,7 @@ class KubeletEndpoints:
         summary, pods = await self._summary_and_pods(node)
         return await metrics_response(metrics.cadvisor(summary, metrics.container_statuses(pods)))
 
-    async def _summary_and_pods(self, node: str) -> tuple[metrics.Tree, list[metrics.Tree]]:
+    async def _summary_and_pods(self, node: str) -> tuple[JsonObject, list[JsonObject]]:
         """Return a node's summary, without what it says of others' pods, and its own pods."""
         pods = msgspec.json.decode((await self._pods(node)).body)["items"]
         own = {(pod["metadata"]["namespace"], pod["metadata"]["name"]) for pod in pods}

@@ -6,13 +6,13 @@ Each sample has the time the node took it at, since a summary may be some report
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 from edgekube.lib.clock import parse_time
+from edgekube.lib.json_types import JsonMapping
 from edgekube.lib.metrics import MetricFamily, Sample
 
-Tree = Mapping[str, Any]
-Read = Callable[[Tree], float]
+Read = Callable[[JsonMapping], float]
 Labels = Mapping[str, str]
 
 
@@ -27,7 +27,7 @@ class SummaryMetric:
     """The member that holds the value, and its time."""
     value: Read
 
-    def family(self, holders: Sequence[tuple[Labels, Tree]]) -> MetricFamily:
+    def family(self, holders: Sequence[tuple[Labels, JsonMapping]]) -> MetricFamily:
         """Return the samples of all holders that have a value."""
         samples = [
             Sample([*labels.values()], self.value(part), parse_time(part["time"]))
@@ -84,7 +84,7 @@ POD_TOTALS = (
 )
 
 
-def container_statuses(pods: Sequence[Tree]) -> dict[tuple[str, str, str], Tree]:
+def container_statuses(pods: Sequence[JsonMapping]) -> dict[tuple[str, str, str], JsonMapping]:
     """Return the statuses of pods' containers by namespace, pod and container."""
     return {
         (pod["metadata"]["namespace"], pod["metadata"]["name"], status["name"]): status
@@ -94,10 +94,12 @@ def container_statuses(pods: Sequence[Tree]) -> dict[tuple[str, str, str], Tree]
     }
 
 
-def cadvisor(summary: Tree, images: Mapping[tuple[str, str, str], Tree]) -> Sequence[MetricFamily]:
+def cadvisor(
+    summary: JsonMapping, images: Mapping[tuple[str, str, str], JsonMapping]
+) -> Sequence[MetricFamily]:
     """Return /metrics/cadvisor; `images` has container statuses by namespace, pod and container."""
-    containers: list[tuple[Labels, Tree]] = []
-    pods: list[tuple[Labels, Tree]] = []
+    containers: list[tuple[Labels, JsonMapping]] = []
+    pods: list[tuple[Labels, JsonMapping]] = []
     for pod in summary.get("pods", ()):
         where = {"namespace": pod["podRef"]["namespace"], "pod": pod["podRef"]["name"]}
         pods.append(
@@ -114,10 +116,10 @@ def cadvisor(summary: Tree, images: Mapping[tuple[str, str, str], Tree]) -> Sequ
     return [*_families(CONTAINERS, containers), *_families(PODS, pods)]
 
 
-def resources(summary: Tree) -> Sequence[MetricFamily]:
+def resources(summary: JsonMapping) -> Sequence[MetricFamily]:
     """Return /metrics/resource."""
-    containers: list[tuple[Labels, Tree]] = []
-    pods: list[tuple[Labels, Tree]] = []
+    containers: list[tuple[Labels, JsonMapping]] = []
+    pods: list[tuple[Labels, JsonMapping]] = []
     for pod in summary.get("pods", ()):
         where = {"namespace": pod["podRef"]["namespace"], "pod": pod["podRef"]["name"]}
         pods.append((where, pod))
@@ -133,6 +135,6 @@ def resources(summary: Tree) -> Sequence[MetricFamily]:
 
 
 def _families(
-    table: Sequence[SummaryMetric], holders: Sequence[tuple[Labels, Tree]]
+    table: Sequence[SummaryMetric], holders: Sequence[tuple[Labels, JsonMapping]]
 ) -> Sequence[MetricFamily]:
     return [metric.family(holders) for metric in table]

@@ -15,10 +15,11 @@ from edgekube.apiserver.cache import CacheEntry
 from edgekube.apiserver.list_watch import selection_of
 from edgekube.apiserver.lists import list_of
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.request import Response, Tree
+from edgekube.apiserver.request import Response
 from edgekube.apiserver.request_context import RequestContext, VerbHandler
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.json_types import JsonObject
 
 WINDOW = "15s"
 """The period rates are taken over, as agents report."""
@@ -42,7 +43,7 @@ class _Usage(msgspec.Struct):
     memory: _Memory
     name: Annotated[str, msgspec.Meta(max_length=63)] = ""
 
-    def tree(self) -> Tree:
+    def tree(self) -> JsonObject:
         return {
             "cpu": f"{self.cpu.usage_nano_cores}n",
             "memory": f"{self.memory.working_set_bytes // 1024}Ki",
@@ -76,7 +77,11 @@ def metrics_of(
     pods = {(pod.pod_ref.namespace, pod.pod_ref.name): pod for pod in stats.pods}
     for entry in entries:
         if row is not POD_METRICS:
-            figures: Tree = {"timestamp": stats.node.cpu.time, "window": WINDOW, "usage": stats.node.tree()}
+            figures: JsonObject = {
+                "timestamp": stats.node.cpu.time,
+                "window": WINDOW,
+                "usage": stats.node.tree(),
+            }
         elif pod := pods.get((entry.namespace, entry.name)):
             containers = [{"name": each.name, "usage": each.tree()} for each in pod.containers]
             figures = {"timestamp": pod.cpu.time, "window": WINDOW, "containers": containers}

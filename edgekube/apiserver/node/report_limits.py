@@ -8,7 +8,7 @@ from edgekube.api.annotations import MIRROR_ANNOTATION
 from edgekube.api.devices import INVENTORY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PODS
 from edgekube.apiserver.admission.base import Attributes
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.rate_limit import TokenBucket
 
 REPORT_BYTES = 128 * 1024
@@ -31,7 +31,7 @@ _SHARED = frozenset(row.group_resource for row in (NODES, PODS, PERSISTENT_VOLUM
 """What others write, too. All else, and a mirror pod, is the node's alone, and limited as a whole."""
 
 
-def is_mirror(pod: Tree) -> bool:
+def is_mirror(pod: JsonObject) -> bool:
     """Tell whether a pod is a mirror pod."""
     return MIRROR_ANNOTATION in _part(pod, "metadata", "annotations")
 
@@ -72,7 +72,7 @@ class BroadcastBudgets:
         budget.charge(_size(sent) / 1024)
 
 
-def _broadcast(node: Tree) -> Tree:
+def _broadcast(node: JsonObject) -> JsonObject:
     return {
         "labels": _part(node, "metadata", "labels"),
         "annotations": {**_part(node, "metadata", "annotations"), INVENTORY_ANNOTATION: ""},
@@ -80,10 +80,10 @@ def _broadcast(node: Tree) -> Tree:
     }
 
 
-def _part(obj: Tree, above: str, name: str) -> Tree:
-    whole: Tree = obj.get(above) or {}
+def _part(obj: JsonObject, above: str, name: str) -> JsonObject:
+    whole: JsonObject = obj.get(above) or {}
     return (whole.get(name) or {}) if name else whole
 
 
-def _size(part: Tree) -> int:
+def _size(part: JsonObject) -> int:
     return len(msgspec.json.encode(part)) if part else 0

@@ -18,7 +18,7 @@ from edgekube.apiserver.admission.base import Attributes, ObjectReader
 from edgekube.apiserver.node.identity import PREFIX, node_of
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.report_limits import BroadcastBudgets, check_report
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 CLIENT_SIGNER = "kubernetes.io/kube-apiserver-client-kubelet"
 SERVING_SIGNER = "kubernetes.io/kubelet-serving"
@@ -147,7 +147,7 @@ class NodeRestriction:
             )
 
 
-def _pod_ips(pod: Tree) -> set[str]:
+def _pod_ips(pod: JsonObject) -> set[str]:
     status = pod.get("status") or {}
     listed = {item.get("ip", "") for item in status.get("podIPs") or ()}
     return (listed | {status.get("podIP") or ""}) - {""}
@@ -160,7 +160,7 @@ def _is_in(ranges: Iterable[IPv4Network | IPv6Network], ip: str) -> bool:
         return False
 
 
-def _is_node(owner: Tree, node: str, uid: str | None) -> bool:
+def _is_node(owner: JsonObject, node: str, uid: str | None) -> bool:
     same = (owner.get("apiVersion"), owner.get("kind"), owner.get("name")) == ("v1", "Node", node)
     return (
         same
@@ -221,7 +221,7 @@ def _pod_status(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(f'node "{node}" cannot update the condition {CUT_OFF}')
 
 
-def _cut_off(pod: Tree) -> list[tuple[object, ...]]:
+def _cut_off(pod: JsonObject) -> list[tuple[object, ...]]:
     return [
         tuple(each.get(field) or None for field in ("status", "reason", "lastTransitionTime"))
         for each in (pod.get("status") or {}).get("conditions") or ()
@@ -256,7 +256,7 @@ def _node(attributes: Attributes, node: str) -> None:
         _node_update(attributes, node, old=old)
 
 
-def _node_update(attributes: Attributes, node: str, *, old: Tree) -> None:
+def _node_update(attributes: Attributes, node: str, *, old: JsonObject) -> None:
     if _part(attributes.obj, "spec", "taints") != _part(old, "spec", "taints"):
         raise attributes.forbid(f'node "{node}" is not allowed to modify taints')
     for above, field in (
@@ -271,7 +271,7 @@ def _node_update(attributes: Attributes, node: str, *, old: Tree) -> None:
         raise attributes.forbid(f'node "{node}" is not allowed to uncordon itself')
 
 
-def _part(obj: Tree, above: str, name: str) -> object:
+def _part(obj: JsonObject, above: str, name: str) -> object:
     return (obj.get(above) or {}).get(name) or None
 
 
@@ -286,7 +286,7 @@ def _claim(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(f'node "{node}" is not allowed to update fields other than those of a resize')
 
 
-def _without_resize(claim: Tree) -> Tree:
+def _without_resize(claim: JsonObject) -> JsonObject:
     status = {name: value for name, value in (claim.get("status") or {}).items() if name not in CLAIM_STATUS}
     meta = {name: value for name, value in (claim.get("metadata") or {}).items() if name != "managedFields"}
     return {"spec": claim.get("spec"), "metadata": meta, "status": status}

@@ -17,12 +17,12 @@ from edgekube.api.types import core_v1
 from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.node.identity import node_of
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 DEFAULT_TOKEN_SECONDS = 3600
 
 
-async def check_token(objects: ObjectReader, user: User, *, namespace: str, spec: Tree) -> None:
+async def check_token(objects: ObjectReader, user: User, *, namespace: str, spec: JsonObject) -> None:
     """Check the spec of a node's TokenRequest; other users pass. Raises Forbidden."""
     node, reference = node_of(user), spec.get("boundObjectRef") or {}
     if not node:
@@ -47,11 +47,11 @@ async def check_token(objects: ObjectReader, user: User, *, namespace: str, spec
             )
 
 
-def _seconds(token: Tree) -> int:
+def _seconds(token: JsonObject) -> int:
     return int(token.get("expirationSeconds") or DEFAULT_TOKEN_SECONDS)
 
 
-async def _mounted_tokens(objects: ObjectReader, pod: Tree) -> AsyncIterator[Tree]:
+async def _mounted_tokens(objects: ObjectReader, pod: JsonObject) -> AsyncIterator[JsonObject]:
     """Yield the pod's token projections, and the tokenRequests of its volumes' CSI drivers."""
     volumes = list(pod["spec"].get("volumes") or ())
     for key, _ in pod_claims(msgspec.convert(pod, core_v1.Pod)):
@@ -66,6 +66,6 @@ async def _mounted_tokens(objects: ObjectReader, pod: Tree) -> AsyncIterator[Tre
             yield token
 
 
-async def _spec(objects: ObjectReader, row: AnyResource, key: Key) -> Tree:
+async def _spec(objects: ObjectReader, row: AnyResource, key: Key) -> JsonObject:
     found = await objects.find(row, key) if key.name else None
     return (found or {}).get("spec") or {}

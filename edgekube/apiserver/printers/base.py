@@ -7,9 +7,9 @@ from functools import lru_cache
 from typing import Any
 
 from edgekube.apiserver.label_selector_text import selector_text
-from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import parse_datetime
 from edgekube.lib.duration import format_age
+from edgekube.lib.json_types import JsonObject
 
 NONE = "<none>"
 UNSET = "<unset>"
@@ -25,7 +25,7 @@ class Column:
     format: str = ""
     priority: int = 0
 
-    def tree(self) -> Tree:
+    def tree(self) -> JsonObject:
         """Return the JSON form."""
         return {
             "name": self.name, "type": self.type, "format": self.format, "description": "",
@@ -38,8 +38,8 @@ class Printer:
     """Columns, and the function that fills them from an object at a time."""
 
     columns: Sequence[Column]
-    cells: Callable[[Tree, datetime], list[Any]]
-    shape: Any = Tree
+    cells: Callable[[JsonObject, datetime], list[Any]]
+    shape: Any = JsonObject
     """A TypedDict of all that `cells` and the rows' metadata need, for kinds with many large objects."""
 
 
@@ -64,23 +64,23 @@ def since(time: str | None, now: datetime) -> str:
     return format_age((now - parse_datetime(time)).total_seconds()) if time else UNKNOWN
 
 
-def age(obj: Tree, now: datetime) -> str:
+def age(obj: JsonObject, now: datetime) -> str:
     """Return how old an object is."""
     return since(obj["metadata"].get("creationTimestamp"), now)
 
 
-def name(obj: Tree) -> str:
+def name(obj: JsonObject) -> str:
     """Return the object's name."""
     text: str = obj["metadata"].get("name", "")
     return text
 
 
-def spec(obj: Tree) -> Tree:
+def spec(obj: JsonObject) -> JsonObject:
     """Return the spec, empty when absent."""
     return obj.get("spec") or {}
 
 
-def status(obj: Tree) -> Tree:
+def status(obj: JsonObject) -> JsonObject:
     """Return the status, empty when absent."""
     return obj.get("status") or {}
 

@@ -17,20 +17,20 @@ from edgekube.apiserver.printers.base import (
     spec,
     status,
 )  # fmt: skip
-from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import parse_datetime
 from edgekube.lib.duration import format_age
+from edgekube.lib.json_types import JsonObject
 
 WIDE = ("Containers", "Images", "Selector")
 STATES = ("Complete", "Failed", "Suspended", "FailureTarget", "SuccessCriteriaMet")
 """The conditions that are a Job's status, the first that holds; without one it is running."""
 
 
-def _holds(job: Tree, kind: str) -> bool:
+def _holds(job: JsonObject, kind: str) -> bool:
     return any(c["type"] == kind and c.get("status") == "True" for c in status(job).get("conditions") or ())
 
 
-def _state(job: Tree) -> str:
+def _state(job: JsonObject) -> str:
     for kind in ("Complete", "Failed"):
         if _holds(job, kind):
             return kind
@@ -39,7 +39,7 @@ def _state(job: Tree) -> str:
     return next((kind for kind in STATES[2:] if _holds(job, kind)), "Running")
 
 
-def _completions(job: Tree) -> str:
+def _completions(job: JsonObject) -> str:
     wanted, parallelism = spec(job).get("completions"), spec(job).get("parallelism") or 0
     done = status(job).get("succeeded", 0)
     if wanted is not None:
@@ -47,14 +47,14 @@ def _completions(job: Tree) -> str:
     return f"{done}/1 of {parallelism}" if parallelism > 1 else f"{done}/1"
 
 
-def _duration(job: Tree, now: datetime) -> str:
+def _duration(job: JsonObject, now: datetime) -> str:
     started, ended = status(job).get("startTime"), status(job).get("completionTime")
     if not started:
         return ""
     return format_age(((parse_datetime(ended) if ended else now) - parse_datetime(started)).total_seconds())
 
 
-def job_cells(job: Tree, now: datetime) -> list[Any]:
+def job_cells(job: JsonObject, now: datetime) -> list[Any]:
     """Return a Job's cells."""
     names, images = containers((spec(job).get("template") or {}).get("spec") or {})
     return [
@@ -63,7 +63,7 @@ def job_cells(job: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def cron_job_cells(cron: Tree, now: datetime) -> list[Any]:
+def cron_job_cells(cron: JsonObject, now: datetime) -> list[Any]:
     """Return a CronJob's cells."""
     about, state = spec(cron), status(cron)
     made = (about.get("jobTemplate") or {}).get("spec") or {}

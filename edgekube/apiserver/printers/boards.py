@@ -4,11 +4,11 @@ from datetime import datetime
 from typing import Any
 
 from edgekube.apiserver.printers.base import AGE, NONE, Printer, age, columns, integer, name, since
-from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import parse_datetime
+from edgekube.lib.json_types import JsonObject
 
 
-def board_cells(board: Tree, now: datetime) -> list[Any]:
+def board_cells(board: JsonObject, now: datetime) -> list[Any]:
     """Return a board's cells; a silent one has no figures."""
     usage = board.get("usage", {}) if board.get("status", "") in {"Ready", "NotReady"} else {}
     problems = board.get("problems", ())
@@ -27,7 +27,7 @@ def board_cells(board: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def interruption_cells(found: Tree, now: datetime) -> list[Any]:
+def interruption_cells(found: JsonObject, now: datetime) -> list[Any]:
     """Return an interruption's cells."""
     lasted = since(found.get("start", ""), parse_datetime(found["end"])) if "end" in found else "<ongoing>"
     return [
@@ -39,7 +39,7 @@ def interruption_cells(found: Tree, now: datetime) -> list[Any]:
     ]
 
 
-def workload_problem_cells(problem: Tree, now: datetime) -> list[Any]:
+def workload_problem_cells(problem: JsonObject, now: datetime) -> list[Any]:
     """Return the cells of a WorkloadProblem."""
     return [
         name(problem),

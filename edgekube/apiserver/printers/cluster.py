@@ -16,11 +16,11 @@ from edgekube.apiserver.printers.base import (
     spec,
     status,
 )
-from edgekube.apiserver.request import Tree
 from edgekube.lib.duration import format_age
+from edgekube.lib.json_types import JsonObject
 
 
-def priority_cells(kind: Tree, now: datetime) -> list[Any]:
+def priority_cells(kind: JsonObject, now: datetime) -> list[Any]:
     """Return a PriorityClass' cells."""
     return [
         name(kind), kind.get("value", 0), kind.get("globalDefault", False), age(kind, now),
@@ -28,12 +28,12 @@ def priority_cells(kind: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def runtime_cells(kind: Tree, now: datetime) -> list[Any]:
+def runtime_cells(kind: JsonObject, now: datetime) -> list[Any]:
     """Return a RuntimeClass' cells."""
     return [name(kind), kind.get("handler", ""), age(kind, now)]
 
 
-def _csr_state(request: Tree) -> str:
+def _csr_state(request: JsonObject) -> str:
     """Return `Approved,Issued` and the like."""
     kinds = {condition["type"] for condition in status(request).get("conditions") or ()}
     text = "Denied" if "Denied" in kinds else "Approved" if "Approved" in kinds else "Pending"
@@ -42,7 +42,7 @@ def _csr_state(request: Tree) -> str:
     return f"{text},Issued" if status(request).get("certificate") else text
 
 
-def request_cells(request: Tree, now: datetime) -> list[Any]:
+def request_cells(request: JsonObject, now: datetime) -> list[Any]:
     """Return a CertificateSigningRequest's cells."""
     about = spec(request)
     seconds = about.get("expirationSeconds")
@@ -52,24 +52,24 @@ def request_cells(request: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def trust_bundle_cells(bundle: Tree, _now: datetime) -> list[Any]:
+def trust_bundle_cells(bundle: JsonObject, _now: datetime) -> list[Any]:
     """Return a ClusterTrustBundle's cells."""
     return [name(bundle), spec(bundle).get("signerName") or NONE]
 
 
-def pod_request_cells(request: Tree, _now: datetime) -> list[Any]:
+def pod_request_cells(request: JsonObject, _now: datetime) -> list[Any]:
     """Return a PodCertificateRequest's cells."""
     names = (spec(request).get(f"{whose}Name", "") for whose in ("pod", "serviceAccount", "node", "signer"))
     state = next((each["type"] for each in status(request).get("conditions") or ()), "Pending")
     return [name(request), *names, state]
 
 
-def webhooks_cells(configuration: Tree, now: datetime) -> list[Any]:
+def webhooks_cells(configuration: JsonObject, now: datetime) -> list[Any]:
     """Return a webhook configuration's cells."""
     return [name(configuration), len(configuration.get("webhooks") or ()), age(configuration, now)]
 
 
-def policy_cells(policy: Tree, now: datetime) -> list[Any]:
+def policy_cells(policy: JsonObject, now: datetime) -> list[Any]:
     """Return a ValidatingAdmissionPolicy's cells."""
     about = spec(policy)
     kind = about.get("paramKind")
@@ -77,7 +77,7 @@ def policy_cells(policy: Tree, now: datetime) -> list[Any]:
     return [name(policy), len(about.get("validations") or ()), shown, age(policy, now)]
 
 
-def mutations_cells(policy: Tree, now: datetime) -> list[Any]:
+def mutations_cells(policy: JsonObject, now: datetime) -> list[Any]:
     """Return a MutatingAdmissionPolicy's cells."""
     about = spec(policy)
     kind = about.get("paramKind")
@@ -85,7 +85,7 @@ def mutations_cells(policy: Tree, now: datetime) -> list[Any]:
     return [name(policy), len(about.get("mutations") or ()), shown, age(policy, now)]
 
 
-def binding_cells(binding: Tree, now: datetime) -> list[Any]:
+def binding_cells(binding: JsonObject, now: datetime) -> list[Any]:
     """Return a ValidatingAdmissionPolicyBinding's cells."""
     about = spec(binding)
     ref = about.get("paramRef")
@@ -96,7 +96,7 @@ def binding_cells(binding: Tree, now: datetime) -> list[Any]:
     return [name(binding), about.get("policyName", ""), shown, age(binding, now)]
 
 
-def api_service_cells(service: Tree, now: datetime) -> list[Any]:
+def api_service_cells(service: JsonObject, now: datetime) -> list[Any]:
     """Return an APIService's cells."""
     ref = spec(service).get("service")
     where = f"{ref['namespace']}/{ref['name']}" if ref else "Local"
@@ -107,7 +107,7 @@ def api_service_cells(service: Tree, now: datetime) -> list[Any]:
     return [name(service), where, text, age(service, now)]
 
 
-def flow_cells(schema: Tree, now: datetime) -> list[Any]:
+def flow_cells(schema: JsonObject, now: datetime) -> list[Any]:
     """Return a FlowSchema's cells."""
     about = spec(schema)
     level = (about.get("priorityLevelConfiguration") or {}).get("name", NONE)
@@ -117,7 +117,7 @@ def flow_cells(schema: Tree, now: datetime) -> list[Any]:
     return [name(schema), level, about.get("matchingPrecedence", 0), method, age(schema, now), missing]
 
 
-def level_cells(level: Tree, now: datetime) -> list[Any]:
+def level_cells(level: JsonObject, now: datetime) -> list[Any]:
     """Return a PriorityLevelConfiguration's cells."""
     about = spec(level)
     limited, exempt = about.get("limited") or {}, about.get("exempt") or {}
@@ -129,9 +129,9 @@ def level_cells(level: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def component_cells(component: Tree, _now: datetime) -> list[Any]:
+def component_cells(component: JsonObject, _now: datetime) -> list[Any]:
     """Return a ComponentStatus' cells."""
-    healthy: Tree = next(iter(component.get("conditions") or ()), {})
+    healthy: JsonObject = next(iter(component.get("conditions") or ()), {})
     state = "Healthy" if healthy.get("status") == "True" else "Unhealthy"
     return [name(component), state, healthy.get("message", ""), healthy.get("error", "")]
 

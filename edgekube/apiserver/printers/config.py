@@ -4,10 +4,10 @@ from datetime import datetime
 from typing import Any
 
 from edgekube.apiserver.printers.base import AGE, Column, Printer, age, columns, integer, name
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 
-def config_map_cells(config: Tree, now: datetime) -> list[Any]:
+def config_map_cells(config: JsonObject, now: datetime) -> list[Any]:
     """Return a ConfigMap's cells."""
     return [
         name(config),
@@ -16,12 +16,12 @@ def config_map_cells(config: Tree, now: datetime) -> list[Any]:
     ]
 
 
-def secret_cells(secret: Tree, now: datetime) -> list[Any]:
+def secret_cells(secret: JsonObject, now: datetime) -> list[Any]:
     """Return a Secret's cells."""
     return [name(secret), secret.get("type", ""), len(secret.get("data") or ()), age(secret, now)]
 
 
-def account_cells(account: Tree, now: datetime) -> list[Any]:
+def account_cells(account: JsonObject, now: datetime) -> list[Any]:
     """Return a ServiceAccount's cells."""
     return [name(account), len(account.get("secrets") or ()), age(account, now)]
 

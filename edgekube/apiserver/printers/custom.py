@@ -11,7 +11,7 @@ from edgekube.api import jsonpath
 from edgekube.api.custom_resources import CustomKind
 from edgekube.api.custom_resources import PrinterColumn as Definition
 from edgekube.apiserver.printers.base import NAME, Column, Printer, name, since
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 AGE = Definition("Age", "date", ".metadata.creationTimestamp")
 """What shows when a definition names no columns."""
@@ -27,7 +27,7 @@ def _printer(definitions: tuple[Definition, ...]) -> Printer:
     columns = [Column(d.name, d.type, d.format, d.priority) for d in definitions]
     paths = [jsonpath.parse(d.path) for d in definitions]
 
-    def cells(obj: Tree, now: datetime) -> list[Any]:
+    def cells(obj: JsonObject, now: datetime) -> list[Any]:
         found = zip(definitions, paths, strict=True)
         return [name(obj), *(_cell(d.type, path.find(obj), now) for d, path in found)]
 

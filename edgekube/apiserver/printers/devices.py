@@ -4,10 +4,10 @@ from datetime import datetime
 from typing import Any
 
 from edgekube.apiserver.printers.base import AGE, Printer, age, columns, name
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 
-def claim_cells(claim: Tree, now: datetime) -> list[Any]:
+def claim_cells(claim: JsonObject, now: datetime) -> list[Any]:
     """Return a ResourceClaim's cells."""
     status = claim.get("status") or {}
     states = {
@@ -18,7 +18,7 @@ def claim_cells(claim: Tree, now: datetime) -> list[Any]:
     return [name(claim), ",".join(filter(states.get, states)) or "pending", age(claim, now)]
 
 
-def slice_cells(found: Tree, now: datetime) -> list[Any]:
+def slice_cells(found: JsonObject, now: datetime) -> list[Any]:
     """Return a ResourceSlice's cells."""
     spec = found.get("spec") or {}
     return [

@@ -5,17 +5,17 @@ from typing import Any
 
 from edgekube.api.conversion import convert
 from edgekube.apiserver.printers.base import AGE, Column, Printer, age, columns, name, since, spec
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 
-def _source(event: Tree) -> str:
+def _source(event: JsonObject) -> str:
     source = event.get("source") or {}
     component = source.get("component") or event.get("reportingComponent", "")
     host = source.get("host") or event.get("reportingInstance", "")
     return f"{component}, {host}" if host else component
 
 
-def event_cells(event: Tree, now: datetime) -> list[Any]:
+def event_cells(event: JsonObject, now: datetime) -> list[Any]:
     """Return an Event's cells."""
     series = event.get("series") or {}
     first = event.get("firstTimestamp") or event.get("eventTime")
@@ -30,7 +30,7 @@ def event_cells(event: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def lease_cells(lease: Tree, now: datetime) -> list[Any]:
+def lease_cells(lease: JsonObject, now: datetime) -> list[Any]:
     """Return a Lease's cells."""
     return [name(lease), spec(lease).get("holderIdentity", ""), age(lease, now)]
 

@@ -4,7 +4,7 @@ from datetime import datetime
 from typing import Any
 
 from edgekube.apiserver.printers.base import AGE, UNKNOWN, Printer, age, columns, integer, name, spec, status
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 AUTO = "<auto>"
 UNSET, SHOWN_METRICS = "<unset>", 2
@@ -15,7 +15,7 @@ SOURCES = {
 }  # fmt: skip
 
 
-def _metric(kind: str, target: Tree, found: Tree) -> str:
+def _metric(kind: str, target: JsonObject, found: JsonObject) -> str:
     """Return `current/target` of one metric, `cpu: 12%/80%` for resources."""
     source = SOURCES.get(kind, "")
     goal = (target.get(source) or {}).get("target") or {}
@@ -35,7 +35,7 @@ def _metric(kind: str, target: Tree, found: Tree) -> str:
     return f"{prefix}{now}/{goal}"
 
 
-def _targets(autoscaler: Tree) -> str:
+def _targets(autoscaler: JsonObject) -> str:
     targets = spec(autoscaler).get("metrics") or ()
     found = status(autoscaler).get("currentMetrics") or ()
     shown = [
@@ -48,7 +48,7 @@ def _targets(autoscaler: Tree) -> str:
     return text if len(shown) <= SHOWN_METRICS else f"{text} + {len(shown) - SHOWN_METRICS} more..."
 
 
-def autoscaler_cells(autoscaler: Tree, now: datetime) -> list[Any]:
+def autoscaler_cells(autoscaler: JsonObject, now: datetime) -> list[Any]:
     """Return a HorizontalPodAutoscaler's cells."""
     about = spec(autoscaler)
     target = about.get("scaleTargetRef") or {}
@@ -60,7 +60,7 @@ def autoscaler_cells(autoscaler: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def budget_cells(budget: Tree, now: datetime) -> list[Any]:
+def budget_cells(budget: JsonObject, now: datetime) -> list[Any]:
     """Return a PodDisruptionBudget's cells."""
     least, most = spec(budget).get("minAvailable"), spec(budget).get("maxUnavailable")
     allowed = status(budget).get("disruptionsAllowed", 0)
@@ -68,7 +68,7 @@ def budget_cells(budget: Tree, now: datetime) -> list[Any]:
     return [name(budget), *shown, allowed, age(budget, now)]
 
 
-def quota_cells(quota: Tree, now: datetime) -> list[Any]:
+def quota_cells(quota: JsonObject, now: datetime) -> list[Any]:
     """Return a ResourceQuota's cells: limits apart from all else, used/hard each."""
     hard, used = status(quota).get("hard") or {}, status(quota).get("used") or {}
     requests: list[str] = []

@@ -14,12 +14,12 @@ from edgekube.apiserver.printers.base import (
     spec,
     status,
 )
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 _HOSTS = 3
 
 
-def _hosts(rules: list[Tree]) -> str:
+def _hosts(rules: list[JsonObject]) -> str:
     found = [rule["host"] for rule in rules if rule.get("host")]
     if not found:
         return "*"
@@ -27,7 +27,7 @@ def _hosts(rules: list[Tree]) -> str:
     return f"{shown} + {len(found) - _HOSTS} more..." if len(found) > _HOSTS else shown
 
 
-def ingress_cells(ingress: Tree, now: datetime) -> list[Any]:
+def ingress_cells(ingress: JsonObject, now: datetime) -> list[Any]:
     """Return an Ingress' cells."""
     about = spec(ingress)
     entries = (status(ingress).get("loadBalancer") or {}).get("ingress") or ()
@@ -39,7 +39,7 @@ def ingress_cells(ingress: Tree, now: datetime) -> list[Any]:
     return [name(ingress), kind, _hosts(about.get("rules") or []), address, ports, age(ingress, now)]
 
 
-def class_cells(kind: Tree, now: datetime) -> list[Any]:
+def class_cells(kind: JsonObject, now: datetime) -> list[Any]:
     """Return an IngressClass' cells."""
     parameters = spec(kind).get("parameters")
     shown = NONE
@@ -49,17 +49,17 @@ def class_cells(kind: Tree, now: datetime) -> list[Any]:
     return [name(kind), spec(kind).get("controller", ""), shown, age(kind, now)]
 
 
-def policy_cells(policy: Tree, now: datetime) -> list[Any]:
+def policy_cells(policy: JsonObject, now: datetime) -> list[Any]:
     """Return a NetworkPolicy's cells."""
     return [name(policy), label_selector(spec(policy).get("podSelector")), age(policy, now)]
 
 
-def cidr_cells(cidr: Tree, now: datetime) -> list[Any]:
+def cidr_cells(cidr: JsonObject, now: datetime) -> list[Any]:
     """Return a ServiceCIDR's cells."""
     return [name(cidr), ",".join(spec(cidr).get("cidrs") or ()), age(cidr, now)]
 
 
-def address_cells(address: Tree, now: datetime) -> list[Any]:
+def address_cells(address: JsonObject, now: datetime) -> list[Any]:
     """Return an IPAddress' cells."""
     parent = spec(address).get("parentRef") or {}
     parts = (parent.get("group"), parent.get("resource"), parent.get("namespace"), parent.get("name"))

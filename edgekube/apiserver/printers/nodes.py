@@ -4,13 +4,13 @@ from datetime import datetime
 from typing import Any
 
 from edgekube.apiserver.printers.base import AGE, NONE, UNKNOWN, Printer, age, columns, name, spec, status
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 ROLE, OLD_ROLE = "node-role.kubernetes.io/", "kubernetes.io/role"
 WIDE = ("Internal-IP", "External-IP", "OS-Image", "Kernel-Version", "Container-Runtime")
 
 
-def _state(node: Tree) -> str:
+def _state(node: JsonObject) -> str:
     ready = next(
         (c.get("status") for c in status(node).get("conditions") or () if c["type"] == "Ready"), None
     )
@@ -20,7 +20,7 @@ def _state(node: Tree) -> str:
     return ",".join(words)
 
 
-def _roles(node: Tree) -> str:
+def _roles(node: JsonObject) -> str:
     labels = node["metadata"].get("labels") or {}
     roles = {label.removeprefix(ROLE) for label in labels if label.startswith(ROLE)} - {""}
     if labels.get(OLD_ROLE):
@@ -28,11 +28,11 @@ def _roles(node: Tree) -> str:
     return ",".join(sorted(roles)) or NONE
 
 
-def _address(node: Tree, kind: str) -> str:
+def _address(node: JsonObject, kind: str) -> str:
     return next((a["address"] for a in status(node).get("addresses") or () if a["type"] == kind), NONE)
 
 
-def node_cells(node: Tree, now: datetime) -> list[Any]:
+def node_cells(node: JsonObject, now: datetime) -> list[Any]:
     """Return a node's cells."""
     info = status(node).get("nodeInfo") or {}
     return [
@@ -42,7 +42,7 @@ def node_cells(node: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def namespace_cells(namespace: Tree, now: datetime) -> list[Any]:
+def namespace_cells(namespace: JsonObject, now: datetime) -> list[Any]:
     """Return a namespace's cells."""
     return [name(namespace), status(namespace).get("phase", ""), age(namespace, now)]
 

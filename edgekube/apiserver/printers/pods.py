@@ -19,7 +19,7 @@ from edgekube.apiserver.printers.base import (
     spec,
     status,
 )  # fmt: skip
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 WIDE = ("IP", "Node", "Nominated Node", "Readiness Gates")
 
@@ -32,14 +32,14 @@ class _Tally(NamedTuple):
     initializing: bool = False
 
 
-def _condition(pod: Tree, kind: str, *, reason: str = "") -> bool:
+def _condition(pod: JsonObject, kind: str, *, reason: str = "") -> bool:
     return any(
         c["type"] == kind and (c.get("reason") == reason if reason else c.get("status") == "True")
         for c in status(pod).get("conditions") or ()
     )
 
 
-def _terminated(state: Tree) -> str:
+def _terminated(state: JsonObject) -> str:
     if state.get("reason"):
         return str(state["reason"])
     if state.get("signal"):
@@ -47,12 +47,12 @@ def _terminated(state: Tree) -> str:
     return f"ExitCode:{state.get('exitCode', 0)}"
 
 
-def _last_end(container: Tree) -> str:
+def _last_end(container: JsonObject) -> str:
     ended = (container.get("lastState") or {}).get("terminated") or {}
     return ended.get("finishedAt") or ""
 
 
-def _init_reason(state: Tree, index: int, total: int) -> str:
+def _init_reason(state: JsonObject, index: int, total: int) -> str:
     """Return why the pod is still at this init container."""
     if ended := state.get("terminated"):
         return f"Init:{_terminated(ended)}"
@@ -62,7 +62,7 @@ def _init_reason(state: Tree, index: int, total: int) -> str:
     return f"Init:{index}/{total}"
 
 
-def _init(pod: Tree, reason: str, sidecars: set[str]) -> tuple[_Tally, _Tally]:
+def _init(pod: JsonObject, reason: str, sidecars: set[str]) -> tuple[_Tally, _Tally]:
     """Walk the init containers; return the tally of all so far and that of the sidecars."""
     restarts = side_restarts = ready = 0
     last = side_last = ""
@@ -89,7 +89,7 @@ def _init(pod: Tree, reason: str, sidecars: set[str]) -> tuple[_Tally, _Tally]:
     )
 
 
-def _main(pod: Tree, start: _Tally) -> _Tally:
+def _main(pod: JsonObject, start: _Tally) -> _Tally:
     reason, ready, restarts, last, _ = start
     running = False
     for container in reversed(status(pod).get("containerStatuses") or ()):
@@ -108,7 +108,7 @@ def _main(pod: Tree, start: _Tally) -> _Tally:
     return _Tally(reason, ready, restarts, last)
 
 
-def _tally(pod: Tree) -> _Tally:
+def _tally(pod: JsonObject) -> _Tally:
     phase = status(pod).get("phase", "Unknown")
     reason = status(pod).get("reason") or phase
     if not spec(pod).get("nodeName") and _condition(pod, "PodScheduled", reason="SchedulingGated"):
@@ -132,12 +132,12 @@ def _tally(pod: Tree) -> _Tally:
     return tally
 
 
-def _gates(pod: Tree) -> str:
+def _gates(pod: JsonObject) -> str:
     gates = [gate["conditionType"] for gate in spec(pod).get("readinessGates") or ()]
     return f"{sum(_condition(pod, gate) for gate in gates)}/{len(gates)}" if gates else NONE
 
 
-def cells(pod: Tree, now: datetime) -> list[Any]:
+def cells(pod: JsonObject, now: datetime) -> list[Any]:
     """Return a pod's cells."""
     tally = _tally(pod)
     inits = spec(pod).get("initContainers") or ()

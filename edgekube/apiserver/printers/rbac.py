@@ -4,15 +4,15 @@ from datetime import datetime
 from typing import Any
 
 from edgekube.apiserver.printers.base import AGE, Column, Printer, age, columns, name
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 
-def role_cells(role: Tree, _now: datetime) -> list[Any]:
+def role_cells(role: JsonObject, _now: datetime) -> list[Any]:
     """Return a Role's or ClusterRole's cells."""
     return [name(role), role["metadata"].get("creationTimestamp", "")]
 
 
-def binding_cells(binding: Tree, now: datetime) -> list[Any]:
+def binding_cells(binding: JsonObject, now: datetime) -> list[Any]:
     """Return a binding's cells."""
     ref, subjects = binding.get("roleRef") or {}, binding.get("subjects") or ()
     accounts = [f"{s.get('namespace', '')}/{s['name']}" for s in subjects if s["kind"] == "ServiceAccount"]

@@ -16,12 +16,12 @@ from edgekube.apiserver.printers.base import (
     spec,
     status,
 )  # fmt: skip
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 PENDING = "<pending>"
 
 
-def _external(service: Tree) -> str:
+def _external(service: JsonObject) -> str:
     fixed = [*(spec(service).get("externalIPs") or ())]
     kind = spec(service).get("type", "ClusterIP")
     if kind == "ExternalName":
@@ -33,7 +33,7 @@ def _external(service: Tree) -> str:
     return ",".join(fixed) or NONE
 
 
-def _ports(service: Tree) -> str:
+def _ports(service: JsonObject) -> str:
     texts = []
     for port in spec(service).get("ports") or ():
         node = f":{port['nodePort']}" if port.get("nodePort") else ""
@@ -41,7 +41,7 @@ def _ports(service: Tree) -> str:
     return ",".join(texts) or NONE
 
 
-def service_cells(service: Tree, now: datetime) -> list[Any]:
+def service_cells(service: JsonObject, now: datetime) -> list[Any]:
     """Return a Service's cells."""
     addresses = spec(service).get("clusterIPs") or [spec(service).get("clusterIP") or NONE]
     return [
@@ -50,7 +50,7 @@ def service_cells(service: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def _endpoints(endpoints: Tree) -> str:
+def _endpoints(endpoints: JsonObject) -> str:
     found = []
     for subset in endpoints.get("subsets") or ():
         addresses = [a["ip"] for a in subset.get("addresses") or ()]
@@ -61,12 +61,12 @@ def _endpoints(endpoints: Tree) -> str:
     return more(found)
 
 
-def endpoints_cells(endpoints: Tree, now: datetime) -> list[Any]:
+def endpoints_cells(endpoints: JsonObject, now: datetime) -> list[Any]:
     """Return an Endpoints' cells."""
     return [name(endpoints), _endpoints(endpoints), age(endpoints, now)]
 
 
-def slice_cells(piece: Tree, now: datetime) -> list[Any]:
+def slice_cells(piece: JsonObject, now: datetime) -> list[Any]:
     """Return an EndpointSlice's cells."""
     ports = [str(p.get("port") or "*") for p in piece.get("ports") or ()]
     addresses = [address for e in piece.get("endpoints") or () for address in e.get("addresses") or ()]

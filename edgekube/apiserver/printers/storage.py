@@ -15,7 +15,7 @@ from edgekube.apiserver.printers.base import (
     spec,
     status,
 )
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 DEFAULT_CLASS = (
     "storageclass.kubernetes.io/is-default-class",
@@ -23,7 +23,7 @@ DEFAULT_CLASS = (
 )
 
 
-def class_cells(kind: Tree, now: datetime) -> list[Any]:
+def class_cells(kind: JsonObject, now: datetime) -> list[Any]:
     """Return a StorageClass' cells."""
     annotations = kind["metadata"].get("annotations") or {}
     default = any(annotations.get(key) == "true" for key in DEFAULT_CLASS)
@@ -34,7 +34,7 @@ def class_cells(kind: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def attachment_cells(attachment: Tree, now: datetime) -> list[Any]:
+def attachment_cells(attachment: JsonObject, now: datetime) -> list[Any]:
     """Return a VolumeAttachment's cells."""
     about = spec(attachment)
     volume = (about.get("source") or {}).get("persistentVolumeName", "")
@@ -45,7 +45,7 @@ def attachment_cells(attachment: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def driver_cells(driver: Tree, now: datetime) -> list[Any]:
+def driver_cells(driver: JsonObject, now: datetime) -> list[Any]:
     """Return a CSIDriver's cells."""
     about = spec(driver)
     audiences = ",".join(request.get("audience", "") for request in about.get("tokenRequests") or ())
@@ -56,17 +56,17 @@ def driver_cells(driver: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def node_cells(node: Tree, now: datetime) -> list[Any]:
+def node_cells(node: JsonObject, now: datetime) -> list[Any]:
     """Return a CSINode's cells."""
     return [name(node), len(spec(node).get("drivers") or ()), age(node, now)]
 
 
-def capacity_cells(capacity: Tree, _now: datetime) -> list[Any]:
+def capacity_cells(capacity: JsonObject, _now: datetime) -> list[Any]:
     """Return a CSIStorageCapacity's cells."""
     return [name(capacity), capacity.get("storageClassName", ""), capacity.get("capacity", UNSET)]
 
 
-def attributes_cells(kind: Tree, now: datetime) -> list[Any]:
+def attributes_cells(kind: JsonObject, now: datetime) -> list[Any]:
     """Return a VolumeAttributesClass' cells."""
     return [name(kind), kind.get("driverName", ""), age(kind, now)]
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from edgekube.api.annotations import STORAGE_CLASS_ANNOTATION
 from edgekube.apiserver.printers.base import AGE, UNSET, Printer, age, columns, name, spec, status
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 MODES = {"ReadWriteOnce": "RWO", "ReadOnlyMany": "ROX", "ReadWriteMany": "RWX", "ReadWriteOncePod": "RWOP"}
 
@@ -15,12 +15,12 @@ def _modes(modes: Iterable[str] | None) -> str:
     return ",".join(MODES[mode] for mode in MODES if mode in (modes or ()))
 
 
-def _class(obj: Tree) -> str:
+def _class(obj: JsonObject) -> str:
     annotations = obj["metadata"].get("annotations") or {}
     return str(annotations.get(STORAGE_CLASS_ANNOTATION) or spec(obj).get("storageClassName") or "")
 
 
-def volume_cells(volume: Tree, now: datetime) -> list[Any]:
+def volume_cells(volume: JsonObject, now: datetime) -> list[Any]:
     """Return a PersistentVolume's cells."""
     about, state, claim = spec(volume), status(volume), spec(volume).get("claimRef") or {}
     phase = "Terminating" if "deletionTimestamp" in volume["metadata"] else state.get("phase", "")
@@ -33,7 +33,7 @@ def volume_cells(volume: Tree, now: datetime) -> list[Any]:
     ]  # fmt: skip
 
 
-def claim_cells(claim: Tree, now: datetime) -> list[Any]:
+def claim_cells(claim: JsonObject, now: datetime) -> list[Any]:
     """Return a PersistentVolumeClaim's cells."""
     about, state = spec(claim), status(claim)
     phase = "Terminating" if "deletionTimestamp" in claim["metadata"] else state.get("phase", "")

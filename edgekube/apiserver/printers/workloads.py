@@ -17,20 +17,20 @@ from edgekube.apiserver.printers.base import (
     spec,
     status,
 )  # fmt: skip
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 WIDE = ("Containers", "Images", "Selector")
 
 
-def _images(obj: Tree) -> tuple[str, str]:
+def _images(obj: JsonObject) -> tuple[str, str]:
     return containers((spec(obj).get("template") or {}).get("spec") or {})
 
 
-def _template(obj: Tree) -> list[str]:
+def _template(obj: JsonObject) -> list[str]:
     return [*_images(obj), label_selector(spec(obj).get("selector"))]
 
 
-def deployment_cells(obj: Tree, now: datetime) -> list[Any]:
+def deployment_cells(obj: JsonObject, now: datetime) -> list[Any]:
     """Return a Deployment's cells."""
     state = status(obj)
     ready = f"{state.get('readyReplicas', 0)}/{spec(obj).get('replicas', 0)}"
@@ -38,28 +38,28 @@ def deployment_cells(obj: Tree, now: datetime) -> list[Any]:
     return [name(obj), ready, updated, available, age(obj, now), *_template(obj)]
 
 
-def _counts(obj: Tree) -> list[int]:
+def _counts(obj: JsonObject) -> list[int]:
     state = status(obj)
     return [spec(obj).get("replicas", 0), state.get("replicas", 0), state.get("readyReplicas", 0)]
 
 
-def replica_set_cells(obj: Tree, now: datetime) -> list[Any]:
+def replica_set_cells(obj: JsonObject, now: datetime) -> list[Any]:
     """Return a ReplicaSet's cells."""
     return [name(obj), *_counts(obj), age(obj, now), *_template(obj)]
 
 
-def controller_cells(obj: Tree, now: datetime) -> list[Any]:
+def controller_cells(obj: JsonObject, now: datetime) -> list[Any]:
     """Return a ReplicationController's cells."""
     return [name(obj), *_counts(obj), age(obj, now), *_images(obj), labels(spec(obj).get("selector"))]
 
 
-def stateful_set_cells(obj: Tree, now: datetime) -> list[Any]:
+def stateful_set_cells(obj: JsonObject, now: datetime) -> list[Any]:
     """Return a StatefulSet's cells."""
     ready = f"{status(obj).get('readyReplicas', 0)}/{spec(obj).get('replicas', 0)}"
     return [name(obj), ready, age(obj, now), *_images(obj)]
 
 
-def daemon_set_cells(obj: Tree, now: datetime) -> list[Any]:
+def daemon_set_cells(obj: JsonObject, now: datetime) -> list[Any]:
     """Return a DaemonSet's cells."""
     state = status(obj)
     fields = (
@@ -70,7 +70,7 @@ def daemon_set_cells(obj: Tree, now: datetime) -> list[Any]:
     return [name(obj), *counts, labels(inner.get("nodeSelector")), age(obj, now), *_template(obj)]
 
 
-def revision_cells(obj: Tree, now: datetime) -> list[Any]:
+def revision_cells(obj: JsonObject, now: datetime) -> list[Any]:
     """Return a ControllerRevision's cells."""
     owners = obj["metadata"].get("ownerReferences") or ()
     owner = next((one for one in owners if one.get("controller")), None)
@@ -82,7 +82,7 @@ def revision_cells(obj: Tree, now: datetime) -> list[Any]:
     return [name(obj), shown, obj.get("revision", 0), age(obj, now)]
 
 
-def template_cells(obj: Tree, now: datetime) -> list[Any]:
+def template_cells(obj: JsonObject, now: datetime) -> list[Any]:
     """Return a PodTemplate's cells."""
     template = obj.get("template") or {}
     pods = (template.get("metadata") or {}).get("labels")

@@ -21,8 +21,8 @@ from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.resource import Key
 from edgekube.apiserver.proxy.allowed_address import resolve_allowed
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.json_types import JsonObject
 from edgekube.transport.base import STDIN, STDOUT, Stream, StreamClosed, StreamGateway, StreamRequest
 
 CONNECT_TIMEOUT_SECONDS = 0.5
@@ -141,7 +141,7 @@ class ServiceDialer:
             writer.close()
 
 
-def _ready(piece: Tree, port_name: str, namespace: str) -> Iterator[Endpoint]:
+def _ready(piece: JsonObject, port_name: str, namespace: str) -> Iterator[Endpoint]:
     """Yield the ready endpoints of a slice."""
     number = next(
         (p.get("port") for p in piece.get("ports") or () if (p.get("name") or "") == port_name), None

@@ -2,17 +2,17 @@
 
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.registry.strategy import prepare_status
-from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import format_time, utcnow
+from edgekube.lib.json_types import JsonObject
 
 
-def prepare_csr_status(row: AnyResource, new: Tree, old: Tree) -> None:
+def prepare_csr_status(row: AnyResource, new: JsonObject, old: JsonObject) -> None:
     """Keep of a write to `/status` only status; new conditions get their times."""
     prepare_status(row, new, old)
     _stamp_conditions(new, old)
 
 
-def prepare_approval(row: AnyResource, new: Tree, old: Tree) -> None:
+def prepare_approval(row: AnyResource, new: JsonObject, old: JsonObject) -> None:
     """Keep of a write to `/approval` only conditions."""
     prepare_status(row, new, old)
     status, before = new.setdefault("status", {}), old.get("status") or {}
@@ -22,7 +22,7 @@ def prepare_approval(row: AnyResource, new: Tree, old: Tree) -> None:
     _stamp_conditions(new, old)
 
 
-def _stamp_conditions(new: Tree, old: Tree) -> None:
+def _stamp_conditions(new: JsonObject, old: JsonObject) -> None:
     now = format_time(utcnow())
     before = {
         (c.get("type"), c.get("status")): c.get("lastTransitionTime")

@@ -1,12 +1,12 @@
 """Create and update strategies of PersistentVolumeClaims: `dataSource` and `dataSourceRef` say the same (KEP-1495)."""
 
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 SOURCE, REFERENCE = "dataSource", "dataSourceRef"
 _OLD_KINDS = frozenset({("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")})
 
 
-def match_data_sources(new: Tree, old: Tree | None = None) -> None:
+def match_data_sources(new: JsonObject, old: JsonObject | None = None) -> None:
     """Fill in each field from the other; a `dataSource` alone of another kind than it ever had is ignored."""
     spec, before = new["spec"], (old or {}).get("spec", {})
     if (SOURCE in before) != (REFERENCE in before):

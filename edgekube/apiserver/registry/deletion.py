@@ -14,8 +14,8 @@ from typing import Any
 from edgekube.api.errors import BadRequest, Cause, Invalid
 from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import AnyResource
-from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import format_time, parse_datetime
+from edgekube.lib.json_types import JsonObject
 
 ORPHAN = "orphan"
 FOREGROUND = "foregroundDeletion"
@@ -42,7 +42,7 @@ class DeletionDecision:
     """Whether to `remove` the object now, or to store it as `marked` (None: nothing changes)."""
 
     remove: bool
-    marked: Tree | None = None
+    marked: JsonObject | None = None
 
 
 def options_from(tree: Mapping[str, Any], query: Mapping[str, str]) -> DeleteOptions:
@@ -86,7 +86,7 @@ def _invalid(reason: str, message: str) -> Invalid:
     )  # fmt: skip
 
 
-def plan(row: AnyResource, obj: Tree, options: DeleteOptions, now: datetime) -> DeletionDecision:
+def plan(row: AnyResource, obj: JsonObject, options: DeleteOptions, now: datetime) -> DeletionDecision:
     """Decide what deleting `obj` means now."""
     grace = GRACE_PERIODS.get(row.group_resource, _no_grace)(obj, options)
     finalizers = _finalizers(obj["metadata"].get("finalizers") or [], options.propagation)
@@ -104,7 +104,7 @@ def plan(row: AnyResource, obj: Tree, options: DeleteOptions, now: datetime) -> 
     return DeletionDecision(remove=False, marked=None if marked == obj else marked)
 
 
-def finished(row: AnyResource, obj: Tree) -> bool:
+def finished(row: AnyResource, obj: JsonObject) -> bool:
     """Whether an update leaves nothing that keeps a deleted object."""
     fields = obj["metadata"]
     return (
@@ -115,7 +115,7 @@ def finished(row: AnyResource, obj: Tree) -> bool:
     )
 
 
-def _mark(obj: Tree, grace: int, now: datetime, *, given: bool) -> None:
+def _mark(obj: JsonObject, grace: int, now: datetime, *, given: bool) -> None:
     fields = obj["metadata"]
     if "deletionTimestamp" in fields:
         before = fields.get("deletionGracePeriodSeconds", 0)
@@ -138,14 +138,14 @@ def _finalizers(present: list[str], propagation: str) -> list[str]:
     return [*others, wanted] if wanted else others
 
 
-def _set(fields: Tree, name: str, value: object) -> None:
+def _set(fields: JsonObject, name: str, value: object) -> None:
     if value:
         fields[name] = value
     else:
         fields.pop(name, None)
 
 
-def _pod_grace(pod: Tree, options: DeleteOptions) -> int:
+def _pod_grace(pod: JsonObject, options: DeleteOptions) -> int:
     """A pod that no kubelet runs needs no grace (pod strategy CheckGracefulDelete)."""
     spec, fields = pod["spec"], pod["metadata"]
     if not spec.get("nodeName") or (pod.get("status") or {}).get("phase") in TERMINAL_PHASES:
@@ -158,15 +158,15 @@ def _pod_grace(pod: Tree, options: DeleteOptions) -> int:
     return asked
 
 
-def _no_grace(_obj: Tree, _options: DeleteOptions) -> int:
+def _no_grace(_obj: JsonObject, _options: DeleteOptions) -> int:
     return 0
 
 
-def _nothing(_obj: Tree) -> object:
+def _nothing(_obj: JsonObject) -> object:
     return None
 
 
-def _terminating(namespace: Tree) -> None:
+def _terminating(namespace: JsonObject) -> None:
     namespace.setdefault("status", {})["phase"] = "Terminating"
 
 

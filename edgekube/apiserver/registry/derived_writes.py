@@ -6,21 +6,21 @@ With 100 pods a minute replaced behind a Service of 1,000, they are nine tenths 
 
 from collections.abc import Callable, Mapping
 
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 CONTROLLER_MANAGER = "system:kube-controller-manager"
 MANY_PODS = 50
 
 
-def _addresses(endpoints: Tree) -> int:
+def _addresses(endpoints: JsonObject) -> int:
     return sum(len(subset.get("addresses") or ()) for subset in endpoints.get("subsets") or ())
 
 
-def _replicas(owner: Tree) -> int:
+def _replicas(owner: JsonObject) -> int:
     return (owner.get("status") or {}).get("replicas") or 0
 
 
-PODS_BEHIND: Mapping[tuple[str, str], Callable[[Tree], int]] = {
+PODS_BEHIND: Mapping[tuple[str, str], Callable[[JsonObject], int]] = {
     ("endpointslices.discovery.k8s.io", ""): lambda piece: len(piece.get("endpoints") or ()),
     ("endpoints", ""): _addresses,
     ("replicasets.apps", "status"): _replicas,
@@ -29,6 +29,6 @@ PODS_BEHIND: Mapping[tuple[str, str], Callable[[Tree], int]] = {
 """By resource and subresource."""
 
 
-def may_be_deferred(user: str, target: tuple[str, str], *, new: Tree) -> bool:
+def may_be_deferred(user: str, target: tuple[str, str], *, new: JsonObject) -> bool:
     """Tell whether an update of a resource and subresource is one of these."""
     return user == CONTROLLER_MANAGER and target in PODS_BEHIND and PODS_BEHIND[target](new) >= MANY_PODS

@@ -13,8 +13,8 @@ from edgekube.api.kinds.coordination_v1 import LEASES
 from edgekube.api.resource import Durability, Key
 from edgekube.apiserver.codec import encode
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import format_micro_time, parse_datetime
+from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import RevisionMismatch, StoreUnavailable
 
 log = logging.getLogger(__name__)
@@ -23,19 +23,19 @@ NODE_LEASES = "kube-node-lease"
 """Namespace of the nodes' heartbeats, which are worth nothing after a restart."""
 
 
-def changes_holder(new: Tree, old: Tree | None) -> bool:
+def changes_holder(new: JsonObject, old: JsonObject | None) -> bool:
     """Whether a write of a Lease does more than renew it."""
     if new["metadata"]["namespace"] == NODE_LEASES:
         return False
     return old is None or _without_renewal(new) != _without_renewal(old)
 
 
-def _without_renewal(lease: Tree) -> Tree:
+def _without_renewal(lease: JsonObject) -> JsonObject:
     spec = {name: value for name, value in (lease.get("spec") or {}).items() if name != "renewTime"}
     return {**lease, "spec": spec}
 
 
-def renew_if_held(lease: Tree, now: datetime) -> bool:
+def renew_if_held(lease: JsonObject, now: datetime) -> bool:
     """Renew a Lease in place; False if nobody holds it, or it is a node's."""
     meta, spec = lease["metadata"], lease.get("spec") or {}
     if not spec.get("holderIdentity") or meta["namespace"] == NODE_LEASES:

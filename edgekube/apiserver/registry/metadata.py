@@ -3,7 +3,7 @@
 import secrets
 from zlib import crc32
 
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 ALPHABET = "bcdfghjklmnpqrstvwxz2456789"
 """Characters of generated names: no vowels, so no words (apimachinery util/rand)."""
@@ -30,7 +30,7 @@ def _suffixed(base: str, number: int) -> str:
     return base[:BASE_LENGTH] + "".join(letters)
 
 
-def fill_new_metadata(obj: Tree, namespace: str, *, uid: str, now: str) -> None:
+def fill_new_metadata(obj: JsonObject, namespace: str, *, uid: str, now: str) -> None:
     """Set what every new object gets; drop what only the server may set."""
     meta = obj["metadata"]
     for field in (
@@ -63,7 +63,7 @@ IMMUTABLE_METADATA = (
 """What an update may leave out or get wrong: the stored value stays."""
 
 
-def keep_immutable_metadata(new: Tree, old: Tree) -> None:
+def keep_immutable_metadata(new: JsonObject, old: JsonObject) -> None:
     """Carry over what an update may not change."""
     meta, before = new["metadata"], old["metadata"]
     meta.pop("selfLink", None)
@@ -77,6 +77,6 @@ def keep_immutable_metadata(new: Tree, old: Tree) -> None:
         meta["managedFields"] = before["managedFields"]
 
 
-def _drop_repeated_owners(meta: Tree) -> None:
+def _drop_repeated_owners(meta: JsonObject) -> None:
     if len(owners := meta.get("ownerReferences", ())) > 1:
         meta["ownerReferences"] = list({frozenset(owner.items()): owner for owner in owners}.values())

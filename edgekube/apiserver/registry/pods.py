@@ -4,13 +4,13 @@ from collections.abc import Iterator
 
 from edgekube.api.defaults.pod import pod_level_resources
 from edgekube.api.resource import AnyResource
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 RESIZED = ("resources", "resizePolicy")
 LISTS = ("containers", "initContainers")
 
 
-def merge_label_keys(pod: Tree) -> None:
+def merge_label_keys(pod: JsonObject) -> None:
     """Add a new pod's values of matchLabelKeys and mismatchLabelKeys to their selectors (KEP-3633, KEP-3243)."""
     spec, labels = pod["spec"], pod["metadata"].get("labels", {})
     if "affinity" not in spec and "topologySpreadConstraints" not in spec:
@@ -27,7 +27,7 @@ def merge_label_keys(pod: Tree) -> None:
             selector["matchExpressions"] = had + [each for each in more if each not in had]
 
 
-def _terms(spec: Tree) -> Iterator[Tree]:
+def _terms(spec: JsonObject) -> Iterator[JsonObject]:
     yield from spec.get("topologySpreadConstraints", ())
     for field in ("podAffinity", "podAntiAffinity"):
         terms = spec.get("affinity", {}).get(field, {})
@@ -36,7 +36,7 @@ def _terms(spec: Tree) -> Iterator[Tree]:
             yield weighted["podAffinityTerm"]
 
 
-def prepare_resize(_row: AnyResource, new: Tree, old: Tree) -> None:
+def prepare_resize(_row: AnyResource, new: JsonObject, old: JsonObject) -> None:
     """Keep of a write to `/resize` what containers ask for (KEP-1287); other containers are left for validation to see."""
     desired = new.get("spec") or {}
     spec = {name: value for name, value in old["spec"].items() if name != "resources"}
@@ -52,7 +52,7 @@ def prepare_resize(_row: AnyResource, new: Tree, old: Tree) -> None:
     _take(new, old, spec)
 
 
-def prepare_ephemeral(_row: AnyResource, new: Tree, old: Tree) -> None:
+def prepare_ephemeral(_row: AnyResource, new: JsonObject, old: JsonObject) -> None:
     """Keep of a write to `/ephemeralcontainers` these containers."""
     spec = dict(old["spec"])
     if visitors := (new.get("spec") or {}).get("ephemeralContainers"):
@@ -62,12 +62,12 @@ def prepare_ephemeral(_row: AnyResource, new: Tree, old: Tree) -> None:
     _take(new, old, spec)
 
 
-def _resized(container: Tree, desired: Tree) -> Tree:
+def _resized(container: JsonObject, desired: JsonObject) -> JsonObject:
     kept = {name: value for name, value in container.items() if name not in RESIZED}
     return kept | {name: desired[name] for name in RESIZED if name in desired}
 
 
-def _take(new: Tree, old: Tree, spec: Tree) -> None:
+def _take(new: JsonObject, old: JsonObject, spec: JsonObject) -> None:
     """Make `new` the old pod with another spec; of metadata only the field managers are the writer's."""
     fields = dict(old["metadata"])
     if "managedFields" in new["metadata"]:

@@ -5,8 +5,8 @@ from edgekube.api.resource import AnyResource
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.storage import StoredObject
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
+from edgekube.lib.json_types import JsonObject
 
 NEED_RESOURCE_VERSION = frozenset({
     "APIService", "CSIDriver", "CSINode", "CSIStorageCapacity", "ClusterTrustBundle", "CustomResourceDefinition", "Lease",
@@ -21,7 +21,7 @@ def _needs_version(row: AnyResource) -> bool:
     return row.custom is not None or row.kind in NEED_RESOURCE_VERSION
 
 
-def check_identity(target: RequestTarget, desired: Tree, old: Tree, stored: StoredObject) -> None:
+def check_identity(target: RequestTarget, desired: JsonObject, old: JsonObject, stored: StoredObject) -> None:
     """Check name, namespace, UID and resourceVersion against the stored object."""
     fields = metadata_of(desired)
     check_namespace(desired, target)
@@ -41,7 +41,7 @@ def check_identity(target: RequestTarget, desired: Tree, old: Tree, stored: Stor
         raise errors.precondition(target.row, target.name, uid, old["metadata"]["uid"])
 
 
-def metadata_of(tree: Tree) -> Tree:
+def metadata_of(tree: JsonObject) -> JsonObject:
     """Return the metadata of a tree that no schema has seen yet; raises BadRequest."""
     fields = tree.get("metadata")
     if fields is None:
@@ -51,7 +51,7 @@ def metadata_of(tree: Tree) -> Tree:
     return fields
 
 
-def check_namespace(tree: Tree, target: RequestTarget) -> None:
+def check_namespace(tree: JsonObject, target: RequestTarget) -> None:
     """Raise BadRequest for an object of another namespace than the request's."""
     sent = metadata_of(tree).get("namespace")
     if sent and target.row.namespaced and sent != target.namespace:
@@ -59,7 +59,7 @@ def check_namespace(tree: Tree, target: RequestTarget) -> None:
 
 
 def check_preconditions(
-    target: RequestTarget, options: DeleteOptions, old: Tree, stored: StoredObject
+    target: RequestTarget, options: DeleteOptions, old: JsonObject, stored: StoredObject
 ) -> None:
     """Raise Conflict unless the object is the one that a deletion means."""
     if options.uid and options.uid != old["metadata"]["uid"]:

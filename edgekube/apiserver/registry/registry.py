@@ -35,16 +35,16 @@ from edgekube.apiserver.registry.strategy import durability_of, finish_create, p
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
 from edgekube.apiserver.registry.uids import UidGenerator
 from edgekube.apiserver.registry.write_request import WriteRequest, WriteResult
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.versions import VersionRegistry
 from edgekube.lib.clock import format_time, utcnow
+from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import KeyExists, RevisionMismatch
 
 NAME_TRIES = 8
 NOTHING_WRITTEN = (StatusError, KeyExists, RevisionMismatch, RecursionError)
 """Errors after which it is certain that nothing was written."""
-Update = Tree | Callable[[Tree], Tree | Awaitable[Tree]]
+Update = JsonObject | Callable[[JsonObject], JsonObject | Awaitable[JsonObject]]
 """The new object, or a function of the stored one (with resourceVersion), which it may change in place."""
 
 
@@ -74,7 +74,7 @@ class Registry:
             raise errors.not_found(target.row, target.name)
         return stored
 
-    async def create(self, action: WriteRequest, tree: Tree) -> WriteResult:
+    async def create(self, action: WriteRequest, tree: JsonObject) -> WriteResult:
         """Create an object; raises AlreadyExists, Invalid and what admission raises."""
         row = action.target.row
         found = await action.offload.run(self._normalise, action, tree)
@@ -107,7 +107,7 @@ class Registry:
         await attributes.settle(written=not action.dry_run)
         return WriteResult(stored.body, created=True)
 
-    async def _insert(self, action: WriteRequest, obj: Tree, *, tries: int) -> StoredObject:
+    async def _insert(self, action: WriteRequest, obj: JsonObject, *, tries: int) -> StoredObject:
         """Write a new object; a generated name that is taken is drawn again."""
         row, fields = action.target.row, obj["metadata"]
         for attempt in range(tries):
@@ -130,7 +130,7 @@ class Registry:
     async def update(
         self,
         action: WriteRequest,
-        tree: Tree,
+        tree: JsonObject,
         *,
         part: SubresourceStrategy = WHOLE_OBJECT,
         before_create: Callable[[], None] = lambda: None,
@@ -173,7 +173,7 @@ class Registry:
         return await self._retry.run(target, attempt)
 
     async def update_internally(
-        self, action: WriteRequest, update_internally: Callable[[Tree], None]
+        self, action: WriteRequest, update_internally: Callable[[JsonObject], None]
     ) -> None:
         """Update an object on the server's behalf: without validation, admission or a field manager."""
         target, row = action.target, action.target.row
@@ -195,7 +195,7 @@ class Registry:
         self,
         action: WriteRequest,
         found: Normalised,
-        old: Tree,
+        old: JsonObject,
         stored: StoredObject,
         *,
         part: SubresourceStrategy,
@@ -232,7 +232,7 @@ class Registry:
         return outcome
 
     async def _save(
-        self, action: WriteRequest, new: Tree, old: Tree, stored: StoredObject, *, part: SubresourceStrategy,
+        self, action: WriteRequest, new: JsonObject, old: JsonObject, stored: StoredObject, *, part: SubresourceStrategy,
         sent: bytes | None,
     ) -> WriteResult:  # fmt: skip
         row, key = action.target.row, action.target.key
@@ -253,7 +253,9 @@ class Registry:
         written = await self.storage.write(row, key, value, expected=stored.revision, durability=durability)
         return WriteResult(written.body)
 
-    async def _own(self, action: WriteRequest, new: Tree, old: Tree | None, *, sent: bytes | None) -> None:
+    async def _own(
+        self, action: WriteRequest, new: JsonObject, old: JsonObject | None, *, sent: bytes | None
+    ) -> None:
         """Update the managed fields, unless the object has them already."""
         if action.applied:
             return
@@ -283,7 +285,7 @@ class Registry:
         return await self._retry.run(target, attempt)
 
     async def _delete(
-        self, action: WriteRequest, options: DeleteOptions, old: Tree, stored: StoredObject
+        self, action: WriteRequest, options: DeleteOptions, old: JsonObject, stored: StoredObject
     ) -> WriteResult:
         row, key = action.target.row, action.target.key
         attributes = self._attributes("delete", action, old)
@@ -316,18 +318,20 @@ class Registry:
         except NotFound:
             return None
 
-    async def _settle_removed(self, action: WriteRequest, obj: Tree) -> None:
+    async def _settle_removed(self, action: WriteRequest, obj: JsonObject) -> None:
         """Run admission's callbacks for an update that removed the object."""
         attributes = self._attributes("delete", action, obj)
         attributes.deleted = True
         await self.admission.admit(attributes)
         await attributes.settle(written=True)
 
-    def _normalise(self, action: WriteRequest, tree: Tree) -> Normalised:
+    def _normalise(self, action: WriteRequest, tree: JsonObject) -> Normalised:
         row = replace(action.target.row, custom=CustomKind()) if action.view else action.target.row
         return self.codec.normalise(tree, row, action.validation, action.warnings)
 
-    def _attributes(self, verb: str, action: WriteRequest, obj: Tree, old: Tree | None = None) -> Attributes:
+    def _attributes(
+        self, verb: str, action: WriteRequest, obj: JsonObject, old: JsonObject | None = None
+    ) -> Attributes:
         return Attributes(
             verb=verb, target=action.target, obj=obj, old=old, user=action.user, dry_run=action.dry_run,
             warnings=action.warnings, audit_annotations=action.audit_annotations, reviewed=action.reviewed,

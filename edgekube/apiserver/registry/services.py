@@ -8,24 +8,24 @@ with the old type, unless the client changed them too; what was allocated stays 
 from collections.abc import Callable, Mapping
 
 from edgekube.api.validation.service_traffic import needs_health_port
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
-Has = Callable[[Tree], bool]
+Has = Callable[[JsonObject], bool]
 
 
-def _has_address(spec: Tree) -> bool:
+def _has_address(spec: JsonObject) -> bool:
     return spec.get("type") != "ExternalName"
 
 
-def _balances(spec: Tree) -> bool:
+def _balances(spec: JsonObject) -> bool:
     return spec.get("type") == "LoadBalancer"
 
 
-def _has_node_ports(spec: Tree) -> bool:
+def _has_node_ports(spec: JsonObject) -> bool:
     return spec.get("type") in {"NodePort", "LoadBalancer"}
 
 
-def _external(spec: Tree) -> bool:
+def _external(spec: JsonObject) -> bool:
     return _has_node_ports(spec) or (spec.get("type") == "ClusterIP" and bool(spec.get("externalIPs")))
 
 
@@ -47,7 +47,7 @@ ALLOCATED_FIELDS: Mapping[str, Has] = {
 }
 
 
-def drop_type_dependent_fields(new: Tree, old: Tree) -> None:
+def drop_type_dependent_fields(new: JsonObject, old: JsonObject) -> None:
     """Take away what only the old type had."""
     spec, before = new["spec"], old["spec"]
     for field, has in FIELDS_BY_TYPE.items():
@@ -58,7 +58,7 @@ def drop_type_dependent_fields(new: Tree, old: Tree) -> None:
             port.pop("nodePort", None)
 
 
-def patch_allocated_values(new: Tree, old: Tree) -> None:
+def patch_allocated_values(new: JsonObject, old: JsonObject) -> None:
     """Keep allocated fields that the update leaves out; clusterIP and clusterIPs stay the same."""
     spec, before = new["spec"], old["spec"]
     changed = spec.get("clusterIP") and spec["clusterIP"] != before.get("clusterIP")
@@ -72,6 +72,6 @@ def patch_allocated_values(new: Tree, old: Tree) -> None:
         spec["clusterIPs"] = before["clusterIPs"]
 
 
-def _node_ports(spec: Tree) -> list[tuple[object, object, object]]:
+def _node_ports(spec: JsonObject) -> list[tuple[object, object, object]]:
     ports = spec.get("ports") or ()
     return sorted((str(p.get("protocol")), p.get("port") or 0, p.get("nodePort") or 0) for p in ports)

@@ -11,8 +11,8 @@ from edgekube.api.resource import AnyResource, Durability, Key
 from edgekube.apiserver.cache import CacheEntry, with_revision
 from edgekube.apiserver.registry.event_retention import EventRetention
 from edgekube.apiserver.registry.store_keys import path_of
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.json_types import JsonObject
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.store.base import KeyExists, Record, RevisionMismatch
 
@@ -23,9 +23,9 @@ class StoredObject(msgspec.Struct, frozen=True, gc=False):
     body: bytes
     revision: int
 
-    def tree(self, *, versioned: bool = False) -> Tree:
+    def tree(self, *, versioned: bool = False) -> JsonObject:
         """Decode it, without resourceVersion unless it is to be `versioned`."""
-        tree: Tree = msgspec.json.decode(self.body)
+        tree: JsonObject = msgspec.json.decode(self.body)
         if not versioned:
             tree["metadata"].pop("resourceVersion", None)
         return tree
@@ -54,7 +54,7 @@ class ObjectStorage:
         entry = cache.get(key.namespace, key.name)
         return None if entry is None else StoredObject(entry.raw, entry.revision)
 
-    async def find(self, row: AnyResource, key: Key) -> Tree | None:
+    async def find(self, row: AnyResource, key: Key) -> JsonObject | None:
         """Return the current object, decoded, without resourceVersion."""
         stored = await self.read(row, key)
         return None if stored is None else stored.tree()
@@ -96,11 +96,11 @@ class ObjectStorage:
             self._shared[row.group_resource, key] = (entry.revision, tree)
         return tree
 
-    async def list(self, row: AnyResource, namespace: str) -> Sequence[Tree]:
+    async def list(self, row: AnyResource, namespace: str) -> Sequence[JsonObject]:
         """Return a namespace's objects, decoded, without resourceVersion."""
         return [stored.tree() for stored in await self.list_stored(row, namespace)]
 
-    async def iterate(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[Tree]:
+    async def iterate(self, row: AnyResource, namespace: str, *, limit: int = 0) -> AsyncIterator[JsonObject]:
         """Yield what `list` returns, at most `limit` (0: all), without blocking the event loop."""
         cache = await self.caches.fresh(row)
         budget = TimeBudget()
@@ -158,7 +158,7 @@ class ObjectStorage:
         if current is not None:
             self.caches.record_write(row, current.revision)
 
-    async def all(self, row: AnyResource) -> Iterable[Tree]:
+    async def all(self, row: AnyResource) -> Iterable[JsonObject]:
         """Return every object of a resource."""
         cache = await self.caches.fresh(row)
         return [StoredObject(entry.raw, entry.revision).tree() for entry in cache.page().entries]

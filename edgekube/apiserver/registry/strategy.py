@@ -12,11 +12,11 @@ from edgekube.api.defaults.pod import pod_level_resources
 from edgekube.api.qos import qos_class
 from edgekube.api.resource import AnyResource, Durability
 from edgekube.apiserver.registry import claims, leases, pods, services, workloads
-from edgekube.apiserver.request import Tree
 from edgekube.lib.clock import format_time, utcnow
+from edgekube.lib.json_types import JsonObject
 
-OnCreate = Callable[[Tree], None]
-OnUpdate = Callable[[Tree, Tree], None]
+OnCreate = Callable[[JsonObject], None]
+OnUpdate = Callable[[JsonObject, JsonObject], None]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,7 +39,7 @@ class Strategy:
     status_keeps: tuple[str, ...] = ()
     """Metadata that a write to status does not change."""
     status_durability: Durability = Durability.SOFT
-    durable_change: Callable[[Tree, Tree | None], bool] | None = None
+    durable_change: Callable[[JsonObject, JsonObject | None], bool] | None = None
     """Which writes (new and old form) of a volatile kind are durable all the same."""
     returns_deleted: bool = False
     """Whether DELETE answers with the object instead of a Status."""
@@ -55,7 +55,7 @@ SCHEDULING_GATED = {
 }  # fmt: skip
 
 
-def set_pod_pending(pod: Tree) -> None:
+def set_pod_pending(pod: JsonObject) -> None:
     """Give a new Pod its first status."""
     pod_level_resources(pod["spec"])
     pod["status"] = {"phase": "Pending", "qosClass": qos_class(pod["spec"])}
@@ -65,14 +65,14 @@ def set_pod_pending(pod: Tree) -> None:
         ]
 
 
-def keep_qos(new: Tree, old: Tree) -> None:
+def keep_qos(new: JsonObject, old: JsonObject) -> None:
     """Keep the QoS class. Kubernetes refuses another; here that would lose the rest of a node's report."""
     before = (old.get("status") or {}).get("qosClass")
     if before:
         new.setdefault("status", {})["qosClass"] = before
 
 
-def match_pod_ips(new: Tree, _old: Tree) -> None:
+def match_pod_ips(new: JsonObject, _old: JsonObject) -> None:
     """Make podIP the first of podIPs; where they differ podIP counts, since old clients know no other."""
     status = new.get("status", {})
     first = status["podIPs"][0].get("ip") if status.get("podIPs") else None
@@ -82,13 +82,13 @@ def match_pod_ips(new: Tree, _old: Tree) -> None:
         status["podIP"] = first
 
 
-def keep_pod_resources(new: Tree, old: Tree) -> None:
+def keep_pod_resources(new: JsonObject, old: JsonObject) -> None:
     """Clients from before pod-level resources drop the field."""
     if "resources" in old["spec"]:
         new["spec"].setdefault("resources", old["spec"]["resources"])
 
 
-def set_namespace_active(namespace: Tree) -> None:
+def set_namespace_active(namespace: JsonObject) -> None:
     """Give a new Namespace its phase and the finalizer that the namespace controller takes away."""
     namespace["status"] = {"phase": "Active"}
     finalizers = namespace.setdefault("spec", {}).setdefault("finalizers", [])
@@ -96,7 +96,7 @@ def set_namespace_active(namespace: Tree) -> None:
         finalizers.append("kubernetes")
 
 
-def keep_finalizers(new: Tree, old: Tree) -> None:
+def keep_finalizers(new: JsonObject, old: JsonObject) -> None:
     """spec.finalizers of a Namespace change through `/finalize` only."""
     spec = new.setdefault("spec", {})
     if finalizers := (old.get("spec") or {}).get("finalizers"):
@@ -105,7 +105,7 @@ def keep_finalizers(new: Tree, old: Tree) -> None:
         spec.pop("finalizers", None)
 
 
-def merge_string_data(secret: Tree, _old: Tree | None = None) -> None:
+def merge_string_data(secret: JsonObject, _old: JsonObject | None = None) -> None:
     """Move stringData, which is write-only, into data, base64-encoded."""
     import base64  # noqa: PLC0415 - only Secrets
 
@@ -114,18 +114,18 @@ def merge_string_data(secret: Tree, _old: Tree | None = None) -> None:
         data.update({name: base64.b64encode(text.encode()).decode() for name, text in strings.items()})
 
 
-def keep_secret_names(account: Tree, _old: Tree | None = None) -> None:
+def keep_secret_names(account: JsonObject, _old: JsonObject | None = None) -> None:
     """Keep of a ServiceAccount's references to Secrets only the names."""
     if "secrets" in account:
         account["secrets"] = [{"name": each["name"]} if "name" in each else {} for each in account["secrets"]]
 
 
-def set_volume_pending(obj: Tree) -> None:
+def set_volume_pending(obj: JsonObject) -> None:
     """Give a new PersistentVolume or claim its phase."""
     obj["status"] = {"phase": "Pending"}
 
 
-def stamp_phase(new: Tree, old: Tree | None = None) -> None:
+def stamp_phase(new: JsonObject, old: JsonObject | None = None) -> None:
     """Set a PersistentVolume's lastPhaseTransitionTime, unless its writer does (KEP-3762)."""
     status, before = new.setdefault("status", {}), (old or {}).get("status", {})
     field = "lastPhaseTransitionTime"
@@ -135,12 +135,12 @@ def stamp_phase(new: Tree, old: Tree | None = None) -> None:
         status.setdefault(field, before[field])
 
 
-def keep_spec(new: Tree, old: Tree) -> None:
+def keep_spec(new: JsonObject, old: JsonObject) -> None:
     """Keep the spec: it is immutable (CertificateSigningRequests)."""
     _carry(new, old, "spec")
 
 
-def stamp_taints(new: Tree, _old: Tree | None = None) -> None:
+def stamp_taints(new: JsonObject, _old: JsonObject | None = None) -> None:
     """Give the taints of a ResourceSlice or a DeviceTaintRule their timeAdded."""
     spec = new.get("spec", {})
     listed = (taint for device in spec.get("devices", ()) for taint in device.get("taints", ()))
@@ -148,22 +148,22 @@ def stamp_taints(new: Tree, _old: Tree | None = None) -> None:
         taint.setdefault("timeAdded", format_time(utcnow()))
 
 
-def set_unattached(obj: Tree) -> None:
+def set_unattached(obj: JsonObject) -> None:
     """Give a new VolumeAttachment its status."""
     obj["status"] = {"attached": False}
 
 
-def set_empty_status(obj: Tree) -> None:
+def set_empty_status(obj: JsonObject) -> None:
     """Give a new object an empty status: in Go it is no pointer, so it shows."""
     obj["status"] = {}
 
 
-def set_empty_load_balancer(obj: Tree) -> None:
+def set_empty_load_balancer(obj: JsonObject) -> None:
     """Give a new Service or Ingress its status."""
     obj["status"] = {"loadBalancer": {}}
 
 
-def set_local_available(service: Tree) -> None:
+def set_local_available(service: JsonObject) -> None:
     """An APIService that this server serves itself is available at once."""
     service["status"] = {}
     if "service" not in service.get("spec", {}):
@@ -174,7 +174,7 @@ def set_local_available(service: Tree) -> None:
         }]  # fmt: skip
 
 
-def set_definition_defaults(definition: Tree) -> None:
+def set_definition_defaults(definition: JsonObject) -> None:
     """Give a new definition its status."""
     definition["status"] = {
         "acceptedNames": {"kind": "", "plural": ""},
@@ -331,13 +331,13 @@ def strategy_of(row: AnyResource) -> Strategy:
     return STRATEGIES.get(row.group_resource, DEFAULT)
 
 
-def durability_of(row: AnyResource, new: Tree, old: Tree | None = None) -> Durability:
+def durability_of(row: AnyResource, new: JsonObject, old: JsonObject | None = None) -> Durability:
     """Return how durable a write of the main resource is."""
     durable = strategy_of(row).durable_change
     return Durability.DURABLE if durable is not None and durable(new, old) else row.durability
 
 
-def prepare_create(row: AnyResource, obj: Tree) -> None:
+def prepare_create(row: AnyResource, obj: JsonObject) -> None:
     """Make a decoded, stamped object ready for admission."""
     strategy = strategy_of(row)
     if not strategy.keeps_status:
@@ -348,13 +348,13 @@ def prepare_create(row: AnyResource, obj: Tree) -> None:
         hook(obj)
 
 
-def finish_create(row: AnyResource, obj: Tree) -> None:
+def finish_create(row: AnyResource, obj: JsonObject) -> None:
     """Make a new object that admission may have changed ready for validation."""
     for hook in strategy_of(row).on_admitted:
         hook(obj)
 
 
-def prepare_update(row: AnyResource, new: Tree, old: Tree) -> None:
+def prepare_update(row: AnyResource, new: JsonObject, old: JsonObject) -> None:
     """Bring an update of the main resource into line with the stored form."""
     strategy = strategy_of(row)
     if "status" in row.subresources:
@@ -368,7 +368,7 @@ def prepare_update(row: AnyResource, new: Tree, old: Tree) -> None:
         new["metadata"]["generation"] = old["metadata"].get("generation", 0) + 1
 
 
-def prepare_status(row: AnyResource, new: Tree, old: Tree) -> None:
+def prepare_status(row: AnyResource, new: JsonObject, old: JsonObject) -> None:
     """Keep of a status write only status and metadata."""
     for field in old.keys() | new.keys():
         if field not in {"status", "metadata", "kind", "apiVersion"}:
@@ -380,12 +380,12 @@ def prepare_status(row: AnyResource, new: Tree, old: Tree) -> None:
         hook(new, old)
 
 
-def _carry(new: Tree, old: Tree, field: str) -> None:
+def _carry(new: JsonObject, old: JsonObject, field: str) -> None:
     if field in old:
         new[field] = old[field]
     else:
         new.pop(field, None)
 
 
-def _part(obj: Tree, field: str) -> object:
+def _part(obj: JsonObject, field: str) -> object:
     return obj.get(field) or (obj["metadata"].get(field) if field in {"annotations", "labels"} else None)

@@ -9,13 +9,13 @@ from edgekube.api.resource import AnyResource, Durability
 from edgekube.apiserver.registry.certificates import prepare_approval, prepare_csr_status
 from edgekube.apiserver.registry.pods import prepare_ephemeral, prepare_resize
 from edgekube.apiserver.registry.strategy import durability_of, prepare_status, prepare_update, strategy_of
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
-Prepare = Callable[[AnyResource, Tree, Tree], None]
-Validate = Callable[[AnyResource, Tree, Tree], Sequence[Cause]]
+Prepare = Callable[[AnyResource, JsonObject, JsonObject], None]
+Validate = Callable[[AnyResource, JsonObject, JsonObject], Sequence[Cause]]
 
 
-def _status_durability(row: AnyResource, new: Tree, old: Tree) -> Durability:
+def _status_durability(row: AnyResource, new: JsonObject, old: JsonObject) -> Durability:
     """Never more durable than the resource itself."""
     if any(
         new["metadata"].get(name) != old["metadata"].get(name) for name in ("finalizers", "ownerReferences")
@@ -25,7 +25,7 @@ def _status_durability(row: AnyResource, new: Tree, old: Tree) -> Durability:
 
 
 def _rules_of(subresource: str) -> Validate:
-    def validate(row: AnyResource, new: Tree, old: Tree) -> Sequence[Cause]:
+    def validate(row: AnyResource, new: JsonObject, old: JsonObject) -> Sequence[Cause]:
         return validation.part(row, new, old, subresource)
 
     return validate
@@ -37,7 +37,7 @@ class SubresourceStrategy:
 
     prepare: Prepare
     validate: Validate = validation.update
-    durability: Callable[[AnyResource, Tree, Tree], Durability] = durability_of
+    durability: Callable[[AnyResource, JsonObject, JsonObject], Durability] = durability_of
     admitted: bool = False
     """Whether admission sees it."""
 
@@ -45,7 +45,7 @@ class SubresourceStrategy:
 def keep_only(*path: str) -> Prepare:
     """Return a preparation that keeps of an update one field and the metadata the client may set."""
 
-    def prepare(_row: AnyResource, new: Tree, old: Tree) -> None:
+    def prepare(_row: AnyResource, new: JsonObject, old: JsonObject) -> None:
         desired: object = new
         for step in path:
             desired = desired.get(step) if isinstance(desired, dict) else None

@@ -8,9 +8,9 @@ import msgspec
 from edgekube.api.errors import Cause
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.offload import Offload
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.request_info import RequestTarget
 from edgekube.apiserver.versions import ServedVersion
+from edgekube.lib.json_types import JsonObject
 
 
 class WriteRequest(msgspec.Struct, kw_only=True):
@@ -37,7 +37,9 @@ class WriteRequest(msgspec.Struct, kw_only=True):
     """Annotations of the request's audit event."""
     offload: Offload = msgspec.field(default_factory=Offload)
 
-    def validate(self, rules: Callable[..., Sequence[Cause]], *trees: Tree) -> Awaitable[Sequence[Cause]]:
+    def validate(
+        self, rules: Callable[..., Sequence[Cause]], *trees: JsonObject
+    ) -> Awaitable[Sequence[Cause]]:
         """Return what `rules` find wrong with the new object, which the old one may follow."""
         if self.view:
             return self.view.validate(partial(self.offload.validate, rules), *trees)

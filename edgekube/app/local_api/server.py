@@ -23,11 +23,11 @@ from edgekube.api.schema import Schemas
 from edgekube.apiserver import pod_streams
 from edgekube.apiserver.authn.user import User
 from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.apiserver.serving.server import QUERY_HEADER, ExtraRoute
 from edgekube.hub.event_reports import event_of
 from edgekube.lib.aio import race
+from edgekube.lib.json_types import JsonObject
 from edgekube.store.memory import MemoryStore
 from edgekube.transport.base import NODE_OBJECTS, RESTART, StreamClosed, StreamRequest
 from edgekube.transport.pipe import PipeTransport
@@ -103,7 +103,7 @@ class LocalApi:
                 line.clear()
                 self._filled.set()
 
-    async def _take(self, changed: Mapping[str, list[Tree]]) -> None:
+    async def _take(self, changed: Mapping[str, list[JsonObject]]) -> None:
         for plural, trees in changed.items():
             await self._replace(ROWS[plural], map(self._event, trees) if plural == "events" else trees)
         spaces = {"default", *(key.namespace for keys in self._stored.values() for key in keys)} - {""}
@@ -116,13 +116,13 @@ class LocalApi:
                 self._restart, key
             )
 
-    def _event(self, report: object) -> Tree:
-        tree: Tree = msgspec.to_builtins(
+    def _event(self, report: object) -> JsonObject:
+        tree: JsonObject = msgspec.to_builtins(
             event_of(self._node, msgspec.convert(report, EventReport), scheme=self._api.scheme)
         )
         return tree
 
-    async def _replace(self, row: AnyResource, trees: Iterable[Tree]) -> None:
+    async def _replace(self, row: AnyResource, trees: Iterable[JsonObject]) -> None:
         storage, before, wanted = self._api.services.registry.storage, self._stored.get(row.plural, {}), {}
         for tree in trees:
             meta = tree["metadata"]

@@ -6,21 +6,21 @@ from typing import Any
 from edgekube import __version__
 from edgekube.api.kinds.edgekube_v1 import Board
 from edgekube.dashboards.mqtt.topics import FLEET, NODE, DashboardTopics, TopicSubject
+from edgekube.lib.json_types import JsonObject
 
-Tree = dict[str, Any]
 EXPIRE_SECONDS = 900
 """A measured value that is not repeated within this time is unavailable."""
 
 
-def _sensor(name: str, **more: Any) -> Tree:
+def _sensor(name: str, **more: Any) -> JsonObject:
     return {"platform": "sensor", "name": name, **more}
 
 
-def _flag(name: str, device_class: str) -> Tree:
+def _flag(name: str, device_class: str) -> JsonObject:
     return {"platform": "binary_sensor", "name": name, "device_class": device_class, "payload_on": "True", "payload_off": "False"}  # fmt: skip
 
 
-def _figure(name: str, unit: str = "", **more: Any) -> Tree:
+def _figure(name: str, unit: str = "", **more: Any) -> JsonObject:
     units = {"unit_of_measurement": unit, "suggested_display_precision": 0} if unit else {}
     return _sensor(name, state_class="measurement", expire_after=EXPIRE_SECONDS, **units, **more)
 
@@ -55,7 +55,7 @@ WORKLOAD_STATES = {
     "problem": _flag("Problem", "problem"),
     "ready": _figure("Pods ready", icon="mdi:cube-outline"),
 }
-COMMANDS: Mapping[str, Tree] = {
+COMMANDS: Mapping[str, JsonObject] = {
     "cordon": {
         "platform": "switch", "name": "Cordoned", "icon": "mdi:traffic-cone", "payload_on": "true", "payload_off": "false",
         "value_template": "{{ value_json.unschedulable | lower }}",
@@ -65,7 +65,7 @@ COMMANDS: Mapping[str, Tree] = {
 }  # fmt: skip
 
 
-def board_device(board: Board, state: Tree, *, topics: DashboardTopics) -> Tree:
+def board_device(board: Board, state: JsonObject, *, topics: DashboardTopics) -> JsonObject:
     """Return a board's device, with an entity for each field that its state has."""
     subject = TopicSubject(NODE, board.metadata.name)
     entities = {
@@ -78,13 +78,13 @@ def board_device(board: Board, state: Tree, *, topics: DashboardTopics) -> Tree:
     return _device(subject, facts, entities=entities, commands=("cordon", "reboot"), topics=topics)
 
 
-def fleet_device(topics: DashboardTopics) -> Tree:
+def fleet_device(topics: DashboardTopics) -> JsonObject:
     """Return the cluster's device."""
     facts = {"name": topics.cluster, "model": "Cluster", "sw_version": __version__}
     return _device(FLEET, facts, entities=FLEET_STATES, commands=(), topics=topics)
 
 
-def workload_device(subject: TopicSubject, topics: DashboardTopics) -> Tree | None:
+def workload_device(subject: TopicSubject, topics: DashboardTopics) -> JsonObject | None:
     """Return the device of a workload that may be restarted; others would only fill the list."""
     if not topics.allows(subject, "restart"):
         return None
@@ -93,11 +93,11 @@ def workload_device(subject: TopicSubject, topics: DashboardTopics) -> Tree | No
 
 
 def _device(
-    subject: TopicSubject, facts: Mapping[str, str], *, entities: Mapping[str, Tree], commands: tuple[str, ...], topics: DashboardTopics
-) -> Tree:  # fmt: skip
+    subject: TopicSubject, facts: Mapping[str, str], *, entities: Mapping[str, JsonObject], commands: tuple[str, ...], topics: DashboardTopics
+) -> JsonObject:  # fmt: skip
     identity, server = topics.device_id(subject), {"topic": topics.of(FLEET, "availability")}
 
-    def component(key: str, config: Tree) -> Tree:
+    def component(key: str, config: JsonObject) -> JsonObject:
         own = (
             [{"topic": topics.of(subject, "availability")}] if key in BOARD_FIGURES or key == "reboot" else []
         )

@@ -6,8 +6,9 @@ from typing import Any
 import msgspec
 
 from edgekube.api.kinds.edgekube_v1 import Board
-from edgekube.dashboards.mqtt.home_assistant import Tree, board_device, fleet_device, workload_device
+from edgekube.dashboards.mqtt.home_assistant import board_device, fleet_device, workload_device
 from edgekube.dashboards.mqtt.topics import FLEET, NODE, OFFLINE, ONLINE, DashboardTopics, TopicSubject
+from edgekube.lib.json_types import JsonObject
 
 Retained = dict[str, bytes]
 MAX_STATE = 255
@@ -69,7 +70,7 @@ def _has_problem(board: Board) -> bool:
 
 
 def _messages(
-    subject: TopicSubject, topics: DashboardTopics, *, device: Tree | None, availability: bytes, state: Tree | None
+    subject: TopicSubject, topics: DashboardTopics, *, device: JsonObject | None, availability: bytes, state: JsonObject | None
 ) -> Retained:  # fmt: skip
     trees = {topics.of(subject, "state"): state} | (
         {topics.discovery(subject): device} if topics.discovery_prefix else {}

@@ -6,19 +6,18 @@ from typing import Any
 
 import msgspec
 
+from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerNotFound, InvalidContainerSpec
 from edgekube.runtime.engine.connection import EngineApiError, EngineSocket
-
-Tree = dict[str, Any]
 
 
 class DockerSocket(EngineSocket):
     """dockerd's socket."""
 
     name = "docker"
-    _settings: Tree | None = None
+    _settings: JsonObject | None = None
 
-    async def settings(self) -> Tree:
+    async def settings(self) -> JsonObject:
         """Return `docker info`, asked once: Docker starts several programs for it."""
         self._settings = found = self._settings or await self.request("GET", "/info")
         return found
@@ -27,9 +26,9 @@ class DockerSocket(EngineSocket):
         """Ask again next time: dockerd has ended."""
         self._settings = None
 
-    async def inspect(self, container: str) -> Tree:
+    async def inspect(self, container: str) -> JsonObject:
         """Return a container by id or name; raises ContainerNotFound."""
-        found: Tree = await self._about(container, "GET", verb="json")
+        found: JsonObject = await self._about(container, "GET", verb="json")
         return found
 
     async def post(self, container: str, verb: str, *, body: object = None) -> Any:
@@ -60,7 +59,7 @@ class DockerSocket(EngineSocket):
             raise
 
 
-async def json_lines(pieces: AsyncGenerator[bytes]) -> AsyncGenerator[Tree]:
+async def json_lines(pieces: AsyncGenerator[bytes]) -> AsyncGenerator[JsonObject]:
     """Yield the objects of a streamed answer; raises EngineApiError for one that reports an error."""
     rest = b""
     async with aclosing(pieces):

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import (
     POD_UID_LABEL,
     ContainerEvent,
@@ -20,7 +21,7 @@ from edgekube.runtime.base import (
     RuntimeUnavailable,
 )
 from edgekube.runtime.cgroups import Cgroups, slice_of
-from edgekube.runtime.docker.connection import DockerSocket, Tree, json_lines
+from edgekube.runtime.docker.connection import DockerSocket, json_lines
 from edgekube.runtime.docker.logs import LogCopiers
 from edgekube.runtime.docker.netns_helper import NetnsHelpers
 from edgekube.runtime.docker.translate import (
@@ -145,7 +146,7 @@ class DockerContainers:
         except ContainerNotFound:
             return False
 
-    async def _listed(self, **params: int) -> Sequence[Tree]:
+    async def _listed(self, **params: int) -> Sequence[JsonObject]:
         filters = msgspec.json.encode({"label": [POD_UID_LABEL, f"{OWNER}={self._owner}"]}).decode()
         return (
             await self._docker.request(
@@ -154,7 +155,7 @@ class DockerContainers:
             or ()
         )
 
-    async def _inspect_all(self) -> Sequence[Tree]:
+    async def _inspect_all(self) -> Sequence[JsonObject]:
         """Docker's list has neither times nor exit codes."""
         found = []
         for item in await self._listed():
@@ -162,7 +163,7 @@ class DockerContainers:
                 found.append(await self._inspect(item["Id"]))
         return found
 
-    async def _inspect(self, container: str) -> Tree:
+    async def _inspect(self, container: str) -> JsonObject:
         item = await self._docker.inspect(container)
         if (item["Config"]["Labels"] or {}).get(OWNER) != self._owner:
             raise ContainerNotFound(f"no container {container}")
@@ -177,6 +178,6 @@ def _profile(seccomp: str) -> str:
         raise InvalidContainerSpec(f"seccomp profile: {error}") from error
 
 
-def _cgroup(item: Tree) -> str:
+def _cgroup(item: JsonObject) -> str:
     parent = item["HostConfig"]["CgroupParent"] or "/docker"
     return f"/{parent}/docker-{item['Id']}.scope" if parent.endswith(".slice") else f"{parent}/{item['Id']}"

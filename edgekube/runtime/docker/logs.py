@@ -8,9 +8,10 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 
 from edgekube.lib.aio import drop, race
+from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerRuntimeError
 from edgekube.runtime.cri_log import STREAMS
-from edgekube.runtime.docker.connection import DockerSocket, Tree
+from edgekube.runtime.docker.connection import DockerSocket
 from edgekube.runtime.docker.translate import LOG_PATH
 from edgekube.runtime.engine.session import HEADER, STDOUT
 
@@ -108,7 +109,7 @@ class LogCopiers:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._ended: set[str] = set()
 
-    async def keep_up(self, container: Tree) -> None:
+    async def keep_up(self, container: JsonObject) -> None:
         """Follow the log of an inspected container that runs; complete that of one that has ended."""
         identity, state = container["Id"], container["State"]
         task = self._tasks.get(identity)
@@ -135,7 +136,7 @@ class LogCopiers:
         for identity in tuple(self._tasks):
             await self.forget(identity)
 
-    async def _copy(self, container: Tree, follower: asyncio.Task[None] | None) -> None:
+    async def _copy(self, container: JsonObject, follower: asyncio.Task[None] | None) -> None:
         if follower is not None:
             await follower
         config = container["Config"]

@@ -9,8 +9,9 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
+from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerRuntimeError
-from edgekube.runtime.docker.connection import DockerSocket, Tree, json_lines
+from edgekube.runtime.docker.connection import DockerSocket, json_lines
 from edgekube.runtime.docker.translate import HOSTNAME, NETNS, bind_mount, helper_name
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.engine.session import EngineSession
@@ -30,7 +31,7 @@ class NetnsHelpers:
         self._docker, self._importing = docker, asyncio.Lock()
 
     @asynccontextmanager
-    async def running_for(self, container: Tree) -> AsyncIterator[None]:
+    async def running_for(self, container: JsonObject) -> AsyncIterator[None]:
         """Run the helper of an inspected container, if it needs one; raises ContainerRuntimeError."""
         if not container["Config"]["Labels"].get(NETNS):
             yield
@@ -78,7 +79,7 @@ class NetnsHelpers:
                         pass
 
 
-def _body(container: Tree) -> Tree:
+def _body(container: JsonObject) -> JsonObject:
     labels = container["Config"]["Labels"]
     sources = {folder: folder for folder in PROGRAM_FOLDERS if Path(folder).exists()} | {
         "/netns": labels[NETNS]

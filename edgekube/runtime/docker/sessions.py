@@ -4,8 +4,9 @@ import asyncio
 from collections.abc import Sequence
 from pathlib import Path
 
+from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerRuntimeError, ExecResult
-from edgekube.runtime.docker.connection import DockerSocket, Tree
+from edgekube.runtime.docker.connection import DockerSocket
 from edgekube.runtime.docker.logs import LogCopiers
 from edgekube.runtime.docker.translate import LOG_PATH
 from edgekube.runtime.engine.session import EngineSession
@@ -56,7 +57,7 @@ class DockerSessions:
         except OSError as error:
             raise ContainerRuntimeError(f"{container}: the log cannot be reopened: {error}") from error
 
-    async def _running(self, container: str) -> Tree:
+    async def _running(self, container: str) -> JsonObject:
         item = await self._docker.inspect(container)
         if not item["State"]["Running"]:
             raise ContainerRuntimeError(f"container {container} is not running")

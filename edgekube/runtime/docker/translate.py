@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 
 from edgekube.lib.clock import parse_time
+from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo, InvalidContainerSpec
-from edgekube.runtime.docker.connection import Tree
 from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
 
@@ -23,7 +23,7 @@ LOG_CONFIG = {"Type": "local", "Config": {"max-size": "2m", "max-file": "2", "co
 """What Docker keeps of a log, for the time in which no agent copies it."""
 
 
-def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> Tree:
+def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
     """Return the body of POST /containers/create; `seccomp` is the profile's text. Raises InvalidContainerSpec."""
     own = {
         OWNER: owner,
@@ -60,7 +60,7 @@ def helper_name(container_name: str) -> str:
     return f"{container_name.lstrip('/')}_netns"
 
 
-def resources(limits: ResourceLimits) -> Tree:
+def resources(limits: ResourceLimits) -> JsonObject:
     """Return cgroup limits; null leaves one as it is. Swap equal to memory means none beside it."""
     return {
         "Memory": limits.memory, "MemorySwap": limits.memory, "CpuShares": limits.cpu_shares, "PidsLimit": limits.pids,
@@ -68,7 +68,7 @@ def resources(limits: ResourceLimits) -> Tree:
     }  # fmt: skip
 
 
-def bind_mount(mount: Mount) -> Tree:
+def bind_mount(mount: Mount) -> JsonObject:
     """Return an entry of HostConfig.Mounts; raises InvalidContainerSpec."""
     if mount.image:
         raise InvalidContainerSpec(f'image volume "{mount.source}" needs podman; this node runs Docker')
@@ -83,7 +83,7 @@ def bind_mount(mount: Mount) -> Tree:
     }
 
 
-def container_info(item: Tree) -> ContainerInfo:
+def container_info(item: JsonObject) -> ContainerInfo:
     """Return the container of GET /containers/{id}/json."""
     state, labels = item["State"], item["Config"]["Labels"] or {}
     phase = PHASES.get(state["Status"], ContainerPhase.UNKNOWN)
@@ -104,7 +104,7 @@ def callers_labels(attributes: Mapping[str, str]) -> Mapping[str, str]:
     }
 
 
-def image_info(item: Tree) -> ImageInfo:
+def image_info(item: JsonObject) -> ImageInfo:
     """Return an image of GET /images/json or /images/{name}/json."""
     config = item.get("Config") or {}
     names, digests = (
@@ -118,7 +118,7 @@ def image_info(item: Tree) -> ImageInfo:
     )  # fmt: skip
 
 
-def _security(security: ContainerSecurityContext, seccomp: str) -> Tree:
+def _security(security: ContainerSecurityContext, seccomp: str) -> JsonObject:
     options = {
         "seccomp": seccomp,
         "apparmor": security.apparmor,

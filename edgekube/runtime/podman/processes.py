@@ -8,9 +8,10 @@ import signal
 from collections.abc import Collection
 from pathlib import Path
 
+from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerPhase
 from edgekube.runtime.cgroups import Cgroups
-from edgekube.runtime.podman.translate import PHASES, Tree, cgroup_path
+from edgekube.runtime.podman.translate import PHASES, cgroup_path
 
 KILL_TIMEOUT = 10.0
 """Seconds that the kernel may take to end killed processes."""
@@ -44,7 +45,7 @@ class ContainerProcesses:
             await asyncio.sleep(min(pause, left))
             pause = min(pause * 1.5, LAST_LOOK)
 
-    def has_ended_unnoticed(self, details: Tree) -> bool:
+    def has_ended_unnoticed(self, details: JsonObject) -> bool:
         """Tell whether an inspected container runs only in podman's eyes, and no monitor is left to say so."""
         identity, state = details["Id"], details["State"]
         return (

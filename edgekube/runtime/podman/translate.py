@@ -3,14 +3,12 @@
 import posixpath
 import signal
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
 
 from edgekube.lib.clock import parse_time
+from edgekube.lib.json_types import JsonObject
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.runtime.podman.conmon import LEAVE_STDIN_OPEN
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
-
-Tree = dict[str, Any]
 
 PHASES: Mapping[str, ContainerPhase] = {
     "created": ContainerPhase.CREATED,
@@ -33,9 +31,9 @@ MAX_USER = 256
 PROPAGATIONS = {"private": "rprivate", "rslave": "rslave", "rshared": "rshared"}
 
 
-def create_body(spec: ContainerSpec) -> Tree:
+def create_body(spec: ContainerSpec) -> JsonObject:
     """Return the body of POST /containers/create."""
-    body: Tree = {
+    body: JsonObject = {
         "name": spec.name,
         "image": spec.image_id or spec.image,
         "env": dict(spec.env),
@@ -59,7 +57,7 @@ def create_body(spec: ContainerSpec) -> Tree:
         **_process(spec),
         **_security(spec.security),
     }
-    optional: Tree = {
+    optional: JsonObject = {
         "work_dir": spec.working_dir,
         "hostname": spec.hostname,
         "cgroup_parent": spec.cgroup_parent,
@@ -72,7 +70,7 @@ def create_body(spec: ContainerSpec) -> Tree:
     return body | {key: value for key, value in optional.items() if value}
 
 
-def update_body(limits: ResourceLimits) -> Tree:
+def update_body(limits: ResourceLimits) -> JsonObject:
     """Return the body of POST /containers/{id}/update (the runtime spec's LinuxResources)."""
     return _limits(limits)
 
@@ -88,7 +86,7 @@ def signal_number(name: str) -> int:
         raise ValueError(f"unknown signal {name}") from error
 
 
-def listed(item: Tree, *, oom_killed: bool) -> ContainerInfo:
+def listed(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
     """Return a container of GET /containers/json."""
     return ContainerInfo(
         id=item["Id"],
@@ -106,7 +104,7 @@ def listed(item: Tree, *, oom_killed: bool) -> ContainerInfo:
     )
 
 
-def inspected(item: Tree, *, oom_killed: bool) -> ContainerInfo:
+def inspected(item: JsonObject, *, oom_killed: bool) -> ContainerInfo:
     """Return the container of GET /containers/{id}/json."""
     state = item["State"]
     phase = PHASES.get(state["Status"], ContainerPhase.UNKNOWN)
@@ -134,7 +132,7 @@ def cgroup_path(parent: str, container: str) -> str:
     return f"{parent or '/libpod_parent'}/libpod-{container}"
 
 
-def cgroup_of(item: Tree) -> str:
+def cgroup_of(item: JsonObject) -> str:
     """Return the cgroup of an inspected container."""
     made = cgroup_path(item["HostConfig"]["CgroupParent"], item["Id"])
     # Podman tells where the main process is, if there is one; it may have moved to a cgroup of its own below.
@@ -142,7 +140,7 @@ def cgroup_of(item: Tree) -> str:
     return made if told.startswith(made) else told
 
 
-def image(item: Tree) -> ImageInfo:
+def image(item: JsonObject) -> ImageInfo:
     """Return an image of GET /images/json or /images/{name}/json (the list knows no user)."""
     names = item.get("RepoTags") or item.get("Names") or item.get("NamesHistory") or ()
     return ImageInfo(
@@ -157,7 +155,7 @@ def image(item: Tree) -> ImageInfo:
     )
 
 
-def _unsafe_settings(item: Tree) -> Iterator[str]:
+def _unsafe_settings(item: JsonObject) -> Iterator[str]:
     """Yield what podman takes from an image as if the machine's administrator had asked for it."""
     for entry in (item.get("Config") or {}).get("Env") or ():
         # As `--env NAME` and `--env 'PREFIX*'`.
@@ -177,14 +175,14 @@ def seconds(moment: str | float) -> float:
     return max(0.0, parse_time(moment) if isinstance(moment, str) else float(moment))
 
 
-def _process(spec: ContainerSpec) -> Tree:
+def _process(spec: ContainerSpec) -> JsonObject:
     # An entrypoint of our own makes podman drop the image's cmd, as Kubernetes wants.
-    entrypoint: Tree = {"entrypoint": list(spec.command)} if spec.command else {}
+    entrypoint: JsonObject = {"entrypoint": list(spec.command)} if spec.command else {}
     return entrypoint | ({"command": list(spec.args)} if spec.args else {})
 
 
-def _security(security: ContainerSecurityContext) -> Tree:
-    desired: Tree = {
+def _security(security: ContainerSecurityContext) -> JsonObject:
+    desired: JsonObject = {
         "user": security.user,
         "groups": [str(group) for group in security.groups],
         "privileged": security.privileged,
@@ -200,7 +198,7 @@ def _security(security: ContainerSecurityContext) -> Tree:
     return {key: value for key, value in desired.items() if value}
 
 
-def _limits(limits: ResourceLimits) -> Tree:
+def _limits(limits: ResourceLimits) -> JsonObject:
     cpu = {"shares": limits.cpu_shares, "quota": limits.cpu_quota}
     if limits.cpu_quota is not None:
         cpu["period"] = limits.cpu_period
@@ -211,7 +209,7 @@ def _limits(limits: ResourceLimits) -> Tree:
     return {key: value for key, value in (("cpu", cpu), ("memory", memory), ("pids", pids)) if value}
 
 
-def _mount(mount: Mount) -> Tree:
+def _mount(mount: Mount) -> JsonObject:
     options = ["rbind", "ro" if mount.read_only else "rw", PROPAGATIONS[mount.propagation]]
     target = _target(mount)
     destination = f"/{target}" if target in USER_FILES else target
@@ -222,7 +220,7 @@ def _target(mount: Mount) -> str:
     return posixpath.normpath(f"/{mount.target.lstrip('/')}")
 
 
-def _namespace(of: str) -> Tree | None:
+def _namespace(of: str) -> JsonObject | None:
     if not of:
         return None
     if of == "host":

@@ -23,7 +23,7 @@ from edgekube.api.podsecurity.policy import (
 )
 from edgekube.api.resource import Key
 from edgekube.apiserver.admission.base import Attributes, ObjectReader
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 
 TEMPLATE_PATHS: Mapping[str, tuple[str, ...]] = {
     "replicationcontrollers": ("spec", "template"),
@@ -137,7 +137,7 @@ def _stricter(new: Standard, old: Standard) -> bool:
 
 
 async def _about(
-    pods: AsyncIterator[Tree], standard: Standard, namespace: str, exempt: Exemptions
+    pods: AsyncIterator[JsonObject], standard: Standard, namespace: str, exempt: Exemptions
 ) -> list[str]:
     """Return warnings about pods, those with the same faults together."""
     faults: dict[str, list[str]] = {}
@@ -157,17 +157,17 @@ async def _about(
     return [head, *sorted(lines)]
 
 
-def _warn(attributes: Attributes, standard: Standard, metadata: Tree, spec: Tree) -> None:
+def _warn(attributes: Attributes, standard: Standard, metadata: JsonObject, spec: JsonObject) -> None:
     if broken := violations(standard, metadata, spec):
         attributes.warnings.append(f"would {violation_message(standard, broken)}")
 
 
-def _insignificant(new: Tree, old: Tree) -> bool:
+def _insignificant(new: JsonObject, old: JsonObject) -> bool:
     """Whether an update of a pod cannot have made it less secure: only images, labels and the like changed."""
     return _bones(new) == _bones(old)
 
 
-def _bones(pod: Tree) -> tuple[Any, ...]:
+def _bones(pod: JsonObject) -> tuple[Any, ...]:
     spec = pod["spec"]
     containers = [
         [
@@ -181,7 +181,7 @@ def _bones(pod: Tree) -> tuple[Any, ...]:
     return containers, spec.get("securityContext"), profiles
 
 
-def _at(tree: Any, path: Sequence[str]) -> Tree:
+def _at(tree: Any, path: Sequence[str]) -> JsonObject:
     for step in path:
         tree = tree.get(step) or {}
     return dict(tree)

@@ -20,8 +20,8 @@ from edgekube.apiserver.admission.policy.source import Binding, Policy, PolicySo
 from edgekube.apiserver.admission.webhook.plugin import variables_of
 from edgekube.apiserver.authz import AuthorizerChain
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ class PolicyDispatcher:
                         yield case
 
     def _case(
-        self, policy: Policy, binding: Binding, attributes: Attributes, given: tuple[Tree | None, Tree | None],
+        self, policy: Policy, binding: Binding, attributes: Attributes, given: tuple[JsonObject | None, JsonObject | None],
         budget: Budget,
     ) -> PolicyInvocation | None:  # fmt: skip
         params, namespace = given
@@ -115,7 +115,7 @@ class PolicyDispatcher:
         raise NotImplementedError
 
     def _matches(
-        self, desired: Tree, selectors: Selectors, attributes: Attributes, namespace: Tree | None
+        self, desired: JsonObject, selectors: Selectors, attributes: Attributes, namespace: JsonObject | None
     ) -> bool:
         row = attributes.target.row
         own = frozenset({row.version})
@@ -131,7 +131,7 @@ class PolicyDispatcher:
         labels = None if namespace is None else namespace["metadata"].get("labels") or {}
         return selectors.choose(attributes, labels)
 
-    async def _namespace(self, attributes: Attributes) -> Tree | None:
+    async def _namespace(self, attributes: Attributes) -> JsonObject | None:
         row = attributes.target.row
         if row.group_resource == "namespaces":
             return attributes.obj
@@ -142,7 +142,7 @@ class PolicyDispatcher:
 
     async def _params(
         self, policy: Policy, binding: Binding, attributes: Attributes
-    ) -> Sequence[Tree | None]:
+    ) -> Sequence[JsonObject | None]:
         kind, ref = policy.spec.get("paramKind"), binding.spec.get("paramRef")
         if not kind or not ref:
             return (None,)
@@ -168,9 +168,9 @@ class PolicyDispatcher:
 
 def variables_in(
     policy: Policy, variables: Mapping[str, Any], functions: Mapping[str, Any], budget: Budget
-) -> Tree:
+) -> JsonObject:
     """Return what a policy's own variables are; one that fails is missing."""
-    found: Tree = {}
+    found: JsonObject = {}
     for name, program in policy.variables:
         try:
             found[name] = program.evaluate({**variables, "variables": found}, functions, budget=budget)

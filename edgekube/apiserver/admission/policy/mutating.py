@@ -20,8 +20,8 @@ from edgekube.apiserver.admission.reinvocation import ReinvocationContext
 from edgekube.apiserver.admission.webhook.plugin import Renew, replace_object
 from edgekube.apiserver.authz import AuthorizerChain
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.json_types import JsonObject
 
 REINVOCATION_KEY = "policies"
 FieldSchemaOf = Callable[[AnyResource], FieldSchema]
@@ -82,7 +82,7 @@ class MutatingAdmissionPolicies(PolicyDispatcher):
 
     def _mutated(
         self, kind: str, program: Program, case: PolicyInvocation, attributes: Attributes
-    ) -> Tree | None:
+    ) -> JsonObject | None:
         found = case.evaluate(program)
         if kind == "JSONPatch":
             if not isinstance(found, list):

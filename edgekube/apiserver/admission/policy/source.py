@@ -7,8 +7,8 @@ from edgekube.api.cel import Program, compile_expression
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.admission.matching import Selectors
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.json_types import JsonObject
 
 EXPRESSIONS = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"}
 """Where a mutation has its expression, by patch type."""
@@ -18,7 +18,7 @@ EXPRESSIONS = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPat
 class Validation:
     """One validation of a policy: expression and message."""
 
-    tree: Tree
+    tree: JsonObject
     program: Program
     message: Program | None
 
@@ -28,7 +28,7 @@ class Policy:
     """A compiled policy."""
 
     name: str
-    spec: Tree
+    spec: JsonObject
     selectors: Selectors
     conditions: tuple[Program, ...]
     variables: tuple[tuple[str, Program], ...]
@@ -49,7 +49,7 @@ class Binding:
     """A policy binding: selectors, parameters and validation actions."""
 
     name: str
-    spec: Tree
+    spec: JsonObject
     selectors: Selectors
 
     @property
@@ -86,12 +86,12 @@ class PolicySource:
         return self._known[1]
 
 
-def _binding(tree: Tree) -> Binding:
+def _binding(tree: JsonObject) -> Binding:
     spec = tree.get("spec") or {}
     return Binding(tree["metadata"]["name"], spec, Selectors.of(spec.get("matchResources") or {}))
 
 
-def _policy(tree: Tree) -> Policy:
+def _policy(tree: JsonObject) -> Policy:
     spec = tree.get("spec") or {}
     return Policy(
         tree["metadata"]["name"],
@@ -110,7 +110,7 @@ def _policy(tree: Tree) -> Policy:
     )
 
 
-def _mutation(mutation: Tree) -> tuple[str, Program]:
+def _mutation(mutation: JsonObject) -> tuple[str, Program]:
     kind = mutation["patchType"]
     return kind, compile_expression((mutation.get(EXPRESSIONS[kind]) or {}).get("expression", ""))
 

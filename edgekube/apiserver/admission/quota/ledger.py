@@ -18,7 +18,7 @@ from edgekube.api.resource import AnyResource, Durability, Key
 from edgekube.apiserver.codec import encode
 from edgekube.apiserver.registry.storage import StoredObject
 from edgekube.apiserver.registry.strategy import strategy_of
-from edgekube.apiserver.request import Tree
+from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import RevisionMismatch
 
 CHARGE_ATTEMPTS = 20
@@ -48,8 +48,8 @@ class QuotaRequest:
     """A write that is to be charged to its namespace's quotas."""
 
     evaluator: evaluation.Evaluator
-    obj: Tree
-    old: Tree | None
+    obj: JsonObject
+    old: JsonObject | None
     dry_run: bool
     refusal: str | None = None
     """None until judged; "" when it may go on."""
@@ -120,8 +120,8 @@ class QuotaLedger:
     async def _round(self, namespace: str, account: _NamespaceAccount, batch: Sequence[QuotaRequest]) -> bool:
         """Write the charges once; False after a conflict."""
         found = await self._storage.list_stored(RESOURCE_QUOTAS, namespace)
-        trees: dict[str, Tree] = {}
-        before: dict[str, tuple[Tree, int]] = {}
+        trees: dict[str, JsonObject] = {}
+        before: dict[str, tuple[JsonObject, int]] = {}
         returned: dict[str, int] = {}
         for stored in found:
             tree = stored.tree()
@@ -148,7 +148,7 @@ class QuotaLedger:
         return True
 
     async def _write(
-        self, account: _NamespaceAccount, key: Key, tree: Tree, *, revision: int, returned: int
+        self, account: _NamespaceAccount, key: Key, tree: JsonObject, *, revision: int, returned: int
     ) -> bool:
         durability = strategy_of(RESOURCE_QUOTAS).status_durability
         try:
@@ -165,13 +165,13 @@ class QuotaLedger:
         return True
 
 
-def _given_back(tree: Tree, costs: Sequence[Cost]) -> Tree:
+def _given_back(tree: JsonObject, costs: Sequence[Cost]) -> JsonObject:
     for cost in costs:
         tree = evaluation.refunded(tree, cost)
     return tree
 
 
-def _judge(trees: dict[str, Tree], request: QuotaRequest) -> evaluation.QuotaDecision:
+def _judge(trees: dict[str, JsonObject], request: QuotaRequest) -> evaluation.QuotaDecision:
     """Judge one write by what those before it left; what it paid in an earlier round is not paid again."""
     now: list[Any] = [
         evaluation.refunded(tree, request.paid[name]) if name in request.paid else tree

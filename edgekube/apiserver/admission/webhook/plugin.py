@@ -27,10 +27,10 @@ from edgekube.apiserver.admission.webhook.source import Webhook, WebhookSource
 from edgekube.apiserver.authz import AuthorizerChain
 from edgekube.apiserver.registry.errors import wrong_namespace
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.apiserver.webhook_client import WebhookClient, WebhookError
 from edgekube.lib.decoding import decode_json
+from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +46,7 @@ SERVER_METADATA = (
     "deletionGracePeriodSeconds",
 )
 """Metadata that only the server sets; changing the rest of it on an update is refused by validation."""
-Renew = Callable[[AnyResource, Tree], Normalised]
+Renew = Callable[[AnyResource, JsonObject], Normalised]
 """Cleans and defaults an object that a webhook changed."""
 
 
@@ -132,7 +132,7 @@ class _WebhookDispatcher:
             raise attributes.forbid(f"{failed}")
         return True
 
-    async def _call(self, hook: Webhook, attributes: Attributes) -> Tree:
+    async def _call(self, hook: Webhook, attributes: Attributes) -> JsonObject:
         """Return the response to a review; raises StatusError for a refusal, WebhookError for a failure."""
         begun, code = perf_counter(), 0
         try:
@@ -153,7 +153,7 @@ class _WebhookDispatcher:
             )
         return response
 
-    async def _ask(self, hook: Webhook, attributes: Attributes) -> Tree:
+    async def _ask(self, hook: Webhook, attributes: Attributes) -> JsonObject:
         if attributes.dry_run and not hook.harmless:
             raise BadRequest(f'admission webhook "{hook.name}" does not support dry run')
         request = review_request(attributes)
@@ -244,7 +244,7 @@ def _broken(who: str, error: StatusError) -> InternalError:
     return InternalError(f'Internal error occurred: admission webhook "{who}": {error}')
 
 
-def replace_object(attributes: Attributes, tree: Tree, renew: Renew, *, who: str) -> bool:
+def replace_object(attributes: Attributes, tree: JsonObject, renew: Renew, *, who: str) -> bool:
     """
     Make `tree` the object; return whether it is another one.
 
@@ -267,7 +267,7 @@ def replace_object(attributes: Attributes, tree: Tree, renew: Renew, *, who: str
     return True
 
 
-def _replace(attributes: Attributes, tree: Tree) -> bool:
+def _replace(attributes: Attributes, tree: JsonObject) -> bool:
     """Replace a body that is not stored as it is, such as a Scale or an Eviction, by the webhook's."""
     tree |= {field: attributes.obj[field] for field in ("kind", "apiVersion") if field in attributes.obj}
     changed = tree != attributes.obj
@@ -303,7 +303,7 @@ class ValidatingWebhooks(_WebhookDispatcher):
         return None
 
 
-def review_request(attributes: Attributes) -> Tree:
+def review_request(attributes: Attributes) -> JsonObject:
     """Return the `request` of an AdmissionReview."""
     row, target = attributes.target.row, attributes.target
     kind = {"group": row.group, "version": row.version, "kind": row.kind}
@@ -312,7 +312,7 @@ def review_request(attributes: Attributes) -> Tree:
         kind = {"group": group, "version": version, "kind": attributes.kind[1]}
     resource = {"group": row.group, "version": row.version, "resource": row.plural}
     gone = attributes.verb == "delete"
-    request: Tree = {
+    request: JsonObject = {
         "uid": str(uuid.uuid4()), "kind": kind, "resource": resource, "requestKind": kind, "requestResource": resource,
         "name": attributes.name, "operation": attributes.operation,
         "userInfo": attributes.user.tree(), "object": None if gone else attributes.obj,
@@ -336,7 +336,7 @@ def variables_of(attributes: Attributes) -> Mapping[str, object]:
     return {"object": request["object"], "oldObject": request["oldObject"], "request": told}
 
 
-def _restore(attributes: Attributes, tree: Tree) -> None:
+def _restore(attributes: Attributes, tree: JsonObject) -> None:
     """Undo what is not for webhooks to change: what the server sets itself; raises BadRequest for the namespace."""
     fields, before = tree["metadata"], attributes.obj["metadata"]
     if fields.get("namespace", "") != before.get("namespace", ""):
@@ -355,7 +355,7 @@ def _restore(attributes: Attributes, tree: Tree) -> None:
             tree.pop("status", None)
 
 
-def _patch_of(response: Tree) -> object:
+def _patch_of(response: JsonObject) -> object:
     encoded = response.get("patch")
     if not encoded:
         return None
@@ -369,7 +369,7 @@ def _patch_of(response: Tree) -> object:
         raise WebhookError(f"the patch cannot be read: {error}") from error
 
 
-def _refusal(hook: Webhook, response: Tree) -> StatusError:
+def _refusal(hook: Webhook, response: JsonObject) -> StatusError:
     status = response.get("status") or {}
     said = str(status.get("message") or status.get("reason") or "")
     head = f'admission webhook "{hook.name}" denied the request'

@@ -7,8 +7,8 @@ from edgekube.api.cel import Program, compile_expression
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.admission.matching import Selectors
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.request import Tree
 from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.lib.json_types import JsonObject
 
 DEFAULT_TIMEOUT_SECONDS = 10.0
 
@@ -19,7 +19,7 @@ class Webhook:
 
     name: str
     configuration: str
-    tree: Tree
+    tree: JsonObject
     selectors: Selectors
     conditions: tuple[tuple[str, Program], ...]
 
@@ -76,7 +76,7 @@ class WebhookSource:
         return self._known[1]
 
 
-def _hook(configuration: str, tree: Tree) -> Webhook:
+def _hook(configuration: str, tree: JsonObject) -> Webhook:
     conditions = tuple(
         (condition["name"], compile_expression(condition["expression"]))
         for condition in tree.get("matchConditions") or ()
