@@ -7,7 +7,7 @@ import signal
 import subprocess
 from datetime import UTC, datetime
 
-from edgekube.app.ha.etcd_process import EtcdOptions, command, peer_url
+from edgekube.ha.etcd_process import EtcdOptions, command, peer_url
 from edgekube.lib import pki
 from edgekube.store.etcd import EtcdStore
 from edgekube.store.etcd.client import EtcdClient, TlsFiles

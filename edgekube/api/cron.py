@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from edgekube.lib.duration import parse_duration
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.duration import parse_duration
 
 SEARCH_YEARS = 5
 """How far a schedule is searched: `0 0 30 2 *` never comes, `0 0 29 2 *` may need four years (eight over 2100)."""

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 
 from edgekube.api import structural
 from edgekube.api.errors import Cause
+from edgekube.api.field_errors import RATCHETED, FieldErrors
 from edgekube.api.structural.pruning import PruneMetadata
 from edgekube.api.structural.ratcheting import NEW
-from edgekube.api.validation.field_errors import RATCHETED, FieldErrors
 from edgekube.lib.json_types import JsonObject
 
 Rules = Callable[[JsonObject, JsonObject | None, FieldErrors], None]

@@ -7,12 +7,10 @@ from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Normalised
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.admission.address_announcer import ServiceAddressAnnouncer
-from edgekube.apiserver.admission.base import AdmissionChain
 from edgekube.apiserver.admission.certificates import CertificateRequests, SignerStatements
 from edgekube.apiserver.admission.external_ips import ServiceExternalIps
 from edgekube.apiserver.admission.lifecycle import NamespaceLifecycle, ProtectedNames
 from edgekube.apiserver.admission.limit_ranger import LimitRanger
-from edgekube.apiserver.admission.metrics import AdmissionMetrics
 from edgekube.apiserver.admission.nodes import TaintNodesByCondition
 from edgekube.apiserver.admission.pod_node import PodResize, PodTopologyLabels
 from edgekube.apiserver.admission.pods import DefaultTolerationSeconds, ServiceAccount
@@ -35,16 +33,18 @@ from edgekube.apiserver.admission.storage import (
     StorageProtection,
 )
 from edgekube.apiserver.admission.webhook.plugin import MutatingWebhooks, Renew, ValidatingWebhooks
-from edgekube.apiserver.authz import AuthorizerChain
-from edgekube.apiserver.codec import Codec
-from edgekube.apiserver.field_manager import FieldManager
+from edgekube.apiserver.admission.webhook_client import WebhookClient
+from edgekube.apiserver.base.admission import AdmissionChain
+from edgekube.apiserver.base.admission_metrics import AdmissionMetrics
+from edgekube.apiserver.base.authorization import AuthorizerChain
+from edgekube.apiserver.base.codec import Codec
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.node.quota import NodeQuota
 from edgekube.apiserver.node.restriction import NodeRestriction
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
 from edgekube.apiserver.rbac.escalation import EscalationCheck
+from edgekube.apiserver.registry.field_manager import FieldManager
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.watch_caches import WatchCaches
-from edgekube.apiserver.webhook_client import WebhookClient
 from edgekube.lib.json_types import JsonObject
 
 

@@ -17,7 +17,7 @@ from edgekube.api.kinds.scheduling_v1 import PRIORITY_CLASSES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key, Object, Resource, key_of
 from edgekube.api.types import core_v1, discovery_v1, meta_v1, scheduling_v1, storage_v1
-from edgekube.api.validation.priority_class import SYSTEM_CLASSES
+from edgekube.api.validation.cluster.priority_class import SYSTEM_CLASSES
 from edgekube.apiserver.flowcontrol import bootstrap as flowcontrol
 from edgekube.apiserver.rbac import bootstrap_policy as rbac
 from edgekube.apiserver.rbac import reconcile

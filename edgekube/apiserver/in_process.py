@@ -3,12 +3,12 @@
 from collections.abc import AsyncIterator
 
 from edgekube.api.errors import from_tree
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.codec import from_json
-from edgekube.apiserver.handler import ApiHandler
-from edgekube.apiserver.request import Request
-from edgekube.apiserver.request_info import METHODS
-from edgekube.apiserver.watch_stream import close
+from edgekube.apiserver.base.codec import from_json
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.request_info import METHODS
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.cache.watch_stream import close
+from edgekube.apiserver.endpoints.handler import ApiHandler
 from edgekube.client.base import ApiRequest, RawWatchEvent
 from edgekube.lib.time_budget import TimeBudget
 

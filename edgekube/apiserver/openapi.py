@@ -13,8 +13,8 @@ from edgekube.api.openapi.custom import SchemaOf
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.aggregation.openapi import OpenApiDocument, unpacked
-from edgekube.apiserver.request import JSON, Request, Response
-from edgekube.apiserver.request_info import not_served
+from edgekube.apiserver.base.request import JSON, Request, Response
+from edgekube.apiserver.base.request_info import not_served
 from edgekube.lib.workers import WorkerThreads
 
 V3_PATH = "/openapi/v3"

@@ -14,13 +14,13 @@ import msgspec
 from edgekube.api.errors import NotFound, ServiceUnavailable, StatusError, from_tree
 from edgekube.api.kinds.apiextensions_v1 import CUSTOM_RESOURCE_DEFINITIONS
 from edgekube.api.resource import AnyResource
-from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.handler import ApiHandler, Serve, failure
-from edgekube.apiserver.registry.store_keys import prefix_of
-from edgekube.apiserver.request import Request, Response
-from edgekube.apiserver.request_context import ApiServices
-from edgekube.apiserver.request_info import RequestInfo, resolve
-from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.request_info import RequestInfo, resolve
+from edgekube.apiserver.cache.store_keys import prefix_of
+from edgekube.apiserver.cache.watch_caches import WatchCaches
+from edgekube.apiserver.endpoints.handler import ApiHandler, Serve, failure
+from edgekube.apiserver.endpoints.request_context import ApiServices
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.peers import PeerConnection, PeerMethods
 from edgekube.store.replicated import ReplicatedStore

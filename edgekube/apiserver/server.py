@@ -11,11 +11,10 @@ from edgekube.api.kinds.core_v1 import SERVICES
 from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
 from edgekube.api.scheme import ALTERNATE_VERSIONS, Scheme
-from edgekube.apiserver import non_resource_paths, reviews
-from edgekube.apiserver.admission.metrics import AdmissionMetrics
 from edgekube.apiserver.admission.service_addresses import (
     ServiceAddressAllocation,
 )
+from edgekube.apiserver.admission.webhook_client import WebhookClient
 from edgekube.apiserver.admission_plugins import admission_chain
 from edgekube.apiserver.aggregation.autoregister import AutoRegistrationController
 from edgekube.apiserver.aggregation.availability import AvailabilityProber
@@ -29,33 +28,35 @@ from edgekube.apiserver.authn.boards import BoardAuthenticator
 from edgekube.apiserver.authn.certificates import CertificateAuthenticator
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig, ServiceAccountTokens
 from edgekube.apiserver.authn.tokens import BootstrapTokenAuthenticator, StaticTokenAuthenticator
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.authz import Authorizer, AuthorizerChain, BuiltInAuthorizer
-from edgekube.apiserver.codec import Codec
-from edgekube.apiserver.discovery import Discovery
+from edgekube.apiserver.base.admission_metrics import AdmissionMetrics
+from edgekube.apiserver.base.authorization import Authorizer, AuthorizerChain, BuiltInAuthorizer
+from edgekube.apiserver.base.codec import Codec
+from edgekube.apiserver.base.metrics import RequestMetrics
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.cache.watch_caches import WatchCaches
+from edgekube.apiserver.dialer.service_dialer import ServiceDialer
+from edgekube.apiserver.discovery import non_resource_paths
+from edgekube.apiserver.discovery.documents import Discovery
+from edgekube.apiserver.endpoints import reviews
+from edgekube.apiserver.endpoints.handler import ApiHandler, Middleware, NonResourcePaths
+from edgekube.apiserver.endpoints.list_watch import ListWatch
+from edgekube.apiserver.endpoints.representation import ResponseTransformer
+from edgekube.apiserver.endpoints.request_context import ApiServices
 from edgekube.apiserver.flowcontrol.dispatcher import TOTAL_SEATS, FlowDispatcher
-from edgekube.apiserver.handler import ApiHandler, Middleware, NonResourcePaths
 from edgekube.apiserver.in_process import AuditedTransport, InProcessTransport
 from edgekube.apiserver.ipallocator.cluster_ips import ClusterIpAllocator
 from edgekube.apiserver.ipallocator.ip_addresses import AddressRegistry
 from edgekube.apiserver.ipallocator.service_cidrs import ServiceCidrController
-from edgekube.apiserver.list_watch import ListWatch
-from edgekube.apiserver.metrics import RequestMetrics
 from edgekube.apiserver.node.authorizer import NodeAuthorizer
 from edgekube.apiserver.openapi import OpenApiHandler
-from edgekube.apiserver.proxy.service_dialer import ServiceDialer
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
-from edgekube.apiserver.registry.leases import renew_held_leases
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.representation import ResponseTransformer
-from edgekube.apiserver.request_context import ApiServices
+from edgekube.apiserver.registry.strategies.leases import renew_held_leases
+from edgekube.apiserver.registry.versions import VersionRegistry
 from edgekube.apiserver.serving.listener import Listener
 from edgekube.apiserver.serving.server import ExtraRoute, HttpServer
 from edgekube.apiserver.upstreams import SummarySource, UpstreamRouter
-from edgekube.apiserver.versions import VersionRegistry
-from edgekube.apiserver.watch_caches import WatchCaches
-from edgekube.apiserver.webhook_client import WebhookClient
 from edgekube.client.base import ApiTransport
 from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import utcnow

@@ -6,10 +6,10 @@ from aiohttp import web
 
 from edgekube.apiserver.aggregation.controller import ApiServiceController
 from edgekube.apiserver.aggregation.extension_server import FrontProxy
-from edgekube.apiserver.handler import ApiHandler
-from edgekube.apiserver.pod_streams import PodStreamHandler
-from edgekube.apiserver.proxy.service_dialer import ServiceDialer
-from edgekube.apiserver.request import Request
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.dialer.service_dialer import ServiceDialer
+from edgekube.apiserver.endpoints.handler import ApiHandler
+from edgekube.apiserver.kubelet.pod_streams import PodStreamHandler
 from edgekube.transport.base import StreamGateway
 
 SummarySource = Callable[[str], bytes | Awaitable[bytes | None] | None]

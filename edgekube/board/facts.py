@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from edgekube.api.labels import BOARD_MODEL
+from edgekube.api.edge.labels import BOARD_MODEL
 from edgekube.board.base import BoardFacts
 from edgekube.board.system_files import SystemFiles, read
 from edgekube.lib.architecture import goarch

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from edgekube.api.devices import MAX_DEVICES, resource_name
+from edgekube.api.edge.devices import MAX_DEVICES, resource_name
 from edgekube.board.facts import disk_kind, gpu
 from edgekube.board.system_files import SystemFiles, read, read_number
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
 
-from edgekube.api.node_conditions import CLOCK_UNSYNCHRONIZED, MEMORY_CGROUP_MISSING
+from edgekube.api.edge.node_conditions import CLOCK_UNSYNCHRONIZED, MEMORY_CGROUP_MISSING
 from edgekube.board.base import PreflightFailure
 from edgekube.board.checks import cgroups, kernel, network, programs, system
 from edgekube.board.checks.inputs import CheckInputs

@@ -7,7 +7,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from edgekube.lib.sudo import invoking_uid
+from edgekube.lib.process.sudo import invoking_uid
 
 SUDO_PATH = frozenset({"/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"})
 """Where sudo looks for programs on Debian, whatever the caller's PATH is (secure_path in sudoers)."""
@@ -33,7 +33,7 @@ def repeat_with_sudo() -> str:
 
 def ssh_tunnel_advice(address: str, port: int) -> str:
     """Return how a user who is logged in over SSH opens a loopback port in a browser, or else an empty string."""
-    from edgekube.lib.hosts import is_loopback, url_host  # noqa: PLC0415 - most commands do not need it
+    from edgekube.lib.net.hosts import is_loopback, url_host  # noqa: PLC0415 - most commands do not need it
 
     # The variable holds the client's address and port, then the server's (ssh(1)).
     connection = os.environ.get("SSH_CONNECTION", "").split()

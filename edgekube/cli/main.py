@@ -108,7 +108,7 @@ def _run_own_command(name: str, arguments: Sequence[str]) -> int:
 
 
 def _print_own_version() -> None:
-    from edgekube.cli.version import print_own_version  # noqa: PLC0415 - commands are imported on use
+    from edgekube.cli.kube.version import print_own_version  # noqa: PLC0415 - commands are imported on use
 
     print_own_version()
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from edgekube.cli.terminal import escape_controls
-from edgekube.lib import yaml
+from edgekube.lib.formats import yaml
 
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
 from edgekube.client.discovery import suggestion
-from edgekube.lib.duration import parse_duration, parse_timeout
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.duration import parse_duration, parse_timeout
 
 WITH_VALUE = frozenset(
     {

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from edgekube.client.errors import KubeconfigError
-from edgekube.lib import yaml
+from edgekube.lib.formats import yaml
 
 SECTIONS = ("contexts", "clusters", "users")
 

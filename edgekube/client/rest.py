@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from edgekube.client.errors import Unreachable, error_of
 from edgekube.client.kubeconfig import ClientConfig
-from edgekube.lib.hosts import url_host
+from edgekube.lib.net.hosts import url_host
 
 JSON = "application/json"
 CONNECT_SECONDS = 10.0

@@ -20,7 +20,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from itertools import chain
 from urllib.parse import parse_qs, urlsplit
 
-from edgekube.api.labels import BOARD_MODEL
+from edgekube.api.edge.labels import BOARD_MODEL
 from edgekube.cloud.base import (
     AddressUnavailable,
     BadCloudConfig,

@@ -3,8 +3,8 @@
 from collections.abc import Hashable, Iterator
 from typing import Generic, TypeVar
 
+from edgekube.api.helpers.selectors import Labels
 from edgekube.api.types import meta_v1
-from edgekube.control.selectors import Labels
 
 K = TypeVar("K", bound=Hashable)
 

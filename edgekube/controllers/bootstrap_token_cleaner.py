@@ -1,6 +1,6 @@
 """Bootstrap token cleaner: deletes expired bootstrap tokens (pkg/controller/bootstrap/tokencleaner.go)."""
 
-from edgekube.api.join_tokens import KEPT_SECONDS, LABEL, TokenTerms
+from edgekube.api.edge.join_tokens import KEPT_SECONDS, LABEL, TokenTerms
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1

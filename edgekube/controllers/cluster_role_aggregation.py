@@ -4,11 +4,11 @@ from collections.abc import Iterable
 
 import msgspec
 
+from edgekube.api.helpers.selectors import matches
 from edgekube.api.kinds import rbac_v1 as rbac
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import rbac_v1
 from edgekube.control.reconcile import Controller
-from edgekube.control.selectors import matches
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 

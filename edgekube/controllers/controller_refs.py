@@ -6,13 +6,13 @@ from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
+from edgekube.api.helpers.selectors import matches
 from edgekube.api.resource import Key, Object, key_of
 from edgekube.api.types import meta_v1
 from edgekube.control.events import InvolvedObject
 from edgekube.control.index import Index
-from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.object_cache import Lister
-from edgekube.control.selectors import matches
 from edgekube.control.writer import ObjectWriter
 
 T = TypeVar("T", bound=Object)

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from edgekube.api.errors import AlreadyExists
+from edgekube.api.helpers.pod_references import has_volume_claims
 from edgekube.api.kinds import core_v1 as core
-from edgekube.api.pod_references import has_volume_claims
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.reconcile import Controller

@@ -23,9 +23,9 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.base import ApiRequest
 from edgekube.client.typed import Client
 from edgekube.control.events import EventBroadcaster
-from edgekube.lib import yaml
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats import yaml
 
 log = logging.getLogger(__name__)
 

@@ -8,13 +8,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from edgekube.api.errors import Conflict, Invalid, NotFound, RequestEntityTooLarge
+from edgekube.api.helpers.disruption_target import disruption_status
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds import core_v1 as core
-from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.control.disruption_target import disruption_status
 from edgekube.control.reconcile import Controller
-from edgekube.control.taints import OUT_OF_SERVICE
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.nodes.health import is_node_ready

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.lib.clock import ParseTime, parse_time
 

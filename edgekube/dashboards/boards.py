@@ -16,7 +16,7 @@ from edgekube.control.reconcile import Controller
 from edgekube.dashboards.plan import PLACE, is_cut_off, plan_board, with_usage
 from edgekube.dashboards.usage import StatsSample, read_sample
 from edgekube.lib.clock import Clock
-from edgekube.lib.decoding import MalformedData
+from edgekube.lib.formats.decoding import MalformedData
 
 GATHER_SECONDS = 1.0
 """Changes of a node's pods and statistics within this time cost one new Board."""

@@ -11,7 +11,7 @@ from edgekube.api.kinds.edgekube_v1 import BOARDS, Board, BoardUsage
 from edgekube.api.resource import Key
 from edgekube.control.object_cache import Lister
 from edgekube.lib.clock import Clock, format_time
-from edgekube.lib.decoding import decode_msgpack
+from edgekube.lib.formats.decoding import decode_msgpack
 from edgekube.transport.wire import PastUsage
 
 STEP_SECONDS, STEPS = 300, 288

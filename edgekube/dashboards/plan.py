@@ -7,15 +7,15 @@ from typing import get_args
 import msgspec
 
 from edgekube.api import quantity
-from edgekube.api.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, LINK_KINDS, SERIAL_ANNOTATION
-from edgekube.api.budgets import read_budgets
-from edgekube.api.conditions import find_condition
+from edgekube.api.edge.boards import FIRMWARE_ANNOTATION, LINK_ANNOTATION, LINK_KINDS, SERIAL_ANNOTATION
+from edgekube.api.edge.budgets import read_budgets
+from edgekube.api.edge.labels import BOARD_MODEL
+from edgekube.api.edge.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, NODE_NOT_READY
+from edgekube.api.edge.pod_readiness import is_marked_not_ready
+from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, BoardStatus, BoardWorkload, Health
-from edgekube.api.labels import BOARD_MODEL
-from edgekube.api.node_conditions import KUBELET_STOPPED, LINK_FLAPPING, NODE_NOT_READY
-from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.control.pod_readiness import is_marked_not_ready
 from edgekube.dashboards.pod_failures import MAX_MESSAGE, not_ready_since, printable, workload_of
 from edgekube.dashboards.remedies import CONDITIONS, OTHER_CONDITION, STATES, describe
 from edgekube.dashboards.usage import StatsSample, usage_of

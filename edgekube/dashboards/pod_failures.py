@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from edgekube.api.conditions import find_condition
+from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
 

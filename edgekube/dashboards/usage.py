@@ -7,7 +7,7 @@ import msgspec
 
 from edgekube.api.kinds.edgekube_v1 import BoardUsage
 from edgekube.lib.clock import format_time
-from edgekube.lib.decoding import decode_json
+from edgekube.lib.formats.decoding import decode_json
 
 Amount = Annotated[float, msgspec.Meta(ge=0, le=1e20)]
 ByteCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 53)]

@@ -4,16 +4,16 @@ import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from edgekube.api.boards import LINK_ANNOTATION, LINK_KINDS
+from edgekube.api.edge.boards import LINK_ANNOTATION, LINK_KINDS
+from edgekube.api.edge.node_conditions import NODE_NOT_READY
+from edgekube.api.edge.pod_readiness import outage_of
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.edgekube_v1 import Health, WorkloadProblem
-from edgekube.api.node_conditions import NODE_NOT_READY
-from edgekube.api.pod_phases import TERMINAL_PHASES
-from edgekube.api.pod_references import pod_claims
 from edgekube.api.resource import Key
 from edgekube.api.types import apps_v1, batch_v1, core_v1, meta_v1
-from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.object_cache import Lister
-from edgekube.control.pod_readiness import outage_of
 from edgekube.dashboards.plan import status_of
 from edgekube.dashboards.pod_failures import (
     MAX_MESSAGE,

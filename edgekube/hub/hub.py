@@ -12,31 +12,31 @@ from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.control.reconcile import Controller
 from edgekube.hub.background_tasks import BackgroundTasks
-from edgekube.hub.certificates import CertificateHandler, SignCertificate, refuse_to_sign
-from edgekube.hub.cron_pods import CronPods
-from edgekube.hub.downlink import Downlink
-from edgekube.hub.epochs import EpochAnnouncer
-from edgekube.hub.event_reports import EventReportWriter
-from edgekube.hub.leases import NodeLeases
-from edgekube.hub.messenger import NodeMessenger
-from edgekube.hub.mirror_pods import MirrorPodWriter
+from edgekube.hub.downlink.cron_pods import CronPods
+from edgekube.hub.downlink.messenger import NodeMessenger
+from edgekube.hub.downlink.pod_status_requests import PodStatusRequests
+from edgekube.hub.downlink.sender import Downlink
+from edgekube.hub.lifecycle.epochs import EpochAnnouncer
+from edgekube.hub.lifecycle.presence import NodePresence
+from edgekube.hub.lifecycle.resync import ResyncHandler
+from edgekube.hub.lifecycle.supervisor import SessionSupervisor
 from edgekube.hub.node_clients import NodeClients
-from edgekube.hub.node_reports import NodeReportWriter
-from edgekube.hub.pod_certificates import PodCertificateHandler
-from edgekube.hub.pod_leases import PodLeases
-from edgekube.hub.pod_reports import PodReportWriter
-from edgekube.hub.pod_status_requests import PodStatusRequests
-from edgekube.hub.presence import NodePresence
-from edgekube.hub.requests import NodeRequestRouter, NodeRequestServer
-from edgekube.hub.resync import ResyncHandler
-from edgekube.hub.server_time import TimeHandler
-from edgekube.hub.sessions import NodeSessions
-from edgekube.hub.summaries import SummaryCollector
-from edgekube.hub.supervisor import SessionSupervisor
-from edgekube.hub.tokens import TokenHandler
-from edgekube.hub.tunnels import TunnelDirectory, TunnelRelay
-from edgekube.hub.uplink import MessageHandler, Uplink
-from edgekube.hub.volume_reports import VolumeReportWriter
+from edgekube.hub.requests.certificates import CertificateHandler, SignCertificate, refuse_to_sign
+from edgekube.hub.requests.pod_certificates import PodCertificateHandler
+from edgekube.hub.requests.pod_leases import PodLeases
+from edgekube.hub.requests.router import NodeRequestRouter, NodeRequestServer
+from edgekube.hub.requests.server_time import TimeHandler
+from edgekube.hub.requests.tokens import TokenHandler
+from edgekube.hub.requests.tunnels import TunnelDirectory, TunnelRelay
+from edgekube.hub.sessions.leases import NodeLeases
+from edgekube.hub.sessions.registry import NodeSessions
+from edgekube.hub.uplink.event_reports import EventReportWriter
+from edgekube.hub.uplink.mirror_pods import MirrorPodWriter
+from edgekube.hub.uplink.node_reports import NodeReportWriter
+from edgekube.hub.uplink.pod_reports import PodReportWriter
+from edgekube.hub.uplink.receiver import MessageHandler, Uplink
+from edgekube.hub.uplink.summaries import SummaryCollector
+from edgekube.hub.uplink.volume_reports import VolumeReportWriter
 from edgekube.lib.clock import Clock
 from edgekube.transport.base import Transport
 from edgekube.transport.topics import Topics

@@ -2,16 +2,16 @@
 
 from typing import NamedTuple
 
-from edgekube.api.pod_references import (
+from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, pod_resource_claims
+from edgekube.api.helpers.pod_references import (
     persistent_volume_secrets,
     pod_claims,
     pod_config_map_names,
     pod_secret_names,
 )
+from edgekube.api.helpers.trust_bundles import TRUST_BUNDLES_PATH, bundle_projections
 from edgekube.api.resource import AnyResource
 from edgekube.api.types import core_v1
-from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, pod_resource_claims
-from edgekube.control.trust_bundles import TRUST_BUNDLES_PATH, bundle_projections
 
 CONFIG_MAPS, SECRETS, PODS = "v1/configmaps", "v1/secrets", "v1/pods"
 CLAIMS, VOLUMES = "v1/persistentvolumeclaims", "v1/persistentvolumes"

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
-from edgekube.api.endpoint_slices import service_keys
 from edgekube.api.errors import AlreadyExists
+from edgekube.api.helpers.endpoint_slices import service_keys
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.kinds import networking_v1 as networking

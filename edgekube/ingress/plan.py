@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
-from edgekube.api.annotations import INGRESS_CLASS_ANNOTATION
+from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, networking_v1
 from edgekube.ingress.annotations import BackendSettings, for_port, read_annotations
 from edgekube.ingress.certificates import CertificateProblem
-from edgekube.lib.hosts import url_host
+from edgekube.lib.net.hosts import url_host
 
 CONTROLLER = "edgekube.io/ingress"
 DEFAULT_CLASS = "ingressclass.kubernetes.io/is-default-class"

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID, ObjectIdentifier
 
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.files import write_atomic
+from edgekube.lib.filesystem.files import write_atomic
 
 BACKDATE = timedelta(days=1)
 """Authorities begin a day early, so that a board whose clock is somewhat behind accepts them."""

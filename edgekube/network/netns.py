@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from edgekube.lib.hosts import socket_family
-from edgekube.lib.mounts import MNT_DETACH, MS_BIND, make_rshared
+from edgekube.lib.filesystem.mounts import MNT_DETACH, MS_BIND, make_rshared
+from edgekube.lib.net.hosts import socket_family
 from edgekube.network.base import NetworkError
 
 T = TypeVar("T")

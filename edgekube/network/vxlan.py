@@ -9,9 +9,9 @@ import errno
 import socket
 from dataclasses import dataclass
 
-from edgekube.network.netlink import NetlinkError
-from edgekube.network.rtnetlink import Rtnetlink, ignoring
-from edgekube.network.rtnetlink_socket import Message
+from edgekube.network.netlink.messages import NetlinkError
+from edgekube.network.netlink.rtnetlink import Rtnetlink, ignoring
+from edgekube.network.netlink.rtnetlink_socket import Message
 
 DEVICE = "ekvx"
 VNI = 69

@@ -6,7 +6,7 @@ import sys
 import msgspec
 
 from edgekube.api.errors import ServiceUnavailable
-from edgekube.lib.programs import run_program
+from edgekube.lib.process.programs import run_program
 from edgekube.transport.base import STDERR, STDOUT, Stream
 
 COMMAND = (sys.executable, "-m", "edgekube.cli.main", "board", "check", "-o", "json")

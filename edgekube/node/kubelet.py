@@ -12,42 +12,38 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from edgekube.api.budgets import OVER_BUDGET
-from edgekube.api.pod_references import pod_config_map_names, pod_secret_names
+from edgekube.api.edge.budgets import OVER_BUDGET
+from edgekube.api.edge.offline_pods import stops_when_cut_off
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
+from edgekube.api.helpers.pod_references import pod_config_map_names, pod_secret_names
+from edgekube.api.helpers.trust_bundles import bundle_projections
 from edgekube.api.resource import Key, Object, key_of
 from edgekube.api.types import core_v1
 from edgekube.board.base import Board
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.cut_off import stops_when_cut_off
-from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.recorded_times import RecordedTimes
-from edgekube.control.reporter import Reporter
-from edgekube.control.trust_bundles import bundle_projections
 from edgekube.lib.aio import Loop, keep_running
 from edgekube.lib.clock import Clock
 from edgekube.node import shutdown
-from edgekube.node.allocatable import NodeResources
-from edgekube.node.budget import BudgetMeter, BudgetStatus, BytesBeyondLan
-from edgekube.node.check_conditions import memory_cgroup_problem
-from edgekube.node.config import KubeletConfig
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.container_gc import ContainerGc
-from edgekube.node.devices import DeviceManager, PrepareClaimed
-from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.admission.admitter import PodAdmission
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.containers.cache import ContainerCache
+from edgekube.node.containers.garbage_collection import ContainerGc
+from edgekube.node.devices.manager import DeviceManager, PrepareClaimed
+from edgekube.node.eviction.image_garbage_collection import ImageGc
 from edgekube.node.eviction.manager import EvictionManager
 from edgekube.node.eviction.signals import UsageMeter
-from edgekube.node.hardware import HardwareStatus
-from edgekube.node.image_commands import ImageCommands
-from edgekube.node.image_gc import ImageGc
-from edgekube.node.imported_images import ImportedImages
+from edgekube.node.images.commands import ImageCommands
+from edgekube.node.images.imported import ImportedImages
+from edgekube.node.images.manager import NodeImages
+from edgekube.node.images.pulled import PulledImages
 from edgekube.node.log.files import Rotation
-from edgekube.node.network_state import NetworkState, OpenNetwork
-from edgekube.node.node_images import NodeImages
 from edgekube.node.offline.boot_order import start_in_order
 from edgekube.node.offline.fencing import FencePorts, PodFence
 from edgekube.node.orphans import OrphanCleaner
 from edgekube.node.plugins.manager import PluginManager
 from edgekube.node.pod.allocation import Allocations
+from edgekube.node.pod.cgroups import PodCgroups
 from edgekube.node.pod.container_spec import ContainerSpecBuilder
 from edgekube.node.pod.container_stopper import ContainerStopper
 from edgekube.node.pod.executor import (
@@ -65,21 +61,25 @@ from edgekube.node.pod.state import WorkerState
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
 from edgekube.node.pod.status_reports import StatusReports
 from edgekube.node.pod.worker import PodWorker
-from edgekube.node.pod_admission import PodAdmission
-from edgekube.node.pod_cgroups import PodCgroups
 from edgekube.node.probes.check import check
 from edgekube.node.probes.prober import Prober
-from edgekube.node.pulled_images import PulledImages
 from edgekube.node.reboot import reboot_command, reboot_on_request
-from edgekube.node.static_pod_manifest import pod_from_api
-from edgekube.node.static_pods import MirrorReporter, StaticPods
-from edgekube.node.stats import StatsLoop, SummaryBuilder
-from edgekube.node.status import NodeBuilder, NodeConditions, NodeStatusLoop
+from edgekube.node.static_pods.manifest import pod_from_api
+from edgekube.node.static_pods.source import MirrorReporter, StaticPods
+from edgekube.node.static_pods.system_pods import METRICS, SystemPods
+from edgekube.node.status.allocatable import NodeResources
+from edgekube.node.status.budget import BudgetMeter, BudgetStatus, BytesBeyondLan
+from edgekube.node.status.check_conditions import memory_cgroup_problem
+from edgekube.node.status.hardware import HardwareStatus
+from edgekube.node.status.network_state import NetworkState, OpenNetwork
+from edgekube.node.status.node_status import NodeBuilder, NodeConditions, NodeStatusLoop
+from edgekube.node.status.stats import StatsLoop, SummaryBuilder
 from edgekube.node.streams import StreamServer
-from edgekube.node.system_pods import METRICS, SystemPods
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.reclaim import VolumeReclaimer
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.node_state.reporter import Reporter
 from edgekube.runtime.base import ContainerInfo, ContainerRuntime
 from edgekube.transport.base import StreamHandler
 

@@ -6,14 +6,14 @@ from collections.abc import Callable
 
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.errors import EdgekubeError
-from edgekube.node import container_labels
-from edgekube.node.cgroups import pod_cgroups, remove_cgroup
-from edgekube.node.config import KubeletConfig
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.network_state import NetworkState
+from edgekube.node.common import container_labels
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.containers.cache import ContainerCache
+from edgekube.node.containers.cgroup_cleanup import pod_cgroups, remove_cgroup
 from edgekube.node.plugins.dra_manager import DraManager
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
-from edgekube.node.pod_folder import PodFolder
+from edgekube.node.status.network_state import NetworkState
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerPhase
 

@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from edgekube.api.boards import REBOOT_ANNOTATION
+from edgekube.api.edge.boards import REBOOT_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.control.object_cache import Lister
 

@@ -20,12 +20,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from edgekube.api.node_conditions import SHUTTING_DOWN
+from edgekube.api.edge.node_conditions import SHUTTING_DOWN
 from edgekube.api.types import core_v1
-from edgekube.lib.programs import run_program
+from edgekube.lib.process.programs import run_program
+from edgekube.node.common.pod_priority import is_critical
+from edgekube.node.common.pod_spec import grace_of
 from edgekube.node.eviction.manager import EvictablePod
-from edgekube.node.eviction.rank import is_critical
-from edgekube.node.pod.spec import grace_of
 from edgekube.node.pod.state import TerminationReason
 from edgekube.node.pod.worker import PodWorker
 

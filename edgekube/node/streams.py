@@ -13,18 +13,18 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import drop
 from edgekube.lib.clock import Clock, parse_time
-from edgekube.lib.decoding import decode_json
+from edgekube.lib.formats.decoding import decode_json
 from edgekube.network.netns import connect_in
-from edgekube.node import container_labels
-from edgekube.node.config import KubeletConfig
-from edgekube.node.container_cache import ContainerCache
+from edgekube.node.common import container_labels
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_spec import container_named, every_container
+from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.log.container_log import read_log
 from edgekube.node.log.files import logged
 from edgekube.node.log.reader import LogOptions
-from edgekube.node.network_state import NetworkState
-from edgekube.node.pod.spec import container_named, every_container
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
-from edgekube.node.pod_folder import PodFolder
+from edgekube.node.status.network_state import NetworkState
 from edgekube.runtime.base import (
     ContainerInfo,
     ContainerPhase,
@@ -291,7 +291,7 @@ async def _node_logs(stream: Stream, url: str) -> None:
 
 async def _send_config(stream: Stream, config: KubeletConfig) -> None:
     """Send `/configz` as an HTTP answer."""
-    from edgekube.node.configz import configz  # noqa: PLC0415 - seldom asked for
+    from edgekube.node.status.configz import configz  # noqa: PLC0415 - seldom asked for
 
     head = {"code": 200, "headers": {"Content-Type": "application/json"}}
     await stream.send(STDERR, msgspec.json.encode(head))

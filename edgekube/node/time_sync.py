@@ -12,7 +12,7 @@ from pathlib import Path
 
 from edgekube.board.clock import SystemClock
 from edgekube.lib.clock import format_time
-from edgekube.lib.files import write_atomic
+from edgekube.lib.filesystem.files import write_atomic
 from edgekube.node.link import NodeLink
 from edgekube.transport.base import Disconnected
 from edgekube.transport.wire import ServerTime

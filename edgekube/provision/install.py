@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from edgekube.lib.files import sync_folder
+from edgekube.lib.filesystem.files import sync_folder
 from edgekube.provision import fixed_settings, settings, units
 from edgekube.provision.settings import Settings, below
 from edgekube.provision.steps import Action, ProvisionError, RunCommand, Step, plan_file

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from edgekube.lib import yaml
+from edgekube.lib.formats import yaml
 from edgekube.provision import fixed_settings
 from edgekube.provision.steps import ProvisionError, content_of
 

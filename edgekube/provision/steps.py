@@ -16,7 +16,7 @@ from typing import Protocol
 import msgspec
 
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.files import sync_folder, write_atomic_on_fat
+from edgekube.lib.filesystem.files import sync_folder, write_atomic_on_fat
 
 
 class ProvisionError(EdgekubeError):

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from edgekube.lib.files import write_atomic
+from edgekube.lib.filesystem.files import write_atomic
 
 PASSWD = b"root:x:0:0::/:/bin/sh\nnobody:x:65534:65534::/:/bin/sh\n"
 GROUP = b"root:x:0:\nnobody:x:65534:\n"

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from edgekube.lib.decoding import decode_json
+from edgekube.lib.formats.decoding import decode_json
 
 PIECE = 1 << 20
 MANIFEST_LIMIT = 4 << 20

@@ -6,7 +6,7 @@ from operator import attrgetter
 
 import msgspec
 
-from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.scheduler.devices.state import DeviceState

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from edgekube.api.node_conditions import has_memory_limit
+from edgekube.api.edge.node_conditions import has_memory_limit
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 from edgekube.scheduler.plugins import FilterPlugin, Plugins, ScoreNormalization, ScorePlugin
 from edgekube.scheduler.scores import NodeScore

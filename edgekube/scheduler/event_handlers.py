@@ -5,15 +5,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from edgekube.api.edge.node_conditions import lacks_memory_cgroup
+from edgekube.api.edge.resource_claims import driver_resources
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import resource_v1 as resource
 from edgekube.api.kinds import storage_v1 as storage
-from edgekube.api.node_conditions import lacks_memory_cgroup
-from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.control.informer import Informers
-from edgekube.control.resource_claims import driver_resources
 from edgekube.scheduler.cache import SchedulerCache
 from edgekube.scheduler.node_info import pod_info
 from edgekube.scheduler.plugins import ClusterEvent

@@ -9,11 +9,17 @@ against a node, in kube-scheduler's words.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from edgekube.api.node_conditions import has_memory_limit, lacks_memory_cgroup
-from edgekube.api.node_features import RESTART_ALL_CONTAINERS, restarts_all_containers
+from edgekube.api.edge.node_conditions import has_memory_limit, lacks_memory_cgroup
+from edgekube.api.helpers.node_affinity import has_required_nodes, matches_node
+from edgekube.api.helpers.node_features import RESTART_ALL_CONTAINERS, restarts_all_containers
+from edgekube.api.helpers.taints import (
+    NO_EXECUTE,
+    NO_SCHEDULE,
+    UNSCHEDULABLE,
+    find_untolerated_taint,
+    tolerates,
+)
 from edgekube.api.types import core_v1
-from edgekube.control.node_affinity import has_required_nodes, matches_node
-from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, UNSCHEDULABLE, find_untolerated_taint, tolerates
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 
 NodeFilter = Callable[[NodeInfo], Sequence[str]]

@@ -3,8 +3,8 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from edgekube.api.helpers.selectors import matches
 from edgekube.api.types import core_v1
-from edgekube.control.selectors import matches
 from edgekube.scheduler.filters import FITS, NodeFilter, UnschedulableAndUnresolvable
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 

@@ -12,10 +12,10 @@ from functools import lru_cache
 
 import msgspec
 
+from edgekube.api.edge.resource_claims import driver_resources
 from edgekube.api.quantity import milli, value
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, storage_v1
-from edgekube.control.resource_claims import driver_resources
 from edgekube.scheduler.devices.state import DeviceState
 from edgekube.scheduler.pod_resize import effective_spec
 

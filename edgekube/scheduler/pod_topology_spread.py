@@ -3,10 +3,10 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
+from edgekube.api.helpers.node_affinity import matches_node
+from edgekube.api.helpers.selectors import matches
+from edgekube.api.helpers.taints import NO_EXECUTE, NO_SCHEDULE, find_untolerated_taint
 from edgekube.api.types import core_v1
-from edgekube.control.node_affinity import matches_node
-from edgekube.control.selectors import matches
-from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, find_untolerated_taint
 from edgekube.scheduler.filters import FITS, NodeFilter, UnschedulableAndUnresolvable
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 

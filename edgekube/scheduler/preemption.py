@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from edgekube.api.helpers.selectors import matches
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import policy_v1
-from edgekube.control.selectors import matches
 from edgekube.lib.clock import parse_time
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 from edgekube.scheduler.plugins import Plugins

@@ -3,11 +3,11 @@
 from collections.abc import Iterable
 
 from edgekube.api.errors import Conflict, NotFound
+from edgekube.api.helpers.disruption_target import disruption_status
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import policy_v1 as policy
 from edgekube.api.types import policy_v1
 from edgekube.client.typed import MERGE_PATCH, STRATEGIC_MERGE_PATCH, Client
-from edgekube.control.disruption_target import disruption_status
 from edgekube.control.events import EventRecorder
 from edgekube.control.informer import Informers
 from edgekube.lib.clock import Clock

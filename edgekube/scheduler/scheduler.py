@@ -5,15 +5,15 @@ import logging
 import time
 from collections.abc import Mapping
 
-from edgekube.api.conditions import find_condition
+from edgekube.api.edge.resource_claims import are_claims_generated, pod_resource_claims
 from edgekube.api.errors import Conflict, NotFound, StatusError
+from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.base import Unreachable
 from edgekube.client.typed import STRATEGIC_MERGE_PATCH, Client
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
-from edgekube.control.resource_claims import are_claims_generated, pod_resource_claims
 from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.rate_limit import FloodGate
 from edgekube.lib.time_budget import TimeBudget

@@ -8,8 +8,8 @@ does not use the feature. Scores are 0…100, or are normalised over the nodes a
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
-from edgekube.control.node_affinity import matches_term
-from edgekube.control.taints import PREFER_NO_SCHEDULE, tolerates
+from edgekube.api.helpers.node_affinity import matches_term
+from edgekube.api.helpers.taints import PREFER_NO_SCHEDULE, tolerates
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 
 NodeScore = Callable[[NodeInfo], float]

@@ -5,11 +5,11 @@ import asyncio
 import msgspec
 
 from edgekube.api.errors import Conflict, NotFound
+from edgekube.api.helpers import persistent_volumes as rules
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
 from edgekube.client.typed import Client
-from edgekube.control import persistent_volumes as rules
 from edgekube.control.writer import metadata_patch
 from edgekube.lib.errors import EdgekubeError
 from edgekube.scheduler.cache import SchedulerCache

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
-from edgekube.api.pod_references import pod_claims
+from edgekube.api.helpers import persistent_volumes as rules
+from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.resource import Key
-from edgekube.control import persistent_volumes as rules
 from edgekube.scheduler.filters import FITS, NodeFilter, PreFilterRejected
 from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot, Storage
 

@@ -15,7 +15,7 @@ from enum import IntEnum
 
 import msgspec
 
-from edgekube.lib.decoding import MalformedData, decode_msgpack
+from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.transport.base import RESIZE, Message, StreamClosed
 
 WINDOW_BYTES = 256 << 10

@@ -22,10 +22,10 @@ from paho.mqtt.client import MQTT_CLEAN_START_FIRST_ONLY, MQTTv5
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from edgekube.lib import tcp_keepalive
 from edgekube.lib.aio import race
 from edgekube.lib.backoff import Backoff
-from edgekube.lib.tls import ignore_dates
+from edgekube.lib.net import tcp_keepalive
+from edgekube.lib.net.tls import ignore_dates
 from edgekube.transport.base import (
     ConnectionState,
     Disconnected,

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from edgekube.lib.decoding import MalformedData, decode_msgpack, inflate
+from edgekube.lib.formats.decoding import MalformedData, decode_msgpack, inflate
 from edgekube.transport.base import TransportError
 from edgekube.transport.wire import VERSION, Envelope, MessageKind
 

@@ -10,7 +10,7 @@ from typing import Self
 
 import msgspec
 
-from edgekube.lib.decoding import MalformedData, decode_msgpack, inflate
+from edgekube.lib.formats.decoding import MalformedData, decode_msgpack, inflate
 from edgekube.transport.wire import StatsDelta
 
 MAX_VALUES, MAX_VALUE_BYTES, MAX_SUMMARY_BYTES = 8192, 40, 256 << 10

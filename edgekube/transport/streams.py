@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from edgekube.api.errors import ServiceUnavailable, Timeout
-from edgekube.lib.decoding import decode_msgpack
+from edgekube.lib.formats.decoding import decode_msgpack
 from edgekube.transport.base import (
     ConnectionState,
     Disconnected,

@@ -11,7 +11,7 @@ import pytest
 from adapters import dockerd
 from adapters.aws import REGION, ZONE, running_aws
 from e2e.harness import IMAGE, eventually, running_lab
-from edgekube.app.lab.lab import PROGRAM
+from edgekube.lab.lab import PROGRAM
 from edgekube.network import netns
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900), pytest.mark.filterwarnings("ignore")]

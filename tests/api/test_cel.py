@@ -12,7 +12,7 @@ from edgekube.api.cel import (
     compiled_rules,
 )
 from edgekube.api.cel.functions import FUNCTIONS
-from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.api.field_errors import FieldErrors
 
 
 @pytest.mark.parametrize("text", [

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from edgekube.api import defaults
-from edgekube.api.pull_policy import default_pull_policy
+from edgekube.api.helpers.pull_policy import default_pull_policy
 from edgekube.api.schema import Schemas
 from edgekube.api.scheme import Scheme
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from edgekube.api.validation.field_errors import SHOWN_CHARACTERS, FieldErrors, repeated
-from edgekube.api.validation.quota import limit_range, resource_quota
+from edgekube.api.field_errors import SHOWN_CHARACTERS, FieldErrors, repeated
+from edgekube.api.validation.cluster.quota import limit_range, resource_quota
 
 
 def causes(check, spec):

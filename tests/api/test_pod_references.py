@@ -1,9 +1,13 @@
-"""Tests of edgekube.api.pod_references. The expected fields are those of Kubernetes' VisitPodSecretNames."""
+"""Tests of edgekube.api.helpers.pod_references. The expected fields are those of Kubernetes' VisitPodSecretNames."""
 
 import msgspec
 import pytest
 
-from edgekube.api.pod_references import persistent_volume_secrets, pod_config_map_names, pod_secret_names
+from edgekube.api.helpers.pod_references import (
+    persistent_volume_secrets,
+    pod_config_map_names,
+    pod_secret_names,
+)
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from edgekube.api.validation.field_errors import FieldErrors
-from edgekube.api.validation.policy_expressions import check
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.validation.extensions.policy_expressions import check
 
 VARIABLES = [{"name": "a", "expression": "object.data"}, {"name": "b", "expression": "variables.a.x"}]
 

@@ -11,7 +11,7 @@ from edgekube.api.errors import BadRequest, NotAcceptable, RequestEntityTooLarge
 from edgekube.api.protobuf import FieldTable, decode, encode
 from edgekube.api.schema import Schemas
 from edgekube.api.scheme import BUILT_IN
-from edgekube.lib.protobuf import write_bytes, write_number
+from edgekube.lib.formats.protobuf import write_bytes, write_number
 
 # Bodies that kubectl 1.37 sent.
 DEPLOYMENT = (

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api import quantity
-from edgekube.api.pod_resources import of_pod, texts_of_pod
+from edgekube.api.helpers.pod_resources import of_pod, texts_of_pod
 from edgekube.api.quota import evaluation
 from edgekube.api.quota.pods import uses_resources
 

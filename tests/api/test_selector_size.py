@@ -2,8 +2,8 @@
 
 import pytest
 
-from edgekube.api.validation import devices
-from edgekube.api.validation.field_errors import FieldErrors
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.validation.devices import claims as devices
 
 NAME = "device.attributes['edgekube.io'].product"
 REPLACED = "'a'" + ".replace('a', 'aaaaaaaaaa')" * 10

@@ -1,9 +1,9 @@
 """Shortcuts for common values give what the long way gives."""
 
 from edgekube.api import protobuf
+from edgekube.api.names import ip_address
 from edgekube.api.schema import scalars
 from edgekube.api.schema.decode_errors import DecodeErrors
-from edgekube.api.validation.names import ip_address
 
 
 def test_only_real_addresses_pass():

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from edgekube.api import structural
+from edgekube.api.field_errors import FieldErrors
 from edgekube.api.structural.value_validation import matches
-from edgekube.api.validation.field_errors import FieldErrors
 
 names = st.sampled_from(["a", "b", "c", "d", "metadata", "kind"])
 scalars = st.one_of(

@@ -6,12 +6,11 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.api import defaults, validation
+from edgekube.api import defaults, names, validation
 from edgekube.api.errors import Cause
 from edgekube.api.resource import Resource, Scope
 from edgekube.api.schema import Schemas
 from edgekube.api.scheme import Scheme
-from edgekube.api.validation import names
 
 MANIFESTS = list(yaml.safe_load_all(Path(__file__).with_name("manifests.yaml").read_text()))
 SCHEMAS = Schemas.load()

@@ -4,9 +4,8 @@ import msgspec
 import pytest
 import yaml
 
-from edgekube.api import warnings
+from edgekube.api import names, warnings
 from edgekube.api.scheme import Scheme
-from edgekube.api.validation import names
 from edgekube.api.warnings.ports import MOST_COMPARED, ports
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.request import Request, Response
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.lib import pki
 from edgekube.store.base import Store

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 
 from edgekube.apiserver.aggregation.extension_server import FrontProxy
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.client.typed import Client
 from edgekube.lib import pki

@@ -13,8 +13,8 @@ from edgekube.apiserver.authn.impersonation import impersonated_user
 from edgekube.apiserver.authn.jwt import InvalidToken, TokenSigner
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig, ServiceAccountTokens
 from edgekube.apiserver.authn.tokens import BootstrapTokenAuthenticator, StaticTokenAuthenticator
-from edgekube.apiserver.authn.user import ANONYMOUS, User
-from edgekube.apiserver.authz import AccessRequest, AuthorizerChain, BuiltInAuthorizer
+from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain, BuiltInAuthorizer
+from edgekube.apiserver.base.user import ANONYMOUS, User
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 JOE = User("joe", ("system:authenticated",))

@@ -10,7 +10,7 @@ import pytest
 
 from edgekube.api.openapi import v2
 from edgekube.apiserver.aggregation import controller
-from edgekube.lib.protobuf import records
+from edgekube.lib.formats.protobuf import records
 
 from .extension import API_SERVICES, GROUP, ask, registered, state, until
 

@@ -7,12 +7,12 @@ import pytest
 from aiohttp import web
 
 from edgekube.api.errors import Timeout, TooManyRequests
-from edgekube.apiserver import request_filters
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.log_backend import LogBackend, LogFile
 from edgekube.apiserver.audit.policy import policy_of
-from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.request import Request
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.endpoints import request_filters
 
 from .conftest import JOE
 from .extension import GROUP, ask, registered, until

@@ -5,12 +5,12 @@ import json
 import socket
 
 from edgekube.api.kinds.core_v1 import PODS
-from edgekube.apiserver import reviews
 from edgekube.apiserver.aggregation.autoregister import BUILT_IN, CUSTOM, desired_api_services, plan
 from edgekube.apiserver.aggregation.availability import AvailabilityProber
 from edgekube.apiserver.aggregation.extension_server import extension_server_of, headers_of
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.proxy.service_dialer import ServiceDialer
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.dialer.service_dialer import ServiceDialer
+from edgekube.apiserver.endpoints import reviews
 
 from .extension import (
     API_SERVICES,

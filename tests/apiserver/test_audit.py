@@ -11,10 +11,10 @@ from edgekube.apiserver.audit import log_backend
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.log_backend import LogBackend, LogFile
 from edgekube.apiserver.audit.policy import InvalidAuditPolicy, policy_of
-from edgekube.apiserver.authn.user import ANONYMOUS, User
-from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.pod_streams import PodStreamHandler
-from edgekube.apiserver.request import Request, Response
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.user import ANONYMOUS, User
+from edgekube.apiserver.kubelet.pod_streams import PodStreamHandler
 from edgekube.lib.metrics import exposition
 
 from .prometheus import sample

@@ -13,7 +13,7 @@ from edgekube.apiserver.authn.token_file import (
     TokenFileAuthenticator,
     read_tokens,
 )
-from edgekube.apiserver.authn.user import ANONYMOUS, User
+from edgekube.apiserver.base.user import ANONYMOUS, User
 
 PROTOCOL = "base64url.bearer.authorization.k8s.io."
 

@@ -4,11 +4,11 @@ import sys
 
 import pytest
 
+from edgekube.api import names
 from edgekube.api.cel import CelError, compile_expression
 from edgekube.api.errors import BadRequest
 from edgekube.api.patch import strategic_patch
-from edgekube.api.validation import names
-from edgekube.lib import yaml
+from edgekube.lib.formats import yaml
 
 from .conftest import JOE
 

@@ -1,6 +1,6 @@
 """What a new cluster starts with."""
 
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.client.typed import Client
 

@@ -8,7 +8,7 @@ import pytest
 from edgekube.api.errors import Expired
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS, PODS
 from edgekube.api.resource import Key
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.client.typed import Client
 
 MAPS = "/api/v1/namespaces/default/configmaps"

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from edgekube.apiserver import component_status
+from edgekube.apiserver.endpoints import component_status
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.memory import MemoryStore
 

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.apiserver.request import Response
+from edgekube.apiserver.base.request import Response
 from edgekube.apiserver.serving.bodies import UPLOADS_PER_USER
 from edgekube.apiserver.serving.connection_limits import BULKY_CONNECTIONS
 from edgekube.apiserver.serving.parsing import join_headers
 from edgekube.apiserver.serving.server import MAX_HEAD_BYTES
-from edgekube.lib.connection_limit import network_of
+from edgekube.lib.net.connection_limit import network_of
 from edgekube.store.memory import MemoryStore
 
 MAPS = "/api/v1/namespaces/default/configmaps"

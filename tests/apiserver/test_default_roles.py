@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.rbac import bootstrap_policy
 from edgekube.apiserver.rbac.rule_text import rules
 

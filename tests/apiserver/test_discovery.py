@@ -4,8 +4,8 @@ import gzip
 
 import pytest
 
-from edgekube.apiserver.authn.user import ANONYMOUS
-from edgekube.apiserver.request import Request
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.user import ANONYMOUS
 
 from .prometheus import sample
 

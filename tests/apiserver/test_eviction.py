@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from edgekube.api.errors import Forbidden, TooManyRequests
-from edgekube.apiserver.eviction import may_evict_unhealthy, take_disruption
+from edgekube.apiserver.endpoints.eviction import may_evict_unhealthy, take_disruption
 
 NS = "/api/v1/namespaces/default"
 BUDGETS = "/apis/policy/v1/namespaces/default/poddisruptionbudgets"

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from edgekube.api.errors import BadRequest
-from edgekube.apiserver.codec import from_json, from_yaml
+from edgekube.apiserver.base.codec import from_json, from_yaml
 
 DEFAULT = "/api/v1/namespaces/default"
 MAPS = f"{DEFAULT}/configmaps"

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api.errors import TooManyRequests
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.authz import AccessRequest
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.flowcontrol import bootstrap
 from edgekube.apiserver.flowcontrol.dispatcher import FlowDispatcher
 from edgekube.apiserver.flowcontrol.flow_schemas import priority_levels_of, schema_of

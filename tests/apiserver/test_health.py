@@ -3,9 +3,9 @@
 import pytest
 
 from edgekube.api.errors import NotFound
-from edgekube.apiserver.authn.user import ANONYMOUS
-from edgekube.apiserver.non_resource_paths import health_page
-from edgekube.apiserver.request import Request
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.user import ANONYMOUS
+from edgekube.apiserver.discovery.non_resource_paths import health_page
 from edgekube.apiserver.serving.parsing import parse_target
 
 CHECKS = {"ping": lambda: True, "disk": lambda: False}

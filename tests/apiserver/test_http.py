@@ -19,13 +19,13 @@ import pytest
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.serving.listener import listen_context
 from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig, render
 from edgekube.client.typed import Client
 from edgekube.lib import pki
-from edgekube.lib.protobuf import records
+from edgekube.lib.formats.protobuf import records
 
 ADMIN = User("admin", ("system:masters",))
 KUBECTL = Path(sys.executable).parent / "kubectl"

@@ -6,8 +6,8 @@ import pytest
 
 from edgekube.api.errors import Forbidden, InternalError
 from edgekube.apiserver.authn.impersonation import impersonated_user, is_impersonating
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.user import User
 
 ANN = User("ann", ("system:authenticated",))
 LIST = AccessRequest(verb="list", plural="pods", namespace="default")

@@ -4,7 +4,7 @@ from edgekube.api import protobuf, validation
 from edgekube.api.kinds.batch_v1 import JOBS
 from edgekube.api.kinds.core_v1 import PODS as POD_ROW
 from edgekube.api.scheme import Scheme
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 
 CORE, APPS = "/api/v1/namespaces/default", "/apis/apps/v1/namespaces/default"
 PODS, CLAIMS, MAPS, VOLUMES = (

@@ -12,9 +12,9 @@ import pytest
 from edgekube.api.kinds.core_v1 import CONFIG_MAPS
 from edgekube.api.resource import Key
 from edgekube.apiserver.cache.entry import entry_decoder
+from edgekube.apiserver.cache.lists import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches
 from edgekube.apiserver.cache.watch_cache import WatchCache
-from edgekube.apiserver.lists import MAX_BATCH_BYTES, MAX_BATCH_ITEMS, item_batches
-from edgekube.apiserver.protobuf import PROTOBUF, encoded
+from edgekube.apiserver.endpoints.protobuf import PROTOBUF, encoded
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informer, Informers
 from edgekube.control.reconcile import Controller

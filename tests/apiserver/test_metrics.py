@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 
 from .judge import allow, deny, register
 

@@ -7,15 +7,15 @@ import msgspec
 import pytest
 
 from edgekube.api.errors import NotFound
-from edgekube.apiserver.admission.connect import options_of
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.log_backend import LogBackend, LogFile
 from edgekube.apiserver.audit.policy import policy_of
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.dialer.service_dialer import ServiceDialer
+from edgekube.apiserver.endpoints.connect_admission import options_of
 from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints
-from edgekube.apiserver.pod_streams import PodStreamHandler
+from edgekube.apiserver.kubelet.pod_streams import PodStreamHandler
 from edgekube.apiserver.proxy.handler import ProxyHandler
-from edgekube.apiserver.proxy.service_dialer import ServiceDialer
-from edgekube.apiserver.request import Request
 
 from .conftest import ADMIN
 from .test_webhooks import MAPS, POLICY, allow, bind, binding, change, config, deny, register

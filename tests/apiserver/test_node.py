@@ -6,15 +6,15 @@ import base64
 import msgspec
 import pytest
 
-from edgekube.api import node_labels as labels
-from edgekube.api.cut_off import CUT_OFF
+from edgekube.api.edge.offline_policy import CUT_OFF
+from edgekube.api.helpers import node_labels as labels
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.types import core_v1
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.request_info import RequestTarget
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.quota import MAX_CERTIFICATE_REQUESTS, MAX_MIRROR_PODS
 from edgekube.apiserver.registry.conflict_retry import ConflictRetry
-from edgekube.apiserver.request_info import RequestTarget
 from edgekube.lib import pki
 from edgekube.store.base import RevisionMismatch
 

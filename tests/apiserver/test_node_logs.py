@@ -6,8 +6,8 @@ import json
 import aiohttp
 import pytest
 
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import ERROR, STDERR, STDOUT, Message
-from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.streams import NodeStreamGateway, StreamServer
 from edgekube.transport.topics import Topics
 

@@ -7,11 +7,12 @@ from functools import partial
 
 import pytest
 
-from edgekube.apiserver import codec
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.offload import owner_of
-from edgekube.apiserver.protobuf import PROTOBUF, encoded
-from edgekube.lib import workers, yaml
+from edgekube.apiserver.base import codec
+from edgekube.apiserver.base.offload import owner_of
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.endpoints.protobuf import PROTOBUF, encoded
+from edgekube.lib import workers
+from edgekube.lib.formats import yaml
 
 from .test_connections import MAPS
 

@@ -1,7 +1,7 @@
 """OpenAPI v2 in both forms."""
 
 from apiserver.test_crd import DEFINITIONS, definition, until
-from edgekube.lib.protobuf import records
+from edgekube.lib.formats.protobuf import records
 
 GNOSTIC = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
 

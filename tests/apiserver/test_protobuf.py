@@ -9,7 +9,7 @@ import pytest
 
 from edgekube.api import protobuf
 from edgekube.api.protobuf import FieldTable
-from edgekube.lib.protobuf import records, write_bytes
+from edgekube.lib.formats.protobuf import records, write_bytes
 
 TYPE = "application/vnd.kubernetes.protobuf"
 MAPS = "/api/v1/namespaces/default/configmaps"

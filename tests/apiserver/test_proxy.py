@@ -8,9 +8,9 @@ from aiohttp import web
 
 from edgekube.api.errors import BadRequest, ServiceUnavailable
 from edgekube.api.resource import Key
-from edgekube.apiserver.proxy.allowed_address import resolve_allowed
+from edgekube.apiserver.dialer.allowed_address import resolve_allowed
+from edgekube.apiserver.dialer.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.proxy.handler import parse_proxy_target
-from edgekube.apiserver.proxy.service_dialer import Endpoint, ServiceDialer
 from edgekube.transport.base import StreamClosed
 
 BASE = "/api/v1/namespaces/proxy-1"

@@ -19,8 +19,8 @@ from edgekube.api.types.rbac_v1 import (
     RoleRef,
     Subject,
 )
-from edgekube.apiserver.authn.user import User, service_account, with_authenticated_group
-from edgekube.apiserver.authz import AccessRequest
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.user import User, service_account, with_authenticated_group
 from edgekube.apiserver.rbac.rules import allows, uncovered_rules
 from edgekube.client.typed import Client
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from edgekube.api.types.rbac_v1 import PolicyRule, Subject
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.rbac import reconcile
 from edgekube.apiserver.rbac.bootstrap_policy import AUTO_UPDATE, cluster_role_bindings, cluster_roles

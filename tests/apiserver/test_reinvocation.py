@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.apiserver.admission.reinvocation import ReinvocationContext
+from edgekube.apiserver.base.admission_reinvocation import ReinvocationContext
 
 from .test_mutating_policies import MAPS, apply, bound, config, policy
 from .test_webhooks import allow, change, put, register

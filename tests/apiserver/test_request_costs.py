@@ -4,7 +4,7 @@ import asyncio
 import sys
 from contextlib import contextmanager
 
-from edgekube.apiserver.protobuf import PROTOBUF
+from edgekube.apiserver.endpoints.protobuf import PROTOBUF
 from steady_loop import CHECKS_PER_SLICE
 
 from .test_connections import MAPS, listening, request

@@ -1,7 +1,7 @@
 """Who may ask for which devices, and who may write a claim's status."""
 
 from edgekube.api.quota.evaluation import evaluator_of
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 
 CLAIMS, RBAC = (
     "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims",

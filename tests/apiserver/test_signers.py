@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.lib import pki, pod_pki
 from pod_signer import SIGNER, authority, issued, verdict
 

@@ -3,7 +3,7 @@
 import pytest
 
 from edgekube.api import cron
-from edgekube.api.validation.size_limits import oversized
+from edgekube.api.validation.common.size_limits import oversized
 
 from .conftest import JOE
 

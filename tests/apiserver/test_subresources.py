@@ -1,6 +1,6 @@
 """status, scale, binding, eviction, token and the questions of authentication and authorization."""
 
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 
 NS = "/api/v1/namespaces/default"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"

@@ -8,7 +8,7 @@ import pytest
 from edgekube.api.kinds.core_v1 import EVENTS, NODES, PERSISTENT_VOLUMES, PODS, SERVICES
 from edgekube.apiserver.printers import PRINTERS, printer_of
 from edgekube.lib.clock import format_time
-from edgekube.lib.duration import format_age
+from edgekube.lib.formats.duration import format_age
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 MAPS = "/api/v1/namespaces/default/configmaps"
@@ -211,7 +211,7 @@ async def test_events_look_the_same_in_both_groups(api):
 
 
 async def test_long_table_of_pods_has_the_same_metadata_for_every_client(api, monkeypatch):
-    monkeypatch.setattr("edgekube.apiserver.representation.MAX_BATCH_ITEMS", 1)
+    monkeypatch.setattr("edgekube.apiserver.endpoints.representation.MAX_BATCH_ITEMS", 1)
     path, spec = "/api/v1/namespaces/default/pods", {"containers": [{"name": "c", "image": "i"}]}
     await api.post("/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
     for name in "ab":

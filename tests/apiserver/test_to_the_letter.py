@@ -5,8 +5,8 @@ import asyncio
 import msgspec
 import pytest
 
+from edgekube.api.helpers.node_features import DECLARED_FEATURES
 from edgekube.api.kinds import core_v1
-from edgekube.api.node_features import DECLARED_FEATURES
 from edgekube.api.validation import update
 
 PODS, MAPS = (f"/api/v1/namespaces/default/{plural}" for plural in ("pods", "configmaps"))

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, utils
 
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokens
-from edgekube.apiserver.authn.user import User, service_account
+from edgekube.apiserver.base.user import User, service_account
 
 ACCOUNT = "/api/v1/namespaces/default/serviceaccounts/default"
 REVIEW = "/apis/authentication.k8s.io/v1/tokenreviews"

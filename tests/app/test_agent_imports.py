@@ -9,13 +9,13 @@ SPARED = (
     # Optional parts of podman-py, requests and pyroute2.
     "pyroute2.iwutil", "unittest", "chardet", "charset_normalizer", "rich",
     # Loaded when they are needed: to pull an image, to probe by gRPC, to erase Secrets, to read manifests.
-    "edgekube.runtime.podman.pull", "edgekube.lib.protobuf", "grpclib", "edgekube.node.volumes.network", "h2", "sqlite3", "yaml",
+    "edgekube.runtime.podman.images.pull", "edgekube.lib.formats.protobuf", "grpclib", "edgekube.node.volumes.network", "h2", "sqlite3", "yaml",
 )  # fmt: skip
 START = f"""
 import sys
-import edgekube.cli.main, edgekube.cli.agent
-edgekube.cli.agent.load_lean_pyroute2()
-import edgekube.app.agent
+import edgekube.cli.main, edgekube.cli.machine.agent
+edgekube.cli.machine.agent.load_lean_pyroute2()
+import edgekube.app.agent.main
 from edgekube.runtime.podman.podman_py import load_podman_client
 load_podman_client()
 print([name for name in {SPARED} if name in sys.modules])

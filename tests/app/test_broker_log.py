@@ -2,7 +2,7 @@
 
 import asyncio
 
-from edgekube.app.broker import MAX_LOG_BYTES, limit_log
+from edgekube.broker.mosquitto import MAX_LOG_BYTES, limit_log
 from edgekube.lib.aio import drop
 
 

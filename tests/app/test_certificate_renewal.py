@@ -6,12 +6,13 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from edgekube.app import credentials, nodecertificate
-from edgekube.app.broker import Broker, BrokerOptions
-from edgekube.app.certificate_renewal import CertificateRenewal, serve_with
-from edgekube.app.options import ServerOptions
-from edgekube.app.paths import AgentPaths, ServerPaths
+from edgekube.broker.mosquitto import Broker, BrokerOptions
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.lib import pki
+from edgekube.security import credentials
+from edgekube.security import node_certificates as nodecertificate
+from edgekube.security.certificate_renewal import CertificateRenewal, serve_with
 from ports import free_port
 
 NOW = datetime.now(UTC)

@@ -4,16 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from edgekube.app import cluster_name, sandbox, saved_options
-from edgekube.app.cluster_name import ClusterNameError
-from edgekube.app.options import UpOptions
-from edgekube.app.paths import DEFAULT, ServerPaths
-from edgekube.app.up import up
-from edgekube.cli import down
-from edgekube.cli.cluster_flags import up_options
 from edgekube.cli.commands import BY_NAME, parser_of
+from edgekube.cli.machine import down
+from edgekube.cli.machine.cluster_flags import up_options
 from edgekube.cli.parsing import UsageError
+from edgekube.config import cluster_name, saved_options
+from edgekube.config.cluster_name import ClusterNameError
+from edgekube.config.options import UpOptions
+from edgekube.config.paths import DEFAULT, ServerPaths
 from edgekube.lib.errors import EdgekubeError
+from edgekube.machine import sandbox
+from edgekube.machine.up import up
 
 
 def options(verb, *words):

@@ -8,18 +8,18 @@ from datetime import UTC, datetime
 import pytest
 
 from edgekube.api.resource import Key
-from edgekube.app.ha.peer_service import MAX_HANDSHAKES, PeerService
-from edgekube.app.ha.state import peer_tls
-from edgekube.app.kubelet_api import KubeletApi
-from edgekube.app.options import ServerOptions
-from edgekube.app.paths import ServerPaths
+from edgekube.app.agent.kubelet_api import KubeletApi
 from edgekube.client.https import HttpsTransport
 from edgekube.client.kubeconfig import ClientConfig
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
 from edgekube.dashboards.web import laptop
+from edgekube.ha.peer_service import MAX_HANDSHAKES, PeerService
+from edgekube.ha.state import peer_tls
 from edgekube.lib import pki
 from edgekube.lib.aio import abort, drop
-from edgekube.lib.metered_server import MeteredServer
-from edgekube.proxy.health_check_ports import HealthCheckServer, ServiceHealthCheck
+from edgekube.lib.net.metered_server import MeteredServer
+from edgekube.proxy.services.health_check_ports import HealthCheckServer, ServiceHealthCheck
 from edgekube.store.peers import PeerConnection
 from ports import free_port
 
@@ -46,7 +46,7 @@ async def serving(server, port):
 
 
 async def test_servers_reach_each_other(tmp_path, monkeypatch):
-    monkeypatch.setattr("edgekube.app.ha.peer_service.CONNECT_SECONDS", 60)
+    monkeypatch.setattr("edgekube.ha.peer_service.CONNECT_SECONDS", 60)
     options = ServerOptions(data_dir=tmp_path, advertise="127.0.0.1", port=free_port() - 1)
     tls, now = peer_tls(ServerPaths(tmp_path)), datetime.now(UTC)
     authority = pki.new_authority("peers", now)

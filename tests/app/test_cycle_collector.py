@@ -5,7 +5,7 @@ import sys
 
 PROGRAM = """
 import gc
-from edgekube.app.cycle_collector import OLD, YOUNG, configure
+from edgekube.lib.process.cycle_collector import OLD, YOUNG, configure
 
 def full_collections(work):
     before = gc.get_stats()[2]["collections"]
@@ -26,7 +26,7 @@ def test_all_is_collected_when_garbage_piles_up_and_not_for_what_is_freed_anyway
 
 GROWING = """
 import asyncio, gc, sys, time
-from edgekube.app import cycle_collector as policy
+from edgekube.lib.process import cycle_collector as policy
 
 collections, kept = policy.configure(), []
 policy.OLD, policy.YOUNG = 2, 100

@@ -10,13 +10,13 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from edgekube.app.joining.applicant import Applicant
-from edgekube.app.joining.enrollment import Enrollment
-from edgekube.app.joining.join_client import post
-from edgekube.app.joining.tokens import JoinToken
-from edgekube.app.paths import AgentPaths
 from edgekube.board.system_files import SystemFiles
+from edgekube.config.paths import AgentPaths
+from edgekube.joining.node.applicant import Applicant
+from edgekube.joining.node.client import post
+from edgekube.joining.node.enrollment import Enrollment
 from edgekube.lib import pki
+from edgekube.security.join_tokens import JoinToken
 
 
 @pytest.fixture
@@ -101,7 +101,7 @@ def test_a_false_master_gets_no_token_by_showing(server, tmp_path, shown, said):
 )
 def test_a_token_file_that_cannot_be_read_ends_joining(tmp_path, file, said):
     done = subprocess.run(
-        [sys.executable, "-m", "edgekube.app.joining.enroll", "--server", "https://127.0.0.1:1", "--token-file", tmp_path / file,
+        [sys.executable, "-m", "edgekube.joining.node.enroll", "--server", "https://127.0.0.1:1", "--token-file", tmp_path / file,
          "--node-name", "pi", "--data-dir", tmp_path],
         capture_output=True, text=True, check=False, timeout=50,
     )  # fmt: skip

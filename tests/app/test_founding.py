@@ -8,17 +8,17 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from edgekube.app import credentials
-from edgekube.app.ha import founding, joining, migration
-from edgekube.app.ha.health import ServerHealth, health_of
-from edgekube.app.ha.peer_service import PeerService
-from edgekube.app.ha.startup import _first_state
-from edgekube.app.ha.state import MembershipError, MemberState, Phase, load_state, save_state
-from edgekube.app.joining.tokens import JoinToken
-from edgekube.app.options import ServerOptions
-from edgekube.app.paths import ServerPaths
+from edgekube.app.server.ha.startup import _first_state
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.ha import founding, joining, migration
+from edgekube.ha.health import ServerHealth, health_of
+from edgekube.ha.peer_service import PeerService
+from edgekube.ha.state import MembershipError, MemberState, Phase, load_state, save_state
 from edgekube.lib import pki
 from edgekube.lib.aio import drop
+from edgekube.security import credentials
+from edgekube.security.join_tokens import JoinToken
 from ports import free_port
 
 ADDRESS, GENERATION = "127.0.0.1", 7
@@ -29,7 +29,7 @@ def options(tmp_path, monkeypatch):
     monkeypatch.setattr(joining, "ASK_SECONDS", 60)
     monkeypatch.setattr(founding, "PROBE_SECONDS", 60)
     monkeypatch.setattr("edgekube.store.peers.CONNECT_SECONDS", 60)
-    monkeypatch.setattr("edgekube.app.ha.peer_service.CONNECT_SECONDS", 60)
+    monkeypatch.setattr("edgekube.ha.peer_service.CONNECT_SECONDS", 60)
     return ServerOptions(data_dir=tmp_path, advertise=ADDRESS, port=free_port() - 1, is_replicated=True)
 
 

@@ -3,13 +3,13 @@
 import pytest
 from cryptography import x509
 
-from edgekube.app import credentials
-from edgekube.app.joining.tokens import InvalidToken, JoinToken, secret_of
-from edgekube.app.membership import ClusterFacts, Membership, NotJoined, load, save
-from edgekube.app.options import ServerOptions
-from edgekube.app.paths import ServerPaths
-from edgekube.app.signing import board_signer
+from edgekube.app.server.signing import board_signer
+from edgekube.config.membership import ClusterFacts, Membership, NotJoined, load, save
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
+from edgekube.security import credentials
+from edgekube.security.join_tokens import InvalidToken, JoinToken, secret_of
 
 FACTS = ClusterFacts(
     cluster="c", brokers=("mqtts://10.0.0.1:8883",), cluster_dns="10.96.0.10", cluster_domain="cluster.local",

@@ -15,38 +15,39 @@ import pytest
 
 from app.test_join import FACTS
 from controllers.test_certificates import CLIENT, Desk, request
-from edgekube.api import boards
+from edgekube.api.edge import boards
+from edgekube.api.edge.join_codes import short_code
 from edgekube.api.errors import BadRequest, Forbidden, TooManyRequests
-from edgekube.api.join_codes import short_code
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS as REQUESTS
 from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.resource import Key
 from edgekube.apiserver.audit.auditor import Auditor
 from edgekube.apiserver.audit.policy import EVERYTHING
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.server import ApiServer
 from edgekube.apiserver.serving.listener import listen_context
-from edgekube.app import credentials, membership
-from edgekube.app.joining import join_status
-from edgekube.app.joining.applicant import Applicant
-from edgekube.app.joining.enrollment import Enrollment
-from edgekube.app.joining.join_handler import JoinHandler
-from edgekube.app.joining.join_messages import JoinRequest
-from edgekube.app.joining.join_quota import MAX_WAITING_PER_ADDRESS
-from edgekube.app.joining.tokens import JoinToken, secret_of
-from edgekube.app.options import ServerOptions
-from edgekube.app.paths import AgentPaths, ServerPaths
-from edgekube.app.signing import board_signer
+from edgekube.app.server.signing import board_signer
 from edgekube.board.system_files import SystemFiles
 from edgekube.cli import main
 from edgekube.cli.parsing import UsageError
 from edgekube.client.typed import Client
+from edgekube.config import membership
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import AgentPaths, ServerPaths
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
 from edgekube.controllers.certificates import boards as signer
 from edgekube.controllers.context import ControllerContext, ControllerOptions
+from edgekube.joining import status as join_status
+from edgekube.joining.messages import JoinRequest
+from edgekube.joining.node.applicant import Applicant
+from edgekube.joining.node.enrollment import Enrollment
+from edgekube.joining.server.handler import JoinHandler
+from edgekube.joining.server.quota import MAX_WAITING_PER_ADDRESS
 from edgekube.lib import pki
 from edgekube.lib.aio import drop
+from edgekube.security import credentials
+from edgekube.security.join_tokens import JoinToken, secret_of
 
 
 class Board:

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.app import sandbox
-from edgekube.app.lab import Lab, LabError, LabOptions
-from edgekube.app.up import UpError
 from edgekube.cli.main import run
+from edgekube.lab import Lab, LabError, LabOptions
+from edgekube.machine import sandbox
+from edgekube.machine.up import UpError
 
 pytestmark = pytest.mark.root
 
@@ -61,7 +61,9 @@ def supervisors(directory):
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             lines.append((process / "cmdline").read_bytes())
-    return [line for line in lines if b"edgekube.app.supervisor" in line and str(directory).encode() in line]
+    return [
+        line for line in lines if b"edgekube.machine.supervisor" in line and str(directory).encode() in line
+    ]
 
 
 def test_lans_reach_each_other_by_the_router_and_nothing_else(lab):

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.app.lab import LabError, LabOptions, Role, link_faults
-from edgekube.app.lab.relay import DelayLine
-from edgekube.app.lab.state import MachineState, StateFile, fresh
-from edgekube.app.lab.topology import lab_machines
+from edgekube.lab import LabError, LabOptions, Role, link_faults
+from edgekube.lab.relay import DelayLine
+from edgekube.lab.state import MachineState, StateFile, fresh
+from edgekube.lab.topology import lab_machines
 
 
 def options(tmp_path, **more):

@@ -3,7 +3,7 @@
 import pytest
 
 from edgekube.api.kinds.core_v1 import NODES, PODS
-from edgekube.app.leader_tasks import STUCK_SECONDS, LeaderTasks
+from edgekube.app.server.leader_tasks import STUCK_SECONDS, LeaderTasks
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.control.queue_metrics import QueueMetrics

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from edgekube.app.nameservers import follow, read
+from edgekube.app.agent.nameservers import follow, read
 
 OWN = ("10.96.0.10",)
 

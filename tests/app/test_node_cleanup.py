@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from edgekube.app.node_cleanup import kill_pods
+from edgekube.joining.node_cleanup import kill_pods
 
 
 @pytest.mark.parametrize(("grace", "noted"), [(60, b"137\n"), (0, b"")])

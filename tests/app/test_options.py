@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.app.options import FAMILIES, ServerOptions, UpOptions, family_flags
-from edgekube.app.paths import ServerPaths
+from edgekube.config.options import FAMILIES, ServerOptions, UpOptions, family_flags
+from edgekube.config.paths import ServerPaths
 
 PODS, PODS6, SERVICES, SERVICES6 = "10.244.0.0/14", "fd00:10:244::/48", "10.96.0.0/16", "fd00:10:96::/112"
 

@@ -6,12 +6,13 @@ import shutil
 import msgspec
 import pytest
 
-from edgekube.app.paths import ServerPaths
-from edgekube.app.snapshots import restore
-from edgekube.cli import session, snapshot
+from edgekube.cli import session
+from edgekube.cli.machine import snapshot
+from edgekube.cli.machine.snapshot import server_directory
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
-from edgekube.cli.snapshot import server_directory
+from edgekube.config.paths import ServerPaths
+from edgekube.snapshots import restore
 from edgekube.store.base import StoreError, StoreUnavailable
 from edgekube.store.sqlite import SqliteStore
 

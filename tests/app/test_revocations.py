@@ -3,16 +3,16 @@
 import pytest
 from msgspec.structs import replace
 
-from edgekube.api.boards import KEY_ANNOTATION
+from edgekube.api.edge.boards import KEY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES, SECRETS
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.apiserver.registry.store_keys import path_of
-from edgekube.app.joining.tokens import JoinToken, secret_of
-from edgekube.app.paths import ServerPaths
-from edgekube.app.revocations import removed_boards, spent_tokens
+from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
+from edgekube.config.paths import ServerPaths
+from edgekube.security.join_tokens import JoinToken, secret_of
+from edgekube.security.revocations import removed_boards, spent_tokens
 from edgekube.store.sqlite import SqliteStore
 
 

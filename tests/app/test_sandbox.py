@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.app import sandbox
+from edgekube.machine import sandbox
 
 pytestmark = pytest.mark.root
 

@@ -6,15 +6,15 @@ import stat
 
 import pytest
 
-from edgekube.apiserver.authn.user import User
-from edgekube.app import credentials
-from edgekube.app.options import ServerOptions
-from edgekube.app.paths import ServerPaths
-from edgekube.app.secrets_encryption import SecretsEncryption, configuration_of, load_keys, new_key
-from edgekube.app.snapshots import restore
-from edgekube.app.snapshots.archive import Snapshots
+from edgekube.apiserver.base.user import User
 from edgekube.cli.main import run
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
 from edgekube.lib import pki
+from edgekube.security import credentials
+from edgekube.security.secrets_encryption import SecretsEncryption, configuration_of, load_keys, new_key
+from edgekube.snapshots import restore
+from edgekube.snapshots.archive import Snapshots
 from edgekube.store.base import StoreError
 from edgekube.store.sqlite import SqliteStore
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from edgekube.api.errors import ServiceUnavailable
-from edgekube.app import server_address
-from edgekube.app.server_address import ServerAddressFollower
+from edgekube.app.server import address as server_address
+from edgekube.app.server.address import ServerAddressFollower
 from edgekube.network.base import NodeAddress
-from edgekube.network.memory import MemoryHostAddresses
+from edgekube.testing.network import MemoryHostAddresses
 
 BIN = Path(sys.executable).parent
 LAN = "10.9.0.1/24", "10.9.0.7/24"

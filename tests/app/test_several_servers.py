@@ -7,17 +7,17 @@ import pytest
 
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.core_v1 import SECRETS
-from edgekube.apiserver.authn.user import MASTERS, User
+from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.bootstrap import endpoint_slice
-from edgekube.app.broker_list import SERVERS_SLICE, BrokerList
-from edgekube.app.ha.server_tokens import ServerTokenRequest, ServerTokens
-from edgekube.app.ha.state import MembershipError, MemberState, Phase, effective_options
-from edgekube.app.joining.tokens import JoinToken, secret_of
-from edgekube.app.options import ServerOptions
-from edgekube.app.snapshots.scheduled import ScheduledSnapshots
+from edgekube.app.agent.broker_list import SERVERS_SLICE, BrokerList
+from edgekube.config.options import ServerOptions
 from edgekube.control.object_cache import ObjectCache
 from edgekube.controllers.context import ControllerOptions
+from edgekube.ha.server_tokens import ServerTokenRequest, ServerTokens
+from edgekube.ha.state import MembershipError, MemberState, Phase, effective_options
 from edgekube.lib import pki
+from edgekube.security.join_tokens import JoinToken, secret_of
+from edgekube.snapshots.scheduled import ScheduledSnapshots
 from edgekube.transport.mqtt import open_transport
 from edgekube.transport.options import TransportOptions
 

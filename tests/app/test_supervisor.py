@@ -4,10 +4,11 @@ import time
 
 import pytest
 
-from edgekube.app import cluster_name, sandbox, saved_options
-from edgekube.app.options import UpOptions
-from edgekube.app.supervisor import Child
 from edgekube.cli.main import run
+from edgekube.config import cluster_name, saved_options
+from edgekube.config.options import UpOptions
+from edgekube.machine import sandbox
+from edgekube.machine.supervisor import Child
 
 
 def test_no_number_of_crashes_keeps_a_program_away():

@@ -10,23 +10,24 @@ from datetime import UTC, datetime
 
 import pytest
 
-from edgekube.app import membership
-from edgekube.app.joining import installed_trust
-from edgekube.app.joining.applicant import Applicant
-from edgekube.app.joining.enroll_process import ensure_member, warn_of_ignored_options
-from edgekube.app.joining.enrollment import Enrollment
-from edgekube.app.joining.join_messages import JoinAnswer
-from edgekube.app.joining.tokens import JoinToken
-from edgekube.app.membership import ClusterFacts, Membership, NotJoined
-from edgekube.app.options import AgentOptions
-from edgekube.app.paths import AgentPaths, ServerPaths
 from edgekube.board.system_files import SystemFiles
-from edgekube.cli import main, service_flags
+from edgekube.cli import main
+from edgekube.cli.machine import service_flags
+from edgekube.config import membership
+from edgekube.config.membership import ClusterFacts, Membership, NotJoined
+from edgekube.config.options import AgentOptions
+from edgekube.config.paths import AgentPaths, ServerPaths
+from edgekube.joining import installed_trust
+from edgekube.joining.messages import JoinAnswer
+from edgekube.joining.node.applicant import Applicant
+from edgekube.joining.node.enroll_process import ensure_member, warn_of_ignored_options
+from edgekube.joining.node.enrollment import Enrollment
 from edgekube.lib import pki
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.files import write_atomic
+from edgekube.lib.filesystem.files import write_atomic
 from edgekube.provision import settings
 from edgekube.provision.settings import Settings
+from edgekube.security.join_tokens import JoinToken
 
 OWN = pki.new_authority("own", datetime.now(UTC))
 OTHER = pki.new_authority("other", datetime.now(UTC))
@@ -137,7 +138,7 @@ def test_a_damaged_membership_does_not_open_the_node_to_another_cluster(tmp_path
     applicant = Applicant.load(paths, "pi", files=SystemFiles(tmp_path))
     with server_of(authority, tmp_path) as url, pytest.MonkeyPatch.context() as patch:
         # The server accepts only the request for its CA, so the join request that follows times out.
-        patch.setattr("edgekube.app.joining.join_client.CONNECT_SECONDS", 0.5)
+        patch.setattr("edgekube.joining.node.client.CONNECT_SECONDS", 0.5)
         waiting = Enrollment(applicant, [url], searches=False).attempt(None)
     assert ("has another CA" in waiting.text) == is_refused
 

@@ -6,8 +6,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from edgekube.app.up import Api, NotFoundError, UpError
 from edgekube.client.kubeconfig import ClientConfig
+from edgekube.machine.up import Api, NotFoundError, UpError
 
 
 async def test_api_sends_requests_and_translates_errors():

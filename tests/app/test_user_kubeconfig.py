@@ -1,12 +1,12 @@
-"""Tests of edgekube.app.user_kubeconfig."""
+"""Tests of edgekube.machine.user_kubeconfig."""
 
 import pytest
 import yaml
 
-from edgekube.app import user_kubeconfig
-from edgekube.app.paths import ServerPaths
-from edgekube.cli.up import connect_kubectl
+from edgekube.cli.machine.up import connect_kubectl
 from edgekube.client import kubeconfig
+from edgekube.config.paths import ServerPaths
+from edgekube.machine import user_kubeconfig
 
 WORK = kubeconfig.render(
     kubeconfig.ClientConfig(server="https://work", authority=b"work", token="w"), name="work"

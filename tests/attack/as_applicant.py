@@ -21,15 +21,15 @@ import pytest
 
 from attack.conftest import run_pod, server_memory
 from e2e.harness import LabCluster, eventually, free_port
-from edgekube.app import demo, membership
-from edgekube.app.joining import join_status
-from edgekube.app.joining.join_quota import MAX_WAITING
-from edgekube.app.joining.tokens import JoinToken
-from edgekube.app.lab import Lab, LabOptions
-from edgekube.app.lab.lab import IDLE, PROGRAM
-from edgekube.app.node_options import SHARED_DISK
-from edgekube.app.paths import AgentPaths
+from edgekube.config import membership
+from edgekube.config.node_options import SHARED_DISK
+from edgekube.config.paths import AgentPaths
+from edgekube.joining import status as join_status
+from edgekube.joining.server.quota import MAX_WAITING
+from edgekube.lab import Lab, LabOptions, demo
+from edgekube.lab.lab import IDLE, PROGRAM
 from edgekube.lib import pki
+from edgekube.security.join_tokens import JoinToken
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
@@ -90,7 +90,7 @@ class Site(LabCluster):
         words = (
             sys.executable,
             "-m",
-            "edgekube.app.joining.enroll",
+            "edgekube.joining.node.enroll",
             "--node-name",
             name,
             "--data-dir",

@@ -8,7 +8,7 @@ import pytest
 
 from e2e.harness import eventually
 from e2e.manifests import IMAGE
-from edgekube.app import membership
+from edgekube.config import membership
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

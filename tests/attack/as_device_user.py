@@ -7,8 +7,7 @@ import pytest
 
 from attack.as_applicant import SERVER, Site
 from e2e.harness import IMAGE, eventually, free_port
-from edgekube.app import demo
-from edgekube.app.lab import Lab, LabOptions
+from edgekube.lab import Lab, LabOptions, demo
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 

@@ -10,7 +10,7 @@ from attack.conftest import server_memory
 from e2e.harness import eventually
 from e2e.manifests import IMAGE
 from edgekube.lib.architecture import goarch
-from edgekube.lib.files import write_atomic
+from edgekube.lib.filesystem.files import write_atomic
 from edgekube.runtime.image_archive import ArchiveEntry, _busybox, _tar
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]

@@ -15,7 +15,7 @@ import pytest
 from attack.kinds import KINDS, LAB
 from e2e.harness import LabCluster, eventually, running_lab
 from e2e.manifests import sleeper
-from edgekube.app.paths import AgentPaths
+from edgekube.config.paths import AgentPaths
 
 OUTCOMES = {"failed": "GOT THROUGH", "error": "NOT TRIED", "skipped": "NOT TRIED", "passed": "held"}
 """By pytest's words, the worst first."""

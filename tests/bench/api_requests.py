@@ -12,7 +12,7 @@ import time
 import uvloop
 
 from edgekube.api.schema import Schemas
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client

@@ -23,10 +23,10 @@ from pathlib import Path
 import msgspec
 import uvloop
 
-from edgekube.app import server as program
-from edgekube.app.options import ServerOptions
-from edgekube.app.server_config import tls_context
-from edgekube.lib.protobuf import write_bytes
+from edgekube.app.server import main as program
+from edgekube.app.server.config import tls_context
+from edgekube.config.options import ServerOptions
+from edgekube.lib.formats.protobuf import write_bytes
 from edgekube.store.sqlite.store import SqliteStore
 
 PODS = "/api/v1/namespaces/default/pods"

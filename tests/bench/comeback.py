@@ -17,8 +17,7 @@ import psutil
 from idle import HEADER_BYTES, link_counters, written
 from sandboxed import SCRIPT, busy, pids, resident
 
-from edgekube.app import demo
-from edgekube.app.lab import Lab, LabOptions
+from edgekube.lab import Lab, LabOptions, demo
 
 SPACE = "v1/namespaces/default"
 SETTLE_SECONDS = 40

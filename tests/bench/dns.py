@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.control.cluster_cache import ClusterCache
+from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.dns.server import DnsServer
 
 QUESTIONS, WINDOW = 20000, 32

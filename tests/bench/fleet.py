@@ -24,17 +24,17 @@ import psutil
 import uvloop
 from sandboxed import busy, cpu_seconds, prepared, resident
 
-from edgekube.api.boards import KEY_ANNOTATION
+from edgekube.api.edge.boards import KEY_ANNOTATION
 from edgekube.api.errors import StatusError
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
-from edgekube.app import open_files
 from edgekube.client import kubeconfig
 from edgekube.client.base import Unreachable
 from edgekube.client.https import HttpsTransport
 from edgekube.client.typed import Client
 from edgekube.controllers.nodes.health import is_node_ready
+from edgekube.lib.process import open_files
 
 ADDRESS = "192.0.2.1"
 REPLACED_PER_MINUTE = 100

@@ -19,7 +19,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.schema import Schemas
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.apiserver.authn.user import MASTERS, User
+from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client

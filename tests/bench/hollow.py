@@ -19,12 +19,12 @@ import msgspec
 
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
-from edgekube.control.reporter import NodeEvent
 from edgekube.lib import pki
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import format_time
 from edgekube.node.link import NodeLink, desired_state, desired_state_writer
-from edgekube.node.system_pods import DNS, METRICS, system_pod
+from edgekube.node.static_pods.system_pods import DNS, METRICS, system_pod
+from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport import digest
 from edgekube.transport.base import ConnectionState, Disconnected, Message
 from edgekube.transport.options import TransportOptions

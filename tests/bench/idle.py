@@ -13,7 +13,7 @@ from pathlib import Path
 
 from sandboxed import busy, cluster, connected, cpu_seconds, pids, pod, prepared, resident
 
-from edgekube.api.boards import LINK_ANNOTATION
+from edgekube.api.edge.boards import LINK_ANNOTATION
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 

@@ -18,10 +18,10 @@ from pathlib import Path
 from edgekube.network import netns
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Peer, Transport
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.linux import LinuxPodNetwork
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
 from edgekube.network.peer_routes import RoutingMode
+from edgekube.network.pods.linux import LinuxPodNetwork
 
 CHUNK = 1 << 16
 SERVICE = "10.96.0.1"

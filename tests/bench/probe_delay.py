@@ -16,7 +16,8 @@ from pathlib import Path
 
 from sandboxed import busy, cluster, percentiles
 
-from edgekube.app import demo, sandbox
+from edgekube.lab import demo
+from edgekube.machine import sandbox
 from edgekube.runtime.image_archive import write_archive
 
 PODS = f"""

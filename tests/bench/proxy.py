@@ -15,15 +15,15 @@ import time
 from pathlib import Path
 
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
-from edgekube.control.cluster_cache import ClusterCache
 from edgekube.network import netns
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.linux import LinuxPodNetwork
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
+from edgekube.network.pods.linux import LinuxPodNetwork
+from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.dns.server import DnsServer
-from edgekube.proxy.services import ServiceProxy
+from edgekube.proxy.services.proxy import ServiceProxy
 
 QUESTIONS = 20000
 

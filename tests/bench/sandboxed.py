@@ -16,12 +16,12 @@ from edgekube.api.errors import StatusError
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.app import demo
-from edgekube.app.options import UpOptions
-from edgekube.app.up import down, up
 from edgekube.client import kubeconfig
 from edgekube.client.https import HttpsTransport
 from edgekube.client.typed import Client
+from edgekube.config.options import UpOptions
+from edgekube.lab import demo
+from edgekube.machine.up import down, up
 
 SPACE = "default"
 TICKS = os.sysconf("SC_CLK_TCK")

@@ -14,7 +14,7 @@ from pathlib import Path
 from edgekube.board.health import HealthSensors
 from edgekube.board.peripherals import feature_labels, find_peripherals
 from edgekube.board.system_files import SystemFiles
-from edgekube.node.health_conditions import CHECKS, figures
+from edgekube.node.status.health_conditions import CHECKS, figures
 
 DEVICES = (
     "-drive if=none,id=d,format=raw,file=blkdebug:{0}/errors:{0}/disk -device nvme,drive=d,serial=test-drive,smart_critical_warning=1 "

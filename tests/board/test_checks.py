@@ -8,13 +8,13 @@ import pytest
 
 from board import trees
 from board.test_linux import NOW, board
-from edgekube.app.preflight import run_checks
 from edgekube.board.base import PreflightFailure
 from edgekube.board.checks import network
 from edgekube.board.checks.cgroups import with_memory
 from edgekube.board.linux import LinuxBoard
 from edgekube.board.preflight import Depth
-from edgekube.cli.doctor_fleet import read_answer, summary
+from edgekube.cli.cluster.doctor_fleet import read_answer, summary
+from edgekube.machine.preflight import run_checks
 from edgekube.provision import fixes
 from edgekube.provision.steps import ProvisionError
 

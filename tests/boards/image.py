@@ -4,7 +4,7 @@ import lzma
 import shutil
 from pathlib import Path
 
-from edgekube.app import demo
+from edgekube.lab import demo
 from edgekube.runtime.image_archive import write_archive
 from fleet.images import Image, cached, remove, run
 from tools.deb.runtime import LIBRARIES

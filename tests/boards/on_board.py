@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from edgekube.app import demo
+from edgekube.lab import demo
 from fleet.bundles import TOP
 
 pytestmark = pytest.mark.timeout(3600)

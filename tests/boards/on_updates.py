@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from edgekube.app import demo
+from edgekube.lab import demo
 from hw_tests.board import BOOT_ID, eventually
 
 pytestmark = pytest.mark.timeout(3600)

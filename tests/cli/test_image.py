@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from edgekube.app.lab import LabOptions
-from edgekube.app.lab.state import StateFile, fresh
 from edgekube.cli.main import run
 from edgekube.cli.parsing import UsageError
+from edgekube.lab import LabOptions
+from edgekube.lab.state import StateFile, fresh
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import write_archive
 
@@ -86,7 +86,7 @@ def test_other_users_get_the_complete_sudo_command(monkeypatch):
 
 @pytest.mark.usefixtures("folder")
 def test_lab_option_imports_on_every_node(tmp_path, monkeypatch):
-    monkeypatch.setattr("edgekube.cli.lab.LABS", tmp_path)
+    monkeypatch.setattr("edgekube.cli.machine.lab.LABS", tmp_path)
     StateFile(tmp_path / "lab").write(fresh(LabOptions(directory=tmp_path / "lab", nodes=2), []))
     archive(tmp_path)
     assert run(["image", "import", str(tmp_path / "app.tar"), "--lab"]) == 0

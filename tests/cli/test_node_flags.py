@@ -4,9 +4,9 @@ import argparse
 
 import pytest
 
-from edgekube.cli import node_flags
+from edgekube.cli.machine import node_flags
 from edgekube.cli.parsing import UsageError
-from edgekube.node.eviction.settings import EvictionSettings
+from edgekube.node.common.eviction_settings import EvictionSettings
 
 
 def options(*words):

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.cli import lab
 from edgekube.cli.commands import BY_NAME, parser_of
 from edgekube.cli.hints import pasteable
+from edgekube.cli.machine import lab
 from edgekube.cli.main import leaves, message_of, run
 from edgekube.cli.parsing import UsageError, split_verb
 
@@ -197,7 +197,7 @@ def test_command_lines_in_errors_can_be_pasted(monkeypatch):
 
 def test_getting_something_loads_no_library_it_can_do_without():
     """They are half of the time that a command line takes."""
-    code = "import edgekube.cli.main, edgekube.cli.get, sys; print([m for m in ('msgspec', 'asyncio', 'dataclasses') if m in sys.modules])"
+    code = "import edgekube.cli.main, edgekube.cli.kube.get, sys; print([m for m in ('msgspec', 'asyncio', 'dataclasses') if m in sys.modules])"
     said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert said.stdout == "[]\n"
 

@@ -4,7 +4,7 @@ import pytest
 
 from edgekube.api.kinds import core_v1
 from edgekube.cli.commands import COMMANDS, parser_of
-from edgekube.cli.manifests import read_manifests
+from edgekube.cli.kube.manifests import read_manifests
 from edgekube.cli.output import plain_table, rows_of
 from edgekube.cli.parsing import UsageError
 from edgekube.client.discovery import Discovery

@@ -17,7 +17,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.apiserver.serving.listener import listen_context

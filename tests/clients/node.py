@@ -7,8 +7,8 @@ import json
 from clients.cluster import tasks_of
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import ERROR, STDERR, STDIN, STDOUT, Message
-from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.streams import NodeStreamGateway, StreamServer
 from edgekube.transport.topics import Topics
 

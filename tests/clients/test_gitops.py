@@ -7,7 +7,7 @@ import pytest
 
 from edgekube.client import kubeconfig
 from edgekube.client.https import HttpsTransport
-from edgekube.lib import yaml
+from edgekube.lib.formats import yaml
 
 APPS = Path(__file__).parents[1] / "homelab/apps"
 APPLY = "application/apply-patch+yaml"

@@ -17,10 +17,10 @@ from pathlib import Path
 from edgekube.network import netns
 from edgekube.network.base import ANY_IPV6, Attachment, Backend, ForwardingRule, Frontend, Transport
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.linux import LinuxPodNetwork
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
 from edgekube.network.peer_routes import RoutingMode
+from edgekube.network.pods.linux import LinuxPodNetwork
 
 TCP, UDP, SCTP = Transport.TCP, Transport.UDP, Transport.SCTP
 ADDRESSING = NodeNetworkConfig(

@@ -12,10 +12,10 @@ from pathlib import Path
 from contract.netlab import ADDRESSING, TCP, Node, Servers, node_in
 from edgekube.network import netns
 from edgekube.network.base import Transport
-from edgekube.network.linux import LinuxPodNetwork
 from edgekube.network.nftables.policy_rules import NftablesPolicyRules
+from edgekube.network.pods.linux import LinuxPodNetwork
 from edgekube.network.policy import DesiredPolicies
-from edgekube.network.policy_memory import MemoryPolicyRules
+from edgekube.testing.network_policy import MemoryPolicyRules
 
 SCTP = Transport.SCTP
 A, B, C = "10.244.1.2", "10.244.1.3", "10.244.1.4"

@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.network import arp, ndp, netns
-from edgekube.network.address_claims import PacketKind
-from edgekube.network.announce import AddressAnnouncer, MemoryLan
-from edgekube.network.neighbour_socket import DualStackSocket, dual_stack_socket
-from edgekube.proxy.address_announcer import announced_addresses
+from edgekube.network import netns
+from edgekube.network.neighbors import arp, ndp
+from edgekube.network.neighbors.address_claims import PacketKind
+from edgekube.network.neighbors.announce import AddressAnnouncer, MemoryLan
+from edgekube.network.neighbors.packet_socket import DualStackSocket, dual_stack_socket
+from edgekube.proxy.services.address_announcer import announced_addresses
 
 ADDRESS, ADDRESS6 = "192.0.2.200", "2001:db8::200"
 

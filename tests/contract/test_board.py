@@ -6,8 +6,8 @@ import pytest
 
 from board import trees
 from edgekube.board.base import Board, PreflightFailure
-from edgekube.board.fake import FakeBoard
 from edgekube.board.linux import LinuxBoard, ProcessTraits
+from edgekube.testing.board import FakeBoard
 
 LABEL = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 

@@ -11,10 +11,10 @@ import pytest
 from paho.mqtt.properties import VariableByteIntegers
 
 from contract.test_transport import ONE, TWO, WAIT, MqttLab, inbox, running, take
-from edgekube.api.boards import KEY_ANNOTATION
+from edgekube.api.edge.boards import KEY_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.app.board_access import BoardAccess
+from edgekube.app.server.broker_access import BoardAccess
 from edgekube.control.informer import Informers
 from edgekube.transport.base import Message
 
@@ -136,7 +136,7 @@ async def test_the_event_loop_does_not_wait_for_the_disk_when_boards_change(lab,
 
 
 async def test_removal_starts_a_broker_anew_that_a_board_has_brought_to_a_stand(lab, api_client, monkeypatch):
-    monkeypatch.setattr("edgekube.app.board_access.END_SECONDS", 0.2)
+    monkeypatch.setattr("edgekube.app.server.broker_access.END_SECONDS", 0.2)
     os.kill(stopped := lab.broker.pid, signal.SIGSTOP)
     informers = Informers(api_client)
     access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)

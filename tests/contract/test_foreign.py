@@ -14,8 +14,8 @@ from edgekube.network.nftables.conntrack import SYSCTLS
 from edgekube.network.nftables.foreign import NftablesForeignRules, _match
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
-from edgekube.proxy.blocking_chains import find_blocking_chains, sample_packets
-from edgekube.proxy.network_problems import CONNTRACK_FULL, FOREIGN_RULES_DROP, NetworkProblemDetector
+from edgekube.proxy.routing.blocking_chains import find_blocking_chains, sample_packets
+from edgekube.proxy.routing.network_problems import CONNTRACK_FULL, FOREIGN_RULES_DROP, NetworkProblemDetector
 
 pytestmark = pytest.mark.root
 

@@ -28,7 +28,6 @@ from contract.netlab import (
     node_in,
 )
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
-from edgekube.control.cluster_cache import ClusterCache
 from edgekube.network import netns
 from edgekube.network.base import (
     ANY_IPV4,
@@ -42,11 +41,12 @@ from edgekube.network.base import (
     Transport,
 )
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.linux import LinuxPodNetwork
-from edgekube.network.memory import MemoryPodNetwork, MemoryServiceRules
 from edgekube.network.nftables.service_chains import chain_of
 from edgekube.network.peer_routes import RoutingMode
-from edgekube.proxy.services import ServiceProxy
+from edgekube.network.pods.linux import LinuxPodNetwork
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.proxy.services.proxy import ServiceProxy
+from edgekube.testing.network import MemoryPodNetwork, MemoryServiceRules
 
 ADAPTERS = ["memory", pytest.param("linux", marks=pytest.mark.root)]
 

@@ -19,10 +19,10 @@ from contract.netlab import TCP, Servers, ask, connected, nftables
 from edgekube.network import netns
 from edgekube.network.base import ANY_IPV4, Attachment, Backend, ForwardingRule, Frontend, NetworkError, Peer
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.host_addresses import LinuxHostAddresses
-from edgekube.network.linux import LinuxPodNetwork
+from edgekube.network.netlink.host_addresses import LinuxHostAddresses
+from edgekube.network.netlink.rtnetlink import Rtnetlink
 from edgekube.network.peer_routes import RoutingMode, mac_of
-from edgekube.network.rtnetlink import Rtnetlink
+from edgekube.network.pods.linux import LinuxPodNetwork
 
 pytestmark = pytest.mark.root
 

@@ -23,10 +23,10 @@ from edgekube.runtime.base import (
     ProcessSession,
     RuntimeUnavailable,
 )
-from edgekube.runtime.fake import FakeRuntime
 from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import open_runtime
 from edgekube.runtime.spec import ContainerSecurityContext, ContainerSpec, Mount, ResourceLimits
+from edgekube.testing.runtime import FakeRuntime
 from runtime.machine import IMAGE, PodmanMachine, make_image
 
 RECORD = re.compile(rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+(?:Z|[+-]\d\d:\d\d) (stdout|stderr) ([FP]) (.*)")

@@ -15,7 +15,7 @@ from edgekube.network.base import (
     NetworkError,
     Transport,
 )
-from edgekube.network.netlink import NetfilterSocket, attribute, text
+from edgekube.network.netlink.messages import NetfilterSocket, attribute, text
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
 

@@ -19,9 +19,9 @@ from contract.netlab import SCTP, TCP, UDP, connected, names, nftables
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.network import netns, sysctl
 from edgekube.network.base import ANY_IPV4, Backend, ForwardingRule, Frontend
-from edgekube.network.memory import MemoryServiceRules
 from edgekube.network.nftables.service_chains import chain_of, internal_chain_of
-from edgekube.proxy.host_ports import plan_host_ports
+from edgekube.proxy.services.host_ports import plan_host_ports
+from edgekube.testing.network import MemoryServiceRules
 
 BALANCED = Frontend("203.0.113.9", TCP, 80)
 PORT = Frontend(ANY_IPV4, TCP, 30080)

@@ -18,9 +18,10 @@ import pytest
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from edgekube.app.broker import Broker, BrokerOptions
+from edgekube.broker.mosquitto import Broker, BrokerOptions
 from edgekube.lib import pki
-from edgekube.transport import memory, mqtt
+from edgekube.testing import transport as memory
+from edgekube.transport import mqtt
 from edgekube.transport.base import ConnectionState, Disconnected, Message, QoS
 from edgekube.transport.options import TransportOptions
 from ports import free_port

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from edgekube.api.boards import KEY_ANNOTATION, SERIAL_ANNOTATION
+from edgekube.api.edge.boards import KEY_ANNOTATION, SERIAL_ANNOTATION
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.controllers.certificates.join_plan import decide, distinct_name
 from edgekube.lib import pki

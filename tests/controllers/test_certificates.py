@@ -14,8 +14,8 @@ from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import certificates_v1, meta_v1, rbac_v1
-from edgekube.apiserver.authn.user import User
-from edgekube.app.signing import signer
+from edgekube.apiserver.base.user import User
+from edgekube.app.server.signing import signer
 from edgekube.client.typed import Client
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers

@@ -2,8 +2,8 @@
 
 import pytest
 
-from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.errors import NotFound
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1, meta_v1

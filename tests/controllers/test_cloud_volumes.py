@@ -3,13 +3,13 @@
 import msgspec
 import pytest
 
+from edgekube.api.helpers.csi import CLOUD_DRIVER
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, storage_v1
 from edgekube.cloud.base import InstanceMetadata, VolumeRequest
 from edgekube.cloud.open import open_cloud
-from edgekube.control.csi import CLOUD_DRIVER
 from edgekube.controllers.cloud.plan import VOLUME_FINALIZER
 
 DATA = Key("default", "data")

@@ -1,9 +1,9 @@
 """What controllers and the scheduler write into statuses, as Kubernetes' own do."""
 
 from controllers.test_devices import create, until
+from edgekube.api.helpers.node_features import DECLARED_FEATURES
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES, PODS
-from edgekube.api.node_features import DECLARED_FEATURES
 from edgekube.api.resource import Key
 from edgekube.controllers.deployment.status import Conditions
 

@@ -5,12 +5,12 @@ import json
 
 import pytest
 
-from edgekube.api.devices import INVENTORY_ANNOTATION
+from edgekube.api.edge.devices import INVENTORY_ANNOTATION
 from edgekube.api.errors import Invalid
+from edgekube.api.helpers.device_taints import results_of
 from edgekube.api.kinds.core_v1 import NODES, PODS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS, RESOURCE_SLICES
 from edgekube.api.resource import Key
-from edgekube.control.device_taints import results_of
 from edgekube.controllers.devices.slices import listed_devices
 
 CAMERA = {"devices": {"requests": [{"name": "eye", "exactly": {"deviceClassName": "camera.edgekube.io"}}]}}

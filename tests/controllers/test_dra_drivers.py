@@ -1,7 +1,7 @@
 """Devices that other drivers publish, with the API server, controllers and scheduler."""
 
 from controllers.test_devices import create, pod, until
-from edgekube.api.devices import GONE_DRIVERS_ANNOTATION
+from edgekube.api.edge.devices import GONE_DRIVERS_ANNOTATION
 from edgekube.api.kinds import resource_v1 as resource
 from edgekube.api.kinds.core_v1 import NODES, PODS
 from edgekube.api.resource import Key

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
+from edgekube.api.helpers.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.controllers.endpoints.mirroring import MANAGER, plan, should_mirror
 from edgekube.controllers.endpoints.plan import MAX_ENDPOINTS_PER_SLICE, SKIP_MIRROR

@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from edgekube.api.annotations import MIRROR_ANNOTATION
-from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
+from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
+from edgekube.api.helpers.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.controllers.endpoints.plan import HEADLESS, MAX_ENDPOINTS_PER_SLICE, endpoints_object, plan
 from edgekube.controllers.endpoints.pod_endpoints import PodEndpoint, pod_endpoints

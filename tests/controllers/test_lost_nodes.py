@@ -7,6 +7,7 @@ import time
 import pytest
 
 from edgekube.api.errors import RequestEntityTooLarge
+from edgekube.api.helpers.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, OUT_OF_SERVICE, UNREACHABLE
 from edgekube.api.kinds import coordination_v1 as coordination
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
@@ -14,7 +15,6 @@ from edgekube.api.types import coordination_v1, core_v1, meta_v1
 from edgekube.apiserver.registry.object_limits import OBJECT_BYTES
 from edgekube.control.events import EventBroadcaster
 from edgekube.control.informer import Informers
-from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, OUT_OF_SERVICE, UNREACHABLE
 from edgekube.controllers import pod_gc
 from edgekube.controllers.context import ControllerContext, ControllerOptions
 from edgekube.controllers.nodes.lifecycle import ALL, NodeLifecycleReconciler, build
@@ -140,8 +140,8 @@ async def test_a_connected_node_lives_however_late_its_lease_is(lab):
 
 
 async def test_a_large_fleet_has_longer_to_connect_to_a_new_server(lab, monkeypatch):
-    monkeypatch.setattr("edgekube.control.cut_off.PROMPT_BOARDS", 1)
-    monkeypatch.setattr("edgekube.control.cut_off.SECONDS_PER_BOARD", 30)
+    monkeypatch.setattr("edgekube.api.edge.offline_pods.PROMPT_BOARDS", 1)
+    monkeypatch.setattr("edgekube.api.edge.offline_pods.SECONDS_PER_BOARD", 30)
     lab.connected.add("n1")
     await lab.look()
     await lab.spend(60)

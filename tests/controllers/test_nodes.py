@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from edgekube.api.helpers.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, UNREACHABLE
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, UNREACHABLE
 from edgekube.controllers import pod_gc
 from edgekube.controllers.nodes.health import Heartbeat, plan, update_heartbeats
 from edgekube.controllers.nodes.ipam import allocate_cidr

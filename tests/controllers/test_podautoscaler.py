@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.api.cut_off import CUT_OFF, REPLACEABLE
+from edgekube.api.edge.offline_policy import CUT_OFF, REPLACEABLE
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import autoscaling_v2 as autoscaling
 from edgekube.api.kinds import core_v1 as core

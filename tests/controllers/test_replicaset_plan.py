@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from edgekube.api.annotations import MIRROR_ANNOTATION
+from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
 from edgekube.api.types import apps_v1
 from edgekube.controllers.controller_refs import get_controller_of, plan_ownership
 from edgekube.controllers.replicaset.plan import (

@@ -4,11 +4,11 @@ import msgspec
 import pytest
 
 from edgekube.api.errors import Invalid, NotFound
+from edgekube.api.helpers.persistent_volumes import BIND_COMPLETED, SELECTED_NODE
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, storage_v1
-from edgekube.control.persistent_volumes import BIND_COMPLETED, SELECTED_NODE
 from edgekube.controllers.volumes.plan import PROVISIONED_BY, plan_claim, plan_volume
 
 SIZE = core_v1.VolumeResourceRequirements(requests={"storage": "1Gi"})

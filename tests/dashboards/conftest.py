@@ -12,17 +12,18 @@ import pytest
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
-from edgekube.apiserver.authn.user import AUTHENTICATED, MASTERS, User
+from edgekube.apiserver.base.user import AUTHENTICATED, MASTERS, User
 from edgekube.apiserver.server import ApiServerConfig
-from edgekube.app import credentials
-from edgekube.app.dashboards.leader import Dashboards
-from edgekube.app.options import ServerOptions
-from edgekube.app.paths import ServerPaths
-from edgekube.app.server_config import listening_sockets, tls_context
+from edgekube.app.server.config import tls_context
+from edgekube.app.server.dashboards.leader import Dashboards
 from edgekube.cli import main
+from edgekube.config.listeners import listening_sockets
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
 from edgekube.control.informer import Informers
 from edgekube.lib.aio import drop
 from edgekube.lib.clock import format_time
+from edgekube.security import credentials
 from ports import free_port
 
 

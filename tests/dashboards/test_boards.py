@@ -11,8 +11,8 @@ from edgekube.api.kinds.core_v1 import NODES, PODS, SERVICE_ACCOUNTS
 from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, Board, BoardUsage
 from edgekube.api.resource import Key
 from edgekube.api.types.meta_v1 import ObjectMeta
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.request import Request
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.user import User
 from edgekube.client.base import ApiRequest
 from edgekube.control.object_cache import ObjectCache
 from edgekube.dashboards.history import UsageHistory

@@ -12,8 +12,8 @@ from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.api.kinds.edgekube_v1 import BOARDS
 from edgekube.api.kinds.rbac_v1 import CLUSTER_ROLE_BINDINGS
 from edgekube.api.resource import Key, key_of
-from edgekube.apiserver.authn.user import MASTERS, User
-from edgekube.app.dashboards.page import DashboardPage
+from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.app.server.dashboards.page import DashboardPage
 from edgekube.client.kubeconfig import ClientConfig
 from edgekube.dashboards.web.files import load_files
 from edgekube.dashboards.web.stored_sessions import StoredSessions

@@ -10,7 +10,7 @@ import pytest
 from playwright.async_api import expect
 
 from e2e.harness import BIN, IMAGE, eventually, running_lab
-from edgekube.app.node_options import SHARED_DISK
+from edgekube.config.node_options import SHARED_DISK
 
 from .browser import chromium, go, inspect, visit
 

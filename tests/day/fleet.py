@@ -11,9 +11,8 @@ from day import checker, workloads
 from day.checker import Entry, Evidence
 from day.hardware import Machine
 from e2e.harness import LabCluster
-from edgekube.app import demo
-from edgekube.app.lab import Lab, LabOptions
-from edgekube.app.up import UpError, wait_for
+from edgekube.lab import Lab, LabOptions, demo
+from edgekube.machine.up import UpError, wait_for
 from ports import free_port
 
 COLLECTIONS = {

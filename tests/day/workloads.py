@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from edgekube.app.demo import IMAGE
+from edgekube.lab.demo import IMAGE
 
 FIELDS = {
     "POD": "metadata.name",

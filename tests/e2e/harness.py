@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from edgekube.app import demo, sandbox
-from edgekube.app.lab import Lab, LabOptions
-from edgekube.app.options import UpOptions
-from edgekube.app.paths import ServerPaths
-from edgekube.app.up import Api, UpError, down, up
 from edgekube.client import kubeconfig
+from edgekube.config.options import UpOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.lab import Lab, LabOptions, demo
+from edgekube.machine import sandbox
+from edgekube.machine.up import Api, UpError, down, up
 from ports import free_port
 
 IMAGE = demo.IMAGE

@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from edgekube.app.demo import IMAGE
+from edgekube.lab.demo import IMAGE
 
 STAY = ("sh", "-c", "trap exit TERM; sleep 3600 & wait")
 """Runs until it is told to end, and then ends at once: a plain `sleep` as process 1 ignores SIGTERM."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from e2e import netprobe
-from edgekube.app.lab import Lab
+from edgekube.lab import Lab
 
 PROBE = (sys.executable, "-I", "-S", str(Path(netprobe.__file__)))
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import grpc
 
-from edgekube.lib.protobuf import Message, decode, encode, write_bytes
+from edgekube.lib.formats.protobuf import Message, decode, encode, write_bytes
 from edgekube.node.plugins import csi_messages as csi
 from edgekube.node.plugins import device_messages as device
 from edgekube.node.plugins.dra_client import ClaimsRequest

@@ -7,7 +7,7 @@ import pytest
 from e2e.harness import eventually, running_lab
 from e2e.manifests import IMAGE
 from e2e.places import Place
-from edgekube.app.paths import AgentPaths
+from edgekube.config.paths import AgentPaths
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

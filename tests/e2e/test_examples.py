@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 from e2e.harness import eventually
-from edgekube.app import demo
+from edgekube.lab import demo
 from edgekube.lib.architecture import goarch
 from edgekube.runtime.image_archive import write_archive
 

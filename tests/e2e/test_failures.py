@@ -10,10 +10,10 @@ import pytest
 
 from e2e.harness import eventually, running_cluster
 from e2e.manifests import WEB
-from edgekube.api.boards import board_identity
-from edgekube.app.paths import AgentPaths
-from edgekube.app.up import UpError
+from edgekube.api.edge.boards import board_identity
+from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
+from edgekube.machine.up import UpError
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -133,7 +133,7 @@ def test_a_node_with_an_old_certificate_gets_a_new_one(victim):
 
 
 def test_power_cut(victim):
-    from edgekube.app import sandbox, up  # noqa: PLC0415 - this test only
+    from edgekube.machine import sandbox, up  # noqa: PLC0415 - this test only
 
     names = {item["metadata"]["name"] for item in victim.json("get", "configmaps")["items"]}
     sandbox.cut_power(victim.options.run_dir, victim.options.name)

@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 from e2e.harness import BIN, eventually
-from edgekube.app import demo, sandbox
+from edgekube.lab import demo
+from edgekube.machine import sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

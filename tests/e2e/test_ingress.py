@@ -8,8 +8,8 @@ import pytest
 
 from e2e.harness import BIN, eventually
 from e2e.manifests import IMAGE, STAY
-from edgekube.app import sandbox
 from edgekube.lib import pki
+from edgekube.machine import sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

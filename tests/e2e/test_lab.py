@@ -5,8 +5,8 @@ import json
 import pytest
 
 from e2e.harness import BIN, eventually, running_lab
-from edgekube.app import demo
 from edgekube.cli.session import LOCAL
+from edgekube.lab import demo
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from e2e.harness import BIN, eventually, free_port, running_cluster
-from edgekube.api.boards import KEY_ANNOTATION
-from edgekube.app import sandbox
-from edgekube.app.up import UpError, down, listen, up
+from edgekube.api.edge.boards import KEY_ANNOTATION
 from edgekube.lib import pki
+from edgekube.machine import sandbox
+from edgekube.machine.up import UpError, down, listen, up
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
@@ -149,7 +149,9 @@ def test_no_program_but_the_server_inherits_the_apis_listening_socket(cluster):
             if any(os.readlink(fd) == f"socket:[{inode}]" for fd in (process / "fd").iterdir()):
                 holders.add((process / "cmdline").read_bytes().decode().replace("\0", " "))
     assert any("edgekube.cli.main server" in line for line in holders)
-    others = [line for line in holders if " server " not in line and "edgekube.app.supervisor" not in line]
+    others = [
+        line for line in holders if " server " not in line and "edgekube.machine.supervisor" not in line
+    ]
     assert not others
 
 

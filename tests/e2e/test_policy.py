@@ -9,7 +9,7 @@ import json
 import pytest
 
 from e2e.harness import eventually, running_lab
-from edgekube.app import demo
+from edgekube.lab import demo
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

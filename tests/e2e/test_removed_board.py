@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from e2e.harness import eventually, free_port, running_cluster
-from edgekube.app import sandbox
-from edgekube.app.joining.tokens import JoinToken
-from edgekube.app.paths import AgentPaths
-from edgekube.app.up import down, up
+from edgekube.config.paths import AgentPaths
+from edgekube.machine import sandbox
+from edgekube.machine.up import down, up
+from edgekube.security.join_tokens import JoinToken
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

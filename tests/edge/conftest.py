@@ -4,7 +4,7 @@ from edge.simulation import simulated_cluster
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
 from edgekube.apiserver.server import ApiServerConfig
 from edgekube.lib import pki
-from edgekube.transport import memory
+from edgekube.testing import transport as memory
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from edge.simulation import TOPICS, now, simulated_cluster, until
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
-from edgekube.transport.memory import MemoryBroker
+from edgekube.testing.transport import MemoryBroker
 from edgekube.transport.sequence import decode
 from edgekube.transport.wire import MessageKind, Objects
 

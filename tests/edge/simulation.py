@@ -8,15 +8,14 @@ from functools import partial
 
 import msgspec
 
-from edgekube.api.cut_off import FENCING_LABEL, WHEN_CUT_OFF
+from edgekube.api.edge.offline_policy import FENCING_LABEL, WHEN_CUT_OFF
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.batch_v1 import CRON_JOBS
 from edgekube.api.resource import Key
-from edgekube.apiserver.authn.user import MASTERS, User
+from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.apiserver.node.identity import node_user
 from edgekube.board.clock import FakeClock
-from edgekube.board.fake import FakeBoard
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.controllers.all_controllers import build_controllers
@@ -25,17 +24,18 @@ from edgekube.dashboards.boards import BoardController
 from edgekube.dashboards.history import UsageHistory
 from edgekube.hub.hub import Hub
 from edgekube.lib.aio import drop
-from edgekube.network.memory import MemoryPodNetwork
-from edgekube.node.config import KubeletConfig
+from edgekube.node.common.config import KubeletConfig
 from edgekube.node.kubelet import Kubelet, KubeletHooks
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.autonomy import Autonomy
 from edgekube.node.offline.fencing import FencePorts
 from edgekube.runtime.base import ContainerPhase
-from edgekube.runtime.fake import FakeMachine, FakeRuntime
 from edgekube.scheduler.scheduler import Scheduler
+from edgekube.testing.board import FakeBoard
+from edgekube.testing.network import MemoryPodNetwork
+from edgekube.testing.runtime import FakeMachine, FakeRuntime
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import Message
-from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import HISTORY_REQUEST
 

@@ -10,7 +10,7 @@ import pytest
 from edge.simulation import until
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
-from edgekube.hub import cron_pods
+from edgekube.hub.downlink import cron_pods
 from edgekube.node.offline.fence_guard import kill_pod
 
 

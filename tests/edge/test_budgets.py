@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from edge.simulation import template, until
-from edgekube.api.boards import LINK_ANNOTATION
-from edgekube.api.budgets import DATA_BUDGET, FLASH_BUDGET, METERED_HOURS, read_budgets
+from edgekube.api.edge.boards import LINK_ANNOTATION
+from edgekube.api.edge.budgets import DATA_BUDGET, FLASH_BUDGET, METERED_HOURS, read_budgets
 from edgekube.api.errors import Invalid
 from edgekube.api.kinds import core_v1 as core
-from edgekube.board.fake import STATS
 from edgekube.dashboards.metrics import collect_metrics
-from edgekube.node.budget import Spending, advance, plan
+from edgekube.node.status.budget import Spending, advance, plan
+from edgekube.testing.board import STATS
 
 
 @pytest.mark.looptime

@@ -6,13 +6,13 @@ import msgspec
 import pytest
 
 from edge.simulation import now, template, until
-from edgekube.api.cut_off import WHEN_CUT_OFF
+from edgekube.api.edge.offline_pods import HOSTNAME, cut_off_reason, pinned_node
+from edgekube.api.edge.offline_policy import WHEN_CUT_OFF
 from edgekube.api.errors import Invalid
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.control.cut_off import HOSTNAME, cut_off_reason, pinned_node
 
 pytestmark = pytest.mark.looptime
 

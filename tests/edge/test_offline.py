@@ -6,15 +6,15 @@ import json
 import pytest
 
 from edge.simulation import until
-from edgekube.api.budgets import DATA_BUDGET
+from edgekube.api.edge.budgets import DATA_BUDGET
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.batch_v1 import JOBS
 from edgekube.api.kinds.networking_v1 import NETWORK_POLICIES
 from edgekube.api.resource import Key
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
-from edgekube.app.local_api.server import ReadMostlyAuthorizer
+from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.user import User
+from edgekube.app.agent.local_api.server import ReadMostlyAuthorizer
 from edgekube.node.link.event_journal import MAX_BYTES, EventJournal
 from edgekube.node.link.outbox import Outbox
 from edgekube.transport.wire import EventReport, MessageKind

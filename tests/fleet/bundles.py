@@ -6,7 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from edgekube.app import demo
+from edgekube.lab import demo
 from fleet.images import CACHE, cached, remove, run
 from tools.deb.version import PACKAGED
 
@@ -48,7 +48,7 @@ def broken_package(folder: Path) -> Path:
     run("dpkg-deb", "--raw-extract", current_package(), root)
     run("sed", "-i", f"s/^Version: .*/Version: {version}/", root / "DEBIAN/control")
     (root / "usr/lib/edgekube/BUILD").write_text(f"{version}\n")
-    (server,) = root.rglob("edgekube/app/server.py")
+    (server,) = root.rglob("edgekube/app/server/main.py")
     server.write_text(f"{server.read_text()}\ndef run(*_, **__):\n    return 1\n")
     for compiled in server.parent.glob("__pycache__/server.*"):
         compiled.unlink()

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from e2e.harness import IMAGE, eventually
-from edgekube.app import demo
+from edgekube.lab import demo
 from fleet.bundles import bundle_of, current_package, previous_package
 from fleet.images import RUNTIME, Image
 from fleet.laptop import Laptop, invocation, version_of

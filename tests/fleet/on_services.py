@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.app import demo
+from edgekube.lab import demo
 from edgekube.provision.apt import AptDownloader, debian_sources
 from edgekube.provision.bundle import write_index
 from fleet import cgroups

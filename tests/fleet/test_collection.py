@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 import edgekube
-from edgekube.cli import service_flags
+from edgekube.cli.machine import service_flags
 
 COLLECTION = Path(__file__).parents[2] / "ansible"
 

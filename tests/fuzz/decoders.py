@@ -21,14 +21,14 @@ from edgekube.api.cel import Budget, CelError, compile_expression
 from edgekube.api.errors import StatusError
 from edgekube.api.patch import strategic_patch
 from edgekube.api.schema import Schemas
-from edgekube.apiserver import codec, negotiation
 from edgekube.apiserver.authn.jwt import InvalidToken, TokenSigner
-from edgekube.apiserver.list_watch import ContinueToken
-from edgekube.apiserver.request_info import parse_path
+from edgekube.apiserver.base import codec, negotiation
+from edgekube.apiserver.base.request_info import parse_path
+from edgekube.apiserver.endpoints.list_watch import ContinueToken
 from edgekube.apiserver.serving.parsing import parse_target
 from edgekube.apiserver.streams.spdy import DICTIONARY, SpdyConnection, SpdyError, data
 from edgekube.lib import pki
-from edgekube.network import arp, ndp
+from edgekube.network.neighbors import arp, ndp
 from edgekube.node.env import env_file
 from edgekube.proxy.dns import forwarder, message
 from edgekube.runtime.image_archive import write_archive

@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 
 from edgekube.api.schema import Schemas
 from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client

@@ -8,9 +8,9 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from edgekube.api.schema import Schemas
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
-from edgekube.apiserver.request import Request
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client
 from edgekube.store.memory import MemoryStore

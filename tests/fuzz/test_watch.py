@@ -12,11 +12,10 @@ import msgspec
 import pytest
 
 from edgekube.api.schema import Schemas
-from edgekube.apiserver import watch_caches
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.bootstrap import BootstrapConfig, bootstrap
-from edgekube.apiserver.cache import WatchCache
-from edgekube.apiserver.request import Request
+from edgekube.apiserver.cache import WatchCache, watch_caches
 from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client
 from edgekube.store.memory import MemoryStore

@@ -12,9 +12,9 @@ import pytest
 
 from e2e.harness import eventually, running_cluster
 from e2e.manifests import STAY, claimed_volume, plugin, sleeper, volume_user
-from edgekube.app import sandbox
-from edgekube.app.up import up
-from edgekube.lib import yaml
+from edgekube.lib.formats import yaml
+from edgekube.machine import sandbox
+from edgekube.machine.up import up
 from homelab.stand_ins import COLLECT, write_image, write_stand_in
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]

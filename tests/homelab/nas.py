@@ -8,9 +8,9 @@ import pytest
 from clients.helm_program import find_helm
 from e2e.harness import Cluster, eventually
 from e2e.manifests import STAY, claimed_volume, plugin, volume_user
-from edgekube.app import demo
-from edgekube.app.options import UpOptions
-from edgekube.app.up import up
+from edgekube.config.options import UpOptions
+from edgekube.lab import demo
+from edgekube.machine.up import up
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1500)]
 

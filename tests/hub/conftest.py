@@ -15,8 +15,8 @@ from edgekube.control.informer import Informers
 from edgekube.hub.hub import Hub
 from edgekube.lib import pki
 from edgekube.node.link import NodeLink
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import Message
-from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.sequence import decode
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import MessageKind, Objects

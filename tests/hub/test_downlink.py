@@ -225,8 +225,8 @@ async def test_one_message_without_acknowledgement_leaves_no_node_deaf(world, wh
 
 
 async def test_a_lost_last_message_is_noticed_by_its_missing_acknowledgement(world, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.supervisor.CHECK_INTERVAL_SECONDS", 0.05)
-    monkeypatch.setattr("edgekube.hub.resync_state.ACK_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr("edgekube.hub.lifecycle.supervisor.CHECK_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("edgekube.hub.sessions.resync_state.ACK_TIMEOUT_SECONDS", 0.1)
     async with world.hub_running(), world.node_running() as link:
         await until(link.cache.pods.synced.is_set)
         await until(lambda: world.hub.sessions.get("n1").sync.last_ack)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from edgekube.hub.duplicates import DuplicateDetector
+from edgekube.hub.sessions.duplicates import DuplicateDetector
 
 
 @pytest.mark.parametrize(

@@ -8,20 +8,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.api.endpoint_slices import SERVICE_NAME_LABEL, service_key
+from edgekube.api.helpers.endpoint_slices import SERVICE_NAME_LABEL, service_key
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.control.object_cache import ObjectCache
-from edgekube.hub.endpoint_distribution import CALM_SECONDS, SHARED_CHANGES, EndpointDistribution
-from edgekube.hub.endpoint_plan import SAMPLE_ENDPOINTS
+from edgekube.hub.downlink.endpoint_distribution import CALM_SECONDS, SHARED_CHANGES, EndpointDistribution
+from edgekube.hub.downlink.endpoint_plan import SAMPLE_ENDPOINTS
 from edgekube.hub.object_refs import SLICES
 from edgekube.network.base import Frontend, Transport
-from edgekube.network.memory import MemoryServiceRules
-from edgekube.proxy import service_usage
 from edgekube.proxy.dns.server import DnsServer
-from edgekube.proxy.services import ServiceProxy
+from edgekube.proxy.services import usage as service_usage
+from edgekube.proxy.services.proxy import ServiceProxy
+from edgekube.testing.network import MemoryServiceRules
 from hub.conftest import TOPICS, running, until
 from proxy.dns.test_server import PORT, loopback
 

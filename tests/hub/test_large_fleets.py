@@ -6,11 +6,11 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.coordination_v1 import LEASES
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.control.informer import Informers
-from edgekube.control.reporter import NodeEvent
-from edgekube.hub.cells import CellAnswer, CellReport, OtherCells
-from edgekube.hub.event_reports import EventReportWriter, RoutineEventLimit
-from edgekube.hub.leases import NodeLeases
+from edgekube.hub.sessions.cells import CellAnswer, CellReport, OtherCells
+from edgekube.hub.sessions.leases import NodeLeases
+from edgekube.hub.uplink.event_reports import EventReportWriter, RoutineEventLimit
 from edgekube.lib.rate_limit import FloodGate, TokenBucket
+from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import EventReport, MessageKind
 from hub.conftest import TOPICS, until
 from hub.test_uplink import POD_A, RUNNING, node_object, node_of
@@ -32,7 +32,7 @@ async def test_reports_of_one_moment_are_one_message(world):
 
 
 async def test_leases_take_turns_and_last_until_their_next(world, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.leases.RENEWED_PER_ROUND", 2)
+    monkeypatch.setattr("edgekube.hub.sessions.leases.RENEWED_PER_ROUND", 2)
     informers, names, calls = Informers(world.client), [f"n{number}" for number in range(6)], Counter()
     for name in names:
         informers.of(core.NODES).set(core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, uid=name)))
@@ -44,7 +44,7 @@ async def test_leases_take_turns_and_last_until_their_next(world, monkeypatch):
 
 
 async def test_of_a_fleet_that_comes_back_only_lost_nodes_all_get_their_leases_at_once(world, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.leases.TokenBucket", lambda *_: TokenBucket(1e-6, 1))
+    monkeypatch.setattr("edgekube.hub.sessions.leases.TokenBucket", lambda *_: TokenBucket(1e-6, 1))
     informers = Informers(world.client)
     leases = NodeLeases(lambda _name: world.client, informers)
     informers.of(core.NODES).synced.set()
@@ -83,7 +83,7 @@ async def test_a_flood_of_routine_events_is_thinned_out_and_warnings_are_not():
 
 
 async def test_a_board_that_went_to_another_cell_is_not_called_lost(world, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.cells.SILENCE_SECONDS", 3600)
+    monkeypatch.setattr("edgekube.hub.sessions.cells.SILENCE_SECONDS", 3600)
     async with world.hub_running() as hub:
         async with world.node_running() as link:
             link.reporter.node_status(node_object())
@@ -101,6 +101,6 @@ async def test_a_cell_hears_of_its_boards_and_counts_only_while_it_reports(monke
     cells, report = OtherCells(), CellReport("a", frozenset({"n1"}), frozenset({"moved", "dead"}))
     cells.answer(report, bool)
     cells.notify("n1", MessageKind.TUNNEL_CHANGED)
-    monkeypatch.setattr("edgekube.hub.cells.SILENCE_SECONDS", 0)
+    monkeypatch.setattr("edgekube.hub.sessions.cells.SILENCE_SECONDS", 0)
     assert cells.answer(report, "moved".__eq__) == CellAnswer({"moved"}, {("n1", MessageKind.TUNNEL_CHANGED)})
     assert not cells.cells_of("n1")

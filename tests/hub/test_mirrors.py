@@ -6,7 +6,7 @@ from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.node.static_pod_manifest import read_manifest
+from edgekube.node.static_pods.manifest import read_manifest
 from hub.conftest import until
 from hub.test_uplink import node_object
 

@@ -3,7 +3,7 @@
 import msgspec
 
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.hub.node_view import NODES, object_delta
+from edgekube.hub.downlink.node_view import NODES, object_delta
 from edgekube.hub.object_refs import ObjectRef
 
 

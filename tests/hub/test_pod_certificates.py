@@ -11,9 +11,9 @@ from edgekube.api.kinds.certificates_v1 import CLUSTER_TRUST_BUNDLES, POD_CERTIF
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.resource import Key, key_of
 from edgekube.lib import pod_pki
-from edgekube.node.config import KubeletConfig
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.env.downward import PodPlacement
-from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes.base import VolumeError
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.pod_certificates import PodCertificates

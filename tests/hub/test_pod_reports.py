@@ -3,8 +3,8 @@
 import msgspec
 
 from edgekube.api.types import core_v1
-from edgekube.hub.pod_reports import status_patch
-from edgekube.hub.volume_mounts import with_volume_mounts
+from edgekube.hub.uplink.pod_reports import status_patch
+from edgekube.hub.uplink.volume_mounts import with_volume_mounts
 
 
 def patch_of(*statuses):

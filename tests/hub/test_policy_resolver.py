@@ -11,9 +11,9 @@ from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, networking_v1
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
-from edgekube.control.network_policy import PEER_SLICES_PATH, PeerQuery, peer_queries, selects
-from edgekube.hub.node_view import ViewVersions
-from edgekube.hub.policy_resolver import NetworkPolicyResolver
+from edgekube.hub.downlink.node_view import ViewVersions
+from edgekube.hub.downlink.policy_resolver import NetworkPolicyResolver
+from edgekube.node_state.network_policy import PEER_SLICES_PATH, PeerQuery, peer_queries, selects
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import MessageKind
 from hub.conftest import until

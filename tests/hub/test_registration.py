@@ -5,7 +5,7 @@ import msgspec
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.hub.node_reports import AGENT_LABELS, MAX_TAINTS
+from edgekube.hub.uplink.node_reports import AGENT_LABELS, MAX_TAINTS
 from hub.conftest import until
 from hub.test_uplink import node_object
 

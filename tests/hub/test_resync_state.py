@@ -2,8 +2,8 @@
 
 import pytest
 
-from edgekube.hub import resync_state
-from edgekube.hub.resync_state import NodeSync, SyncAction, SyncState
+from edgekube.hub.sessions import resync_state
+from edgekube.hub.sessions.resync_state import NodeSync, SyncAction, SyncState
 from edgekube.transport.wire import Resync, UsedServices
 
 REQUEST = Resync({"v1/pods/default/a": "1"}, b"", UsedServices(None))

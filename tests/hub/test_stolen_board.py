@@ -3,17 +3,17 @@
 import msgspec
 import pytest
 
-from edgekube.api.boards import KEY_ANNOTATION
+from edgekube.api.edge.boards import KEY_ANNOTATION
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.metrics_v1beta1 import NODE_METRICS, POD_METRICS
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.apiserver.kubelet.resource_metrics import metrics_of
-from edgekube.app.tunnel_relay import RelayProcess
-from edgekube.control.reporter import NodeEvent
-from edgekube.hub.sessions import NodeSessions
-from edgekube.hub.uplink import Uplink
+from edgekube.apiserver.endpoints.resource_metrics import metrics_of
+from edgekube.app.server.tunnel_relay import RelayProcess
+from edgekube.hub.sessions.registry import NodeSessions
+from edgekube.hub.uplink.receiver import Uplink
+from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.base import Message
 from edgekube.transport.sequence import SequenceSender
 from edgekube.transport.tunnel_messages import TunnelRequest
@@ -75,7 +75,7 @@ async def test_a_mirror_pod_brings_nothing_of_a_namespace(shop, spec):
 
 
 async def test_events_are_of_the_node_and_its_own_pods(shop, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.event_reports.ATTEMPT_SECONDS", 0.01)
+    monkeypatch.setattr("edgekube.hub.uplink.event_reports.ATTEMPT_SECONDS", 0.01)
     own = await shop.pod("own")
     about = {
         "v1/pods": [Key("default", "theirs"), Key("shop", "none"), Key("default", "own")],
@@ -172,7 +172,7 @@ def heard_of(kind, body, senders):
     ids=["inflates", "asks for everything"],
 )
 async def test_small_messages_that_cost_much_use_up_the_nodes_own_budget(kind, body, sent, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.uplink.KIB_PER_SECOND", 1.0)
+    monkeypatch.setattr("edgekube.hub.uplink.receiver.KIB_PER_SECOND", 1.0)
     heard = heard_of(kind, body, ["n1"] * sent + ["n2"])
     assert 0 < heard.count("n1") < sent
     assert heard[-1] == "n2"

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from edgekube.api.errors import Forbidden
-from edgekube.app.tunnel_relay import RelayProcess
-from edgekube.hub.tunnels import TunnelDirectory
+from edgekube.app.server.tunnel_relay import RelayProcess
+from edgekube.hub.requests.tunnels import TunnelDirectory
 from edgekube.transport.tunnel_messages import TunnelGrant, TunnelRequest
 
 

@@ -13,8 +13,8 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.typed import Client
-from edgekube.control.reporter import NodeEvent
-from edgekube.hub.node_reports import disconnected_conditions, metadata_patch, node_status_patch
+from edgekube.hub.uplink.node_reports import disconnected_conditions, metadata_patch, node_status_patch
+from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.base import Disconnected, Message
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import (
@@ -205,7 +205,7 @@ async def test_a_short_interruption_does_not_touch_the_node(world, api_carrier):
 
 
 async def test_the_lease_is_renewed_while_the_node_is_there(world, monkeypatch):
-    monkeypatch.setattr("edgekube.hub.supervisor.CHECK_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr("edgekube.hub.lifecycle.supervisor.CHECK_INTERVAL_SECONDS", 0.02)
 
     async def renewed():
         try:
@@ -230,7 +230,7 @@ async def test_the_lease_is_renewed_while_the_node_is_there(world, monkeypatch):
 
 async def test_leases_are_not_renewed_one_after_the_other(world, monkeypatch):
     """With a thousand nodes and a busy store that takes longer than a Lease is good for."""
-    monkeypatch.setattr("edgekube.hub.supervisor.CHECK_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr("edgekube.hub.lifecycle.supervisor.CHECK_INTERVAL_SECONDS", 0.02)
     names, waiting, together = {"n1", "n2", "n3"}, set(), asyncio.Event()
 
     class Slow:
@@ -379,7 +379,7 @@ def odd_messages():
 async def test_whatever_a_bad_board_says_others_go_on_and_nothing_is_tried_for_ever(
     world, caplog, monkeypatch
 ):
-    monkeypatch.setattr("edgekube.hub.uplink.BURST_KIB", 1 << 30)
+    monkeypatch.setattr("edgekube.hub.uplink.receiver.BURST_KIB", 1 << 30)
     async with world.hub_running() as hub, world.node_running("bad") as bad, world.node_running() as link:
         await until(link.cache.pods.synced.is_set)
         spoken = odd_messages()

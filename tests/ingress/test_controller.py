@@ -10,7 +10,7 @@ from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import networking_v1 as networking
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.apiserver.proxy.allowed_address import resolve_allowed
+from edgekube.apiserver.dialer.allowed_address import resolve_allowed
 from edgekube.client.typed import Client
 from edgekube.control.informer import Informers
 from edgekube.ingress.controller import IngressController

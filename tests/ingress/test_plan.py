@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from edgekube.api.annotations import INGRESS_CLASS_ANNOTATION
+from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1, networking_v1
 from edgekube.ingress.annotations import read_annotations

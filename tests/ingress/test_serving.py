@@ -13,10 +13,10 @@ from h2.connection import H2Connection
 from h2.events import ResponseReceived
 
 from edgekube.api.types import core_v1
-from edgekube.app.haproxy_process import HaProxy
 from edgekube.ingress.annotations import BackendSettings
 from edgekube.ingress.controller import IngressFailed
 from edgekube.ingress.haproxy import ProxyOptions
+from edgekube.ingress.haproxy_process import HaProxy
 from edgekube.ingress.plan import Route, RoutingTable, VirtualHost, plan
 from edgekube.lib import pki
 from edgekube.lib.aio import abort

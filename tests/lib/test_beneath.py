@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from edgekube.lib.beneath import PathEscapes, open_beneath, read_beneath, remove_tree, walk_beneath
-from edgekube.lib.mounts import mount_tmpfs, unmount
+from edgekube.lib.filesystem.beneath import PathEscapes, open_beneath, read_beneath, remove_tree, walk_beneath
+from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
 
 
 @pytest.fixture

@@ -7,7 +7,13 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from edgekube.lib.decoding import MalformedData, decode_json, decode_msgpack, inflate, is_nested_deeper
+from edgekube.lib.formats.decoding import (
+    MalformedData,
+    decode_json,
+    decode_msgpack,
+    inflate,
+    is_nested_deeper,
+)
 
 TREES = st.recursive(
     st.none() | st.integers() | st.text('[]{}"\\a', max_size=8),

@@ -2,7 +2,12 @@
 
 import pytest
 
-from edgekube.lib.duration import format_duration, parse_duration, parse_openapi_duration, parse_timeout
+from edgekube.lib.formats.duration import (
+    format_duration,
+    parse_duration,
+    parse_openapi_duration,
+    parse_timeout,
+)
 
 
 @pytest.mark.parametrize(

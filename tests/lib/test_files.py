@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.lib.files import private_folder, replaceable_parent
+from edgekube.lib.filesystem.files import private_folder, replaceable_parent
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from typing import Annotated
 import grpc as grpcio
 import pytest
 
-from edgekube.lib import grpc
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.protobuf import Message, decode, encode
+from edgekube.lib.formats.protobuf import Message, decode, encode
+from edgekube.lib.net import grpc
 
 LARGEST = grpc.MAX_MESSAGE_BYTES - 4
 """The size of a Blob's data at which the message, with its tag and length, reaches the limit."""

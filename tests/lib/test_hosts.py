@@ -1,8 +1,8 @@
-"""Tests of edgekube.lib.hosts."""
+"""Tests of edgekube.lib.net.hosts."""
 
 import pytest
 
-from edgekube.lib.hosts import is_loopback
+from edgekube.lib.net.hosts import is_loopback
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "127.0.0.53", "::1"])

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from edgekube.lib.http1 import HEADER_LIMIT, ClientConnection, HttpError, ServerConnection
+from edgekube.lib.net.http1 import HEADER_LIMIT, ClientConnection, HttpError, ServerConnection
 
 HOST = {"Host": "x"}
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from aiohttp import web
 
-from edgekube.lib.metered_server import MeteredServer
+from edgekube.lib.net.metered_server import MeteredServer
 
 
 @pytest.mark.parametrize("is_client_gone", [True, False])

@@ -6,7 +6,7 @@ import sys
 DRIVER = """
 import subprocess, sys
 from pathlib import Path
-from edgekube.lib.mounts import is_mounted, is_shared, make_rshared
+from edgekube.lib.filesystem.mounts import is_mounted, is_shared, make_rshared
 
 volume = Path(sys.argv[1]) / "a volume"
 volume.mkdir()

@@ -9,7 +9,7 @@ import pytest
 from cryptography import x509
 
 from edgekube.lib import pki
-from edgekube.lib.files import write_atomic
+from edgekube.lib.filesystem.files import write_atomic
 
 NOW = datetime.now(UTC)
 

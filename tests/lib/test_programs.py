@@ -1,11 +1,11 @@
-"""Tests of edgekube.lib.programs."""
+"""Tests of edgekube.lib.process.programs."""
 
 import asyncio
 import os
 
 import pytest
 
-from edgekube.lib.programs import run_program
+from edgekube.lib.process.programs import run_program
 
 
 async def test_run_program_returns_the_exit_code_and_both_outputs():

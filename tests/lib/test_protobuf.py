@@ -5,8 +5,8 @@ from typing import Annotated
 import pytest
 from msgspec import field
 
-from edgekube.lib.decoding import MalformedData
-from edgekube.lib.protobuf import MAX_DEPTH, Message, UInt64, decode, encode, write_bytes
+from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.formats.protobuf import MAX_DEPTH, Message, UInt64, decode, encode, write_bytes
 
 ALL_ONES = "ff" * 9 + "01"
 

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from edgekube.lib.tcp_keepalive import enable_in_child, parse_tcp_info, review_in_child
+from edgekube.lib.net.tcp_keepalive import enable_in_child, parse_tcp_info, review_in_child
 
 pytestmark = pytest.mark.root
 

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from edgekube.lib import pki
-from edgekube.lib.tls import ignore_dates
+from edgekube.lib.net.tls import ignore_dates
 
 
 @pytest.mark.parametrize("days", [-5000, 5000])

@@ -3,7 +3,7 @@
 import pytest
 import yaml as pyyaml
 
-from edgekube.lib import yaml
+from edgekube.lib.formats import yaml
 
 LAUGHS = "a: &a [x, x, x, x, x, x, x, x, x, x]\n" + "".join(
     f"{name}: &{name} [{', '.join([f'*{before}'] * 10)}]\n"

@@ -8,9 +8,9 @@ import time
 from pathlib import Path
 
 from e2e.harness import BIN, IMAGE, eventually
-from edgekube.app.lab.topology import virtual_ip
-from edgekube.app.paths import SERVERS_PATH
 from edgekube.client import kubeconfig
+from edgekube.config.paths import SERVERS_PATH
+from edgekube.lab.topology import virtual_ip
 from edgekube.network import netns
 
 CORE = "/api/v1/namespaces/default"

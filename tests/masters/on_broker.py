@@ -4,12 +4,12 @@ import asyncio
 import os
 from contextlib import suppress
 
-from edgekube.app import credentials
-from edgekube.app.broker import Broker
-from edgekube.app.options import ServerOptions
-from edgekube.app.paths import ServerPaths
-from edgekube.app.server_config import broker_options
+from edgekube.app.server.config import broker_options
+from edgekube.broker.mosquitto import Broker
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
 from edgekube.lib.aio import race
+from edgekube.security import credentials
 from ports import free_port
 
 

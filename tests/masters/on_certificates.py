@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from e2e.harness import eventually, running_lab
-from edgekube.app.paths import AgentPaths
+from edgekube.config.paths import AgentPaths
 from edgekube.lib import pki
 from masters.cluster import Masters
 from masters.workload import MAPS
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(900)]
 LIFETIME_SECONDS = 120
 PROGRAM = f"""
 from datetime import timedelta
-from edgekube.app import certificate_renewal, nodecertificate
+from edgekube.security import certificate_renewal, node_certificates as nodecertificate
 from edgekube.cli.main import main
 from edgekube.lib import pki
 

@@ -5,9 +5,9 @@ import contextlib
 
 import pytest
 
-from edgekube.app.ha import migration
-from edgekube.app.ha.state import MemberState, Phase, save_state
-from edgekube.app.paths import ServerPaths
+from edgekube.config.paths import ServerPaths
+from edgekube.ha import migration
+from edgekube.ha.state import MemberState, Phase, save_state
 from edgekube.store.base import Compacted, StoreUnavailable
 from edgekube.store.etcd import EtcdStore, members
 from edgekube.store.etcd.client import EtcdClient

@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 import pytest
 
 from e2e.harness import BIN, LabCluster, eventually
-from edgekube.app.ha.etcd_process import EtcdOptions, command
-from edgekube.app.lab import Lab, LabOptions
+from edgekube.ha.etcd_process import EtcdOptions, command
+from edgekube.lab import Lab, LabOptions
 from edgekube.lib import pki
 from edgekube.store.etcd.client import TlsFiles
 from masters.cluster import Masters

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from e2e.harness import BIN, eventually, running_lab
-from edgekube.app.paths import SERVERS_PATH
+from edgekube.config.paths import SERVERS_PATH
 from masters.cluster import CORE, Masters, Refused
 from masters.workload import LEASES, MAPS, revision_of
 

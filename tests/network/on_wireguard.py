@@ -11,17 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.app.lab.link_setup import NAT
+from edgekube.lab.link_setup import NAT
 from edgekube.network import netns
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Transport
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.linux import LinuxPodNetwork
+from edgekube.network.netlink.rtnetlink import Rtnetlink
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
-from edgekube.network.rtnetlink import Rtnetlink
-from edgekube.network.tunnel.base import TunnelPeer
-from edgekube.network.tunnel.linux import open_tunnel
-from edgekube.network.tunnel.trap import PacketTrap
+from edgekube.network.pods.linux import LinuxPodNetwork
+from edgekube.network.wireguard.base import TunnelPeer
+from edgekube.network.wireguard.linux import open_tunnel
+from edgekube.network.wireguard.trap import PacketTrap
 
 pytestmark = pytest.mark.timeout(1500)
 
@@ -116,7 +116,7 @@ def udp_in(pod, port):
 
 
 def play(namespace, tmp_path):
-    command = [sys.executable, "-m", "edgekube.network.tunnel.relay", "8883"]
+    command = [sys.executable, "-m", "edgekube.network.wireguard.relay", "8883"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as relay, ThreadPoolExecutor(2) as pool:
         list(pool.map(Boards(tmp_path, namespace.name, relay).run, (1, 2)))
 

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.network import arp
-from edgekube.network.address_claims import (
+from edgekube.network.neighbors import arp
+from edgekube.network.neighbors.address_claims import (
     AGAIN,
     ANNOUNCEMENTS,
     PATIENCE,

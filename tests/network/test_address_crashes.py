@@ -17,12 +17,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from edgekube.network import ipam, netns
+from edgekube.network import netns
 from edgekube.network.base import AddressesExhausted
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.ipam import PodAddressAllocator
-from edgekube.network.linux import LinuxPodNetwork
-from edgekube.network.rtnetlink import Rtnetlink
+from edgekube.network.netlink.rtnetlink import Rtnetlink
+from edgekube.network.pods import ipam
+from edgekube.network.pods.ipam import PodAddressAllocator
+from edgekube.network.pods.linux import LinuxPodNetwork
 
 UIDS = st.sampled_from("abcdefg")
 EVENTS = st.lists(

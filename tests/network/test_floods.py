@@ -13,9 +13,9 @@ from edgekube.proxy.dns.forwarder import Forwarder
 LINK = 'ip link add lan0 type veth peer name lan1; ip link set lan0 up; ip link set lan1 up; exec "$@"'
 ARP_FLOOD = """
 import asyncio, socket
-from edgekube.network.address_claims import AddressClaims, PacketKind
-from edgekube.network.arp import Arp
-from edgekube.network.neighbour_socket import EthernetSocket
+from edgekube.network.neighbors.address_claims import AddressClaims, PacketKind
+from edgekube.network.neighbors.arp import Arp
+from edgekube.network.neighbors.packet_socket import EthernetSocket
 
 async def main():
     lan, heard = socket.socket(socket.AF_PACKET, socket.SOCK_RAW), []

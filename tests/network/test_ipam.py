@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.network import ipam
 from edgekube.network.base import AddressesExhausted
-from edgekube.network.ipam import PodAddressAllocator
+from edgekube.network.pods import ipam
+from edgekube.network.pods.ipam import PodAddressAllocator
 
 UIDS = st.sampled_from([f"uid-{number}" for number in range(8)])
 STEPS = st.lists(st.tuples(st.sampled_from(["allocate", "release", "restart", "crash"]), UIDS), max_size=30)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from edgekube.network import netns
 from edgekube.network.base import NetworkError
-from edgekube.network.netlink import (
+from edgekube.network.netlink.messages import (
     NetfilterSocket,
     NetlinkError,
     attribute,

@@ -12,10 +12,10 @@ from pyroute2.netlink.rtnl import RTMGRP_LINK
 from edgekube.network import netns
 from edgekube.network.base import Backend, ForwardingRule, Frontend, Peer, Transport
 from edgekube.network.config import NodeNetworkConfig
-from edgekube.network.linux import LinuxPodNetwork
+from edgekube.network.netlink.rtnetlink_socket import RtnetlinkEvents
 from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
-from edgekube.network.rtnetlink_socket import RtnetlinkEvents
+from edgekube.network.pods.linux import LinuxPodNetwork
 
 pytestmark = pytest.mark.root
 

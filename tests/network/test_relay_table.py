@@ -5,7 +5,7 @@ from hashlib import blake2s
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.network.tunnel.relay_table import PING, REGISTER, RelayTable, control_message
+from edgekube.network.wireguard.relay_table import PING, REGISTER, RelayTable, control_message
 
 A, B, THIEF, STRANGER = ((name, 1) for name in "abts")
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from edgekube.network.base import ANY_IPV4, ANY_IPV6, Backend, ForwardingRule, Frontend, Transport
-from edgekube.network.netlink import NetfilterSocket
+from edgekube.network.netlink.messages import NetfilterSocket
 from edgekube.network.nftables import pod_masquerade
 from edgekube.network.nftables.policy_rules import NftablesPolicyRules
 from edgekube.network.nftables.service_layout import ClusterCidrs

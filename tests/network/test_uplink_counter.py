@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from edgekube.app.uplink import bytes_beyond_lan
+from edgekube.app.agent.uplink import bytes_beyond_lan
 from edgekube.network.nftables import uplink_counter
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]

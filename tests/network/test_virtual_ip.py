@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from edgekube.lib.aio import drop
-from edgekube.network import virtual_ip
+from edgekube.network.neighbors import virtual_ip
 
 
 @pytest.mark.root

@@ -12,13 +12,13 @@ import pytest
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts, BoardStats
-from edgekube.board.fake import FakeBoard
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.reporter import NodeEvent
-from edgekube.network.memory import MemoryPodNetwork
-from edgekube.node.config import KubeletConfig
+from edgekube.node.common.config import KubeletConfig
 from edgekube.node.kubelet import Kubelet, KubeletHooks
-from edgekube.runtime.fake import FakeMachine, FakeRuntime
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.node_state.reporter import NodeEvent
+from edgekube.testing.board import FakeBoard
+from edgekube.testing.network import MemoryPodNetwork
+from edgekube.testing.runtime import FakeMachine, FakeRuntime
 from edgekube.transport.base import Disconnected
 
 EPOCH = 1_700_000_000.0

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1
-from edgekube.node.admission import NodeSnapshot, Requests, admitted_pods, check_admission
+from edgekube.node.admission.checks import NodeSnapshot, Requests, admitted_pods, check_admission
 from node.conftest import make_pod
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from edgekube.node.cgroups import pod_cgroups, remove_cgroup
+from edgekube.node.containers.cgroup_cleanup import pod_cgroups, remove_cgroup
 
 
 def test_both_hierarchies_and_all_qualities(tmp_path):

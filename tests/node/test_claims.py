@@ -6,16 +6,16 @@ from contextlib import suppress
 import msgspec
 import pytest
 
+from edgekube.api.helpers.persistent_volumes import LOCAL_PATH
 from edgekube.api.types import core_v1
-from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.object_cache import ObjectCache
-from edgekube.control.persistent_volumes import LOCAL_PATH
-from edgekube.node.config import KubeletConfig
+from edgekube.node.common.config import KubeletConfig
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.volumes.base import VolumeError
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.reclaim import VolumeReclaimer, directory_of
+from edgekube.node_state.cluster_cache import ClusterCache
 
 CLAIMED = {"name": "data", "persistentVolumeClaim": {"claimName": "web"}}
 EPHEMERAL = {"name": "data", "ephemeral": {"volumeClaimTemplate": {"spec": {}}}}

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from edgekube.lib.aio import race
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.container_labels import POD_UID
+from edgekube.node.common.container_labels import POD_UID
+from edgekube.node.containers.cache import ContainerCache
 from edgekube.runtime.base import ContainerInfo, ContainerPhase
-from edgekube.runtime.fake.runtime import FakeRuntime
 from edgekube.runtime.spec import ContainerSpec
+from edgekube.testing.runtime.runtime import FakeRuntime
 
 
 def test_a_container_that_is_gone_does_not_come_back_by_the_word_of_its_maker():
@@ -27,7 +27,7 @@ def test_a_container_that_is_gone_does_not_come_back_by_the_word_of_its_maker():
 
 
 async def test_a_relist_that_is_asked_for_during_a_list_follows_it(monkeypatch):
-    monkeypatch.setattr("edgekube.node.container_cache.SETTLE", 0.01)
+    monkeypatch.setattr("edgekube.node.containers.cache.SETTLE", 0.01)
     containers, lists = FakeRuntime().containers, asyncio.Queue()
 
     class SlowContainers:

@@ -16,7 +16,7 @@ import pytest
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.lib.mounts import unmount
+from edgekube.lib.filesystem.mounts import unmount
 from node.conftest import Rig, make_pod
 from node.crash import CHANGES, LOOKS, Knife, Patient, PowerCut
 

@@ -2,10 +2,10 @@
 
 import pytest
 
+from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.types import meta_v1
-from edgekube.control.resource_claims import ClaimedDevices
-from edgekube.node.config import KubeletConfig
-from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.devices.manager import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer
 from edgekube.node.kubelet import KubeletHooks
 
 STICK = "example.com/stick"

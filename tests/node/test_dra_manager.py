@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from e2e.plugin_programs import field, serve, serve_dra
-from edgekube.api.devices import GONE_DRIVERS_ANNOTATION
+from edgekube.api.edge.devices import GONE_DRIVERS_ANNOTATION
+from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.types import meta_v1
-from edgekube.control.resource_claims import ClaimedDevices
-from edgekube.lib.protobuf import Message, write_number
-from edgekube.node.devices import DeviceError
+from edgekube.lib.formats.protobuf import Message, write_number
+from edgekube.node.devices.manager import DeviceError
 from edgekube.node.plugins.dra_manager import DraManager
 from edgekube.node.plugins.registration import register
 

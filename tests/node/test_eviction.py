@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.node.eviction.settings import EvictionSettings
+from edgekube.node.common.eviction_settings import EvictionSettings
 from edgekube.runtime.base import ContainerPhase, ContainerRuntimeError
 from node.conftest import USAGE
 from node.test_static_pods import write

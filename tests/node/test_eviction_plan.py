@@ -8,14 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1
-from edgekube.lib.disk_usage import disk_usage
-from edgekube.node.allocatable import allocatable_resources
+from edgekube.lib.filesystem.disk_usage import disk_usage
+from edgekube.node.common.eviction_settings import BadThreshold, EvictionSettings
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_priority import is_critical
 from edgekube.node.eviction import plan
 from edgekube.node.eviction.plan import EvictionState, Observation
-from edgekube.node.eviction.rank import ContainerUse, PodUse, exceeded_limit, is_critical, message, rank
-from edgekube.node.eviction.settings import BadThreshold, EvictionSettings
+from edgekube.node.eviction.rank import ContainerUse, PodUse, exceeded_limit, message, rank
 from edgekube.node.eviction.signals import observations, volumes_of
-from edgekube.node.pod_folder import PodFolder
+from edgekube.node.status.allocatable import allocatable_resources
 from node.conftest import USAGE
 
 MI, GI = 1 << 20, 1 << 30

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from edgekube.node.images.pulled import PulledImages
 from edgekube.node.link.desired_state_file import HEADER, DesiredStateFile, Record
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
-from edgekube.node.pulled_images import PulledImages
 from edgekube.runtime.base import ContainerPhase
 from edgekube.transport.wire import ObjectDelta
 from node.conftest import Rig, make_pod

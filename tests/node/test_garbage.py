@@ -8,10 +8,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1
-from edgekube.node.config import ImageGcSettings
-from edgekube.node.container_gc import removable_containers
+from edgekube.node.common.config import ImageGcSettings
+from edgekube.node.containers.garbage_collection import removable_containers
+from edgekube.node.eviction.image_garbage_collection import (
+    ImageRecord,
+    bytes_to_free,
+    expired_images,
+    in_use,
+    removable_images,
+)
 from edgekube.node.eviction.plan import Observation
-from edgekube.node.image_gc import ImageRecord, bytes_to_free, expired_images, in_use, removable_images
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ImageInfo
 from edgekube.transport.base import STDOUT
 from node.conftest import USAGE

@@ -10,7 +10,7 @@ from h2.events import DataReceived, RequestReceived, StreamEnded
 
 from edgekube.api.types import core_v1
 from edgekube.node.probes.check import ProbeTarget, check
-from edgekube.runtime.fake import FakeRuntime
+from edgekube.testing.runtime import FakeRuntime
 
 FAILED = "error: health rpc probe failed: rpc error: code ="
 GRPC_HEADERS = [(":status", "200"), ("content-type", "application/grpc")]

@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from board import trees
+from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.types import meta_v1
 from edgekube.board.disk_health import DiskWear, parse_smart
 from edgekube.board.health import HealthSample, HealthSensors
 from edgekube.board.system_files import SystemFiles
-from edgekube.control.resource_claims import ClaimedDevices
-from edgekube.node.board_devices import BoardDevices
-from edgekube.node.hardware import HardwareMonitor
-from edgekube.node.health_conditions import CHECKS, ConditionState, advance, figures
+from edgekube.node.devices.board_devices import BoardDevices
 from edgekube.node.kubelet import KubeletHooks
+from edgekube.node.status.hardware import HardwareMonitor
+from edgekube.node.status.health_conditions import CHECKS, ConditionState, advance, figures
 
 WORD, CARD = "sys/devices/platform/soc/soc:firmware/get_throttled", "sys/devices/mmc0/mmcblk0"
 COOLING, EXT4 = "sys/class/thermal/cooling_device0", "sys/fs/ext4/mmcblk0p2"

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from edgekube.api.types import core_v1
 from edgekube.lib import pki
 from edgekube.node.probes.check import ProbeTarget, check
-from edgekube.runtime.fake import FakeRuntime
+from edgekube.testing.runtime import FakeRuntime
 
 
 async def test_an_answer_that_comes_with_the_connections_end_counts(tmp_path):

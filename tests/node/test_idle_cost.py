@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from edgekube.runtime.fake import FakeMachine
+from edgekube.testing.runtime import FakeMachine
 
 pytestmark = pytest.mark.looptime
 

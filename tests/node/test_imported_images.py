@@ -5,11 +5,11 @@ import os
 
 import pytest
 
-from edgekube.node.image_protocol import ImportArchive, RemoveImage
-from edgekube.node.pulled_images import PullLogin
+from edgekube.node.images.protocol import ImportArchive, RemoveImage
+from edgekube.node.images.pulled import PullLogin
 from edgekube.runtime.base import ContainerRuntimeError, RegistryCredentials
-from edgekube.runtime.fake.runtime import FakeImages
 from edgekube.runtime.image_archive import write_archive
+from edgekube.testing.runtime.runtime import FakeImages
 from node.test_pulled_images import runs, waits_for
 
 pytestmark = pytest.mark.looptime

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 from edgekube.api.types import core_v1
-from edgekube.cli import node_flags
+from edgekube.cli.machine import node_flags
 from edgekube.cli.parsing import Parser, UsageError
-from edgekube.hub.mirror_pods import mirror_pod
-from edgekube.node.pod_folder import PodFolder
+from edgekube.hub.uplink.mirror_pods import mirror_pod
+from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.volumes.etc import parse, resolv_conf
 from node.test_streams import Pipe, serve
 

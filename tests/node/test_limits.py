@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.node.allocatable import allocatable_resources
+from edgekube.node.common.pod_spec import qos_class
 from edgekube.node.env.environment import ConfigError
-from edgekube.node.node_images import logins_for, pull_policy
+from edgekube.node.images.manager import logins_for, pull_policy
 from edgekube.node.pod.container_spec import image_identity
 from edgekube.node.pod.limits import limits_of, security_of
-from edgekube.node.pod.spec import qos_class
+from edgekube.node.status.allocatable import allocatable_resources
 from edgekube.runtime.base import ImageInfo
 
 GIB = 1 << 30

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.lib.clock import parse_time
-from edgekube.node import container_labels
+from edgekube.node.common import container_labels
 from edgekube.node.log import reader
 from edgekube.node.log.container_log import read_log, tail_text
 from edgekube.node.log.files import Rotation, generations

@@ -6,8 +6,7 @@ from dataclasses import replace
 import pytest
 
 from edgekube.network.base import Bandwidth, NodeAddress
-from edgekube.network.memory import MemoryHostAddresses, MemoryPodNetwork
-from edgekube.node.node_address import (
+from edgekube.node.status.address import (
     NOWHERE,
     NOWHERE6,
     AddressPreference,
@@ -15,6 +14,7 @@ from edgekube.node.node_address import (
     choose_address,
     choose_secondary_address,
 )
+from edgekube.testing.network import MemoryHostAddresses, MemoryPodNetwork
 
 ETH = NodeAddress("eth0", "192.168.1.10")
 ETH6 = NodeAddress("eth0", "fd00::10")

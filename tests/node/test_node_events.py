@@ -3,7 +3,7 @@
 import pytest
 
 from edgekube.api.types import core_v1
-from edgekube.node.node_events import condition_events, startup_events
+from edgekube.node.status.events import condition_events, startup_events
 
 
 def conditions(**found):

@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1
 from edgekube.network.base import Attachment
-from edgekube.node import container_labels
+from edgekube.node.common import container_labels
+from edgekube.node.common.pod_spec import qos_class
 from edgekube.node.pod.backoff import after_restart, retry_at
 from edgekube.node.pod.plan import plan
-from edgekube.node.pod.spec import qos_class
 from edgekube.node.pod.state import (
     AttachNetwork,
     CreateContainer,

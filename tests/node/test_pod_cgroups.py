@@ -2,8 +2,8 @@
 
 import pytest
 
-from edgekube.node.config import KubeletConfig
-from edgekube.node.pod_cgroups import CgroupResources, PodCgroups, cgroup_resources, weight
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.pod.cgroups import CgroupResources, PodCgroups, cgroup_resources, weight
 
 MIB = 1 << 20
 

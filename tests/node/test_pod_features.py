@@ -6,13 +6,13 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from edgekube.api.helpers.trust_bundles import TrustBundle
 from edgekube.api.types import meta_v1, node_v1
-from edgekube.control.trust_bundles import TrustBundle
+from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.env.env_file import InvalidEnvFile, parse
-from edgekube.node.image_reference import invalid_reference_reason
+from edgekube.node.images.reference import invalid_reference_reason
 from edgekube.node.pod.limits import limits_of
 from edgekube.node.pod.sysctls import forbidden
-from edgekube.node.pod_folder import PodFolder
 
 pytestmark = pytest.mark.looptime
 

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from edgekube.api.types import core_v1
-from edgekube.node.cgroups import pod_cgroups
+from edgekube.node.containers.cgroup_cleanup import pod_cgroups
 from edgekube.runtime.podman import open_runtime
 from edgekube.transport.base import STDOUT, StreamRequest
 from node.conftest import Rig

@@ -3,7 +3,7 @@
 import pytest
 
 from edgekube.node.eviction.signals import UsageMeter
-from edgekube.node.pulled_images import PulledImage
+from edgekube.node.images.pulled import PulledImage
 from edgekube.runtime.image_archive import write_archive
 from node.test_podman import node
 from runtime.machine import IMAGE

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from edgekube.node.admission import NodeSnapshot, Requests, check_admission
+from edgekube.node.admission.checks import NodeSnapshot, Requests, check_admission
+from edgekube.node.admission.preemption import make_room
 from edgekube.node.pod.state import TerminationReason
-from edgekube.node.preemption import make_room
 from node.conftest import make_pod
 
 ROOM = {"cpu": "4", "memory": "1Gi", "pods": "10"}

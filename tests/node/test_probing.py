@@ -13,7 +13,7 @@ from edgekube.api.types import core_v1
 from edgekube.node.probes.check import ProbeTarget, check
 from edgekube.node.probes.prober import ProbeKey, Prober, ProbeSpec
 from edgekube.node.probes.state import ProbeHistory, ProbeKind, advance
-from edgekube.runtime.fake import FakeRuntime
+from edgekube.testing.runtime import FakeRuntime
 
 FAST = {"periodSeconds": 5, "failureThreshold": 2, "timeoutSeconds": 1}
 

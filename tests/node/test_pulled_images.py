@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.node.pulled_images import PulledImages, PullLogin
+from edgekube.node.images.pulled import PulledImages, PullLogin
 from edgekube.runtime.base import ImageInfo, RegistryCredentials
 
 IMAGE = "127.0.0.1:5/private:1"

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from edgekube.network.base import NetworkError
-from edgekube.network.memory import MemoryPodNetwork
+from edgekube.testing.network import MemoryPodNetwork
 
 pytestmark = pytest.mark.looptime
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.node.eviction.rank import is_critical
-from edgekube.node.pod.spec import grace_of
+from edgekube.node.common.pod_priority import is_critical
+from edgekube.node.common.pod_spec import grace_of
 from edgekube.node.shutdown import (
     is_machine_shutting_down,
     shutdown_groups,

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from edgekube.network.memory import MemoryPodNetwork
+from edgekube.testing.network import MemoryPodNetwork
 
 pytestmark = pytest.mark.looptime
 

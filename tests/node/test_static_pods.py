@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from edgekube.api.types import core_v1
-from edgekube.node.static_pod_manifest import InvalidManifest, read_manifest
+from edgekube.node.static_pods.manifest import InvalidManifest, read_manifest
 from edgekube.runtime.base import ContainerPhase
 
 POD = """

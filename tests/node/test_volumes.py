@@ -12,18 +12,18 @@ import msgspec
 import pytest
 
 from edgekube.api.types import core_v1
-from edgekube.control.cluster_cache import ClusterCache
 from edgekube.control.object_cache import ObjectCache
-from edgekube.lib.mounts import mount_tmpfs, unmount
-from edgekube.node.config import KubeletConfig
+from edgekube.lib.filesystem.mounts import mount_tmpfs, unmount
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.env.environment import ConfigError
-from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes import etc
 from edgekube.node.volumes.atomic import write_files
 from edgekube.node.volumes.base import VolumeError, VolumeFile, on_disk
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.pod_certificates import PodCertificates
+from edgekube.node_state.cluster_cache import ClusterCache
 
 NOW = 1_700_000_000.0
 CONFIG = {

@@ -8,7 +8,7 @@ from board import trees
 from boards.cards import write_files
 from edgekube.board.health import HealthSensors
 from edgekube.board.system_files import SystemFiles
-from edgekube.node.health_conditions import CHECKS
+from edgekube.node.status.health_conditions import CHECKS
 
 
 @pytest.mark.parametrize("state", ["inactive", "active"])

@@ -11,8 +11,8 @@ import pytest
 from boards import firmware
 from boards.cards import contents, flash, write_files
 from edgekube.cli.main import run
-from edgekube.lib import yaml
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats import yaml
 from edgekube.provision import bundle
 from edgekube.provision.firmware import card
 

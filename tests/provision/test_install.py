@@ -5,9 +5,10 @@ import json
 
 import pytest
 
-from edgekube.app import installation
-from edgekube.cli import main, service_flags, session
+from edgekube.cli import main, session
+from edgekube.cli.machine import service_flags
 from edgekube.lib.errors import EdgekubeError
+from edgekube.machine import installation
 from edgekube.provision import bundle, fixed_settings, settings, units
 from edgekube.provision.install import ObservedServices, fingerprint, outdated_units
 from edgekube.provision.settings import Settings

@@ -5,7 +5,7 @@ import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from edgekube.app.service_notify import ServiceNotifier
+from edgekube.provision.service_notify import ServiceNotifier
 
 
 async def test_a_service_is_alive_only_while_its_threads_respond_and_ready_once_started(tmp_path):

@@ -6,10 +6,10 @@ from ipaddress import ip_address, ip_network
 import msgspec
 
 from edgekube.api.types import core_v1, meta_v1, networking_v1
-from edgekube.control.network_policy import PeerSlice, addresses_of, is_policy_target, peer_queries
 from edgekube.network.base import Transport
-from edgekube.network.policy_memory import MemoryPolicyRules
-from edgekube.proxy.policy_plan import PolicyInputs, plan_policies
+from edgekube.node_state.network_policy import PeerSlice, addresses_of, is_policy_target, peer_queries
+from edgekube.proxy.policies.plan import PolicyInputs, plan_policies
+from edgekube.testing.network_policy import MemoryPolicyRules
 
 TCP, UDP, SCTP = Transport.TCP, Transport.UDP, Transport.SCTP
 CLUSTER = ("10.244.0.0/16", "fd00:244::/48")

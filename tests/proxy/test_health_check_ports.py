@@ -9,7 +9,7 @@ import pytest
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
-from edgekube.proxy.health_check_ports import (
+from edgekube.proxy.services.health_check_ports import (
     HealthCheckServer,
     ServiceHealthCheck,
     health_response,

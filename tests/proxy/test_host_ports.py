@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.control.cluster_cache import ClusterCache
 from edgekube.network.base import ANY_IPV4, ANY_IPV6, Backend, ForwardingRule, Frontend, Transport
-from edgekube.network.memory import MemoryPodNetwork, MemoryServiceRules
-from edgekube.proxy.host_ports import plan_host_ports
-from edgekube.proxy.services import ServiceProxy
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.proxy.services.host_ports import plan_host_ports
+from edgekube.proxy.services.proxy import ServiceProxy
+from edgekube.testing.network import MemoryPodNetwork, MemoryServiceRules
 
 TCP, UDP = Transport.TCP, Transport.UDP
 PORT = Frontend(ANY_IPV4, TCP, 8080)

@@ -7,12 +7,12 @@ import pytest
 
 from edgekube.api.resource import Key
 from edgekube.api.types import meta_v1
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.network_policy import PeerQuery, PeerSlice
 from edgekube.network.base import NetworkError
-from edgekube.network.memory import MemoryPodNetwork
-from edgekube.network.policy_memory import MemoryPolicyRules
-from edgekube.proxy.network_policies import NetworkPolicyEnforcer
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.node_state.network_policy import PeerQuery, PeerSlice
+from edgekube.proxy.policies.enforcer import NetworkPolicyEnforcer
+from edgekube.testing.network import MemoryPodNetwork
+from edgekube.testing.network_policy import MemoryPolicyRules
 from proxy.policy_world import TCP, peers, pod, policy, sel
 
 FROM_APP = policy(podSelector=sel(app="web"), ingress=peers({"podSelector": sel(app="app")}))

@@ -7,9 +7,9 @@ import pytest
 
 from edgekube.network.base import ConntrackUsage
 from edgekube.network.foreign_rules import Chain, Field, Hook, Match, MemoryForeignRules, Rule, Verdict
-from edgekube.network.memory import MemoryServiceRules
-from edgekube.proxy.blocking_chains import find_blocking_chains, sample_packets
-from edgekube.proxy.network_problems import CONNTRACK_FULL, FOREIGN_RULES_DROP, NetworkProblemDetector
+from edgekube.proxy.routing.blocking_chains import find_blocking_chains, sample_packets
+from edgekube.proxy.routing.network_problems import CONNTRACK_FULL, FOREIGN_RULES_DROP, NetworkProblemDetector
+from edgekube.testing.network import MemoryServiceRules
 
 ACCEPT, DROP, NONE = Verdict.ACCEPT, Verdict.DROP, Verdict.NONE
 ESTABLISHED = Match(Field.STATE, bytes(4), (2).to_bytes(4, "little"), equal=False)

@@ -7,10 +7,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from edgekube.api.types import meta_v1, networking_v1
-from edgekube.control.network_policy import PeerQuery
 from edgekube.network.policy import Direction, IsolatedPod
-from edgekube.network.policy_memory import MemoryPolicyRules
-from edgekube.proxy.policy_plan import block_cidrs, plan_policies
+from edgekube.node_state.network_policy import PeerQuery
+from edgekube.proxy.policies.plan import block_cidrs, plan_policies
+from edgekube.testing.network_policy import MemoryPolicyRules
 from proxy.policy_world import SCTP, TCP, UDP, World, address, naive, peers, pod, policy, port, sel, six
 
 OUTSIDE = "203.0.113.9"

@@ -1,4 +1,4 @@
-"""Tests of edgekube.proxy.port_relay, with real sockets on the loopback interface."""
+"""Tests of edgekube.proxy.relays.relay, with real sockets on the loopback interface."""
 
 import asyncio
 import contextlib
@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from edgekube.lib.aio import drop
-from edgekube.proxy.port_relay import PortRelays, connect_socket, relay_tcp, relay_udp
+from edgekube.proxy.relays.relay import PortRelays, connect_socket, relay_tcp, relay_udp
 
 
 def bound(kind):

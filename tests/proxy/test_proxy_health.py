@@ -8,8 +8,8 @@ import pytest
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.proxy.health_check_ports import HealthCheckServer, ServiceHealthCheck
-from edgekube.proxy.proxy_health import STALE_SECONDS, ProxyHealth
+from edgekube.proxy.services.health_check_ports import HealthCheckServer, ServiceHealthCheck
+from edgekube.proxy.services.proxy_health import STALE_SECONDS, ProxyHealth
 from ports import free_port
 
 NOON = 1_700_000_000.0

@@ -1,9 +1,9 @@
-"""Tests of the plan in edgekube.proxy.published_ports. tests/e2e/test_host_network.py tests the whole path."""
+"""Tests of the plan in edgekube.proxy.relays.published_ports. tests/e2e/test_host_network.py tests the whole path."""
 
 import msgspec
 
 from edgekube.api.types import core_v1, networking_v1
-from edgekube.proxy.published_ports import plan_published_ports
+from edgekube.proxy.relays.published_ports import plan_published_ports
 
 HAS_ADDRESS = {"loadBalancer": {"ingress": [{"ip": "127.0.0.1"}]}}
 

@@ -5,7 +5,7 @@ import pytest
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.network.base import ANY_IPV4, Backend, ForwardingRule, Frontend, Transport
-from edgekube.proxy.reserved_ports import PortGuard
+from edgekube.proxy.services.reserved_ports import PortGuard
 
 TCP, UDP = Transport.TCP, Transport.UDP
 OWN, MASTER = "192.168.1.7", "192.168.1.1"

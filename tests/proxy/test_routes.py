@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.api.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
+from edgekube.api.edge.boards import PROBE_KEY_ANNOTATION, PROBES_LABEL
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.control.cluster_cache import ClusterCache
 from edgekube.network.base import NetworkError, NodeAddress, Peer
-from edgekube.network.memory import MemoryHostAddresses, MemoryPodNetwork
-from edgekube.proxy.peers import CidrConflict, plan_peers
-from edgekube.proxy.routes import NodeRoutes
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.proxy.routing.peers import CidrConflict, plan_peers
+from edgekube.proxy.routing.routes import NodeRoutes
+from edgekube.testing.network import MemoryHostAddresses, MemoryPodNetwork
 
 
 def node(name: str, cidr: str, address: str, *, created: str = "2026-01-01T00:00:00Z") -> core_v1.Node:

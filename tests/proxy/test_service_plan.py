@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.network.base import ANY_IPV4, ANY_IPV6, Backend, ForwardingRule, Frontend, Transport
-from edgekube.proxy.service_plan import DesiredRules, NodeContext, plan_change, plan_service
+from edgekube.proxy.services.plan import DesiredRules, NodeContext, plan_change, plan_service
 
 TCP, UDP = Transport.TCP, Transport.UDP
 HERE = NodeContext("here")

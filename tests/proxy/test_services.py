@@ -9,11 +9,11 @@ import pytest
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
-from edgekube.control.cluster_cache import ClusterCache
 from edgekube.network.base import Backend, Frontend, NetworkError, Transport
-from edgekube.network.memory import MemoryServiceRules
-from edgekube.proxy import proxy_health
-from edgekube.proxy.services import ServiceProxy
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.proxy.services import proxy_health
+from edgekube.proxy.services.proxy import ServiceProxy
+from edgekube.testing.network import MemoryServiceRules
 
 WEB = Frontend("10.96.0.1", Transport.TCP, 80)
 

@@ -6,11 +6,11 @@ import pytest
 
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.network.base import Peer
-from edgekube.network.tunnel.base import PeerCounters
-from edgekube.proxy.endpoints import select_endpoints, unreachable_nodes
-from edgekube.proxy.neighbours import DOUBT_SECONDS, LOST_SECONDS, NeighbourTable
-from edgekube.proxy.reachability import HOST_ADDRESS, Reachability
-from edgekube.proxy.tunnel_state import IDLE_SECONDS, NO_ANSWER, TunnelState
+from edgekube.network.wireguard.base import PeerCounters
+from edgekube.proxy.services.endpoints import select_endpoints, unreachable_nodes
+from edgekube.proxy.services.reachability import HOST_ADDRESS, Reachability
+from edgekube.proxy.sites.neighbors import DOUBT_SECONDS, LOST_SECONDS, NeighbourTable
+from edgekube.proxy.sites.tunnel_state import IDLE_SECONDS, NO_ANSWER, TunnelState
 
 TEN, ELEVEN = "192.168.1.10", "192.168.1.11"
 NODES = {

@@ -5,10 +5,10 @@ import os
 
 import pytest
 
-from edgekube.lib.mounts import mount_overlay, unmount
+from edgekube.lib.filesystem.mounts import mount_overlay, unmount
 from edgekube.runtime.base import ContainerRuntimeError, InvalidContainerSpec
 from edgekube.runtime.podman import oci_runtime
-from edgekube.runtime.podman.image_users import MAX_BYTES, account_of
+from edgekube.runtime.podman.images.users import MAX_BYTES, account_of
 from edgekube.runtime.podman.translate import image
 from edgekube.runtime.spec import ContainerSecurityContext, Mount
 from runtime.test_podman import SLEEP, node, text

@@ -12,8 +12,8 @@ from edgekube.runtime.base import ImagePullError, RuntimeUnavailable
 from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import THREADS, ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.connection import PodmanSocket
-from edgekube.runtime.podman.image_mounts import ImageMounts
-from edgekube.runtime.podman.images import PodmanImages, PullOptions
+from edgekube.runtime.podman.images.manager import PodmanImages, PullOptions
+from edgekube.runtime.podman.images.mounts import ImageMounts
 
 CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 

@@ -4,8 +4,8 @@ from pathlib import Path
 import pytest
 
 from edgekube.runtime.base import ContainerPhase, ImagePullError, InvalidContainerSpec
-from edgekube.runtime.fake import FakeMachine, FakeRuntime
 from edgekube.runtime.spec import ContainerSpec
+from edgekube.testing.runtime import FakeMachine, FakeRuntime
 
 
 @pytest.fixture

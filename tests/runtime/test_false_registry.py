@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from edgekube.lib import pki
-from edgekube.lib.http1 import ServerConnection
+from edgekube.lib.net.http1 import ServerConnection
 from edgekube.runtime.base import RegistryCredentials
 from edgekube.runtime.registry.blobs import BlobCache
 from edgekube.runtime.registry.client import RegistryClient, RegistryConnectionError, RegistryRefusal

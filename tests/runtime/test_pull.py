@@ -18,8 +18,8 @@ from edgekube.network.netns import run_inside
 from edgekube.runtime.base import ImageNotFound, ImagePullError, PullTooLarge, RegistryCredentials
 from edgekube.runtime.image_archive import write_archive
 from edgekube.runtime.podman import PodmanRuntime
-from edgekube.runtime.podman.images import PullOptions
-from edgekube.runtime.podman.pull import owner_of
+from edgekube.runtime.podman.images.manager import PullOptions
+from edgekube.runtime.podman.images.pull import owner_of
 from edgekube.runtime.registry import blobs
 from edgekube.runtime.registry.client import RegistryClient, RegistryRefusal
 from edgekube.runtime.registry.configuration import RegistryEndpoint

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
+from edgekube.api.helpers.persistent_volumes import BIND_COMPLETED, SELECTED_NODE
 from edgekube.api.types import core_v1, meta_v1, storage_v1
-from edgekube.control.persistent_volumes import BIND_COMPLETED, SELECTED_NODE
 from edgekube.scheduler.plugins import Plugins
 from edgekube.scheduler.schedule_pod import ScheduleResult, Unschedulable, schedule_pod
 from edgekube.scheduler.volume_filters import are_claims_bound, bindings_for_node

@@ -8,8 +8,8 @@ import pytest
 from edgekube.dashboards.mqtt.publisher import MAX_SUBJECTS, RetainedPublisher
 from edgekube.dashboards.mqtt.topics import DashboardTopics
 from edgekube.lib.aio import drop
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import Message
-from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.mqtt import MqttTransport
 from edgekube.transport.options import TransportOptions
 

@@ -6,8 +6,8 @@ import pytest
 
 from edgekube.api.errors import Timeout
 from edgekube.lib.aio import drop
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import STDIN, Disconnected, Message, StreamClosed, StreamRequest
-from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.multi_broker import MultiBrokerTransport
 from edgekube.transport.streams import NodeStreamGateway, StreamServer
 from edgekube.transport.topics import Topics

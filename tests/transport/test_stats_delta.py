@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edgekube.lib.decoding import MalformedData
-from edgekube.node.stats import is_due
+from edgekube.lib.formats.decoding import MalformedData
+from edgekube.node.status.stats import is_due
 from edgekube.transport.stats_delta import PackedSummary, apply_delta, encode_delta
 from edgekube.transport.wire import StatsDelta
 

@@ -8,9 +8,9 @@ import pytest
 
 from edgekube.api.errors import ServiceUnavailable, Timeout
 from edgekube.lib.errors import EdgekubeError
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import STDIN, STDOUT, Message, StreamClosed, StreamRequest
 from edgekube.transport.framed_stream import MAX_FRAME_BYTES, WINDOW_BYTES, Frame, FrameType
-from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.streams import NodeStreamGateway, StreamServer
 from edgekube.transport.topics import Topics
 

@@ -27,7 +27,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from edgekube.app.lab import Lab, LabOptions
+from edgekube.lab import Lab, LabOptions
 from upstream import images, results, sources
 
 PACKAGES = (

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping
 
 from edgekube.api.cel.cel_types import escape
 from edgekube.api.cel.parser import LOOP_MACROS, CelSyntaxError, Node, parse
+from edgekube.api.field_errors import FieldErrors
 from edgekube.api.structural.schema import RULES, Schema
-from edgekube.api.validation.field_errors import FieldErrors
 
 RULE_LIMIT, SCHEMA_LIMIT = 10_000_000, 100_000_000
 REQUEST_BYTES = 3 * 1024 * 1024 - 2

@@ -31,8 +31,8 @@ def qualified_name(space: str, name: str) -> str:
 def _formats() -> Mapping[str, Callable[[str], list[str]]]:
     """Return Kubernetes' format library: what is wrong with a text."""
     # What checks objects needs rules in CEL itself.
+    from edgekube.api import names  # noqa: PLC0415
     from edgekube.api.structural.formats import CHECKS  # noqa: PLC0415
-    from edgekube.api.validation import names  # noqa: PLC0415
 
     found = {
         "dns1123Label": names.label, "dns1123Subdomain": names.subdomain, "dns1035Label": names.label_1035,

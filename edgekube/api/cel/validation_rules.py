@@ -12,11 +12,11 @@ from edgekube.api.cel.cost import check_cost
 from edgekube.api.cel.optionals import optional
 from edgekube.api.cel.program import Budget, CelError, CostExceeded, Program, compile_expression, compile_with
 from edgekube.api.cel.type_checker import type_error
+from edgekube.api.field_errors import FieldErrors
 from edgekube.api.structural.ratcheting import NEW, in_order_of, is_unchanged, old_field, with_old_items
 from edgekube.api.structural.schema import EMBEDDED, RULES, field_path, field_schema
-from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.lib.clock import parse_datetime
-from edgekube.lib.duration import parse_openapi_duration
+from edgekube.lib.formats.duration import parse_openapi_duration
 from edgekube.lib.json_types import JsonObject
 
 REASONS = ("FieldValueInvalid", "FieldValueForbidden", "FieldValueRequired", "FieldValueDuplicate")

@@ -1,7 +1,7 @@
 """Defaults of containers: image pull policy, probes, ports, environment."""
 
 from edgekube.api.defaults.fill import fill, fill_empty, items, present
-from edgekube.api.pull_policy import default_pull_policy
+from edgekube.api.helpers.pull_policy import default_pull_policy
 from edgekube.lib.json_types import JsonObject
 
 _TERMINATION = {"terminationMessagePath": "/dev/termination-log", "terminationMessagePolicy": "File"}

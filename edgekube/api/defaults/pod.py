@@ -3,7 +3,7 @@
 from edgekube.api import quantity
 from edgekube.api.defaults import container, volumes
 from edgekube.api.defaults.fill import fill, fill_empty, items
-from edgekube.api.pod_resources import texts_of_pod
+from edgekube.api.helpers.pod_resources import texts_of_pod
 from edgekube.lib.json_types import JsonObject
 
 CONTAINERS = ("containers", "initContainers")

@@ -4,7 +4,7 @@ from typing import Any
 
 from edgekube.api.defaults.container import references
 from edgekube.api.defaults.fill import fill, fill_empty, items
-from edgekube.api.pull_policy import default_pull_policy
+from edgekube.api.helpers.pull_policy import default_pull_policy
 from edgekube.lib.json_types import JsonObject
 
 FILE_MODE = 0o644

@@ -8,9 +8,9 @@ from typing import Annotated, Any
 
 import msgspec
 
-from edgekube.lib import protobuf
+from edgekube.lib.formats import protobuf
+from edgekube.lib.formats.protobuf import Message
 from edgekube.lib.json_types import JsonObject
-from edgekube.lib.protobuf import Message
 
 _METHODS = ("get", "put", "post", "delete", "patch")
 

@@ -1,7 +1,7 @@
 """Checks of Pod Security level baseline: no known privilege escalations."""
 
 from edgekube.api.podsecurity.checks import Pod, Violation, containers, names_of_setters, pluralize, quoted
-from edgekube.api.validation.pod_extras import APPARMOR
+from edgekube.api.validation.pods.pod_fields import APPARMOR
 
 CAPABILITIES = frozenset({
     "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "SETFCAP",

@@ -12,8 +12,8 @@ import msgspec
 from edgekube.api.errors import BadRequest, RequestEntityTooLarge
 from edgekube.api.protobuf.table import TYPE_META, Field, FieldTable
 from edgekube.lib.clock import format_micro_time, format_time
-from edgekube.lib.decoding import MalformedData
-from edgekube.lib.protobuf import BYTES, FIXED64, MAX_DEPTH, VARINT, records, signed, varint
+from edgekube.lib.formats.decoding import MalformedData
+from edgekube.lib.formats.protobuf import BYTES, FIXED64, MAX_DEPTH, VARINT, records, signed, varint
 
 MAGIC = b"k8s\x00"
 MAX_FIELDS = 450_000

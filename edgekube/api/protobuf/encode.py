@@ -13,7 +13,7 @@ from edgekube.api.errors import NotAcceptable
 from edgekube.api.protobuf.decode import MAGIC
 from edgekube.api.protobuf.table import Field, FieldTable
 from edgekube.lib.clock import parse_datetime
-from edgekube.lib.protobuf import BYTES, FIXED64, VARINT, write_bytes, write_number, write_varint
+from edgekube.lib.formats.protobuf import BYTES, FIXED64, VARINT, write_bytes, write_number, write_varint
 
 KEPT_BYTES = 4096
 """Bytes of JSON up to which a field's last value is kept."""

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from edgekube.api import quantity
-from edgekube.api.annotations import STORAGE_CLASS_ANNOTATION
+from edgekube.api.helpers.annotations import STORAGE_CLASS_ANNOTATION
 from edgekube.api.quota.pods import selects_class
 
 CLASS_SUFFIX = ".storageclass.storage.k8s.io/"

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable, Mapping
 
 from edgekube.api import quantity
-from edgekube.api.pod_phases import TERMINAL_PHASES
-from edgekube.api.pod_resources import texts_of_pod
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_resources import texts_of_pod
 from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonMapping
 

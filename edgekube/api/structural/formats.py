@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from datetime import date, datetime
 from urllib.parse import urlsplit
 
-from edgekube.lib.duration import parse_openapi_duration
+from edgekube.lib.formats.duration import parse_openapi_duration
 
 _UUID = re.compile(
     r"[0-9a-f]{8}-?[0-9a-f]{4}-?([1-5])?[0-9a-f]{3,4}-?[0-9a-f]{4}-?[0-9a-f]{12}", re.IGNORECASE

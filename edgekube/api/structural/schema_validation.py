@@ -3,6 +3,7 @@
 from typing import Any
 
 from edgekube.api.cel.regex_match import matches
+from edgekube.api.field_errors import FieldErrors
 from edgekube.api.structural.pruning import prune
 from edgekube.api.structural.schema import (
     EMBEDDED,
@@ -15,7 +16,6 @@ from edgekube.api.structural.schema import (
     field_path,
 )  # fmt: skip
 from edgekube.api.structural.value_validation import validate
-from edgekube.api.validation.field_errors import FieldErrors
 
 TYPES = ("array", "boolean", "integer", "number", "object", "string")
 STRUCTURAL = "must be empty to be structural"

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from edgekube.api.cel.regex_match import matches
+from edgekube.api.field_errors import FieldErrors
 from edgekube.api.structural.formats import CHECKS
 from edgekube.api.structural.numbers import is_int64
 from edgekube.api.structural.ratcheting import NEW, is_unchanged, old_field, with_old_items
@@ -21,7 +22,6 @@ from edgekube.api.structural.schema import (
     field_path,
     field_schema,
 )  # fmt: skip
-from edgekube.api.validation.field_errors import FieldErrors
 
 _TYPES: Mapping[str, type | tuple[type, ...]] = {
     "object": dict, "array": list, "string": str, "boolean": bool, "number": (int, float), "integer": int,

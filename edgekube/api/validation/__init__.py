@@ -8,56 +8,43 @@ the rules of metadata.
 from collections.abc import Callable, Sequence
 
 from edgekube.api.errors import Cause
+from edgekube.api.field_errors import FieldErrors
 from edgekube.api.resource import AnyResource
-from edgekube.api.validation import (
-    admission_policy,
-    api_service,
-    autoscaler,
-    certificate_request,
-    claims,
-    conditions,
+from edgekube.api.validation.certificates import certificate_request, pod_certificate, trust_bundle
+from edgekube.api.validation.cluster import (
     config,
-    controller_revision,
-    csi,
-    custom_definition,
-    daemon_set,
-    deployment,
-    devices,
-    disruption_budget,
-    endpoints,
     events,
     flowcontrol,
-    ingress,
-    job,
-    job_status,
     lease,
-    metadata,
     namespace,
-    network_policy,
     node,
-    persistent_volumes,
-    pod,
-    pod_certificate,
-    pod_resize,
-    pod_status,
-    pod_update,
     priority_class,
     quota,
     rbac,
+    runtime_class,
+)
+from edgekube.api.validation.common import conditions, metadata, size_limits
+from edgekube.api.validation.devices import claims as devices
+from edgekube.api.validation.devices import resource_slice
+from edgekube.api.validation.extensions import admission_policy, api_service, custom_definition, webhooks
+from edgekube.api.validation.networking import endpoints, ingress, network_policy, service
+from edgekube.api.validation.networking import service_cidrs as service_ranges
+from edgekube.api.validation.pods import persistent_volumes, pod, pod_resize, pod_status, pod_update
+from edgekube.api.validation.storage import claims, csi
+from edgekube.api.validation.storage import classes as storage
+from edgekube.api.validation.workloads import (
+    autoscaler,
+    controller_revision,
+    daemon_set,
+    deployment,
+    disruption_budget,
+    job,
+    job_status,
     replicaset,
     replication_controller,
-    resource_slice,
-    runtime_class,
-    service,
-    service_ranges,
-    size_limits,
     stateful_set,
-    storage,
-    trust_bundle,
-    webhooks,
     workload,
 )
-from edgekube.api.validation.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 
 _Create = Callable[[JsonObject, FieldErrors], None]

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from edgekube.api.annotations import (
+from edgekube.api.helpers.annotations import (
     INGRESS_CLASS_ANNOTATION,
     TOPOLOGY_HINTS_ANNOTATION,
     TOPOLOGY_MODE_ANNOTATION,

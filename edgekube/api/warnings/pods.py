@@ -3,8 +3,8 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from edgekube.api.validation import names
-from edgekube.api.validation.pod_extras import APPARMOR
+from edgekube.api import names
+from edgekube.api.validation.pods.pod_fields import APPARMOR
 from edgekube.api.warnings.addresses import address
 from edgekube.api.warnings.fractional_bytes import fraction, fractions
 from edgekube.api.warnings.node_labels import LABELS, in_terms

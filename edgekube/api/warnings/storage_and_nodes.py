@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from edgekube.api.annotations import MOUNTABLE_SECRETS_ANNOTATION
+from edgekube.api.helpers.annotations import MOUNTABLE_SECRETS_ANNOTATION
 from edgekube.api.warnings import pods
 from edgekube.api.warnings.addresses import network
 from edgekube.api.warnings.fractional_bytes import fractions

@@ -4,9 +4,9 @@ ServiceAddressAnnouncer: which node answers for a load balancer's addresses is t
 Nodes believe the annotation: by it a user could have a node answer ARP for the addresses of all others.
 """
 
-from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
-from edgekube.apiserver.admission.base import Attributes
-from edgekube.apiserver.authn.user import MASTERS
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.base.user import MASTERS
 
 
 class ServiceAddressAnnouncer:

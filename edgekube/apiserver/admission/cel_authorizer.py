@@ -3,10 +3,10 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from edgekube.apiserver.admission.base import Attributes
-from edgekube.apiserver.authn.user import SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, User
-from edgekube.apiserver.authz import AccessRequest, AuthorizerChain, forbidden_error
-from edgekube.apiserver.offload import Offload
+from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain, forbidden_error
+from edgekube.apiserver.base.offload import Offload
+from edgekube.apiserver.base.user import SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, User
 
 PermissionQuery = dict[str, Any]
 

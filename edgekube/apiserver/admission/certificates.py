@@ -3,9 +3,9 @@
 from collections.abc import Callable, Mapping
 
 from edgekube.api.errors import Forbidden
-from edgekube.apiserver.admission.base import Attributes
-from edgekube.apiserver.authn.user import MASTERS, User
-from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.user import MASTERS, User
 from edgekube.lib.json_types import JsonObject
 
 GROUP = "certificates.k8s.io"

@@ -8,7 +8,7 @@ DenyServiceExternalIPs, with exceptions. What a Service had before it may keep.
 from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address
 
-from edgekube.apiserver.admission.base import Attributes
+from edgekube.apiserver.base.admission import Attributes
 
 
 class ServiceExternalIps:

@@ -3,7 +3,7 @@
 from edgekube.api.errors import Cause, Forbidden, NotFound
 from edgekube.api.kinds.core_v1 import NAMESPACES
 from edgekube.api.resource import Key
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.apiserver.registry.strategy import strategy_of
 
 DELETE = frozenset({"delete"})

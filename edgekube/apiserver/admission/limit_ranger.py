@@ -1,8 +1,8 @@
 """LimitRanger: applies the defaults and bounds of a Namespace's LimitRanges."""
 
-from edgekube.api import limit_range
+from edgekube.api.helpers import limit_range
 from edgekube.api.kinds.core_v1 import LIMIT_RANGES
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 
 CHECKS = {"pods": limit_range.pod_errors, "persistentvolumeclaims": limit_range.claim_errors}
 

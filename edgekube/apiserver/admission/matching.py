@@ -5,10 +5,10 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.api.helpers.wildcards import matches_value
 from edgekube.api.selectors import LabelMatcher, label_matcher
 from edgekube.api.types import meta_v1
-from edgekube.api.wildcards import matches_value
-from edgekube.apiserver.admission.base import Attributes
+from edgekube.apiserver.base.admission import Attributes
 from edgekube.lib.json_types import JsonObject
 
 EXEMPT_RESOURCES = frozenset({

@@ -1,6 +1,6 @@
 """TaintNodesByCondition: new Nodes are tainted as not ready."""
 
-from edgekube.apiserver.admission.base import Attributes
+from edgekube.apiserver.base.admission import Attributes
 
 NOT_READY = {"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}
 

@@ -4,12 +4,12 @@ from collections.abc import Iterator
 
 import msgspec
 
+from edgekube.api.helpers.node_features import RESIZE_INIT_CONTAINERS, RESIZE_POD_LEVEL
+from edgekube.api.helpers.pod_resources import amounts, of_pod
 from edgekube.api.kinds.core_v1 import NODES
-from edgekube.api.node_features import RESIZE_INIT_CONTAINERS, RESIZE_POD_LEVEL
-from edgekube.api.pod_resources import amounts, of_pod
 from edgekube.api.resource import Key
 from edgekube.api.types.meta_v1 import ObjectMeta
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.lib.json_types import JsonObject
 
 TOPOLOGY_LABELS = ("topology.kubernetes.io/zone", "topology.kubernetes.io/region")

@@ -6,12 +6,12 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.annotations import MIRROR_ANNOTATION, MOUNTABLE_SECRETS_ANNOTATION
+from edgekube.api.helpers.annotations import MIRROR_ANNOTATION, MOUNTABLE_SECRETS_ANNOTATION
+from edgekube.api.helpers.pod_references import pod_secret_names, projected_sources
 from edgekube.api.kinds.core_v1 import SERVICE_ACCOUNTS
-from edgekube.api.pod_references import pod_secret_names, projected_sources
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.apiserver.registry.metadata import derived_name
 from edgekube.lib.json_types import JsonObject
 

@@ -2,8 +2,8 @@
 
 from edgekube.api.kinds.scheduling_v1 import PRIORITY_CLASSES
 from edgekube.api.resource import Key
-from edgekube.api.validation.priority_class import SYSTEM_CLASSES
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.api.validation.cluster.priority_class import SYSTEM_CLASSES
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.apiserver.registry.storage import ObjectStorage, ReadOnlyTree
 
 CREATE = frozenset({"create"})

@@ -5,9 +5,9 @@ from collections.abc import Iterator, Sequence
 from edgekube.api.errors import Cause
 from edgekube.api.kinds.core_v1 import NAMESPACES
 from edgekube.api.resource import Key
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
-from edgekube.apiserver.authn.user import NODE_NAME_EXTRA
-from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
+from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.user import NODE_NAME_EXTRA
 from edgekube.apiserver.registry import errors
 from edgekube.lib.json_types import JsonObject
 

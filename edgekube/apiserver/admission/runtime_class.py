@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from edgekube.api import quantity
 from edgekube.api.kinds.node_v1 import RUNTIME_CLASSES
 from edgekube.api.resource import Key
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.lib.json_types import JsonObject
 
 

@@ -15,23 +15,23 @@ from datetime import timedelta
 from functools import partial
 
 from edgekube.api.errors import Cause, InternalError, Invalid
+from edgekube.api.field_errors import FieldErrors
 from edgekube.api.resource import Key
-from edgekube.api.validation.field_errors import FieldErrors
-from edgekube.api.validation.service import addressing
-from edgekube.api.validation.service_traffic import needs_health_port
-from edgekube.apiserver.admission.base import Attributes
+from edgekube.api.validation.networking.service import addressing
+from edgekube.api.validation.networking.service_traffic import needs_health_port
+from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.ipallocator import ip_families
 from edgekube.apiserver.ipallocator.allocator import AllocationMap, RangeAllocator, static_port_band
 from edgekube.apiserver.ipallocator.cluster_ips import ClusterIpAllocator, family_of, number_of
 from edgekube.apiserver.ipallocator.ip_addresses import AddressRegistry
-from edgekube.apiserver.ipallocator.service_fields import (
+from edgekube.apiserver.registry.errors import invalid
+from edgekube.apiserver.registry.service_fields import (
     HEADLESS,
     addresses_of,
     canonical,
     needs_node_ports,
     ports_of,
 )
-from edgekube.apiserver.registry.errors import invalid
 from edgekube.lib.clock import utcnow
 from edgekube.lib.json_types import JsonObject
 

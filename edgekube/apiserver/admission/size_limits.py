@@ -1,7 +1,7 @@
 """Refuses oversized fields before other plug-ins and validation work on them."""
 
-from edgekube.api.validation.size_limits import oversized
-from edgekube.apiserver.admission.base import Attributes
+from edgekube.api.validation.common.size_limits import oversized
+from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.registry import errors
 
 

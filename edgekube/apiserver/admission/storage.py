@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 
 from edgekube.api import quantity
-from edgekube.api.annotations import INGRESS_CLASS_ANNOTATION, STORAGE_CLASS_ANNOTATION
+from edgekube.api.helpers.annotations import INGRESS_CLASS_ANNOTATION, STORAGE_CLASS_ANNOTATION
 from edgekube.api.kinds.networking_v1 import INGRESS_CLASSES
 from edgekube.api.kinds.storage_v1 import STORAGE_CLASSES
 from edgekube.api.resource import AnyResource, Key
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.json_types import JsonObject
 

@@ -16,12 +16,12 @@ from edgekube.api.errors import AlreadyExists, Conflict, NotFound, StatusError
 from edgekube.api.kinds.apiregistration_v1 import API_SERVICES
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
-from edgekube.apiserver import reviews
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.request_info import RequestTarget
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.endpoints import reviews
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.apiserver.request_info import RequestTarget
 from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import StoreUnavailable
 

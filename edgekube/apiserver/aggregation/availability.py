@@ -16,12 +16,12 @@ from edgekube.apiserver.aggregation.extension_server import (
     headers_of,
     tls_context,
 )
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.proxy.service_dialer import Endpoint, ServiceDialer
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.dialer.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.lib.decoding import MalformedData, decode_json
-from edgekube.lib.hosts import url_host
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
+from edgekube.lib.net.hosts import url_host
 
 if TYPE_CHECKING:
     import aiohttp

@@ -13,13 +13,13 @@ from edgekube.api.kinds.apiregistration_v1 import API_SERVICES
 from edgekube.apiserver.aggregation.availability import LOCAL, Availability, AvailabilityProber
 from edgekube.apiserver.aggregation.extension_server import ExtensionServer, extension_server_of
 from edgekube.apiserver.aggregation.openapi import OpenApiDocument, OpenApiDownloader
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.discovery import ExtensionGroupVersion
+from edgekube.apiserver.base.request_info import RequestTarget
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.cache.watch_caches import WatchCaches
+from edgekube.apiserver.discovery.documents import ExtensionGroupVersion
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.apiserver.request_info import RequestTarget
-from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import StoreUnavailable

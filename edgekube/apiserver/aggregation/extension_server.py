@@ -9,7 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 from urllib.parse import quote
 
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
 

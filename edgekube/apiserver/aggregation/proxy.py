@@ -13,14 +13,14 @@ from edgekube.apiserver.aggregation.extension_server import (
     headers_of,
     tls_context,
 )
-from edgekube.apiserver.handler import ApiHandler, access_of
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.request_info import parse_path
+from edgekube.apiserver.dialer.service_dialer import ServiceDialer
+from edgekube.apiserver.endpoints.handler import ApiHandler, access_of
+from edgekube.apiserver.endpoints.request_filters import InFlightRequest
 from edgekube.apiserver.proxy.handler import CONNECT_SECONDS, HOP_BY_HOP_HEADERS, relay
-from edgekube.apiserver.proxy.service_dialer import ServiceDialer
-from edgekube.apiserver.request import Request
-from edgekube.apiserver.request_filters import InFlightRequest
-from edgekube.apiserver.request_info import parse_path
 from edgekube.apiserver.serving.upgrade import requested_protocol
-from edgekube.lib.hosts import url_host
+from edgekube.lib.net.hosts import url_host
 
 IMPERSONATE = "impersonate-"
 UNAVAILABLE = "service unavailable"

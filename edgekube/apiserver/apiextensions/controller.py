@@ -17,21 +17,21 @@ from edgekube.api.scheme import Scheme
 from edgekube.api.structural import without_descriptions
 from edgekube.apiserver.apiextensions import crd_status
 from edgekube.apiserver.apiextensions.resources import fingerprint, rows_of, storage_version
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.offload import Offload
+from edgekube.apiserver.base.offload import Offload
+from edgekube.apiserver.base.request_info import RequestTarget
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
-from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.apiserver.request_info import RequestTarget
-from edgekube.apiserver.versions import (
+from edgekube.apiserver.registry.versions import (
     Convert,
     ServedVersion,
     VersionRegistry,
     change_api_version,
     refuse_conversion,
 )
-from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.workers import WorkerThreads

@@ -6,8 +6,8 @@ from collections.abc import Callable
 import msgspec
 
 from edgekube.api.errors import InternalError
-from edgekube.apiserver.versions import Convert
-from edgekube.apiserver.webhook_client import WebhookClient, WebhookError
+from edgekube.apiserver.admission.webhook_client import WebhookClient, WebhookError
+from edgekube.apiserver.registry.versions import Convert
 from edgekube.lib.json_types import JsonObject
 
 TIMEOUT_SECONDS = 30.0

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from edgekube.api.conditions import is_condition_true
+from edgekube.api.helpers.conditions import is_condition_true
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.apiextensions.resources import storage_version
 from edgekube.apiserver.registry.deletion import CRD_FINALIZER

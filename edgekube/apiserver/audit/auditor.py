@@ -8,11 +8,11 @@ import msgspec
 
 from edgekube.apiserver.audit.log_backend import LogBackend
 from edgekube.apiserver.audit.policy import Policy, Rule
-from edgekube.apiserver.authn.user import ANONYMOUS
-from edgekube.apiserver.authz import AccessRequest
-from edgekube.apiserver.request import Request, Response
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.user import ANONYMOUS
 from edgekube.lib.clock import format_micro_time, utcnow
-from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.json_types import JsonObject
 
 BODIES_OF_LEVEL = {"Request": ("request",), "RequestResponse": ("request", "response")}

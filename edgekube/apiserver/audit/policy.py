@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from edgekube.api.wildcards import matches_url
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.authz import AccessRequest
+from edgekube.api.helpers.wildcards import matches_url
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.user import User
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
 

@@ -6,8 +6,8 @@ from typing import Any, Protocol
 import msgspec
 
 from edgekube.api.errors import Unauthorized
-from edgekube.apiserver.authn.user import ANONYMOUS, User, with_authenticated_group
-from edgekube.lib.base64url import decode_base64url
+from edgekube.apiserver.base.user import ANONYMOUS, User, with_authenticated_group
+from edgekube.lib.formats.base64url import decode_base64url
 
 BEARER = "bearer "
 PROTOCOLS_HEADER = "sec-websocket-protocol"

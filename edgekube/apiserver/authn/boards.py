@@ -1,13 +1,13 @@
 """Certificates of nodes: good while the Node that the board joined as exists."""
 
-from edgekube.api.boards import board_identity
+from edgekube.api.edge.boards import board_identity
 from edgekube.api.errors import Unauthorized
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key
-from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.certificates import certified_user
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.admission import ObjectReader
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.identity import NODES as NODES_GROUP
 from edgekube.apiserver.node.identity import PREFIX
 

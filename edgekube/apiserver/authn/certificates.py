@@ -3,7 +3,7 @@
 from functools import lru_cache
 
 from edgekube.apiserver.authn.authenticator import Credentials
-from edgekube.apiserver.authn.user import User, with_authenticated_group
+from edgekube.apiserver.base.user import User, with_authenticated_group
 
 USER_UID = "1.3.6.1.4.1.57683.2"
 """The attribute with the user's UID."""

@@ -6,7 +6,8 @@ from urllib.parse import unquote
 from msgspec.structs import replace
 
 from edgekube.api.errors import InternalError
-from edgekube.apiserver.authn.user import (
+from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.user import (
     ANONYMOUS,
     AUTHENTICATED,
     MASTERS,
@@ -16,7 +17,6 @@ from edgekube.apiserver.authn.user import (
     UNAUTHENTICATED,
     User,
 )
-from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
 from edgekube.apiserver.node.identity import PREFIX, node_user
 
 USER, GROUP, UID, EXTRA = "impersonate-user", "impersonate-group", "impersonate-uid", "impersonate-extra-"

@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
-from edgekube.lib.base64url import decode_base64url, encode_base64url
-from edgekube.lib.decoding import decode_json
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.base64url import decode_base64url, encode_base64url
+from edgekube.lib.formats.decoding import decode_json
 
 COORDINATE_BYTES = 32
 """Bytes of each of the signature's two numbers."""

@@ -12,10 +12,10 @@ import msgspec
 
 from edgekube.api.kinds.core_v1 import NODES, PODS, SECRETS, SERVICE_ACCOUNTS
 from edgekube.api.resource import AnyResource, Key
-from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn import jwt
 from edgekube.apiserver.authn.authenticator import Credentials
-from edgekube.apiserver.authn.user import User, service_account
+from edgekube.apiserver.base.admission import ObjectReader
+from edgekube.apiserver.base.user import User, service_account
 from edgekube.control.recorded_times import RecordedTimes
 from edgekube.lib.clock import Clock, parse_datetime
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from edgekube.apiserver.authn.authenticator import Credentials
 from edgekube.apiserver.authn.tokens import StaticTokenAuthenticator
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.user import User
 from edgekube.lib.errors import EdgekubeError
 
 log = logging.getLogger(__name__)

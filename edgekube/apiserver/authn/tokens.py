@@ -6,12 +6,12 @@ import re
 from collections.abc import Callable, Mapping
 from datetime import datetime
 
-from edgekube.api.join_tokens import TokenTerms
+from edgekube.api.edge.join_tokens import TokenTerms
 from edgekube.api.kinds.core_v1 import SECRETS
 from edgekube.api.resource import Key
-from edgekube.apiserver.admission.base import ObjectReader
 from edgekube.apiserver.authn.authenticator import Credentials
-from edgekube.apiserver.authn.user import User, with_authenticated_group
+from edgekube.apiserver.base.admission import ObjectReader
+from edgekube.apiserver.base.user import User, with_authenticated_group
 from edgekube.lib.clock import parse_datetime
 
 BOOTSTRAP_TOKEN = re.compile(r"([a-z0-9]{6})\.([a-z0-9]{16})")

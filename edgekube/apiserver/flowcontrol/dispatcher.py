@@ -10,8 +10,9 @@ import msgspec
 from edgekube.api.errors import TooManyRequests
 from edgekube.api.kinds.flowcontrol_v1 import FLOW_SCHEMAS, PRIORITY_LEVELS
 from edgekube.api.resource import AnyResource
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.authz import AccessRequest
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.flowcontrol import bootstrap
 from edgekube.apiserver.flowcontrol.flow_schemas import (
     FlowSchema,
@@ -20,7 +21,6 @@ from edgekube.apiserver.flowcontrol.flow_schemas import (
     schema_of,
 )
 from edgekube.apiserver.flowcontrol.queueset import QueueSet
-from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.metrics import MetricFamily, Sample
 

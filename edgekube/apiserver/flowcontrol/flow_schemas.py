@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil
 
-from edgekube.api.wildcards import matches_url, matches_value
-from edgekube.apiserver.authn.user import SERVICE_ACCOUNT_PREFIX, User
-from edgekube.apiserver.authz import AccessRequest
+from edgekube.api.helpers.wildcards import matches_url, matches_value
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.user import SERVICE_ACCOUNT_PREFIX, User
 from edgekube.apiserver.flowcontrol.queueset import QueuingConfig
 from edgekube.lib.json_types import JsonObject
 

@@ -13,8 +13,8 @@ from datetime import datetime, timedelta
 
 from edgekube.api.kinds.networking_v1 import IP_ADDRESSES
 from edgekube.api.resource import Durability, Key
-from edgekube.apiserver.codec import encode
-from edgekube.apiserver.ipallocator.service_fields import addresses_of
+from edgekube.apiserver.base.codec import encode
+from edgekube.apiserver.registry.service_fields import addresses_of
 from edgekube.apiserver.registry.storage import ObjectStorage
 from edgekube.lib.clock import format_time, parse_datetime
 from edgekube.lib.json_types import JsonObject

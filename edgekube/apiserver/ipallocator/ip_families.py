@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from edgekube.apiserver.ipallocator.cluster_ips import family_of
-from edgekube.apiserver.ipallocator.service_fields import HEADLESS
+from edgekube.apiserver.registry.service_fields import HEADLESS
 from edgekube.lib.json_types import JsonObject
 
 DUAL_STACK = ("IPv4", "IPv6")

@@ -15,13 +15,13 @@ import msgspec
 
 from edgekube.api.errors import AlreadyExists, Expired, NotFound, StatusError
 from edgekube.api.kinds.networking_v1 import IP_ADDRESSES, SERVICE_CIDRS
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.request_info import RequestTarget
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.ipallocator.cluster_ips import DEFAULT_CIDR, ClusterIpAllocator, Network
 from edgekube.apiserver.registry.registry import Registry
 from edgekube.apiserver.registry.subresource_strategy import STATUS
 from edgekube.apiserver.registry.write_request import WriteRequest
-from edgekube.apiserver.request_info import RequestTarget
-from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import StoreUnavailable

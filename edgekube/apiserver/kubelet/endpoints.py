@@ -4,14 +4,14 @@ from collections.abc import Awaitable, Callable, Mapping
 
 import msgspec
 
-from edgekube.api.conditions import is_condition_true
 from edgekube.api.errors import NotFound, ServiceUnavailable
-from edgekube.apiserver.authn.user import MASTERS, User
-from edgekube.apiserver.handler import ApiHandler
+from edgekube.api.helpers.conditions import is_condition_true
+from edgekube.apiserver.base.request import Request, Response
+from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.discovery.non_resource_paths import metrics_response
+from edgekube.apiserver.endpoints.handler import ApiHandler
 from edgekube.apiserver.kubelet import metrics
-from edgekube.apiserver.non_resource_paths import metrics_response
-from edgekube.apiserver.request import Request, Response
-from edgekube.lib.decoding import decode_json
+from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
 
 SERVER_USER = User("system:apiserver", (MASTERS,))

@@ -8,9 +8,9 @@ from aiohttp import web
 from multidict import CIMultiDict
 
 from edgekube.api.errors import ServiceUnavailable
-from edgekube.apiserver.request_filters import InFlightRequest
+from edgekube.apiserver.endpoints.request_filters import InFlightRequest
 from edgekube.apiserver.streams.node_data import status_error
-from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.transport.base import (
     ERROR,
     NODE_CHECKS,

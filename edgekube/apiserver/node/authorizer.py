@@ -7,12 +7,12 @@ import msgspec
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
 from edgekube.api.kinds.core_v1 import EVENTS, PODS
 from edgekube.api.kinds.storage_v1 import VOLUME_ATTACHMENTS
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.authz import AccessRequest
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.node.identity import node_of
 from edgekube.apiserver.node.pod_references import PodReferenceCache
 from edgekube.apiserver.node.quota import is_request_of
-from edgekube.apiserver.watch_caches import WatchCaches
 
 LEASE_NAMESPACE = "kube-node-lease"
 READ = frozenset({"get", "list", "watch"})

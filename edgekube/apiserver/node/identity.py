@@ -1,6 +1,6 @@
 """Node identity: which user is which node (pkg/auth/nodeidentifier in Kubernetes)."""
 
-from edgekube.apiserver.authn.user import AUTHENTICATED, User
+from edgekube.apiserver.base.user import AUTHENTICATED, User
 
 NODES = "system:nodes"
 PREFIX = "system:node:"

@@ -2,17 +2,17 @@
 
 import msgspec
 
-from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
-from edgekube.api.pod_references import (
+from edgekube.api.helpers.pod_references import (
     persistent_volume_secrets,
     pod_claims,
     pod_config_map_names,
     pod_secret_names,
     projected_sources,
 )
+from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
 from edgekube.api.selectors import FieldMatcher, FieldTerm
 from edgekube.api.types import core_v1
-from edgekube.apiserver.watch_caches import WatchCaches
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 
 Reference = tuple[str, str, str]
 """Plural, namespace, name."""

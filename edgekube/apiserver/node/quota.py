@@ -8,11 +8,11 @@ import msgspec
 
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.selectors import FieldMatcher, FieldTerm
-from edgekube.apiserver.admission.base import Attributes
+from edgekube.apiserver.base.admission import Attributes
 from edgekube.apiserver.cache.entry import CacheEntry
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.node.identity import PREFIX, node_of
 from edgekube.apiserver.node.report_limits import is_mirror
-from edgekube.apiserver.watch_caches import WatchCaches
 
 MAX_MIRROR_PODS, MAX_CERTIFICATE_REQUESTS = 32, 8
 WRITE_SECONDS = 60.0

@@ -4,10 +4,10 @@ import asyncio
 
 import msgspec
 
-from edgekube.api.annotations import MIRROR_ANNOTATION
-from edgekube.api.devices import INVENTORY_ANNOTATION
+from edgekube.api.edge.devices import INVENTORY_ANNOTATION
+from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES, PERSISTENT_VOLUME_CLAIMS, PODS
-from edgekube.apiserver.admission.base import Attributes
+from edgekube.apiserver.base.admission import Attributes
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.rate_limit import TokenBucket
 

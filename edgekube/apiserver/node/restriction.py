@@ -5,16 +5,16 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 import msgspec
 
-from edgekube.api import budgets
-from edgekube.api.annotations import MIRROR_ANNOTATION
-from edgekube.api.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
-from edgekube.api.cut_off import CUT_OFF
+from edgekube.api import names
+from edgekube.api.edge import budgets
+from edgekube.api.edge.boards import ANNOTATIONS, LINK_ANNOTATION, SIGNER
+from edgekube.api.edge.offline_policy import CUT_OFF
+from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
+from edgekube.api.helpers.node_labels import HOSTNAME, forbidden_labels
 from edgekube.api.kinds.core_v1 import NODES, PODS
-from edgekube.api.node_labels import HOSTNAME, forbidden_labels
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.types import core_v1
-from edgekube.api.validation import names
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.apiserver.node.identity import PREFIX, node_of
 from edgekube.apiserver.node.pod_references import pod_references
 from edgekube.apiserver.node.report_limits import BroadcastBudgets, check_report

@@ -9,13 +9,13 @@ from collections.abc import AsyncIterator
 import msgspec
 
 from edgekube.api.errors import Forbidden
+from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.kinds.core_v1 import PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS
 from edgekube.api.kinds.storage_v1 import CSI_DRIVERS
-from edgekube.api.pod_references import pod_claims
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.types import core_v1
-from edgekube.apiserver.admission.base import ObjectReader
-from edgekube.apiserver.authn.user import User
+from edgekube.apiserver.base.admission import ObjectReader
+from edgekube.apiserver.base.user import User
 from edgekube.apiserver.node.identity import node_of
 from edgekube.lib.json_types import JsonObject
 

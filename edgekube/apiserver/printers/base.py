@@ -6,9 +6,9 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
-from edgekube.apiserver.label_selector_text import selector_text
+from edgekube.apiserver.base.label_selector_text import selector_text
 from edgekube.lib.clock import parse_datetime
-from edgekube.lib.duration import format_age
+from edgekube.lib.formats.duration import format_age
 from edgekube.lib.json_types import JsonObject
 
 NONE = "<none>"

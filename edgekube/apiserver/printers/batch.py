@@ -18,7 +18,7 @@ from edgekube.apiserver.printers.base import (
     status,
 )  # fmt: skip
 from edgekube.lib.clock import parse_datetime
-from edgekube.lib.duration import format_age
+from edgekube.lib.formats.duration import format_age
 from edgekube.lib.json_types import JsonObject
 
 WIDE = ("Containers", "Images", "Selector")

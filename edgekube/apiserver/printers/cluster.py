@@ -16,7 +16,7 @@ from edgekube.apiserver.printers.base import (
     spec,
     status,
 )
-from edgekube.lib.duration import format_age
+from edgekube.lib.formats.duration import format_age
 from edgekube.lib.json_types import JsonObject
 
 

@@ -4,8 +4,8 @@ from datetime import datetime
 from types import GenericAlias
 from typing import Any, NamedTuple, TypedDict, cast
 
-from edgekube.api.node_conditions import NODE_NOT_READY
-from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.edge.node_conditions import NODE_NOT_READY
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types.meta_v1 import ObjectMeta
 from edgekube.apiserver.printers.base import (
     AGE,

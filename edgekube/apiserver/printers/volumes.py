@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Any
 
-from edgekube.api.annotations import STORAGE_CLASS_ANNOTATION
+from edgekube.api.helpers.annotations import STORAGE_CLASS_ANNOTATION
 from edgekube.apiserver.printers.base import AGE, UNSET, Printer, age, columns, name, spec, status
 from edgekube.lib.json_types import JsonObject
 

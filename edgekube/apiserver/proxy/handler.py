@@ -15,22 +15,22 @@ from aiohttp import ClientError, ClientResponse, ClientSession, ClientTimeout, T
 from multidict import CIMultiDict
 
 from edgekube.api.errors import BadRequest, NotFound, ServiceUnavailable
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.core_v1 import PODS
-from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key
-from edgekube.apiserver.admission.connect import connect
 from edgekube.apiserver.authn.authenticator import PROTOCOLS_HEADER, TOKEN_SUBPROTOCOL
-from edgekube.apiserver.handler import ApiHandler, access_of
+from edgekube.apiserver.base.request import Request
+from edgekube.apiserver.base.request_info import RequestInfo, not_served, parse_path
+from edgekube.apiserver.dialer.service_dialer import Endpoint, ServiceDialer
+from edgekube.apiserver.endpoints.connect_admission import connect
+from edgekube.apiserver.endpoints.handler import ApiHandler, access_of
+from edgekube.apiserver.endpoints.request_filters import InFlightRequest
 from edgekube.apiserver.kubelet import logs
 from edgekube.apiserver.kubelet.endpoints import KubeletEndpoints
 from edgekube.apiserver.proxy.link_rewriter import PAGE_LIMIT, LinkRewriter
-from edgekube.apiserver.proxy.service_dialer import Endpoint, ServiceDialer
 from edgekube.apiserver.proxy.tunnel import tunnel
-from edgekube.apiserver.request import Request
-from edgekube.apiserver.request_filters import InFlightRequest
-from edgekube.apiserver.request_info import RequestInfo, not_served, parse_path
 from edgekube.apiserver.serving.upgrade import requested_protocol
-from edgekube.lib.hosts import url_host
+from edgekube.lib.net.hosts import url_host
 
 log = logging.getLogger(__name__)
 

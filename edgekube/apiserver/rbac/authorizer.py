@@ -16,11 +16,11 @@ from edgekube.api.types.rbac_v1 import (
     RoleRef,
     Subject,
 )
-from edgekube.apiserver.authn.user import SERVICE_ACCOUNT_PREFIX, User
-from edgekube.apiserver.authz import AccessRequest
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.apiserver.base.user import SERVICE_ACCOUNT_PREFIX, User
 from edgekube.apiserver.cache.entry import CacheEntry
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.rbac.rules import allows
-from edgekube.apiserver.watch_caches import WatchCaches
 
 Rules = tuple[PolicyRule, ...]
 

@@ -7,9 +7,9 @@ import msgspec
 from edgekube.api.errors import NotFound
 from edgekube.api.kinds.rbac_v1 import GROUP
 from edgekube.api.types.rbac_v1 import PolicyRule, RoleRef
-from edgekube.apiserver.admission.base import Attributes
-from edgekube.apiserver.authn.user import MASTERS
-from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.user import MASTERS
 from edgekube.apiserver.rbac.authorizer import RbacAuthorizer
 from edgekube.apiserver.rbac.rules import count_permissions, describe, uncovered_rules
 

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
 
+from edgekube.api.helpers.wildcards import matches_url, matches_value
 from edgekube.api.types.rbac_v1 import PolicyRule
-from edgekube.api.wildcards import matches_url, matches_value
-from edgekube.apiserver.authz import AccessRequest
+from edgekube.apiserver.base.authorization import AccessRequest
 
 ALL = "*"
 LONG_WORD = 256

@@ -12,8 +12,8 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from edgekube.api.resource import Key
+from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.registry import errors
-from edgekube.apiserver.request_info import RequestTarget
 from edgekube.store.base import RevisionMismatch
 
 T = TypeVar("T")

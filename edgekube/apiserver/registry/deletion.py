@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from edgekube.api.errors import BadRequest, Cause, Invalid
-from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import AnyResource
 from edgekube.lib.clock import format_time, parse_datetime
 from edgekube.lib.json_types import JsonObject

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 
 from edgekube.api.errors import AlreadyExists, BadRequest, Cause, Conflict, Invalid, NotFound
+from edgekube.api.field_errors import RATCHETED
 from edgekube.api.resource import AnyResource
-from edgekube.api.validation.field_errors import RATCHETED
 
 MODIFIED = "the object has been modified; please apply your changes to the latest version and try again"
 

@@ -1,7 +1,7 @@
 """How large and how deeply nested a stored object may be: small requests could otherwise make it grow without end."""
 
 from edgekube.api.errors import BadRequest, RequestEntityTooLarge
-from edgekube.lib.decoding import is_nested_deeper
+from edgekube.lib.formats.decoding import is_nested_deeper
 
 OBJECT_BYTES = 3 * 1024 * 1024
 """Bytes of JSON, as many as a request's body may have."""

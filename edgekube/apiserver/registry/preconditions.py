@@ -2,10 +2,10 @@
 
 from edgekube.api.errors import BadRequest, Cause
 from edgekube.api.resource import AnyResource
+from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.registry import errors
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.storage import StoredObject
-from edgekube.apiserver.request_info import RequestTarget
 from edgekube.lib.json_types import JsonObject
 
 NEED_RESOURCE_VERSION = frozenset({

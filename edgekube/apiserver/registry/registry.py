@@ -15,14 +15,15 @@ from edgekube.api.custom_resources import CustomKind
 from edgekube.api.errors import BadRequest, Cause, NotFound, StatusError
 from edgekube.api.resource import Durability, Key
 from edgekube.api.schema import Normalised
-from edgekube.apiserver.admission.base import AdmissionChain, Attributes
+from edgekube.apiserver.base.admission import AdmissionChain, Attributes
+from edgekube.apiserver.base.codec import Codec, encode
+from edgekube.apiserver.base.request_info import RequestTarget
 from edgekube.apiserver.cache import with_revision
-from edgekube.apiserver.codec import Codec, encode
-from edgekube.apiserver.field_manager import FieldManager
 from edgekube.apiserver.registry import deletion, errors, metadata
 from edgekube.apiserver.registry.conflict_retry import ConflictRetry
 from edgekube.apiserver.registry.deletion import DeleteOptions
 from edgekube.apiserver.registry.derived_writes import may_be_deferred
+from edgekube.apiserver.registry.field_manager import FieldManager
 from edgekube.apiserver.registry.object_limits import check_object
 from edgekube.apiserver.registry.preconditions import (
     check_identity,
@@ -34,9 +35,8 @@ from edgekube.apiserver.registry.storage import ObjectStorage, StoredObject
 from edgekube.apiserver.registry.strategy import durability_of, finish_create, prepare_create, strategy_of
 from edgekube.apiserver.registry.subresource_strategy import WHOLE_OBJECT, SubresourceStrategy
 from edgekube.apiserver.registry.uids import UidGenerator
+from edgekube.apiserver.registry.versions import VersionRegistry
 from edgekube.apiserver.registry.write_request import WriteRequest, WriteResult
-from edgekube.apiserver.request_info import RequestTarget
-from edgekube.apiserver.versions import VersionRegistry
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 from edgekube.store.base import KeyExists, RevisionMismatch

@@ -9,9 +9,9 @@ import msgspec
 from edgekube.api.kinds.core_v1 import EVENTS
 from edgekube.api.resource import AnyResource, Durability, Key
 from edgekube.apiserver.cache import CacheEntry, with_revision
+from edgekube.apiserver.cache.store_keys import path_of
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.event_retention import EventRetention
-from edgekube.apiserver.registry.store_keys import path_of
-from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.store.base import KeyExists, Record, RevisionMismatch

@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from edgekube.api.defaults.pod import pod_level_resources
-from edgekube.api.qos import qos_class
+from edgekube.api.helpers.qos import qos_class
 from edgekube.api.resource import AnyResource, Durability
-from edgekube.apiserver.registry import claims, leases, pods, services, workloads
+from edgekube.apiserver.registry.strategies import claims, leases, pods, services, workloads
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from edgekube.api import validation
 from edgekube.api.errors import Cause
 from edgekube.api.resource import AnyResource, Durability
-from edgekube.apiserver.registry.certificates import prepare_approval, prepare_csr_status
-from edgekube.apiserver.registry.pods import prepare_ephemeral, prepare_resize
+from edgekube.apiserver.registry.strategies.certificates import prepare_approval, prepare_csr_status
+from edgekube.apiserver.registry.strategies.pods import prepare_ephemeral, prepare_resize
 from edgekube.apiserver.registry.strategy import durability_of, prepare_status, prepare_update, strategy_of
 from edgekube.lib.json_types import JsonObject
 

@@ -5,9 +5,9 @@ import msgspec
 from edgekube.api.kinds.coordination_v1 import LEASES
 from edgekube.api.resource import Durability
 from edgekube.api.scheme import Scheme
-from edgekube.apiserver.codec import encode
-from edgekube.apiserver.registry.leases import NODE_LEASES, renew_if_held
-from edgekube.apiserver.registry.store_keys import prefix_of
+from edgekube.apiserver.base.codec import encode
+from edgekube.apiserver.cache.store_keys import prefix_of
+from edgekube.apiserver.registry.strategies.leases import NODE_LEASES, renew_if_held
 from edgekube.lib.clock import utcnow
 from edgekube.store.base import Record
 from edgekube.store.volatile import VolatileKeys

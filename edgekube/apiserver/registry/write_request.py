@@ -6,10 +6,10 @@ from functools import partial
 import msgspec
 
 from edgekube.api.errors import Cause
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.offload import Offload
-from edgekube.apiserver.request_info import RequestTarget
-from edgekube.apiserver.versions import ServedVersion
+from edgekube.apiserver.base.offload import Offload
+from edgekube.apiserver.base.request_info import RequestTarget
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.registry.versions import ServedVersion
 from edgekube.lib.json_types import JsonObject
 
 

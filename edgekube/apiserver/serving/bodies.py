@@ -8,9 +8,9 @@ from contextlib import ExitStack, contextmanager
 from aiohttp import web
 
 from edgekube.api.errors import BadRequest, RequestEntityTooLarge, Timeout, TooManyRequests
-from edgekube.apiserver.authn.user import ANONYMOUS, User
-from edgekube.apiserver.request_filters import REQUEST_TIMEOUT_SECONDS
-from edgekube.lib.metered_server import renew_allowance
+from edgekube.apiserver.base.user import ANONYMOUS, User
+from edgekube.apiserver.endpoints.request_filters import REQUEST_TIMEOUT_SECONDS
+from edgekube.lib.net.metered_server import renew_allowance
 
 MAX_BODY_BYTES = 3 * 1024 * 1024
 """The same limit as kube-apiserver's MaxRequestBodyBytes."""

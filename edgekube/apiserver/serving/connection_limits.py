@@ -5,8 +5,8 @@ import resource
 import socket
 import sys
 
-from edgekube.apiserver.authn.user import ANONYMOUS, User
-from edgekube.lib.connection_limit import FairConnectionLimit, network_of, shut_down
+from edgekube.apiserver.base.user import ANONYMOUS, User
+from edgekube.lib.net.connection_limit import FairConnectionLimit, network_of, shut_down
 
 STRANGERS_CONNECTIONS = 256
 """Connections on which nobody was authenticated yet, of all addresses together; TLS may hold 0.6 MB for each."""

@@ -6,8 +6,8 @@ from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
-from edgekube.apiserver.authn.user import User
-from edgekube.apiserver.request import REPEATABLE_PARAMETER, Request
+from edgekube.apiserver.base.request import REPEATABLE_PARAMETER, Request
+from edgekube.apiserver.base.user import User
 
 VALUE_SEPARATOR = "\n"
 """Separates the values of a repeated header. A header value cannot contain it."""

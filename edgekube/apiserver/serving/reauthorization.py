@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from edgekube.api.errors import Forbidden, Unauthorized
 from edgekube.apiserver.authn.authenticator import AuthenticatorChain, Credentials, credentials_of
 from edgekube.apiserver.authn.impersonation import impersonated_user
-from edgekube.apiserver.authn.user import ANONYMOUS
-from edgekube.apiserver.authz import AccessRequest, AuthorizerChain
-from edgekube.apiserver.handler import access_of
-from edgekube.apiserver.request import Events, Response
-from edgekube.apiserver.request_info import parse_path
+from edgekube.apiserver.base.authorization import AccessRequest, AuthorizerChain
+from edgekube.apiserver.base.request import Events, Response
+from edgekube.apiserver.base.request_info import parse_path
+from edgekube.apiserver.base.user import ANONYMOUS
+from edgekube.apiserver.cache.watch_stream import close
+from edgekube.apiserver.endpoints.handler import access_of
 from edgekube.apiserver.serving.parsing import RequestHead
-from edgekube.apiserver.watch_stream import close
 from edgekube.lib.aio import abort
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.time_budget import TimeBudget

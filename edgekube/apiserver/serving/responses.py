@@ -14,8 +14,8 @@ from typing import Any
 from aiohttp import web
 from multidict import CIMultiDict
 
-from edgekube.apiserver.request import Events, Response
-from edgekube.apiserver.watch_stream import WatchStream
+from edgekube.apiserver.base.request import Events, Response
+from edgekube.apiserver.cache.watch_stream import WatchStream
 from edgekube.lib.aio import abort
 from edgekube.lib.time_budget import TimeBudget
 

@@ -16,19 +16,19 @@ from msgspec.structs import replace
 from edgekube.api.errors import RequestEntityTooLarge, StatusError, Timeout, Unauthorized
 from edgekube.apiserver.authn.authenticator import AuthenticatorChain, credentials_of
 from edgekube.apiserver.authn.impersonation import impersonated_user, is_impersonating
-from edgekube.apiserver.authn.user import ANONYMOUS, User
-from edgekube.apiserver.handler import ApiHandler, failure
-from edgekube.apiserver.metrics import RequestMetrics
-from edgekube.apiserver.request import Events, Request, Response
-from edgekube.apiserver.request_filters import REQUEST_TIMEOUT_SECONDS
+from edgekube.apiserver.base.metrics import RequestMetrics
+from edgekube.apiserver.base.request import Events, Request, Response
+from edgekube.apiserver.base.user import ANONYMOUS, User
+from edgekube.apiserver.cache.watch_stream import close
+from edgekube.apiserver.endpoints.handler import ApiHandler, failure
+from edgekube.apiserver.endpoints.request_filters import REQUEST_TIMEOUT_SECONDS
 from edgekube.apiserver.serving import responses, websocket
 from edgekube.apiserver.serving.bodies import BodyReader
 from edgekube.apiserver.serving.connection_limits import ConnectionLimits
 from edgekube.apiserver.serving.parsing import RequestHead, join_headers, parse_target
 from edgekube.apiserver.serving.reauthorization import Reauthorizer, action_of
-from edgekube.apiserver.watch_stream import close
 from edgekube.lib.aio import abort
-from edgekube.lib.metered_server import MeteredServer, end_backpressure, renew_allowance
+from edgekube.lib.net.metered_server import MeteredServer, end_backpressure, renew_allowance
 
 MAX_HEAD_BYTES = 320 * 1024
 """The limit on a request line and its headers together, and on requests that a client sends ahead."""

@@ -15,7 +15,7 @@ from aiohttp import web
 
 from edgekube.api.errors import BadRequest
 from edgekube.apiserver.authn.authenticator import TOKEN_SUBPROTOCOL
-from edgekube.apiserver.request import Events
+from edgekube.apiserver.base.request import Events
 from edgekube.apiserver.serving.upgrade import requested_protocol
 
 BINARY, BASE64 = "binary.k8s.io", "base64.binary.k8s.io"

@@ -3,7 +3,7 @@
 import msgspec
 
 from edgekube.api.errors import StatusError, from_tree
-from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.transport.base import ERROR, STDOUT, Stream
 
 

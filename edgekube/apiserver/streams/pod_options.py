@@ -2,10 +2,10 @@
 
 from multidict import MultiMapping
 
-from edgekube.api.annotations import DEFAULT_CONTAINER_ANNOTATION
 from edgekube.api.errors import BadRequest
+from edgekube.api.helpers.annotations import DEFAULT_CONTAINER_ANNOTATION
 from edgekube.api.types import core_v1
-from edgekube.apiserver.request import truthy
+from edgekube.apiserver.base.request import truthy
 from edgekube.transport.base import StreamRequest
 
 

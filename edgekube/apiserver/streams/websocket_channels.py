@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import WSMsgType, web
 
 from edgekube.api.errors import InternalError
-from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.transport.base import ERROR, RESIZE, STDIN, Stream, StreamClosed
 
 V5 = "v5.channel.k8s.io"

@@ -7,7 +7,7 @@ from edgekube.board.base import PreflightFailure
 from edgekube.board.checks.inputs import CheckInputs
 from edgekube.board.listeners import listening_process
 from edgekube.board.system_files import read
-from edgekube.lib.hosts import socket_family
+from edgekube.lib.net.hosts import socket_family
 
 TIMEOUT_SECONDS = 3.0
 RESOLV_CONF = "/etc/resolv.conf"

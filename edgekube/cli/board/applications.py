@@ -4,8 +4,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from edgekube.api import boards
-from edgekube.api.join_codes import normalized, printable
+from edgekube.api.edge import boards
+from edgekube.api.edge.join_codes import normalized, printable
 from edgekube.cli.parsing import UsageError
 from edgekube.cli.session import Session
 

@@ -3,9 +3,9 @@
 import argparse
 import time
 
-from edgekube.api import boards
+from edgekube.api.edge import boards
+from edgekube.api.edge.join_codes import ALPHABET, PIN_LENGTH, is_code, normalized, pin_proof
 from edgekube.api.errors import NotFound
-from edgekube.api.join_codes import ALPHABET, PIN_LENGTH, is_code, normalized, pin_proof
 from edgekube.cli.board.applications import (
     REQUESTS,
     Application,
@@ -14,9 +14,9 @@ from edgekube.cli.board.applications import (
     choose,
     list_applications,
 )
+from edgekube.cli.cluster.token import authority_hash
 from edgekube.cli.parsing import UsageError, node_name, timeout
 from edgekube.cli.session import Session, open_server_session
-from edgekube.cli.token import authority_hash
 
 SIGNING_SECONDS, POLL_SECONDS = 15.0, 0.25
 

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from edgekube.cli.parsing import UsageError, node_name
-from edgekube.lib.files import read_user_text
+from edgekube.lib.filesystem.files import read_user_text
 from edgekube.provision import bundle
 from edgekube.provision.firmware.card import CardSettings
 from edgekube.provision.firmware.wifi import Wifi
@@ -137,14 +137,14 @@ def _role(options: argparse.Namespace) -> str:
     if options.token_file or options.insecure_join:
         return "agent"
     if options.role or options.server:
-        from edgekube.app.joining.trust import TOKEN_REQUIRED  # noqa: PLC0415 - loads the API's types
+        from edgekube.joining.trust import TOKEN_REQUIRED  # noqa: PLC0415 - loads the API's types
 
         raise UsageError(TOKEN_REQUIRED)
     return ""
 
 
 def _token(file: Path) -> str:
-    from edgekube.app.joining.tokens import JoinToken  # noqa: PLC0415 - loads the API's types
+    from edgekube.security.join_tokens import JoinToken  # noqa: PLC0415 - loads the API's types
 
     return str(JoinToken.read(file))
 

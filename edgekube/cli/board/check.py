@@ -2,7 +2,7 @@
 
 import argparse
 
-from edgekube.cli import changes, doctor
+from edgekube.cli.machine import changes, doctor
 
 
 def add(parser: argparse.ArgumentParser) -> None:

@@ -4,9 +4,9 @@ import argparse
 import sys
 from typing import Any
 
-from edgekube.api import boards
+from edgekube.api.edge import boards
+from edgekube.api.edge.join_codes import printable
 from edgekube.api.errors import Forbidden
-from edgekube.api.join_codes import printable
 from edgekube.cli.board.applications import Application, list_applications
 from edgekube.cli.output import as_json, as_yaml, print_table
 from edgekube.cli.session import open_server_session

@@ -89,7 +89,7 @@ def _prepare_board(options: argparse.Namespace) -> None:
     if not sys.platform.startswith("linux"):
         raise UsageError("name the card's boot partition, such as /Volumes/bootfs or E:\\")
     if not options.root and not options.dry_run:
-        from edgekube.cli.machine import need_root  # noqa: PLC0415 - Linux only
+        from edgekube.cli.machine.host import need_root  # noqa: PLC0415 - Linux only
 
         need_root("board", "prepare")
     root = options.root or Path("/")

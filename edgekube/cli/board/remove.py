@@ -3,11 +3,11 @@
 import argparse
 import contextlib
 
-from edgekube.api.boards import KEY_ANNOTATION, TOKEN_ANNOTATION
+from edgekube.api.edge.boards import KEY_ANNOTATION, TOKEN_ANNOTATION
 from edgekube.api.errors import Forbidden, NotFound
+from edgekube.cli.cluster.token import SECRETS
 from edgekube.cli.parsing import UsageError, node_name
 from edgekube.cli.session import Session, open_server_session
-from edgekube.cli.token import SECRETS
 
 
 def add(parser: argparse.ArgumentParser) -> None:

@@ -9,7 +9,7 @@ from edgekube.board.boot_folder import find_boot_folder
 from edgekube.board.system_files import SystemFiles
 from edgekube.cli.board.prepare import carry_out
 from edgekube.cli.hints import program
-from edgekube.cli.machine import need_root
+from edgekube.cli.machine.host import need_root
 from edgekube.cli.parsing import UsageError, timeout
 from edgekube.provision.firmware import catalog, running, trial_gate
 from edgekube.provision.firmware import trial as trials

@@ -13,10 +13,10 @@ from typing import Any
 
 import msgspec
 
+from edgekube.api.edge.node_conditions import NODE_NOT_READY
 from edgekube.api.errors import Forbidden
 from edgekube.api.kinds.edgekube_v1 import Board, BoardProblem, WorkloadProblem
-from edgekube.api.node_conditions import NODE_NOT_READY
-from edgekube.cli.doctor_fleet import check_servers
+from edgekube.cli.cluster.doctor_fleet import check_servers
 from edgekube.cli.session import Session
 from edgekube.cli.status.report import Count, Problem, StatusReport
 from edgekube.dashboards.remedies import STATES

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from edgekube.api.errors import Forbidden, NotFound, StatusError, Unauthorized
 from edgekube.cli.status.report import Problem
 from edgekube.client.errors import Unreachable
-from edgekube.lib import hosts
+from edgekube.lib.net import hosts
 
 CHECK_SERVER = "sudo edgekube status --local"
 # The verification errors of OpenSSL, from its x509_vfy.h.

@@ -5,18 +5,19 @@ import time
 from pathlib import Path
 
 from edgekube import __version__
-from edgekube.app import installation, preflight, sandbox, supervisor
-from edgekube.app.joining import installed_trust, join_status
-from edgekube.app.options import UpOptions
-from edgekube.app.paths import AgentPaths, ServerPaths
 from edgekube.board.base import PreflightFailure
 from edgekube.board.preflight import Depth
-from edgekube.cli import service_flags
-from edgekube.cli.cluster_flags import add_cluster, existing_cluster
-from edgekube.cli.machine import need_root
+from edgekube.cli.machine import service_flags
+from edgekube.cli.machine.cluster_flags import add_cluster, existing_cluster
+from edgekube.cli.machine.host import need_root
 from edgekube.cli.status.report import Problem, StatusReport
-from edgekube.lib.duration import format_age
+from edgekube.config.options import UpOptions
+from edgekube.config.paths import AgentPaths, ServerPaths
+from edgekube.joining import installed_trust
+from edgekube.joining import status as join_status
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.duration import format_age
+from edgekube.machine import installation, preflight, sandbox, supervisor
 from edgekube.provision import fixed_settings, settings, systemd, units
 from edgekube.provision.install import ObservedServices, outdated_units
 from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from urllib.parse import parse_qsl, urlsplit
 
 from edgekube.cloud.base import BadCloudConfig, CloudError
-from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 
 T = TypeVar("T")
 TIMEOUT_SECONDS = 30

@@ -11,13 +11,13 @@ import base64
 import logging
 from collections.abc import Iterator
 
-from edgekube.api import boards, join_tokens
-from edgekube.api.boards import JOIN_USER, KEY_ANNOTATION, SERIAL_ANNOTATION, SIGNER, board_identity
+from edgekube.api.edge import boards, join_tokens
+from edgekube.api.edge.boards import JOIN_USER, KEY_ANNOTATION, SERIAL_ANNOTATION, SIGNER, board_identity
+from edgekube.api.edge.join_tokens import USED_BY, TokenTerms
 from edgekube.api.errors import Invalid, NotFound
-from edgekube.api.join_tokens import USED_BY, TokenTerms
+from edgekube.api.helpers.node_labels import HOSTNAME
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds.certificates_v1 import CERTIFICATE_SIGNING_REQUESTS
-from edgekube.api.node_labels import HOSTNAME
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import certificates_v1 as certificates
 from edgekube.api.types import core_v1, meta_v1

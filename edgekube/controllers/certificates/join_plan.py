@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from edgekube.api.boards import KEY_ANNOTATION, SERIAL_ANNOTATION
+from edgekube.api.edge.boards import KEY_ANNOTATION, SERIAL_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.controllers.certificates import signers
 

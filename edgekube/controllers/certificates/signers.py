@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
-from edgekube.api.boards import SIGNER
+from edgekube.api.edge.boards import SIGNER
 from edgekube.api.types.certificates_v1 import CertificateSigningRequest, CertificateSigningRequestStatus
 
 API_CLIENT = "kubernetes.io/kube-apiserver-client"

@@ -2,12 +2,12 @@
 
 from typing import Any
 
+from edgekube.api.helpers.csi import CLOUD_DRIVER, DEVICE_PATHS
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import storage_v1
 from edgekube.cloud.base import CloudError, VolumeProvider
-from edgekube.control.csi import CLOUD_DRIVER, DEVICE_PATHS
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter, metadata_patch
 from edgekube.controllers.cloud.load_balancers import IdleReconciler

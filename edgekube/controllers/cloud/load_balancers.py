@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import msgspec
 
-from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
-from edgekube.api.endpoint_slices import service_keys
 from edgekube.api.errors import NotFound
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.api.helpers.endpoint_slices import service_keys
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.resource import Key, key_of

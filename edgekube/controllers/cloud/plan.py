@@ -6,10 +6,10 @@ from hashlib import blake2b
 from ipaddress import ip_address, ip_network
 from typing import Any
 
-from edgekube.api.annotations import ANNOUNCED_BY_ANNOTATION
-from edgekube.api.machine_ports import MACHINE_PORTS
+from edgekube.api.edge.machine_ports import MACHINE_PORTS
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
-from edgekube.api.validation.service_traffic import SOURCE_RANGES
+from edgekube.api.validation.networking.service_traffic import SOURCE_RANGES
 from edgekube.cloud.base import CloudNode, LoadBalancer, LoadBalancerStatus
 from edgekube.control.writer import metadata_patch
 from edgekube.controllers.nodes.health import is_node_ready

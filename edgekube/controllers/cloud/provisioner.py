@@ -4,14 +4,14 @@ Cloud volumes for claims of the provisioner cloud.edgekube.io (what CSI's extern
 A disk costs money, so some object answers for it at every instant: first the claim by a finalizer, then the volume.
 """
 
+from edgekube.api.helpers import persistent_volumes as rules
+from edgekube.api.helpers.csi import CLOUD_DRIVER
+from edgekube.api.helpers.persistent_volumes import Claim, Volume
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, meta_v1, storage_v1
 from edgekube.cloud.base import CloudError, CloudVolume, VolumeProvider, VolumeRequest
-from edgekube.control import persistent_volumes as rules
-from edgekube.control.csi import CLOUD_DRIVER
-from edgekube.control.persistent_volumes import Claim, Volume
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter, metadata_patch
 from edgekube.controllers.cloud.cloud_nodes import LABELS

@@ -8,12 +8,12 @@ from functools import partial
 import msgspec
 
 from edgekube.api import cron
+from edgekube.api.edge.offline_pods import pinned_node
 from edgekube.api.errors import AlreadyExists, StatusError
 from edgekube.api.kinds import batch_v1 as batch
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import batch_v1, meta_v1
-from edgekube.control.cut_off import pinned_node
 from edgekube.control.index import Index
 from edgekube.control.reconcile import Controller, TerminalError
 from edgekube.control.writer import ObjectWriter

@@ -4,9 +4,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from edgekube.api.helpers import taints
+from edgekube.api.helpers.node_affinity import matches_node
 from edgekube.api.types import apps_v1, core_v1, meta_v1
-from edgekube.control import taints
-from edgekube.control.node_affinity import matches_node
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 

@@ -4,8 +4,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.intstr import scaled
-from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 from edgekube.controllers.daemonset.daemon_pods import NodeFit, node_fit, target_node

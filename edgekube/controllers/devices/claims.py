@@ -1,12 +1,12 @@
 """ResourceClaim controller: frees the devices of pods that have ended (pkg/controller/resourceclaim)."""
 
+from edgekube.api.edge.resource_claims import FINALIZER, pod_resource_claims
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds.core_v1 import PODS
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
-from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import resource_v1
 from edgekube.control.reconcile import Controller
-from edgekube.control.resource_claims import FINALIZER, pod_resource_claims
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import get_controller_of

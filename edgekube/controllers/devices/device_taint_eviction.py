@@ -3,11 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator
 
-from edgekube.api.kinds.core_v1 import PODS
-from edgekube.api.kinds.resource_v1 import DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES
-from edgekube.api.resource import Key, key_of
-from edgekube.api.types import core_v1, resource_v1
-from edgekube.control.device_taints import (
+from edgekube.api.helpers.device_taints import (
     DeviceID,
     device_id,
     device_taints,
@@ -15,10 +11,14 @@ from edgekube.control.device_taints import (
     results_of,
     selects,
 )
-from edgekube.control.disruption_target import disruption_status
+from edgekube.api.helpers.disruption_target import disruption_status
+from edgekube.api.helpers.taints import NO_EXECUTE
+from edgekube.api.kinds.core_v1 import PODS
+from edgekube.api.kinds.resource_v1 import DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, resource_v1
 from edgekube.control.index import Index
 from edgekube.control.reconcile import Controller
-from edgekube.control.taints import NO_EXECUTE
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.devices.taint_rule_status import RuleEffect, is_settled, plan, would_evict

@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Iterator, Mapping
 
 from edgekube.api import quantity
-from edgekube.api.devices import CLASS_RESOURCE_PREFIX, SHARED_KINDS, class_name
+from edgekube.api.edge.devices import CLASS_RESOURCE_PREFIX, SHARED_KINDS, class_name
+from edgekube.api.edge.resource_claims import KIND_OF_RESOURCE
 from edgekube.api.types import core_v1, meta_v1, resource_v1
-from edgekube.control.resource_claims import KIND_OF_RESOURCE
 
 
 def extended_names(spec: core_v1.PodSpec) -> set[str]:

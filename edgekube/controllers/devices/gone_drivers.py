@@ -1,6 +1,6 @@
 """Deletes the ResourceSlices of DRA drivers that have left a node, as the kubelet does for its own node."""
 
-from edgekube.api.devices import DRIVER, GONE_DRIVERS_ANNOTATION
+from edgekube.api.edge.devices import DRIVER, GONE_DRIVERS_ANNOTATION
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.kinds.resource_v1 import RESOURCE_SLICES
 from edgekube.api.resource import Key, key_of

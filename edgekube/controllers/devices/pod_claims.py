@@ -5,20 +5,20 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from edgekube.api.errors import Forbidden, Invalid
-from edgekube.api.kinds.core_v1 import NODES, PODS
-from edgekube.api.kinds.resource_v1 import DEVICE_CLASSES, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS
-from edgekube.api.resource import Key, key_of
-from edgekube.api.types import core_v1, meta_v1, resource_v1
-from edgekube.control.index import Index
-from edgekube.control.node_affinity import matches_node, matches_node_selector
-from edgekube.control.reconcile import Controller
-from edgekube.control.resource_claims import (
+from edgekube.api.edge.resource_claims import (
     EXTENDED,
     are_claims_generated,
     generated_claim,
     pod_resource_claims,
 )
+from edgekube.api.errors import Forbidden, Invalid
+from edgekube.api.helpers.node_affinity import matches_node, matches_node_selector
+from edgekube.api.kinds.core_v1 import NODES, PODS
+from edgekube.api.kinds.resource_v1 import DEVICE_CLASSES, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, meta_v1, resource_v1
+from edgekube.control.index import Index
+from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import controller_reference

@@ -4,7 +4,7 @@ from typing import Annotated
 
 import msgspec
 
-from edgekube.api import devices
+from edgekube.api.edge import devices
 from edgekube.api.kinds.core_v1 import NODES
 from edgekube.api.kinds.resource_v1 import DEVICE_CLASSES, RESOURCE_CLAIMS, RESOURCE_SLICES
 from edgekube.api.resource import Key, key_of
@@ -13,7 +13,7 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import controller_reference
-from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 
 CLASSES = Key("", "")
 """The key of the DeviceClasses; all others are Nodes'."""

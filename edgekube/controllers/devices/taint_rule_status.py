@@ -3,10 +3,10 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
+from edgekube.api.helpers.device_taints import device_id, device_tolerations, results_of, selects
+from edgekube.api.helpers.taints import NO_EXECUTE
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, resource_v1
-from edgekube.control.device_taints import device_id, device_tolerations, results_of, selects
-from edgekube.control.taints import NO_EXECUTE
 from edgekube.controllers.nodes.taint_eviction import evict_at
 
 IN_PROGRESS = "EvictionInProgress"

@@ -4,14 +4,14 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
+from edgekube.api.helpers.selectors import matches
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import policy_v1 as policy
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, policy_v1
 from edgekube.control.index import Index, namespace_of
-from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.reconcile import Controller
-from edgekube.control.selectors import matches
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.disruption.expected_scale import ExpectedScale, ScaleFinder, UnknownScale

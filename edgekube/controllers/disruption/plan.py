@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from edgekube.api.conditions import find_condition
+from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.intstr import scaled
 from edgekube.api.types import core_v1, meta_v1, policy_v1
 from edgekube.controllers.pods import ready_since

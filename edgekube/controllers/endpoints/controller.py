@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, service_keys
 from edgekube.api.errors import AlreadyExists
+from edgekube.api.helpers.endpoint_slices import MANAGED_BY_LABEL, service_keys
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import discovery_v1 as discovery
 from edgekube.api.resource import Key, key_of

@@ -7,7 +7,7 @@ from operator import attrgetter
 
 import msgspec
 
-from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
+from edgekube.api.helpers.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.endpoints.pod_endpoints import PodEndpoint, Ports

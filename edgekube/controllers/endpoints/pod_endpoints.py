@@ -4,11 +4,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 
-from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.types import core_v1, discovery_v1
-from edgekube.api.validation.service_traffic import special_address
-from edgekube.control.mirror_pods import is_mirror_pod
-from edgekube.control.selectors import has_labels
+from edgekube.api.validation.networking.service_traffic import special_address
 from edgekube.controllers.pods import ready_since
 
 Ports = tuple[discovery_v1.EndpointPort, ...]

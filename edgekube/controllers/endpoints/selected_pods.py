@@ -3,12 +3,12 @@
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 
+from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.index import Index, node_of
 from edgekube.control.informer import Informers
-from edgekube.control.selectors import has_labels
 from edgekube.controllers.endpoints import topology_hints
 from edgekube.controllers.endpoints.pod_endpoints import ZONE, PodEndpoint, pod_endpoints
 

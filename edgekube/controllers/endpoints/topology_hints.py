@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import msgspec
 
 from edgekube.api import quantity
-from edgekube.api.annotations import TOPOLOGY_HINTS_ANNOTATION, TOPOLOGY_MODE_ANNOTATION
+from edgekube.api.helpers.annotations import TOPOLOGY_HINTS_ANNOTATION, TOPOLOGY_MODE_ANNOTATION
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.controllers.endpoints.pod_endpoints import ZONE, PodEndpoint
 from edgekube.controllers.nodes.health import is_node_ready

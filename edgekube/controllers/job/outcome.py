@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from edgekube.api.conditions import has_condition
+from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.types import batch_v1
 from edgekube.controllers.job import policy
 from edgekube.controllers.job.pod_tracking import PodCounts

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from edgekube.api.conditions import find_condition, has_condition
+from edgekube.api.helpers.conditions import find_condition, has_condition
 from edgekube.api.types import batch_v1, core_v1
 from edgekube.controllers.job.indexes import format_indexes, free_indexes, index_of
 from edgekube.controllers.job.outcome import JobOutcome, is_finished, job_outcome

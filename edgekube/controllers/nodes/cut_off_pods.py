@@ -2,9 +2,9 @@
 
 from typing import NamedTuple
 
-from edgekube.api.cut_off import CUT_OFF, PINNED, REPLACEABLE, RETURNED, RETURNING
+from edgekube.api.edge.offline_pods import cut_off_reason
+from edgekube.api.edge.offline_policy import CUT_OFF, PINNED, REPLACEABLE, RETURNED, RETURNING
 from edgekube.api.types import core_v1
-from edgekube.control.cut_off import cut_off_reason
 from edgekube.controllers.pods import ready_since
 
 START_SECONDS = 300.0

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from edgekube.api.node_conditions import KUBELET_STOPPED
+from edgekube.api.edge.node_conditions import KUBELET_STOPPED
+from edgekube.api.helpers.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, UNREACHABLE, UNSCHEDULABLE
 from edgekube.api.types import core_v1
-from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, NOT_READY, UNREACHABLE, UNSCHEDULABLE
 from edgekube.lib.clock import format_time
 
 REPORTED_CONDITIONS = ("Ready", "MemoryPressure", "DiskPressure", "PIDPressure")

@@ -7,11 +7,11 @@ from itertools import islice
 
 import msgspec
 
+from edgekube.api.edge.offline_pods import reconnect_allowance
 from edgekube.api.kinds import coordination_v1 as coordination
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import key_of
 from edgekube.api.types import coordination_v1, core_v1
-from edgekube.control.cut_off import reconnect_allowance
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext

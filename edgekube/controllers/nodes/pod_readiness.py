@@ -1,12 +1,12 @@
-"""The controller that marks the pods of a NotReady node as not Ready. `edgekube.control.pod_readiness` has the rule."""
+"""The controller that marks the pods of a NotReady node as not Ready. `edgekube.api.edge.pod_readiness` has the rule."""
 
 from collections.abc import Iterable
 
+from edgekube.api.edge.pod_readiness import outage_of, status_on_node
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
 from edgekube.control.index import node_of
-from edgekube.control.pod_readiness import outage_of, status_on_node
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter, metadata_patch
 from edgekube.controllers.context import ControllerContext

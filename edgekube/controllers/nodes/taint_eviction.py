@@ -7,25 +7,25 @@ Unlike Kubernetes' it knows that a node that is away goes on working: see `edgek
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from edgekube.api.cut_off import FENCING_LABEL, PINNED, REPLACEABLE
-from edgekube.api.errors import StatusError
-from edgekube.api.kinds import core_v1 as core
-from edgekube.api.pod_references import pod_claims
-from edgekube.api.resource import Key, key_of
-from edgekube.api.types import core_v1
-from edgekube.client.typed import STRATEGIC_MERGE_PATCH
-from edgekube.control.cut_off import (
+from edgekube.api.edge.offline_pods import (
     ABSENCE_TAINTS,
     cut_off_reason,
     lease_seconds,
     selected_node,
     stops_when_cut_off,
 )
-from edgekube.control.disruption_target import disruption_status
+from edgekube.api.edge.offline_policy import FENCING_LABEL, PINNED, REPLACEABLE
+from edgekube.api.errors import StatusError
+from edgekube.api.helpers.disruption_target import disruption_status
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
+from edgekube.api.helpers.pod_references import pod_claims
+from edgekube.api.helpers.taints import NO_EXECUTE, tolerates
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1
+from edgekube.client.typed import STRATEGIC_MERGE_PATCH
 from edgekube.control.index import node_of
-from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.reconcile import Controller
-from edgekube.control.taints import NO_EXECUTE, tolerates
 from edgekube.control.writer import ObjectWriter, metadata_patch
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import get_controller_of

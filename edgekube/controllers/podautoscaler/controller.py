@@ -6,8 +6,10 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from edgekube.api.cut_off import REPLACEABLE
+from edgekube.api.edge.offline_pods import cut_off_reason
+from edgekube.api.edge.offline_policy import REPLACEABLE
 from edgekube.api.errors import StatusError
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.kinds import autoscaling_v2 as autoscaling
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, Resource, key_of
@@ -15,9 +17,7 @@ from edgekube.api.selectors import parse_labels
 from edgekube.api.types import autoscaling_v1 as v1
 from edgekube.api.types import autoscaling_v2 as v2
 from edgekube.api.types import core_v1
-from edgekube.control.cut_off import cut_off_reason
 from edgekube.control.index import namespace_of
-from edgekube.control.mirror_pods import is_mirror_pod
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext

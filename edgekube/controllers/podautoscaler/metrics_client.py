@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 
 from edgekube.api import quantity
-from edgekube.api.conditions import has_condition
 from edgekube.api.errors import StatusError
+from edgekube.api.helpers.conditions import has_condition
 from edgekube.api.kinds.metrics_v1beta1 import POD_METRICS
 from edgekube.api.resource import Resource
 from edgekube.api.scheme import Scheme

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
-from edgekube.api.conditions import find_condition
+from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import autoscaling_v2 as v2
 from edgekube.controllers.podautoscaler.behavior import (
     ReplicaDecision,

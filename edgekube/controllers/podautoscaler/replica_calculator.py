@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from edgekube.api import quantity
-from edgekube.api.conditions import find_condition
+from edgekube.api.helpers.conditions import find_condition
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
 from edgekube.lib.errors import EdgekubeError

@@ -13,13 +13,13 @@ from typing import Generic, TypeVar
 import msgspec
 
 from edgekube.api.errors import Forbidden, StatusError
+from edgekube.api.helpers.selectors import is_empty
 from edgekube.api.kinds import apps_v1 as apps
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, Object, Resource, key_of
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.control.index import Index, namespace_of
 from edgekube.control.reconcile import Controller
-from edgekube.control.selectors import is_empty
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.controller_refs import (

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 import msgspec
 
-from edgekube.api.cut_off import REPLACEABLE, RETURNED, RETURNING
-from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.edge.offline_pods import cut_off_reason
+from edgekube.api.edge.offline_policy import REPLACEABLE, RETURNED, RETURNING
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.selectors import has_labels
 from edgekube.api.types import apps_v1, core_v1, meta_v1
-from edgekube.control.cut_off import cut_off_reason
-from edgekube.control.selectors import has_labels
 from edgekube.controllers.controller_refs import controller_reference
 from edgekube.controllers.pod_creation import BURST, creatable
 from edgekube.controllers.pods import (

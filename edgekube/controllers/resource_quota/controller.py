@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from edgekube.api import quantity
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.kinds import core_v1 as core
-from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.quota import evaluation
 from edgekube.api.resource import AnyResource, Key, Object, key_of
 from edgekube.api.types import core_v1

@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.intstr import scaled
-from edgekube.api.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import apps_v1, core_v1
 from edgekube.controllers.controller_revisions import REVISION_LABEL
 from edgekube.controllers.pod_creation import creatable

@@ -8,18 +8,18 @@ without their server: they are taken from it only by the taint node.kubernetes.i
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from edgekube.api.conditions import has_condition
+from edgekube.api.helpers.conditions import has_condition
+from edgekube.api.helpers.csi import attachable, attachment_name, unique_volume_name
+from edgekube.api.helpers.persistent_volumes import is_bound_to_claim
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_references import has_volume_claims, pod_claims
+from edgekube.api.helpers.taints import OUT_OF_SERVICE
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
-from edgekube.api.pod_phases import TERMINAL_PHASES
-from edgekube.api.pod_references import has_volume_claims, pod_claims
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1, storage_v1
-from edgekube.control.csi import attachable, attachment_name, unique_volume_name
 from edgekube.control.index import Index, node_of
-from edgekube.control.persistent_volumes import is_bound_to_claim
 from edgekube.control.reconcile import Controller
-from edgekube.control.taints import OUT_OF_SERVICE
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 

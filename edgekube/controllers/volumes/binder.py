@@ -2,13 +2,13 @@
 
 import msgspec
 
+from edgekube.api.helpers import persistent_volumes as rules
+from edgekube.api.helpers.persistent_volumes import Claim, Volume
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.control import persistent_volumes as rules
 from edgekube.control.index import Index
-from edgekube.control.persistent_volumes import Claim, Volume
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext

@@ -2,15 +2,15 @@
 
 import msgspec
 
+from edgekube.api.helpers.csi import DRIVERS_ANNOTATION, RegisteredDriver
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.kinds import storage_v1 as storage
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import meta_v1, storage_v1
-from edgekube.control.csi import DRIVERS_ANNOTATION, RegisteredDriver
 from edgekube.control.reconcile import Controller, TerminalError
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
-from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.formats.decoding import MalformedData, decode_json
 
 
 def plan(annotation: str) -> storage_v1.CSINodeSpec:

@@ -8,10 +8,10 @@ pods use it. Other volumes have to be expanded by their provisioner.
 import msgspec
 
 from edgekube.api import quantity
+from edgekube.api.helpers import persistent_volumes as rules
+from edgekube.api.helpers.persistent_volumes import Claim, Volume
 from edgekube.api.kinds import core_v1 as core
 from edgekube.api.resource import Key, key_of
-from edgekube.control import persistent_volumes as rules
-from edgekube.control.persistent_volumes import Claim, Volume
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext

@@ -5,13 +5,13 @@ from dataclasses import dataclass
 
 import msgspec
 
-from edgekube.api.pod_phases import TERMINAL_PHASES
-from edgekube.api.pod_references import pod_claims
+from edgekube.api.helpers import persistent_volumes as rules
+from edgekube.api.helpers.persistent_volumes import Claim, Volume
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, storage_v1
-from edgekube.control import persistent_volumes as rules
 from edgekube.control.events import NORMAL, WARNING, EventToRecord
-from edgekube.control.persistent_volumes import Claim, Volume
 
 PROVISIONED_BY = "pv.kubernetes.io/provisioned-by"
 PROVISIONER = "volume.kubernetes.io/storage-provisioner"

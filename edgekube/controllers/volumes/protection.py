@@ -2,11 +2,11 @@
 
 import msgspec
 
+from edgekube.api.helpers.persistent_volumes import Claim
+from edgekube.api.helpers.pod_references import has_volume_claims, pod_claims
 from edgekube.api.kinds import core_v1 as core
-from edgekube.api.pod_references import has_volume_claims, pod_claims
 from edgekube.api.resource import Key, key_of
 from edgekube.control.index import Index
-from edgekube.control.persistent_volumes import Claim
 from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext

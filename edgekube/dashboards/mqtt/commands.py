@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from edgekube.api.boards import REBOOT_ANNOTATION
+from edgekube.api.edge.boards import REBOOT_ANNOTATION
 from edgekube.api.errors import BadRequest, StatusError
 from edgekube.api.kinds.apps_v1 import DEPLOYMENTS
 from edgekube.api.kinds.core_v1 import NODES

@@ -24,7 +24,7 @@ from edgekube.dashboards.web.upstream import (
     is_allowed,
 )
 from edgekube.lib.aio import drop
-from edgekube.lib.metered_server import UNLIMITED, MeteredServer, renew_allowance
+from edgekube.lib.net.metered_server import UNLIMITED, MeteredServer, renew_allowance
 
 KEY_HEADER, CODE_HEADER = "X-Edgekube-Key", "X-Edgekube-Code"
 SESSION_SECONDS = 12 * 3600

@@ -6,7 +6,7 @@ own limits count strangers and boards alike.
 """
 
 from edgekube.network.base import Transport
-from edgekube.network.netlink import NetfilterSocket
+from edgekube.network.netlink.messages import NetfilterSocket
 from edgekube.network.nftables.expressions import (
     counter,
     drop,

@@ -17,9 +17,9 @@ from typing import Any
 from pyroute2.netlink.exceptions import NetlinkError as Refused
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple, NFCTSocket
 
-from edgekube.lib.hosts import socket_family
+from edgekube.lib.net.hosts import socket_family
 from edgekube.network.base import Backend, ConntrackUsage, Frontend, NetworkError
-from edgekube.network.netlink import NetfilterSocket, NetlinkError, attribute, attributes
+from edgekube.network.netlink.messages import NetfilterSocket, NetlinkError, attribute, attributes
 
 SYSCTLS = Path("/proc/sys/net/netfilter")
 CLOSE_WAIT_SECONDS = 3600

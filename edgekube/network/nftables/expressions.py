@@ -13,9 +13,9 @@ from ipaddress import ip_network
 
 from pyroute2.netlink.nfnetlink.nftsocket import Cmp, Meta, nft_contains_expr
 
-from edgekube.lib.hosts import socket_family
+from edgekube.lib.net.hosts import socket_family
 from edgekube.network.base import Transport
-from edgekube.network.netlink import attribute, nest, text
+from edgekube.network.netlink.messages import attribute, nest, text
 
 VERDICT = 0
 FIRST = 8

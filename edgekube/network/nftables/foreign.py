@@ -12,7 +12,7 @@ from itertools import product
 from typing import NamedTuple
 
 from edgekube.network.foreign_rules import Chain, Field, Hook, Match, Rule, Verdict
-from edgekube.network.netlink import NetfilterSocket, attribute_list, attributes, text
+from edgekube.network.netlink.messages import NetfilterSocket, attribute_list, attributes, text
 from edgekube.network.nftables.transaction import BUFFER
 
 OURS = "edgekube"

@@ -8,8 +8,8 @@ from contextlib import suppress
 
 from pyroute2.netlink import NETLINK_NETFILTER
 
-from edgekube.network import netlink
 from edgekube.network.base import Frontend, Transport
+from edgekube.network.netlink import messages as netlink
 
 _GROUP = struct.pack(">H", 0x454B)
 _PACKET, _CONFIG = 0x400, 0x401

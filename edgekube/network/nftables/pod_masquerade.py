@@ -5,7 +5,7 @@ Where a pod has hostPorts, the node reaches it from 127.0.0.0/8 too. That takes 
 interface, by which the pod would reach whatever listens on the node's 127.0.0.1 (CVE-2020-8558), but for `guard`.
 """
 
-from edgekube.network.netlink import NetfilterSocket
+from edgekube.network.netlink.messages import NetfilterSocket
 from edgekube.network.nftables.expressions import (
     FIRST,
     counter,

@@ -2,7 +2,7 @@
 
 import errno
 
-from edgekube.network.netlink import NetlinkError
+from edgekube.network.netlink.messages import NetlinkError
 from edgekube.network.nftables.families import FAMILIES, IPV4_FAMILY, IPV6_FAMILY, AddressFamily
 from edgekube.network.nftables.policy_layout import (
     TABLE,

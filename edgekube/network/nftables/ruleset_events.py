@@ -11,7 +11,7 @@ from pyroute2.netlink import NETLINK_ADD_MEMBERSHIP, NETLINK_NETFILTER, SOL_NETL
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, NFNLGRP_NFTABLES
 from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_NEWGEN
 
-from edgekube.network.socket_filter import attach_filter
+from edgekube.network.netlink.socket_filter import attach_filter
 
 log = logging.getLogger(__name__)
 

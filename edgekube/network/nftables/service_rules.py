@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from edgekube.network.base import ConntrackUsage, ForwardingRule, Frontend, NetworkError, Transport
-from edgekube.network.netlink import NetlinkError
+from edgekube.network.netlink.messages import NetlinkError
 from edgekube.network.nftables import service_layout
 from edgekube.network.nftables.conntrack import (
     SYSCTLS,

@@ -5,7 +5,7 @@ from edgekube.network.nftables.families import AddressFamily
 from edgekube.network.nftables.service_chains import MASQUERADE_MARK
 from edgekube.network.nftables.transaction import INPUT, POSTROUTING, PREROUTING, Hook, Transaction
 from edgekube.network.peer_routes import gateway_of
-from edgekube.network.tunnel.base import DEVICE
+from edgekube.network.wireguard.base import DEVICE
 
 SITE_RULES = 5
 """How many rules that is."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from edgekube.network.netlink import NetfilterSocket, NetlinkError, attributes, text
+from edgekube.network.netlink.messages import NetfilterSocket, NetlinkError, attributes, text
 from edgekube.network.nftables.transaction import BUFFER, Transaction, commit, count_rules
 
 T = TypeVar("T")

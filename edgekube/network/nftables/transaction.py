@@ -13,7 +13,7 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses
 from itertools import count
 from typing import Literal, NamedTuple
 
-from edgekube.network.netlink import (
+from edgekube.network.netlink.messages import (
     ACK,
     APPEND,
     CREATE,

@@ -8,7 +8,7 @@ Who forges a node's own address still can: on a LAN with strangers the port need
 from collections.abc import Collection
 from contextlib import suppress
 
-from edgekube.network.netlink import NetfilterSocket, NetlinkError
+from edgekube.network.netlink.messages import NetfilterSocket, NetlinkError
 from edgekube.network.nftables import expressions as nft
 from edgekube.network.nftables.families import family_of
 from edgekube.network.nftables.transaction import (

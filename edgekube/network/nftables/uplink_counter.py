@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 
-from edgekube.network.netlink import NetfilterSocket, NetlinkError, attribute_list, attributes
+from edgekube.network.netlink.messages import NetfilterSocket, NetlinkError, attribute_list, attributes
 from edgekube.network.nftables import expressions as nft
 from edgekube.network.nftables.families import FAMILIES, AddressFamily
 from edgekube.network.nftables.transaction import (

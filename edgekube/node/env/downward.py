@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from edgekube.api import quantity
 from edgekube.api.types import core_v1
 from edgekube.lib.errors import EdgekubeError
-from edgekube.node.pod.spec import container_named
+from edgekube.node.common.pod_spec import container_named
 
 
 class UnknownField(EdgekubeError):

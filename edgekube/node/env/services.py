@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from edgekube.api.types import core_v1
-from edgekube.lib.hosts import url_host
+from edgekube.lib.net.hosts import url_host
 
 MASTER = ("default", "kubernetes")
 

@@ -7,25 +7,18 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol
 
+from edgekube.api.helpers.taints import tolerates
 from edgekube.api.types import core_v1
 from edgekube.board.base import Board
-from edgekube.control.taints import tolerates
 from edgekube.lib.errors import EdgekubeError
-from edgekube.node.admission import rejection
-from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.admission.checks import rejection
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.eviction_settings import DISK, MEMORY, EvictionSettings, Threshold
+from edgekube.node.common.pod_priority import is_critical
+from edgekube.node.common.pod_spec import qos_class
 from edgekube.node.eviction import plan
-from edgekube.node.eviction.rank import (
-    PodUse,
-    exceeded_limit,
-    has_limits,
-    is_critical,
-    limits_layers,
-    message,
-    rank,
-)
-from edgekube.node.eviction.settings import DISK, MEMORY, EvictionSettings, Threshold
+from edgekube.node.eviction.rank import PodUse, exceeded_limit, has_limits, limits_layers, message, rank
 from edgekube.node.eviction.signals import UsageMeter, observations
-from edgekube.node.pod.spec import qos_class
 from edgekube.node.pod.state import TerminationReason
 
 log = logging.getLogger(__name__)

@@ -8,7 +8,7 @@ until the pressure has been over for the transition period, so that it does not 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from edgekube.node.eviction.settings import SIGNALS, Threshold
+from edgekube.node.common.eviction_settings import SIGNALS, Threshold
 
 ORDER = {signal: number for number, signal in enumerate(SIGNALS)}
 NEAR = 2

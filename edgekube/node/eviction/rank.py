@@ -4,14 +4,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from edgekube.api import quantity
-from edgekube.api.annotations import CONFIG_SOURCE_ANNOTATION, MIRROR_ANNOTATION
 from edgekube.api.quantity import format_binary
 from edgekube.api.types import core_v1
+from edgekube.node.common.eviction_settings import Threshold
+from edgekube.node.common.pod_priority import priority_of
+from edgekube.node.common.pod_spec import all_containers, is_sidecar
 from edgekube.node.eviction.plan import Observation
-from edgekube.node.eviction.settings import Threshold
-from edgekube.node.pod.spec import all_containers, is_sidecar
-
-SYSTEM_CRITICAL = 2_000_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,18 +45,6 @@ TOTALS: Mapping[str, Callable[[ContainerUse], int]] = {
     "inodes": lambda use: use.inodes,
     "pids": lambda use: use.pids,
 }
-
-
-def is_critical(pod: core_v1.Pod) -> bool:
-    """Tell whether the node never evicts a pod: static ones, and those of system priority."""
-    marks = pod.metadata.annotations
-    static = MIRROR_ANNOTATION in marks or marks.get(CONFIG_SOURCE_ANNOTATION, "api") != "api"
-    return static or priority_of(pod) >= SYSTEM_CRITICAL
-
-
-def priority_of(pod: core_v1.Pod) -> int:
-    """Return the pod's priority, 0 without one."""
-    return pod.spec.priority or 0
 
 
 def request_of(pod: core_v1.Pod, resource: str) -> int:

@@ -6,13 +6,13 @@ from pathlib import Path
 
 from edgekube.api.types import core_v1
 from edgekube.board.base import BoardStats
-from edgekube.lib.disk_usage import DiskUsage, disk_usage
-from edgekube.node import container_labels
-from edgekube.node.container_cache import ContainerCache
+from edgekube.lib.filesystem.disk_usage import DiskUsage, disk_usage
+from edgekube.node.common import container_labels
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.eviction.plan import Observation
 from edgekube.node.eviction.rank import ContainerUse, PodUse
 from edgekube.node.log.files import generations, size_of
-from edgekube.node.pod_folder import PodFolder
 from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerStats
 
 

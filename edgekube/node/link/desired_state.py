@@ -5,16 +5,21 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from edgekube.api.edge.cron_pods import CRON_PODS_PATH
+from edgekube.api.edge.endpoints_on_demand import (
+    SAMPLES_PATH,
+    SUBSCRIPTIONS_PATH,
+    EndpointSample,
+    EndpointSubscription,
+)
+from edgekube.api.edge.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
+from edgekube.api.helpers.trust_bundles import TRUST_BUNDLES_PATH, TrustBundle
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, networking_v1, node_v1, storage_v1
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.cron_pods import CRON_PODS_PATH
-from edgekube.control.network_policy import PEER_SLICES_PATH, PeerSlice
 from edgekube.control.object_cache import ObjectCache
-from edgekube.control.on_demand import SAMPLES_PATH, SUBSCRIPTIONS_PATH, EndpointSample, EndpointSubscription
-from edgekube.control.resource_claims import RESOURCE_CLAIMS_PATH, ClaimedDevices
-from edgekube.control.trust_bundles import TRUST_BUNDLES_PATH, TrustBundle
-from edgekube.lib.decoding import MalformedData, decode_json
+from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.node_state.network_policy import PEER_SLICES_PATH, PeerSlice
 from edgekube.transport.digest import bucket_of
 from edgekube.transport.wire import ObjectDelta
 

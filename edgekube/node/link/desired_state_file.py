@@ -19,8 +19,8 @@ from pathlib import Path
 
 import msgspec
 
-from edgekube.lib.decoding import MalformedData, decode_msgpack
-from edgekube.lib.files import sync_folder, write_atomic
+from edgekube.lib.filesystem.files import sync_folder, write_atomic
+from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.node.link.secret_files import SECRETS, SecretFiles
 from edgekube.transport.wire import ObjectDelta
 

@@ -4,9 +4,9 @@ from collections.abc import Hashable, Iterator
 
 import msgspec
 
-from edgekube.control.cron_pods import OFFLINE_UID_PREFIX
-from edgekube.control.reporter import NodeEvent
+from edgekube.api.edge.cron_pods import OFFLINE_UID_PREFIX
 from edgekube.node.link.outbox import Outbox
+from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import EventReport, MessageKind
 
 MAX_BYTES, MAX_MESSAGE_LENGTH = 256 << 10, 1024

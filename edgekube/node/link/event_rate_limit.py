@@ -4,9 +4,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from edgekube.control.reporter import NodeEvent
 from edgekube.lib.clock import format_time
 from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
+from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import EventReport
 
 WINDOW_SECONDS = 600.0

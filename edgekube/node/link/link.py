@@ -7,7 +7,6 @@ from functools import partial
 from pathlib import Path
 
 from edgekube.api.resource import Key
-from edgekube.control.reporter import NodeEvent
 from edgekube.lib.clock import Clock
 from edgekube.node.link.connection import HubConnection
 from edgekube.node.link.desired_state import DesiredState
@@ -22,6 +21,7 @@ from edgekube.node.link.reporter import NodeReporter, UsedServicesReporter
 from edgekube.node.link.requests import Requests
 from edgekube.node.link.resync import ResyncLoop
 from edgekube.node.link.resync_state import ResyncEvent, ResyncState
+from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.base import ConnectionState, StreamHandler, Transport
 from edgekube.transport.sequence import MessageDispatcher
 from edgekube.transport.streams import StreamServer

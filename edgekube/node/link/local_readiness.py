@@ -4,11 +4,11 @@ import asyncio
 
 from msgspec.structs import replace
 
-from edgekube.api.conditions import has_condition
-from edgekube.api.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
+from edgekube.api.helpers.conditions import has_condition
+from edgekube.api.helpers.endpoint_slices import MANAGED_BY_LABEL, SERVICE_NAME_LABEL
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
-from edgekube.control.cluster_cache import ClusterCache
+from edgekube.node_state.cluster_cache import ClusterCache
 
 CONTROLLER = "endpointslice-controller.k8s.io"
 

@@ -5,11 +5,9 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from edgekube.api.edge.cron_pods import is_offline_run
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.cron_pods import is_offline_run
-from edgekube.control.reporter import NodeEvent
 from edgekube.lib.clock import Clock
 from edgekube.node.link.connection import HubConnection
 from edgekube.node.link.event_journal import EventJournal, stays_on_node
@@ -19,6 +17,8 @@ from edgekube.node.link.outbox import Outbox
 from edgekube.node.link.report_sender import STATS_SLOT, ReportSender
 from edgekube.node.link.requests import Requests
 from edgekube.node.link.tokens import Tokens
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import (
     MAX_USED_SERVICES,
     MessageKind,
@@ -36,7 +36,7 @@ from edgekube.transport.wire import (
 
 class NodeReporter:
     """
-    Turns the calls of `edgekube.control.reporter.Reporter` into messages in the outbox.
+    Turns the calls of `edgekube.node_state.reporter.Reporter` into messages in the outbox.
 
     Reports return immediately and do not need a connection. They wait in the outbox until the hub responds.
     """

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 import msgspec
 
-from edgekube.lib.decoding import MalformedData, decode_msgpack
+from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.transport.base import Disconnected
 from edgekube.transport.tunnel_messages import TUNNEL_REQUEST, TunnelGrant, TunnelRequest
 from edgekube.transport.wire import (

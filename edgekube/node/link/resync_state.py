@@ -21,7 +21,7 @@ connection of one hub, and a sequence number. Whenever the agent may have missed
 A resync is needed after each connection to the broker, a gap in the sequence numbers, a new epoch of the hub,
 an unusable snapshot, and the discovery of a second agent with this node's key.
 
-`resync` runs this state machine. `edgekube.hub.resync_state` describes the hub's side.
+`resync` runs this state machine. `edgekube.hub.sessions.resync_state` describes the hub's side.
 """
 
 from dataclasses import dataclass

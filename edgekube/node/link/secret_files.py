@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from edgekube.lib.decoding import MalformedData, decode_msgpack
-from edgekube.lib.files import erase, erase_leftovers, write_erasing
+from edgekube.lib.filesystem.files import erase, erase_leftovers, write_erasing
+from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.transport.wire import ObjectDelta
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ import msgspec
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
-from edgekube.lib.decoding import MalformedData, decode_msgpack
+from edgekube.lib.formats.decoding import MalformedData, decode_msgpack
 from edgekube.transport.base import Disconnected
 from edgekube.transport.wire import TOKEN_REQUEST, Token, TokenRequest
 

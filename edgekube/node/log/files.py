@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from edgekube.node import container_labels
+from edgekube.node.common import container_labels
 from edgekube.runtime.base import ContainerInfo, ContainerPhase, ContainerRuntimeError, SessionManager
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import BinaryIO
 from urllib.parse import quote, unquote, urlsplit
 
-from edgekube.lib.beneath import open_beneath, open_regular
+from edgekube.lib.filesystem.beneath import open_beneath, open_regular
 from edgekube.node.log.node_log_query import LogQuery, Refused, parse_query
 
 ROOT = Path("/var/log")

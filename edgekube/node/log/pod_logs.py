@@ -9,8 +9,8 @@ import logging
 from pathlib import Path
 
 from edgekube.api.types import core_v1
-from edgekube.lib.beneath import remove_tree
-from edgekube.node.pod_folder import MAX_FILE_NAME, PodFolder
+from edgekube.lib.filesystem.beneath import remove_tree
+from edgekube.node.common.pod_folder import MAX_FILE_NAME, PodFolder
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts
 from edgekube.lib.aio import keep_running
 from edgekube.lib.clock import Clock
-from edgekube.node.budget import BudgetMeter
-from edgekube.node.config import KubeletConfig
-from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.backlog import Backlog
 from edgekube.node.pod.worker import PodWorker
+from edgekube.node.status.budget import BudgetMeter
 
 if TYPE_CHECKING:
     from edgekube.node.offline.cron_jobs import OfflineRuns

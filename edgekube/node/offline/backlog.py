@@ -17,13 +17,13 @@ import msgspec
 from edgekube.api.resource import Key
 from edgekube.board.base import BoardFacts
 from edgekube.lib.clock import Clock, format_time
-from edgekube.lib.decoding import MalformedData, decode_msgpack, inflate
-from edgekube.lib.files import write_atomic
-from edgekube.node import container_labels as labels
-from edgekube.node.budget import BudgetMeter
-from edgekube.node.event_recorder import EventRecorder
+from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.formats.decoding import MalformedData, decode_msgpack, inflate
+from edgekube.node.common import container_labels as labels
+from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
 from edgekube.node.link.event_journal import MAX_BYTES
+from edgekube.node.status.budget import BudgetMeter
 from edgekube.runtime.base import ContainerInfo
 from edgekube.transport.wire import HISTORY_REQUEST, EventReport, PastUsage
 

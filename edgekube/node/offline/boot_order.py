@@ -6,8 +6,8 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.container_labels import BOOT_ID
+from edgekube.node.common.container_labels import BOOT_ID
+from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.pod.worker import PodWorker
 
 HOLDER = "boot"

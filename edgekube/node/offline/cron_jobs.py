@@ -13,13 +13,13 @@ from pathlib import Path
 import msgspec
 
 from edgekube.api.cron import CronError
+from edgekube.api.edge.cron_pods import JOB_NAME_LABELS, is_offline_run
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.control.cron_pods import JOB_NAME_LABELS, is_offline_run
 from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.clock import Clock
-from edgekube.lib.files import write_atomic
-from edgekube.node.event_recorder import EventRecorder
+from edgekube.lib.filesystem.files import write_atomic
+from edgekube.node.common.event_recorder import EventRecorder
 from edgekube.node.link import NodeLink
 from edgekube.node.offline.cron_plan import (
     CronRecord,

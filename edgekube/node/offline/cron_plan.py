@@ -7,9 +7,9 @@ import msgspec
 from msgspec.structs import replace
 
 from edgekube.api import cron
-from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.edge.cron_pods import JOB_NAME_LABELS, OFFLINE_UID_PREFIX, SCHEDULE_ANNOTATION, CronSchedule
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.control.cron_pods import JOB_NAME_LABELS, OFFLINE_UID_PREFIX, SCHEDULE_ANNOTATION, CronSchedule
 from edgekube.lib.clock import format_time
 
 KEPT_RUNS, KEPT_SECONDS = 3, 86400

@@ -12,13 +12,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from edgekube.api.cut_off import STOP, WHEN_CUT_OFF
-from edgekube.control.cut_off import lease_seconds
+from edgekube.api.edge.offline_pods import lease_seconds
+from edgekube.api.edge.offline_policy import STOP, WHEN_CUT_OFF
 from edgekube.lib.aio import race
-from edgekube.lib.files import write_unsynced
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.event_recorder import EventRecorder
-from edgekube.node.pod.spec import grace_of
+from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.pod_spec import grace_of
+from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.pod.state import TerminationReason
 from edgekube.node.pod.worker import PodWorker
 from edgekube.transport.base import Disconnected

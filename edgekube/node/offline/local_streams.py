@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.pod_spec import grace_of
 from edgekube.node.link import NodeLink
-from edgekube.node.pod.spec import grace_of
 from edgekube.node.pod.worker import PodWorker
 from edgekube.transport.base import (
     NODE_OBJECTS,

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import field
 
-from edgekube.lib.protobuf import Message
+from edgekube.lib.formats.protobuf import Message
 
 
 class Topology(Message, frozen=True):

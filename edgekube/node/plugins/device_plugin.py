@@ -7,9 +7,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from edgekube.lib import grpc
-from edgekube.lib.protobuf import Message, decode
-from edgekube.node.devices import DeviceAllocation, DeviceError, DeviceManager, DeviceOffer, cdi_device
+from edgekube.lib.formats.protobuf import Message, decode
+from edgekube.lib.net import grpc
+from edgekube.node.devices.manager import (
+    DeviceAllocation,
+    DeviceError,
+    DeviceManager,
+    DeviceOffer,
+    cdi_device,
+)
 from edgekube.node.plugins import device_messages as api
 from edgekube.runtime.spec import Device, Mount
 

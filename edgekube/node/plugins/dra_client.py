@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Annotated, NamedTuple
 
 from edgekube.api.types import meta_v1
-from edgekube.lib import grpc
-from edgekube.lib.protobuf import Message
-from edgekube.node.devices import DeviceError
+from edgekube.lib.formats.protobuf import Message
+from edgekube.lib.net import grpc
+from edgekube.node.devices.manager import DeviceError
 
 SERVICES = ("v1.DRAPlugin", "v1beta1.DRAPlugin")
 CALL_SECONDS = 45.0

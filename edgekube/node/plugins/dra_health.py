@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Annotated
 
 from edgekube.api.types import core_v1
-from edgekube.lib import grpc
-from edgekube.lib.protobuf import Message
+from edgekube.lib.formats.protobuf import Message
+from edgekube.lib.net import grpc
 from edgekube.node.plugins.dra_client import DraClient
 from edgekube.node.plugins.dra_manager import HealthReport
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from edgekube.api.devices import GONE_DRIVERS_ANNOTATION
+from edgekube.api.edge.devices import GONE_DRIVERS_ANNOTATION
+from edgekube.api.edge.resource_claims import ClaimedDevices
 from edgekube.api.types import core_v1, meta_v1
-from edgekube.control.resource_claims import ClaimedDevices
-from edgekube.lib.files import write_changed
-from edgekube.node.devices import DeviceError, cdi_device
+from edgekube.lib.filesystem.files import write_changed
+from edgekube.node.devices.manager import DeviceError, cdi_device
 from edgekube.runtime.spec import Device
 
 if TYPE_CHECKING:

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import msgspec
 
-from edgekube.control.csi import DRIVERS_ANNOTATION, NODE_ID_ANNOTATION, RegisteredDriver
+from edgekube.api.helpers.csi import DRIVERS_ANNOTATION, NODE_ID_ANNOTATION, RegisteredDriver
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.files import write_changed
-from edgekube.lib.mounts import is_shared, make_rshared
-from edgekube.node.config import KubeletConfig
-from edgekube.node.devices import DeviceError, DeviceManager
+from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.mounts import is_shared, make_rshared
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.devices.manager import DeviceError, DeviceManager
 from edgekube.node.plugins.dra_manager import DraManager
 
 log = logging.getLogger(__name__)

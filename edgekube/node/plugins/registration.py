@@ -6,11 +6,11 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated
 
-from edgekube.api.node_labels import forbidden_labels
-from edgekube.control.csi import RegisteredDriver
-from edgekube.lib import grpc
+from edgekube.api.helpers.csi import RegisteredDriver
+from edgekube.api.helpers.node_labels import forbidden_labels
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.protobuf import Message
+from edgekube.lib.formats.protobuf import Message
+from edgekube.lib.net import grpc
 from edgekube.node.plugins import csi_messages
 from edgekube.node.plugins.device_plugin import check_registration
 from edgekube.node.plugins.dra_client import SERVICES, DraClient

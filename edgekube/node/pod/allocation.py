@@ -14,13 +14,13 @@ from pathlib import Path
 import msgspec
 
 from edgekube.api import quantity
-from edgekube.api.pod_phases import TERMINAL_PHASES
-from edgekube.api.pod_resources import of_pod
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_resources import of_pod
 from edgekube.api.types import core_v1
-from edgekube.lib.files import write_unsynced
-from edgekube.node import container_labels
-from edgekube.node.pod.spec import qos_class
-from edgekube.node.pod_folder import PodFolder
+from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.node.common import container_labels
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_spec import qos_class
 from edgekube.runtime.base import ContainerInfo
 
 GrantedResources = dict[str, core_v1.ResourceRequirements]

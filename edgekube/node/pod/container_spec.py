@@ -3,30 +3,30 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
-from edgekube.api.node_conditions import has_memory_limit
+from edgekube.api.edge.node_conditions import has_memory_limit
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
 from edgekube.board.base import BoardFacts
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.node.allocatable import NodeResources
-from edgekube.node.config import KubeletConfig
-from edgekube.node.container_labels import IMAGE_ID, container_labels, runtime_name
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.container_labels import IMAGE_ID, container_labels, runtime_name
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_spec import qos_class
 from edgekube.node.env.downward import UnknownField
 from edgekube.node.env.environment import ConfigError, Sources, environment
 from edgekube.node.env.expand import TooLong, expand_all
 from edgekube.node.env.services import service_environment
 from edgekube.node.log.pod_logs import link_container_log, make_log_folder
-from edgekube.node.network_state import NetworkState
 from edgekube.node.pod.allocation import effective_resources, label_of
 from edgekube.node.pod.limits import limits_of, security_of
 from edgekube.node.pod.pod_devices import PodDevices
 from edgekube.node.pod.size import excess
-from edgekube.node.pod.spec import qos_class
 from edgekube.node.pod.state import WorkerState
-from edgekube.node.pod_folder import PodFolder
+from edgekube.node.status.allocatable import NodeResources
+from edgekube.node.status.network_state import NetworkState
 from edgekube.node.volumes.base import VolumeError
 from edgekube.node.volumes.etc import pod_fqdn, pod_hostname
 from edgekube.node.volumes.manager import VolumeManager
+from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.runtime.base import ImageInfo
 from edgekube.runtime.registry.reference import parse_reference
 from edgekube.runtime.spec import ContainerSpec

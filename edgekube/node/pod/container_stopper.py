@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import unless
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.event_recorder import EventRecorder
-from edgekube.node.network_state import NetworkState
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.pod_spec import container_named
+from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.pod.hooks import run_hook
-from edgekube.node.pod.spec import container_named
 from edgekube.node.pod.state import ContainerToStop, StopContainers, WorkerState
 from edgekube.node.probes.check import ProbeTarget
+from edgekube.node.status.network_state import NetworkState
 from edgekube.runtime.base import ContainerNotFound, ContainerRuntime
 
 LEAST_GRACE = 2.0

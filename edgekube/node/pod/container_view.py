@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from edgekube.api.node_features import restarts_all_containers
+from edgekube.api.helpers.node_features import restarts_all_containers
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import parse_time
-from edgekube.node import container_labels
-from edgekube.node.pod.spec import ephemeral_containers, is_sidecar
+from edgekube.node.common import container_labels
+from edgekube.node.common.pod_spec import ephemeral_containers, is_sidecar
 from edgekube.node.pod.state import Failure, ObservedPod, WorkerState
 from edgekube.node.probes.state import UNKNOWN, Health
 from edgekube.runtime.base import ContainerInfo, ContainerPhase

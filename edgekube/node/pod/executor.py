@@ -12,12 +12,14 @@ from edgekube.control.object_cache import ObjectCache
 from edgekube.lib.architecture import architecture_mismatch
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.container_labels import CONTAINER_NAME, IMAGE, POD_RESTARTS, RESOURCES, attempt_of
+from edgekube.node.common.container_labels import CONTAINER_NAME, IMAGE, POD_RESTARTS, RESOURCES, attempt_of
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_spec import container_named, full_name, grace_of, target_of
+from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.env.environment import ConfigError
-from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.images.manager import ImageUnavailable, NodeImages, logins_for
 from edgekube.node.log.files import remove_logs
-from edgekube.node.node_images import ImageUnavailable, NodeImages, logins_for
 from edgekube.node.pod import backoff
 from edgekube.node.pod.allocation import with_granted_resources
 from edgekube.node.pod.container_spec import ContainerSpecBuilder
@@ -25,7 +27,6 @@ from edgekube.node.pod.container_stopper import ContainerStopper
 from edgekube.node.pod.hooks import run_hook
 from edgekube.node.pod.resizer import Resizer
 from edgekube.node.pod.sandbox import PodCleanup, SandboxNetwork, SandboxVolumes
-from edgekube.node.pod.spec import container_named, full_name, grace_of, target_of
 from edgekube.node.pod.state import (
     AttachNetwork,
     ContainerToStop,
@@ -44,7 +45,6 @@ from edgekube.node.pod.state import (
     StopContainers,
     WorkerState,
 )
-from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes.image import images_of
 from edgekube.runtime.base import (
     ContainerInfo,

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from edgekube.api import quantity
 from edgekube.api.types import core_v1
+from edgekube.node.common.pod_spec import is_sidecar, qos_class
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.pod.allocation import effective_resources, requests_of
-from edgekube.node.pod.spec import is_sidecar, qos_class
 from edgekube.runtime.base import ImageInfo
 from edgekube.runtime.spec import ContainerSecurityContext, ResourceLimits
 

@@ -7,15 +7,15 @@ from pathlib import Path
 from edgekube.api.types import core_v1
 from edgekube.control.recorded_times import STEP_SECONDS, RecordedTimes
 from edgekube.lib.clock import parse_time
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.container_labels import CONTAINER_NAME
-from edgekube.node.network_state import NetworkState
+from edgekube.node.common.container_labels import CONTAINER_NAME
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_spec import container_named
+from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.pod.allocation import FreeResources, requested_resources
 from edgekube.node.pod.pod_devices import PodDevices
-from edgekube.node.pod.spec import container_named
 from edgekube.node.pod.state import ObservedPod, WorkerState
 from edgekube.node.pod.termination_message import termination_message
-from edgekube.node.pod_folder import PodFolder
+from edgekube.node.status.network_state import NetworkState
 from edgekube.runtime.base import ContainerInfo, ContainerPhase
 
 

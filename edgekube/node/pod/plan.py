@@ -11,13 +11,13 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
-from edgekube.node import container_labels
+from edgekube.node.common import container_labels
+from edgekube.node.common.pod_spec import DEFAULT_GRACE, full_name, grace_of
 from edgekube.node.pod import backoff, resize
 from edgekube.node.pod.allocation import WHOLE_POD
 from edgekube.node.pod.container_view import ContainerRole, ContainerView, PodSnapshot, pod_snapshot
-from edgekube.node.pod.spec import DEFAULT_GRACE, full_name, grace_of
 from edgekube.node.pod.state import (
     AttachNetwork,
     ContainerToStop,

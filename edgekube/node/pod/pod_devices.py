@@ -2,12 +2,12 @@
 
 from collections.abc import Iterator
 
-from edgekube.api.devices import DRIVER
+from edgekube.api.edge.devices import DRIVER
+from edgekube.api.edge.resource_claims import KIND_OF_RESOURCE, ClaimedDevices, pod_resource_claims
 from edgekube.api.types import core_v1
 from edgekube.control.object_cache import ObjectCache
-from edgekube.control.resource_claims import KIND_OF_RESOURCE, ClaimedDevices, pod_resource_claims
-from edgekube.node.container_claims import container_claims, reserved_claims
-from edgekube.node.devices import DeviceAllocation, DeviceManager
+from edgekube.node.devices.container_claims import container_claims, reserved_claims
+from edgekube.node.devices.manager import DeviceAllocation, DeviceManager
 from edgekube.node.plugins.dra_manager import DraManager
 from edgekube.runtime.spec import Device
 

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 
 import msgspec
 
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
 from edgekube.api.types import core_v1
-from edgekube.control.mirror_pods import is_mirror_pod
-from edgekube.node.container_labels import IMAGE
+from edgekube.node.common.container_labels import IMAGE
 from edgekube.node.pod.allocation import (
     NOTHING,
     WHOLE_POD,

@@ -3,10 +3,11 @@
 from edgekube.api.types import core_v1
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
-from edgekube.node.config import KubeletConfig
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.container_labels import CONTAINER_NAME
-from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.container_labels import CONTAINER_NAME
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.pod_spec import container_named
+from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.pod.allocation import (
     NOTHING,
     WHOLE_POD,
@@ -15,12 +16,11 @@ from edgekube.node.pod.allocation import (
     requested_resources,
     with_granted_resources,
 )
+from edgekube.node.pod.cgroups import PodCgroups, cgroup_resources
 from edgekube.node.pod.container_spec import pod_cgroup
 from edgekube.node.pod.limits import limits_of
 from edgekube.node.pod.resize import granted_resources, resize_message
-from edgekube.node.pod.spec import container_named
 from edgekube.node.pod.state import Failure, GrantResources, ResizeContainer, WorkerState
-from edgekube.node.pod_cgroups import PodCgroups, cgroup_resources
 from edgekube.runtime.base import ContainerManager, ContainerPhase, ContainerRuntimeError, RuntimeUnavailable
 from edgekube.runtime.spec import ResourceLimits
 

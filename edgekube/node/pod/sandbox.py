@@ -8,25 +8,24 @@ from functools import partial
 
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1
-from edgekube.control.reporter import Reporter
 from edgekube.lib.aio import drop
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
 from edgekube.network.base import UNLIMITED, Attachment, NetworkError, PodNetwork
-from edgekube.node.allocatable import NodeResources
-from edgekube.node.cgroups import remove_cgroup
-from edgekube.node.config import KubeletConfig
-from edgekube.node.container_cache import ContainerCache
-from edgekube.node.event_recorder import EventRecorder
-from edgekube.node.network_state import NetworkState
-from edgekube.node.node_images import NodeImages
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_spec import has_loopback_host_port
+from edgekube.node.containers.cache import ContainerCache
+from edgekube.node.containers.cgroup_cleanup import remove_cgroup
+from edgekube.node.images.manager import NodeImages
 from edgekube.node.pod.allocation import with_granted_resources
 from edgekube.node.pod.bandwidth import bandwidth_of
+from edgekube.node.pod.cgroups import PodCgroups
 from edgekube.node.pod.container_spec import pod_cgroup
 from edgekube.node.pod.pod_devices import PodDevices
 from edgekube.node.pod.size import excess
-from edgekube.node.pod.spec import has_loopback_host_port
 from edgekube.node.pod.state import (
     AttachNetwork,
     DetachNetwork,
@@ -36,11 +35,12 @@ from edgekube.node.pod.state import (
     RemoveVolumes,
     WorkerState,
 )
-from edgekube.node.pod_cgroups import PodCgroups
-from edgekube.node.pod_folder import PodFolder
+from edgekube.node.status.allocatable import NodeResources
+from edgekube.node.status.network_state import NetworkState
 from edgekube.node.volumes.etc import pod_hostname
 from edgekube.node.volumes.manager import VolumeManager
 from edgekube.node.volumes.projected import DEFAULT_EXPIRATION
+from edgekube.node_state.reporter import Reporter
 
 HEAD_START_SECONDS = 0.03
 """How long attaching leaves the event loop to volumes and the container's specification, which the runtime waits for."""

@@ -6,7 +6,7 @@ API can hold tens of thousands.
 """
 
 from edgekube.api.types import core_v1
-from edgekube.node.pod.spec import every_container
+from edgekube.node.common.pod_spec import every_container
 
 
 def excess(pod: core_v1.Pod) -> str:

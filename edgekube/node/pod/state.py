@@ -4,10 +4,10 @@ import math
 from dataclasses import dataclass, field, replace
 
 from edgekube.api.types import core_v1
-from edgekube.control.reporter import MAX_MESSAGE
 from edgekube.network.base import Attachment
 from edgekube.node.pod.allocation import FreeResources
 from edgekube.node.probes.state import Health
+from edgekube.node_state.reporter import MAX_MESSAGE
 from edgekube.runtime.base import ContainerInfo
 
 

@@ -5,17 +5,17 @@ from dataclasses import dataclass
 
 import msgspec
 
-from edgekube.api.pod_phases import TERMINAL_PHASES
-from edgekube.api.pod_resources import texts_of_pod
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.pod_resources import texts_of_pod
 from edgekube.api.types import core_v1
 from edgekube.lib.clock import format_time
-from edgekube.lib.duration import format_duration
+from edgekube.lib.formats.duration import format_duration
 from edgekube.network.base import Attachment
-from edgekube.node import container_labels
+from edgekube.node.common import container_labels
+from edgekube.node.common.pod_spec import full_name, qos_class
 from edgekube.node.pod import backoff, resize
 from edgekube.node.pod.allocation import NOTHING, WHOLE_POD, with_granted_resources
 from edgekube.node.pod.container_view import LOST_EXIT, ContainerRole, ContainerView, PodSnapshot
-from edgekube.node.pod.spec import full_name, qos_class
 from edgekube.node.pod.state import Failure
 from edgekube.runtime.base import ContainerInfo, ContainerPhase
 

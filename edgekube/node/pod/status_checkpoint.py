@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from edgekube.api.types import core_v1
-from edgekube.lib.files import write_unsynced
+from edgekube.lib.filesystem.files import write_unsynced
 
 log = logging.getLogger(__name__)
 

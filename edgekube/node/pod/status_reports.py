@@ -4,8 +4,8 @@ import asyncio
 
 from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1
-from edgekube.control.reporter import Reporter
 from edgekube.node.pod.status_checkpoint import StatusCheckpoint
+from edgekube.node_state.reporter import Reporter
 
 PASSING_SECONDS = 0.25
 """How long a status waits that is expected to be out of date at once."""

@@ -1,9 +1,9 @@
 """Termination message of a container: from its file, or the end of its log."""
 
 from edgekube.api.types import core_v1
-from edgekube.node import container_labels
+from edgekube.node.common import container_labels
+from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.log.container_log import tail_text
-from edgekube.node.pod_folder import PodFolder
 from edgekube.runtime.base import ContainerInfo
 
 FILE_LIMIT = 4096

@@ -8,22 +8,22 @@ import asyncio
 import logging
 from dataclasses import replace
 
-from edgekube.api.conditions import has_condition
-from edgekube.api.pod_phases import TERMINAL_PHASES
+from edgekube.api.helpers.conditions import has_condition
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import unless
 from edgekube.lib.backoff import Backoff
 from edgekube.lib.clock import Clock
 from edgekube.lib.errors import EdgekubeError
-from edgekube.node.container_labels import CONTAINER_NAME
-from edgekube.node.event_recorder import EventRecorder
+from edgekube.node.common.container_labels import CONTAINER_NAME
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.pod_spec import DEFAULT_GRACE, full_name, grace_of
 from edgekube.node.pod.allocation import Allocations
 from edgekube.node.pod.container_view import ContainerView, container_views
 from edgekube.node.pod.executor import PodExecutor
 from edgekube.node.pod.observer import PodObserver
 from edgekube.node.pod.plan import plan
 from edgekube.node.pod.resize import IN_PROGRESS, resize_message
-from edgekube.node.pod.spec import DEFAULT_GRACE, full_name, grace_of
 from edgekube.node.pod.state import (
     AttachNetwork,
     CreateContainer,

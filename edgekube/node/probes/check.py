@@ -10,9 +10,9 @@ from urllib.parse import urljoin, urlsplit
 
 from edgekube.api.types import core_v1
 from edgekube.lib.aio import abort
-from edgekube.lib.hosts import url_host
-from edgekube.lib.http1 import ClientConnection, HttpError
-from edgekube.node.pod.spec import port_number
+from edgekube.lib.net.hosts import url_host
+from edgekube.lib.net.http1 import ClientConnection, HttpError
+from edgekube.node.common.pod_spec import port_number
 from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable, SessionManager
 
 OUTPUT_LIMIT = 10 * 1024

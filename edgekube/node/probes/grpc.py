@@ -4,8 +4,8 @@ import asyncio
 from contextlib import closing
 from typing import Annotated
 
-from edgekube.lib import grpc
-from edgekube.lib.protobuf import Message
+from edgekube.lib.formats.protobuf import Message
+from edgekube.lib.net import grpc
 
 METHOD = "/grpc.health.v1.Health/Check"
 RESPONSE_BYTES = 16 << 10

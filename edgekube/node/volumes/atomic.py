@@ -11,7 +11,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from edgekube.lib.beneath import MAX_DEPTH
+from edgekube.lib.filesystem.beneath import MAX_DEPTH
 from edgekube.node.volumes.base import Files, VolumeError, VolumeFile
 
 DATA, NEXT = "..data", "..data_tmp"

@@ -8,11 +8,11 @@ from typing import TypeVar
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.control.cluster_cache import ClusterCache
 from edgekube.lib.aio import DaemonThreads
 from edgekube.lib.errors import EdgekubeError
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.volumes.pod_certificates import PodCertificates
+from edgekube.node_state.cluster_cache import ClusterCache
 
 T = TypeVar("T")
 DEFAULT_MODE = 0o644

@@ -8,14 +8,14 @@ from typing import NamedTuple
 
 import msgspec
 
+from edgekube.api.helpers.persistent_volumes import LOCAL_PATH
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.persistent_volumes import LOCAL_PATH
-from edgekube.lib.files import private_folder
+from edgekube.lib.filesystem.files import private_folder
 from edgekube.node.volumes import host_path
 from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk
 from edgekube.node.volumes.ownership import give
+from edgekube.node_state.cluster_cache import ClusterCache
 
 OPEN = 0o777
 """Mode of a new volume: whatever user a container runs as may write (as local-path-provisioner has it)."""

@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 
 from edgekube.api import quantity
-from edgekube.api.pod_resources import of_pod
+from edgekube.api.helpers.pod_resources import of_pod
 from edgekube.api.types import core_v1
-from edgekube.lib.mounts import mount_tmpfs
-from edgekube.node.pod.spec import all_containers
+from edgekube.lib.filesystem.mounts import mount_tmpfs
+from edgekube.node.common.pod_spec import all_containers
 from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError
 
 

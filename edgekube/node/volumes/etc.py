@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from edgekube.api.types import core_v1
-from edgekube.node.config import KubeletConfig
+from edgekube.node.common.config import KubeletConfig
 
 MAX_NAMESERVERS, MAX_SEARCHES = 3, 32
 HEADER = "# Kubernetes-managed hosts file."

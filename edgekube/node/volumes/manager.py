@@ -10,27 +10,27 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from edgekube.api.helpers.csi import RegisteredDriver
 from edgekube.api.types import core_v1
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.csi import RegisteredDriver
 from edgekube.lib.aio import DaemonThreads
-from edgekube.lib.beneath import read_beneath, remove_tree
 from edgekube.lib.clock import Clock
-from edgekube.lib.mounts import mount_tmpfs
+from edgekube.lib.filesystem.beneath import read_beneath, remove_tree
+from edgekube.lib.filesystem.mounts import mount_tmpfs
 from edgekube.lib.time_budget import TimeBudget
-from edgekube.node.config import KubeletConfig
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_spec import shares_memory
 from edgekube.node.env.downward import PodPlacement
 from edgekube.node.env.env_file import LIMIT, InvalidEnvFile, parse
 from edgekube.node.env.environment import ConfigError
 from edgekube.node.env.expand import expand, missing
 from edgekube.node.log.pod_logs import remove_pod_logs
-from edgekube.node.pod.spec import shares_memory
-from edgekube.node.pod_folder import PodFolder
 from edgekube.node.volumes import claim, etc
 from edgekube.node.volumes.base import TokenSource, VolumeContext, VolumeError, on_disk
 from edgekube.node.volumes.pod_certificates import PodCertificates
 from edgekube.node.volumes.sub_path import SubPath, SubPathMounts
 from edgekube.node.volumes.table import KINDS, READ_ONLY, kind_of
+from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.runtime.spec import Device, Mount
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ import os
 import stat
 from pathlib import Path
 
-from edgekube.lib.beneath import walk_beneath
+from edgekube.lib.filesystem.beneath import walk_beneath
 
 READ_WRITE, READ_ONLY, ENTER = 0o660, 0o440, 0o110
 ON_ROOT_MISMATCH = "OnRootMismatch"

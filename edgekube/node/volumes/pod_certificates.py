@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from edgekube.api.types import core_v1
-from edgekube.lib.decoding import decode_json
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.programs import run_program
+from edgekube.lib.formats.decoding import decode_json
+from edgekube.lib.process.programs import run_program
 from edgekube.transport.base import Disconnected
 from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 

@@ -3,13 +3,13 @@
 import asyncio
 import math
 
+from edgekube.api.edge.cron_pods import is_offline_run
+from edgekube.api.helpers.selectors import matches
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.control.cron_pods import is_offline_run
-from edgekube.control.selectors import matches
 from edgekube.lib.clock import parse_time
 from edgekube.lib.time_budget import TimeBudget
-from edgekube.node.pod_folder import PodFolder
+from edgekube.node.common.pod_folder import PodFolder
 from edgekube.node.volumes.base import DEFAULT_MODE, ProjectedFiles, VolumeContext, VolumeError, VolumeFile
 from edgekube.node.volumes.config_map import config_map_files
 from edgekube.node.volumes.downward import downward_files

@@ -4,12 +4,12 @@ import asyncio
 import logging
 from pathlib import Path
 
-from edgekube.api.pod_references import pod_claims
+from edgekube.api.helpers.persistent_volumes import is_being_reclaimed
+from edgekube.api.helpers.pod_references import pod_claims
 from edgekube.api.types import core_v1
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.persistent_volumes import is_being_reclaimed
-from edgekube.control.reporter import Reporter
-from edgekube.lib.beneath import remove_tree
+from edgekube.lib.filesystem.beneath import remove_tree
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.node_state.reporter import Reporter
 
 log = logging.getLogger(__name__)
 

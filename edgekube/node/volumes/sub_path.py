@@ -9,8 +9,8 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
-from edgekube.lib.beneath import open_beneath
-from edgekube.lib.mounts import mount_bind, unmount_below
+from edgekube.lib.filesystem.beneath import open_beneath
+from edgekube.lib.filesystem.mounts import mount_bind, unmount_below
 from edgekube.node.env.environment import ConfigError
 
 

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from edgekube.api.types import core_v1
-from edgekube.lib.mounts import mount_tmpfs
+from edgekube.lib.filesystem.mounts import mount_tmpfs
 from edgekube.node.volumes import claim, config_map, downward, empty_dir, host_path, image, projected, secret
 from edgekube.node.volumes.atomic import write_files
 from edgekube.node.volumes.base import MountedVolume, ProjectedFiles, VolumeContext, VolumeError

@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 from typing import Any, TypeVar
 
-from edgekube.lib import yaml
+from edgekube.lib.formats import yaml
 from edgekube.provision.firmware.wifi import Wifi
 from edgekube.provision.steps import FileChange, ProvisionError, Step, content_of
 

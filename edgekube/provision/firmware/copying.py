@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
-from edgekube.lib.files import sync_folder
+from edgekube.lib.filesystem.files import sync_folder
 from edgekube.provision.steps import Action, ProvisionError, Step
 
 MIB = 1 << 20

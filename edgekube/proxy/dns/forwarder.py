@@ -7,7 +7,7 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from edgekube.lib.hosts import socket_family
+from edgekube.lib.net.hosts import socket_family
 from edgekube.proxy.dns.message import MalformedMessage, Name, ResponseCode, Type, read_name, read_records
 
 ServerAddress = tuple[str, int]

@@ -13,12 +13,12 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 
+from edgekube.api.edge.dns import DNS_CONFIG
 from edgekube.api.types import core_v1
-from edgekube.control.cluster_cache import ClusterCache
-from edgekube.control.dns import DNS_CONFIG
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.hosts import socket_family
+from edgekube.lib.net.hosts import socket_family
 from edgekube.lib.time_budget import TimeBudget
+from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.dns.client_slots import ClientSlots
 from edgekube.proxy.dns.forwarder import ServerAddress
 from edgekube.proxy.dns.message import (
@@ -34,7 +34,7 @@ from edgekube.proxy.dns.message import (
 from edgekube.proxy.dns.message import Record as DnsRecord
 from edgekube.proxy.dns.upstreams import Upstreams, parse_server_address
 from edgekube.proxy.dns.zone import Alias, Zone
-from edgekube.proxy.service_usage import ServiceUsage
+from edgekube.proxy.services.usage import ServiceUsage
 
 log = logging.getLogger(__name__)
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any
 
+from edgekube.api.edge.dns import DNS_CONFIG
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.control.dns import DNS_CONFIG
-from edgekube.lib.decoding import decode_json
 from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats.decoding import decode_json
 from edgekube.proxy.dns.forwarder import Forwarder, ServerAddress
 from edgekube.proxy.dns.message import Name
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from ipaddress import AddressValueError, IPv4Address, IPv6Address, ip_address
 from itertools import islice
 
-from edgekube.api.endpoint_slices import service_key
+from edgekube.api.helpers.endpoint_slices import service_key
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import core_v1, discovery_v1
 from edgekube.proxy.dns.message import Answer, Name, Record, ResponseCode, Type, pack_name
-from edgekube.proxy.endpoints import is_ready
+from edgekube.proxy.services.endpoints import is_ready
 
 MAX_SRV = 1500
 """Records of one name: more fit into no message, and ports times endpoints may be millions."""

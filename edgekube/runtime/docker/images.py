@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from edgekube.lib.files import write_changed
+from edgekube.lib.filesystem.files import write_changed
 from edgekube.runtime.base import (
     ContainerRuntimeError,
     ImageInfo,

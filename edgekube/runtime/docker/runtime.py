@@ -4,7 +4,7 @@ import secrets
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
-from edgekube.lib.files import write_atomic
+from edgekube.lib.filesystem.files import write_atomic
 from edgekube.runtime.base import RuntimeInfo
 from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.docker.connection import DockerSocket

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from edgekube.lib.http1 import ClientConnection, HttpError
+from edgekube.lib.net.http1 import ClientConnection, HttpError
 from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable
 
 ANSWER_LIMIT = 16 << 20

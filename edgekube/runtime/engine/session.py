@@ -3,7 +3,7 @@
 import asyncio
 import time
 
-from edgekube.lib.http1 import ClientConnection
+from edgekube.lib.net.http1 import ClientConnection
 from edgekube.runtime.base import ContainerRuntimeError, RuntimeUnavailable
 from edgekube.runtime.engine.connection import EngineApiError, EngineSocket
 

@@ -12,7 +12,7 @@ import shlex
 import shutil
 from pathlib import Path
 
-from edgekube.lib.files import write_changed
+from edgekube.lib.filesystem.files import write_changed
 
 EXEC_EXITS = "exec-exits"
 """Below podman's folder on a tmpfs: a folder for each open exec session."""

@@ -27,7 +27,7 @@ from edgekube.runtime.engine.connection import EngineApiError
 from edgekube.runtime.podman.client import ApiRequest, PodmanClientPool
 from edgekube.runtime.podman.erasure import RemovedContainers
 from edgekube.runtime.podman.errors import port_error
-from edgekube.runtime.podman.image_mounts import ImageMounts
+from edgekube.runtime.podman.images.mounts import ImageMounts
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import SIGKILLED, OomWatcher
 from edgekube.runtime.podman.oom_score import clamp_oom_score, oom_score_floor
@@ -43,7 +43,7 @@ from edgekube.runtime.podman.translate import (
     listed,
     update_body,
 )
-from edgekube.runtime.podman.written import written_bytes
+from edgekube.runtime.podman.writable_layer import written_bytes
 from edgekube.runtime.spec import ContainerSpec, ResourceLimits
 
 ACTIONS = {"create": "created", "start": "started", "died": "died", "oom": "oom", "remove": "removed"}

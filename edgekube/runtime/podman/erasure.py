@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
-from edgekube.lib.files import ERASING, erase, erase_leftovers
+from edgekube.lib.filesystem.files import ERASING, erase, erase_leftovers
 from edgekube.runtime.base import SECRETS_LABEL
 
 log = logging.getLogger(__name__)

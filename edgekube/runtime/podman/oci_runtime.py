@@ -10,7 +10,7 @@ import shlex
 import shutil
 from pathlib import Path
 
-from edgekube.lib.files import write_changed, write_unsynced
+from edgekube.lib.filesystem.files import write_changed, write_unsynced
 
 RUNTIMES = ("crun", "runc")
 BUNDLES = Path("storage", "overlay-containers")

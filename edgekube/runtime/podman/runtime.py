@@ -8,12 +8,12 @@ from edgekube.runtime.cgroups import Cgroups
 from edgekube.runtime.podman.client import PodmanClientPool
 from edgekube.runtime.podman.connection import PodmanSocket
 from edgekube.runtime.podman.containers import PodmanContainers
-from edgekube.runtime.podman.image_mounts import ImageMounts
-from edgekube.runtime.podman.images import PodmanImages, PullOptions
-from edgekube.runtime.podman.oci_exec import OciExecutor
+from edgekube.runtime.podman.exec.oci_exec import OciExecutor
+from edgekube.runtime.podman.exec.sessions import PodmanSessions
+from edgekube.runtime.podman.images.manager import PodmanImages, PullOptions
+from edgekube.runtime.podman.images.mounts import ImageMounts
 from edgekube.runtime.podman.oci_runtime import StartRecords
 from edgekube.runtime.podman.oom import OomWatcher
-from edgekube.runtime.podman.sessions import PodmanSessions
 from edgekube.runtime.registry.lan import Lan
 
 

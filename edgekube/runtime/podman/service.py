@@ -17,7 +17,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 from edgekube.lib.backoff import MAX_RESTART_SECONDS, Backoff
-from edgekube.lib.files import write_atomic
+from edgekube.lib.filesystem.files import write_atomic
 from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.podman.conmon import conmon_paths
 from edgekube.runtime.podman.connection import PodmanSocket

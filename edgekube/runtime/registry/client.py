@@ -11,10 +11,10 @@ from pathlib import Path
 from urllib.parse import urlencode, urljoin, urlsplit
 
 from edgekube.lib.aio import abort
-from edgekube.lib.decoding import MalformedData, decode_json
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.hosts import is_loopback
-from edgekube.lib.http1 import ClientConnection, HttpError
+from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.net.hosts import is_loopback
+from edgekube.lib.net.http1 import ClientConnection, HttpError
 from edgekube.runtime.base import RegistryCredentials
 from edgekube.runtime.registry.configuration import RegistryEndpoint
 from edgekube.runtime.registry.reference import DOCKER_HUB

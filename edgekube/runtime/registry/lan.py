@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import NamedTuple
 
-from edgekube.api.machine_ports import NEIGHBOURS
+from edgekube.api.edge.machine_ports import NEIGHBOURS
 
 
 class Lan(NamedTuple):

@@ -22,8 +22,8 @@ from typing import IO
 import msgspec
 
 from edgekube.lib.aio import abort
-from edgekube.lib.decoding import MalformedData, decode_json
-from edgekube.lib.hosts import socket_family
+from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.lib.net.hosts import socket_family
 from edgekube.runtime.registry.lan import Lan
 from edgekube.runtime.registry.layer_server import (
     ANSWER_SECONDS,

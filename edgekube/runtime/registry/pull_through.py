@@ -14,7 +14,7 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import Self
 
-from edgekube.lib.http1 import HttpError, Request, ServerConnection
+from edgekube.lib.net.http1 import HttpError, Request, ServerConnection
 from edgekube.runtime.base import PullTooLarge, RegistryCredentials
 from edgekube.runtime.registry.blobs import BlobCache
 from edgekube.runtime.registry.client import (

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from edgekube.lib.hosts import is_loopback
+from edgekube.lib.net.hosts import is_loopback
 
 DOCKER_HUB = "docker.io"
 

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from edgekube.lib import yaml
+from edgekube.lib.formats import yaml
 from edgekube.runtime.base import ImagePullError, RegistryCredentials
 from edgekube.runtime.registry.client import HUB_HOST
 from edgekube.runtime.registry.configuration import RegistryEndpoint

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from edgekube.api.cel import CostExceeded
+from edgekube.api.helpers.device_taints import device_tolerations
+from edgekube.api.helpers.taints import NO_EXECUTE, NO_SCHEDULE, find_untolerated_taint
 from edgekube.api.types import resource_v1
-from edgekube.control.device_taints import device_tolerations
-from edgekube.control.taints import NO_EXECUTE, NO_SCHEDULE, find_untolerated_taint
 from edgekube.lib.errors import EdgekubeError
 from edgekube.scheduler.devices.capacity import DeviceShare, has_room, share_of
 from edgekube.scheduler.devices.pools import PoolDevice

@@ -5,13 +5,13 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from edgekube.api.edge.resource_claims import FINALIZER, pod_resource_claims
+from edgekube.api.helpers.device_taints import device_id, results_of
 from edgekube.api.kinds.resource_v1 import RESOURCE_CLAIMS
 from edgekube.api.resource import key_of
 from edgekube.api.types import resource_v1
 from edgekube.client.typed import Client
-from edgekube.control.device_taints import device_id, results_of
 from edgekube.control.informer import Informers
-from edgekube.control.resource_claims import FINALIZER, pod_resource_claims
 from edgekube.control.writer import ObjectWriter
 from edgekube.scheduler.devices.allocation_result import allocation_result
 from edgekube.scheduler.devices.allocator import AllocationError, Allocator

@@ -4,10 +4,10 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from edgekube.api.pod_resources import text
+from edgekube.api.helpers.device_taints import DeviceID
+from edgekube.api.helpers.pod_resources import text
 from edgekube.api.quantity import parse
 from edgekube.api.types import resource_v1
-from edgekube.control.device_taints import DeviceID
 from edgekube.scheduler.devices.pools import PoolDevice
 
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
+from edgekube.api.edge.resource_claims import pod_resource_claims
+from edgekube.api.helpers.node_affinity import matches_node_selector
 from edgekube.api.types import resource_v1
-from edgekube.control.node_affinity import matches_node_selector
-from edgekube.control.resource_claims import pod_resource_claims
 from edgekube.scheduler.devices.allocator import AllocationError, Allocator
 from edgekube.scheduler.devices.state import DeviceState
 from edgekube.scheduler.filters import FITS, NodeFilter, PreFilterRejected, UnschedulableAndUnresolvable

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from decimal import Decimal
 
 from edgekube.api import quantity
+from edgekube.api.helpers.device_taints import DeviceID, device_taints
+from edgekube.api.helpers.node_affinity import matches_node_selector
 from edgekube.api.types import core_v1, resource_v1
-from edgekube.control.device_taints import DeviceID, device_taints
-from edgekube.control.node_affinity import matches_node_selector
 
 Counters = Mapping[tuple[str, str], Decimal]
 """Amounts by the names of counter set and counter (KEP-4815)."""

@@ -10,7 +10,7 @@ import msgspec
 
 from edgekube.api.cel import Budget, CelError, CostExceeded, Program, compile_expression
 from edgekube.api.cel.functions import FUNCTIONS
-from edgekube.api.devices import CLASS_SELECTORS, DRIVER
+from edgekube.api.edge.devices import CLASS_SELECTORS, DRIVER
 from edgekube.api.types import resource_v1
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.scheduler.devices.pools import PoolDevice

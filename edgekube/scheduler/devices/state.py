@@ -4,9 +4,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from edgekube.api.helpers.device_taints import Results, device_id, results_of
 from edgekube.api.resource import Key, key_of
 from edgekube.api.types import resource_v1
-from edgekube.control.device_taints import Results, device_id, results_of
 from edgekube.scheduler.devices.allocator import Taken
 from edgekube.scheduler.devices.capacity import DeviceShare
 from edgekube.scheduler.devices.pools import PoolDevice, pool_devices

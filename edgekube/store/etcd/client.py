@@ -7,9 +7,9 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from pathlib import Path
 
-from edgekube.lib import grpc
 from edgekube.lib.aio import race
-from edgekube.lib.protobuf import M, Message
+from edgekube.lib.formats.protobuf import M, Message
+from edgekube.lib.net import grpc
 from edgekube.store.base import StoreUnavailable
 
 Endpoint = tuple[str, int]

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from edgekube.lib.aio import Signal, race
-from edgekube.lib.protobuf import Message
+from edgekube.lib.formats.protobuf import Message
 from edgekube.store.base import Compacted, KeyExists, Record, RevisionMismatch, StoreError, StoreUnavailable
 from edgekube.store.etcd.messages import LeaseGrantRequest, LeaseRequest, LeaseResponse
 from edgekube.store.etcd.store import SERVERS, EtcdStore

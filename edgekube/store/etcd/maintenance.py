@@ -9,7 +9,7 @@ import logging
 import random
 from contextlib import closing, suppress
 
-from edgekube.lib.protobuf import Message
+from edgekube.lib.formats.protobuf import Message
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import members, messages
 from edgekube.store.etcd.client import EtcdClient, EtcdRefused

@@ -3,7 +3,7 @@
 from contextlib import closing
 from dataclasses import dataclass
 
-from edgekube.lib.protobuf import Message
+from edgekube.lib.formats.protobuf import Message
 from edgekube.store.base import StoreUnavailable
 from edgekube.store.etcd import messages
 from edgekube.store.etcd.client import EtcdClient

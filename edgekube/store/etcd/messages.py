@@ -7,7 +7,7 @@ without the offset that the store adds.
 
 from typing import Annotated
 
-from edgekube.lib.protobuf import Message, UInt64
+from edgekube.lib.formats.protobuf import Message, UInt64
 
 RANGE = "KV/Range"
 TXN = "KV/Txn"

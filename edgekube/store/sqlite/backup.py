@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from edgekube.lib.files import sync_folder
+from edgekube.lib.filesystem.files import sync_folder
 from edgekube.store.base import Record, RecordPage, StoreError, StoreUnavailable
 from edgekube.store.sqlite import rows
 from edgekube.store.sqlite.database_file import lock, path_of

@@ -15,8 +15,8 @@ from aiohttp import web
 from edgekube.api.errors import BadRequest, NotFound, StatusError
 from edgekube.api.types import core_v1
 from edgekube.apiserver.streams import serve_stream
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Message
-from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.streams import NodeStreamGateway, StreamServer
 from edgekube.transport.topics import Topics
 

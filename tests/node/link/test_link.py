@@ -9,8 +9,8 @@ import pytest
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.node.link import NodeLink
+from edgekube.testing.transport import MemoryBroker, MemoryTransport
 from edgekube.transport.base import Disconnected, Message
-from edgekube.transport.memory import MemoryBroker, MemoryTransport
 from edgekube.transport.sequence import SequenceSender, decode, decode_body
 from edgekube.transport.topics import Topics
 from edgekube.transport.wire import (

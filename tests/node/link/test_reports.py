@@ -1,9 +1,9 @@
 """What waits to be told: the newest only, until it is confirmed."""
 
 from edgekube.api.resource import Key
-from edgekube.control.reporter import NodeEvent
 from edgekube.node.link.event_rate_limit import BURST, REPEAT_SECONDS, WINDOW_SECONDS, EventRateLimit
 from edgekube.node.link.outbox import FIRST, GATHER_SECONDS, Outbox
+from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import MessageKind
 
 

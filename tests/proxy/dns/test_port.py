@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from edgekube.proxy.service_plan import DNS_LISTEN_PORT
+from edgekube.proxy.services.plan import DNS_LISTEN_PORT
 
 
 @pytest.mark.root

@@ -13,7 +13,7 @@ import pytest
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
-from edgekube.control.cluster_cache import ClusterCache
+from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.dns.server import DnsError, DnsServer
 
 PORT = 5301

@@ -14,7 +14,7 @@ import dnslib
 import pytest
 
 from edgekube.api.types import core_v1, discovery_v1, meta_v1
-from edgekube.control.cluster_cache import ClusterCache
+from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.dns.server import DnsServer
 
 PORT = 5302

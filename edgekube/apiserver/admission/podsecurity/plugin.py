@@ -22,7 +22,7 @@ from edgekube.api.podsecurity.policy import (
     violations,
 )
 from edgekube.api.resource import Key
-from edgekube.apiserver.admission.base import Attributes, ObjectReader
+from edgekube.apiserver.base.admission import Attributes, ObjectReader
 from edgekube.lib.json_types import JsonObject
 
 TEMPLATE_PATHS: Mapping[str, tuple[str, ...]] = {

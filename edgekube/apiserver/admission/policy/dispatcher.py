@@ -13,14 +13,14 @@ from edgekube.api.resource import AnyResource, Key
 from edgekube.api.scheme import Scheme
 from edgekube.api.selectors import label_matcher
 from edgekube.api.types import meta_v1
-from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.admission.cel_authorizer import authorizer_of, functions_of, offload_of
 from edgekube.apiserver.admission.matching import Selectors, is_exempt, rules_match
 from edgekube.apiserver.admission.policy.source import Binding, Policy, PolicySource
 from edgekube.apiserver.admission.webhook.plugin import variables_of
-from edgekube.apiserver.authz import AuthorizerChain
+from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.base.authorization import AuthorizerChain
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)

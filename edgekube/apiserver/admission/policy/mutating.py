@@ -12,15 +12,15 @@ from edgekube.api.managed_fields.field_schema import FieldSchema, Ownership
 from edgekube.api.managed_fields.merge import merge
 from edgekube.api.resource import AnyResource
 from edgekube.api.scheme import Scheme
-from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.admission.cel_authorizer import offload_of
 from edgekube.apiserver.admission.policy.dispatcher import PolicyDispatcher, PolicyInvocation
 from edgekube.apiserver.admission.policy.source import Binding, Policy
-from edgekube.apiserver.admission.reinvocation import ReinvocationContext
 from edgekube.apiserver.admission.webhook.plugin import Renew, replace_object
-from edgekube.apiserver.authz import AuthorizerChain
+from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.base.admission_reinvocation import ReinvocationContext
+from edgekube.apiserver.base.authorization import AuthorizerChain
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.json_types import JsonObject
 
 REINVOCATION_KEY = "policies"

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from edgekube.api.cel import Program, compile_expression
 from edgekube.api.resource import AnyResource
 from edgekube.apiserver.admission.matching import Selectors
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.watch_caches import WatchCaches
 from edgekube.lib.json_types import JsonObject
 
 EXPRESSIONS = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"}

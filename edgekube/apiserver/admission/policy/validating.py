@@ -7,10 +7,10 @@ import msgspec
 from edgekube.api.cel import CelError
 from edgekube.api.errors import BY_REASON, Cause, Invalid
 from edgekube.api.kinds.admissionregistration_v1 import VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS
-from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.admission.cel_authorizer import offload_of
 from edgekube.apiserver.admission.policy.dispatcher import PolicyDispatcher, PolicyInvocation
 from edgekube.apiserver.admission.policy.source import Binding, Policy, Validation
+from edgekube.apiserver.base.admission import Attributes
 
 log = logging.getLogger(__name__)
 

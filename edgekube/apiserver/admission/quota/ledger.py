@@ -15,7 +15,7 @@ from edgekube.api.errors import Conflict
 from edgekube.api.kinds.core_v1 import RESOURCE_QUOTAS
 from edgekube.api.quota import evaluation
 from edgekube.api.resource import AnyResource, Durability, Key
-from edgekube.apiserver.codec import encode
+from edgekube.apiserver.base.codec import encode
 from edgekube.apiserver.registry.storage import StoredObject
 from edgekube.apiserver.registry.strategy import strategy_of
 from edgekube.lib.json_types import JsonObject

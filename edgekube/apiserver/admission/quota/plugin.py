@@ -2,8 +2,8 @@
 
 from edgekube.api.kinds.core_v1 import RESOURCE_QUOTAS
 from edgekube.api.quota.evaluation import EVALUATORS, evaluator_of
-from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.admission.quota.ledger import QuotaLedger, QuotaRequest, QuotaStorage
+from edgekube.apiserver.base.admission import Attributes
 
 RESIZE, DEADLINE = "resize", "activeDeadlineSeconds"
 

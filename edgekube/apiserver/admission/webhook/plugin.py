@@ -18,18 +18,18 @@ from edgekube.api.kinds.core_v1 import NAMESPACES
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.schema import Normalised
 from edgekube.api.scheme import Scheme
-from edgekube.apiserver.admission.base import Attributes
 from edgekube.apiserver.admission.cel_authorizer import authorizer_of, functions_of, offload_of
 from edgekube.apiserver.admission.matching import is_exempt, rules_match
-from edgekube.apiserver.admission.metrics import AdmissionMetrics
-from edgekube.apiserver.admission.reinvocation import ReinvocationContext
 from edgekube.apiserver.admission.webhook.source import Webhook, WebhookSource
-from edgekube.apiserver.authz import AuthorizerChain
+from edgekube.apiserver.admission.webhook_client import WebhookClient, WebhookError
+from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.base.admission_metrics import AdmissionMetrics
+from edgekube.apiserver.base.admission_reinvocation import ReinvocationContext
+from edgekube.apiserver.base.authorization import AuthorizerChain
+from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.registry.errors import wrong_namespace
 from edgekube.apiserver.registry.storage import ObjectStorage
-from edgekube.apiserver.watch_caches import WatchCaches
-from edgekube.apiserver.webhook_client import WebhookClient, WebhookError
-from edgekube.lib.decoding import decode_json
+from edgekube.lib.formats.decoding import decode_json
 from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)

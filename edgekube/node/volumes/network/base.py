@@ -13,7 +13,7 @@ import msgspec
 
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.lib.mounts import is_mounted
+from edgekube.lib.filesystem.mounts import is_mounted
 from edgekube.node.env.environment import secret_data
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from edgekube.control.csi import CLOUD_DRIVER, DEVICE_PATHS
+from edgekube.api.helpers.csi import CLOUD_DRIVER, DEVICE_PATHS
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
 from edgekube.node.volumes.network.base import MountRecord, MountResult, mount_disk, unmount

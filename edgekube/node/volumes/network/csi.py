@@ -6,11 +6,11 @@ from pathlib import Path
 
 import msgspec
 
+from edgekube.api.helpers.csi import RegisteredDriver, attachment_name
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1, storage_v1
-from edgekube.control.csi import RegisteredDriver, attachment_name
-from edgekube.lib import grpc
-from edgekube.lib.protobuf import M, Message
+from edgekube.lib.formats.protobuf import M, Message
+from edgekube.lib.net import grpc
 from edgekube.node.plugins import csi_messages as api
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume

@@ -6,9 +6,9 @@ import re
 import shutil
 from pathlib import Path
 
+from edgekube.api.helpers.csi import attachable, attachment_name
 from edgekube.api.resource import Key
 from edgekube.api.types import core_v1
-from edgekube.control.csi import attachable, attachment_name
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
 from edgekube.node.volumes.network.base import (

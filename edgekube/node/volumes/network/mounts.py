@@ -15,11 +15,11 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from edgekube.control.csi import CLOUD_DRIVER, RegisteredDriver, attachable, unique_volume_name
+from edgekube.api.helpers.csi import CLOUD_DRIVER, RegisteredDriver, attachable, unique_volume_name
 from edgekube.lib.errors import EdgekubeError
-from edgekube.lib.files import write_changed
-from edgekube.lib.mounts import is_mounted
-from edgekube.node.config import KubeletConfig
+from edgekube.lib.filesystem.files import write_changed
+from edgekube.lib.filesystem.mounts import is_mounted
+from edgekube.node.common.config import KubeletConfig
 from edgekube.node.volumes.base import MountedVolume, VolumeContext, VolumeError, on_disk
 from edgekube.node.volumes.claim import NetworkVolume
 from edgekube.node.volumes.network.base import MountRecord, VolumePlugin

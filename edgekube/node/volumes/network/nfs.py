@@ -3,7 +3,7 @@
 import shutil
 
 from edgekube.lib.debian_packages import install_command
-from edgekube.lib.mounts import is_mounted
+from edgekube.lib.filesystem.mounts import is_mounted
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
 from edgekube.node.volumes.network.base import MountRecord, MountResult, mount, unmount

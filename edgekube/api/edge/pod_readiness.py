@@ -1,0 +1,52 @@
+"""
+The rule that pods on a NotReady node are not Ready. All functions are pure.
+
+The server only ever takes readiness away. It cannot give it back, because a pod may have failed, or its node may have
+rebooted, in the meantime. When the node is Ready again, the hub requests the status of these pods from the agent.
+
+Source: MarkPodsNotReady in Kubernetes' pkg/controller/util/node/controller_utils.go.
+"""
+
+from msgspec.structs import replace
+
+from edgekube.api.edge.node_conditions import AGENT_STOPPED, NODE_NOT_READY
+from edgekube.api.helpers.conditions import find_condition
+from edgekube.api.types import core_v1
+
+
+def outage_of(node: core_v1.Node | None) -> core_v1.NodeCondition | None:
+    """
+    Return the node's Ready condition if it means that the node's pods are not Ready, and None otherwise.
+
+    An agent that was stopped leaves its containers running, and it is usually being restarted or upgraded. As with a
+    kubelet, its pods stay Ready until the node's Lease expires, which changes the condition from False to Unknown.
+    """
+    if node is None:
+        return None
+    ready = find_condition(node.status.conditions, "Ready")
+    if ready is None or ready.status == "True" or (ready.status, ready.message) == ("False", AGENT_STOPPED):
+        return None
+    return ready
+
+
+def status_on_node(status: core_v1.PodStatus, node: core_v1.Node | None) -> core_v1.PodStatus:
+    """Return a pod's status with Ready set to False if its node is NotReady, and `status` itself if nothing changes."""
+    outage = outage_of(node)
+    ready = next((each for each in status.conditions if (each.type, each.status) == ("Ready", "True")), None)
+    if outage is None or ready is None:
+        return status
+    not_ready = replace(
+        ready,
+        status="False",
+        reason=NODE_NOT_READY,
+        message="The pod's node is not ready.",
+        last_transition_time=outage.last_transition_time,
+    )
+    return replace(
+        status, conditions=tuple(not_ready if each is ready else each for each in status.conditions)
+    )
+
+
+def is_marked_not_ready(pod: core_v1.Pod) -> bool:
+    """Return whether the server has set the pod's Ready condition to False because of its node."""
+    return any((each.type, each.reason) == ("Ready", NODE_NOT_READY) for each in pod.status.conditions)

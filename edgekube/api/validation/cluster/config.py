@@ -1,0 +1,90 @@
+"""Validation of ConfigMaps and Secrets."""
+
+from base64 import b64decode
+
+import msgspec
+
+from edgekube.api import names
+from edgekube.api.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
+
+LIMIT = 1024 * 1024
+_FROZEN = "field is immutable when `immutable` is set"
+_DOCKER_JSON = "kubernetes.io/dockerconfigjson"
+_KEYS_OF_TYPE: dict[str, tuple[str, ...]] = {
+    "kubernetes.io/dockercfg": (".dockercfg",),
+    _DOCKER_JSON: (".dockerconfigjson",),
+    "kubernetes.io/ssh-auth": ("ssh-privatekey",),
+    "kubernetes.io/tls": ("tls.crt", "tls.key"),
+}
+
+
+def config_map(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a ConfigMap."""
+    data, binary = tree.get("data", {}), tree.get("binaryData", {})
+    for key in data:
+        errors.each(f"data[{key}]", key, names.config_key(key))
+        if key in binary:
+            errors.invalid(f"data[{key}]", key, "duplicate of key present in binaryData")
+    for key in binary:
+        errors.each(f"binaryData[{key}]", key, names.config_key(key))
+    size = sum(len(text.encode()) for text in data.values()) + sum(
+        len(text) * 3 // 4 for text in binary.values()
+    )
+    if size > LIMIT:
+        errors.too_long("", LIMIT)
+
+
+def config_map_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change."""
+    _frozen(tree, old, ("data", "binaryData"), errors)
+
+
+def secret(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a Secret."""
+    data = tree.get("data", {})
+    for key in data:
+        errors.each(f"data[{key}]", key, names.config_key(key))
+    if sum(len(text) * 3 // 4 for text in data.values()) > LIMIT:
+        errors.too_long("data", LIMIT)
+    _keys_of_type(tree, data, errors)
+
+
+def secret_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change."""
+    errors.unchanged(tree, old, "type", "")
+    _frozen(tree, old, ("data", "stringData"), errors)
+
+
+def _keys_of_type(tree: JsonObject, data: JsonObject, errors: FieldErrors) -> None:
+    kind = tree.get("type", "")
+    for key in _KEYS_OF_TYPE.get(kind, ()):
+        if key not in data or (key == "ssh-privatekey" and not data[key]):
+            errors.required(f"data[{key}]")
+        elif key.startswith(".docker") and not _is_json(data[key]):
+            errors.invalid(f"data[{key}]", "<secret contents redacted>", "invalid character in JSON")
+    if kind == "kubernetes.io/basic-auth" and not data.keys() & {"username", "password"}:
+        errors.required("data[username]")
+        errors.required("data[password]")
+    if kind == "kubernetes.io/service-account-token":
+        annotation = "kubernetes.io/service-account.name"
+        if not tree.get("metadata", {}).get("annotations", {}).get(annotation):
+            errors.required(f"metadata.annotations[{annotation}]")
+
+
+def _is_json(text: str) -> bool:
+    try:
+        msgspec.json.decode(b64decode(text))
+    except (msgspec.DecodeError, ValueError):
+        return False
+    return True
+
+
+def _frozen(tree: JsonObject, old: JsonObject, fields: tuple[str, ...], errors: FieldErrors) -> None:
+    if not old.get("immutable"):
+        return
+    if not tree.get("immutable"):
+        errors.forbidden("immutable", _FROZEN)
+    for field in fields:
+        if (tree.get(field) or {}) != (old.get(field) or {}):
+            errors.forbidden(field, _FROZEN)

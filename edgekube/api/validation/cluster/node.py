@@ -1,0 +1,53 @@
+"""Validation of Nodes."""
+
+from edgekube.api import names, quantity
+from edgekube.api.field_errors import NOT_NEGATIVE, FieldErrors
+from edgekube.api.validation.common.edge_annotations import budgets, link
+from edgekube.lib.json_types import JsonObject
+
+_EFFECTS = ("NoSchedule", "PreferNoSchedule", "NoExecute")
+
+
+def node(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a Node."""
+    spec = tree.get("spec", {})
+    _taints(spec.get("taints", ()), errors)
+    for index, text in enumerate(spec.get("podCIDRs", ())):
+        errors.each(f"spec.podCIDRs[{index}]", text, names.cidr(text))
+    if len(ranges := spec.get("podCIDRs", ())) > len({":" in text for text in ranges}):
+        errors.invalid("spec.podCIDRs", ranges, "may specify no more than one CIDR for each IP family")
+    link(tree, errors)
+    status(tree, {}, errors)
+
+
+def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
+    """Check a Node's status: with one that `node` refuses, nobody could cordon or taint it."""
+    budgets(tree, errors)
+    for part in ("capacity", "allocatable"):
+        for name, amount in tree.get("status", {}).get(part, {}).items():
+            if quantity.parse(amount) < 0:
+                errors.invalid(f"status.{part}[{name}]", amount, NOT_NEGATIVE)
+
+
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change once it is known."""
+    spec, before = tree.get("spec", {}), old.get("spec", {})
+    for field, path, name in (
+        ("podCIDRs", "spec.podCIDRs", "podCIDR"),
+        ("providerID", "spec.providerID", "providerID"),
+    ):
+        if before.get(field) and spec.get(field) != before[field]:
+            errors.forbidden(path, f'node updates may not change {name} except from "" to valid')
+
+
+def _taints(taints: list[JsonObject], errors: FieldErrors) -> None:
+    seen = set()
+    for index, taint in enumerate(taints):
+        path = f"spec.taints[{index}]"
+        key, effect = taint.get("key", ""), taint.get("effect", "")
+        errors.each(f"{path}.key", key, names.qualified(key))
+        errors.each(f"{path}.value", taint.get("value", ""), names.label_value(taint.get("value", "")))
+        errors.one_of(taint, "effect", path, supported=_EFFECTS)
+        if (key, effect) in seen:
+            errors.duplicate(path, taint)
+        seen.add((key, effect))

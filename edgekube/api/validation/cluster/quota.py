@@ -1,0 +1,180 @@
+"""Validation of ResourceQuotas and LimitRanges (pkg/apis/core/validation)."""
+
+from collections.abc import Mapping
+
+from edgekube.api import names, quantity
+from edgekube.api.field_errors import IMMUTABLE, NOT_NEGATIVE, FieldErrors
+from edgekube.api.validation.common import resources
+from edgekube.lib.json_types import JsonObject
+
+SCOPES = (
+    "BestEffort", "CrossNamespacePodAffinity", "NotBestEffort", "NotTerminating", "PriorityClass", "Terminating",
+    "VolumeAttributesClass",
+)  # fmt: skip
+_IN_SCOPE = {
+    "BestEffort": frozenset({"pods"}),
+    "VolumeAttributesClass": frozenset({"persistentvolumeclaims", "requests.storage"}),
+}
+_COMPUTE = frozenset({
+    "pods", "cpu", "memory", "ephemeral-storage", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory",
+    "requests.ephemeral-storage", "limits.ephemeral-storage",
+})  # fmt: skip
+_OPPOSITES = ({"BestEffort", "NotBestEffort"}, {"Terminating", "NotTerminating"})
+STANDARD = _COMPUTE | {
+    "services", "replicationcontrollers", "resourcequotas", "secrets", "configmaps", "persistentvolumeclaims",
+    "services.nodeports", "services.loadbalancers", "storage", "requests.storage", "resourceclaims",
+}  # fmt: skip
+WHOLE = STANDARD - {
+    "cpu",
+    "memory",
+    "ephemeral-storage",
+    "storage",
+    "requests.storage",
+    *(r for r in _COMPUTE if "." in r),
+}
+_STANDARD = "must be a standard resource for quota"
+_YES_OR_NO = frozenset(SCOPES) - {"PriorityClass", "VolumeAttributesClass"}
+_ONLY_EXISTS = (
+    "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, "
+    "ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity"
+)
+
+
+def resource_quota(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a ResourceQuota."""
+    spec = tree.get("spec", {})
+    _amounts(spec.get("hard", {}), "spec.hard", errors)
+    _scopes(spec, errors)
+
+
+def resource_quota_status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
+    """Check a ResourceQuota's status."""
+    for field in ("hard", "used"):
+        _amounts(tree.get("status", {}).get(field, {}), f"status.{field}", errors)
+
+
+def _amounts(amounts: Mapping[str, str], path: str, errors: FieldErrors) -> None:
+    for name, amount in amounts.items():
+        quota_resource(name, f"{path}[{name}]", errors)
+        _amount(name, amount, f"{path}[{name}]", errors=errors)
+
+
+def resource_quota_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change."""
+    new, before = tree.get("spec", {}).get("scopes", []), old.get("spec", {}).get("scopes", [])
+    if set(new) != set(before):
+        errors.invalid("spec.scopes", new, IMMUTABLE)
+
+
+def quota_resource(name: str, path: str, errors: FieldErrors) -> None:
+    """Check the name of something a quota limits."""
+    errors.each(path, name, names.qualified(name))
+    if (
+        "/" not in name
+        and name not in STANDARD
+        and not name.startswith(("requests.hugepages-", "hugepages-"))
+    ):
+        errors.invalid(path, name, _STANDARD)
+
+
+def _amount(name: str, amount: str, path: str, *, errors: FieldErrors) -> None:
+    value = quantity.parse(amount)
+    if value < 0:
+        errors.invalid(path, amount, NOT_NEGATIVE)
+    if (name in WHOLE or name.startswith("count/")) and value != value.to_integral_value():
+        errors.invalid(path, amount, "must be an integer")
+
+
+def _scopes(spec: JsonObject, errors: FieldErrors) -> None:
+    scopes, hard = spec.get("scopes", []), spec.get("hard", {})
+    for number, scope in enumerate(scopes):
+        if scope not in SCOPES:
+            errors.invalid("spec.scopes", scopes, "unsupported scope")
+        _applies(scope, hard, f"spec.scopes[{number}]", errors)
+    if any(pair <= set(scopes) for pair in _OPPOSITES):
+        errors.invalid("spec.scopes", scopes, "conflicting scopes")
+    for number, want in enumerate(spec.get("scopeSelector", {}).get("matchExpressions", ())):
+        path, operator, values = f"spec.scopeSelector.matchExpressions[{number}]", want.get("operator"), want.get("values", [])  # fmt: skip
+        if want.get("scopeName") not in SCOPES:
+            errors.invalid(f"{path}.scopeName", want.get("scopeName"), "unsupported scope")
+        _applies(want.get("scopeName", ""), hard, f"{path}.scopeName", errors)
+        if want.get("scopeName") in _YES_OR_NO and operator != "Exists":
+            errors.invalid(f"{path}.operator", operator, _ONLY_EXISTS)
+        elif operator in {"In", "NotIn"} and not values:
+            errors.required(f"{path}.values", "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector")  # fmt: skip
+        elif operator in {"Exists", "DoesNotExist"} and values:
+            errors.invalid(f"{path}.values", values, "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector")  # fmt: skip
+        elif operator not in {"In", "NotIn", "Exists", "DoesNotExist"}:
+            errors.invalid(f"{path}.operator", operator, "not a valid selector operator")
+
+
+def _applies(scope: str, hard: Mapping[str, str], path: str, errors: FieldErrors) -> None:
+    """Of other resources than the standard ones (`count/…`, devices) nobody knows which scopes they have."""
+    if hard.keys() & STANDARD - _IN_SCOPE.get(scope, _COMPUTE):
+        errors.invalid(path, scope, "unsupported scope applied to resource")
+
+
+def limit_range(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a LimitRange."""
+    seen: set[str] = set()
+    for number, item in enumerate(tree.get("spec", {}).get("limits", ())):
+        path, kind = f"spec.limits[{number}]", item.get("type", "")
+        if not kind:
+            errors.required(f"{path}.type")
+        elif "/" not in kind and kind not in {"Container", "Pod", "PersistentVolumeClaim"}:
+            errors.invalid(f"{path}.type", kind, "must be a standard limit type or fully qualified")
+        if kind in seen:
+            errors.duplicate(f"{path}.type", kind)
+        seen.add(kind)
+        if kind == "Pod":
+            for field in ("default", "defaultRequest"):
+                if item.get(field):
+                    errors.forbidden(f"{path}.{field}", "may not be specified when `type` is 'Pod'")
+        if kind == "PersistentVolumeClaim" and not any("storage" in item.get(f, {}) for f in ("min", "max")):
+            errors.required(
+                path, "either minimum or maximum storage value is required, but neither was provided"
+            )
+        errors.well_formed(item, path, type=names.qualified)
+        _limited(item, path, errors)
+        _bounds(item, path, errors)
+
+
+def _limited(item: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check the names of what an item limits, and that it overcommits only what can be."""
+    for field in (*_CALLED, "maxLimitRequestRatio"):
+        for name in item.get(field, ()):
+            rule = (
+                resources.container_resource if item.get("type") in {"Container", "Pod"} else quota_resource
+            )
+            rule(name, f"{path}.{field}[{name}]", errors)
+    for name, request in item.get("defaultRequest", {}).items():
+        limit = item.get("default", {}).get(name, request)
+        is_fixed = resources.is_extended(name) or name.startswith("hugepages-")
+        if is_fixed and quantity.parse(limit) != quantity.parse(request):
+            why = f"default value {limit} must equal to defaultRequest value {request} in {name}"
+            errors.invalid(f"{path}.defaultRequest[{name}]", request, why)
+
+
+_PAIRS = (("min", "max"), ("min", "defaultRequest"), ("defaultRequest", "max"), ("min", "default"), ("default", "max"), ("defaultRequest", "default"))  # fmt: skip
+_SHOW_THE_LARGER = frozenset({("min", "defaultRequest"), ("default", "max")})
+_CALLED = {"min": "min", "max": "max", "default": "default", "defaultRequest": "default request"}
+
+
+def _bounds(item: JsonObject, path: str, errors: FieldErrors) -> None:
+    kinds: dict[str, Mapping[str, str]] = {f: item.get(f, {}) for f in (*_CALLED, "maxLimitRequestRatio")}
+    for name in sorted({name for amounts in kinds.values() for name in amounts}):
+        for low, high in _PAIRS:
+            small, large = kinds[low].get(name), kinds[high].get(name)
+            if small is not None and large is not None and quantity.parse(small) > quantity.parse(large):
+                called = "default limit" if (low, high) == ("defaultRequest", "default") else _CALLED[high]
+                text = f"{_CALLED[low]} value {small} is greater than {called} value {large}"
+                field = high if low == "min" and high != "max" else low
+                shown = large if (low, high) in _SHOW_THE_LARGER else small
+                errors.invalid(f"{path}.{field}[{name}]", shown, text)
+        ratio = kinds["maxLimitRequestRatio"].get(name)
+        if ratio is not None and quantity.parse(ratio) < 1:
+            errors.invalid(f"{path}.maxLimitRequestRatio[{name}]", ratio, f"ratio {ratio} is less than 1")
+        least, most = (quantity.parse(kinds[field].get(name, "0")) for field in ("min", "max"))
+        if ratio is not None and least > 0 and most > 0 and quantity.parse(ratio) > most / least:
+            text = f"ratio {ratio} is greater than max/min = {most / least:.6f}"
+            errors.invalid(f"{path}.maxLimitRequestRatio[{name}]", ratio, text)

@@ -1,0 +1,144 @@
+"""Validation of metadata (apimachinery/pkg/api/validation)."""
+
+from edgekube.api import names
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.resource import AnyResource
+from edgekube.lib.json_types import JsonObject
+
+ANNOTATIONS_LIMIT = 256 * 1024
+_FINALIZERS = ("foregroundDeletion", "kubernetes", "orphan")
+_NAMES: dict[tuple[str, str], names.Rule] = {
+    ("", "Namespace"): names.label,
+    ("", "Service"): names.label,
+    ("", "Event"): names.short_path_segment,
+    ("apps", "StatefulSet"): names.label,
+    ("policy", "PodDisruptionBudget"): names.short_path_segment,
+    ("certificates.k8s.io", "CertificateSigningRequest"): names.path_segment,
+    ("certificates.k8s.io", "ClusterTrustBundle"): names.path_segment,
+    ("apiregistration.k8s.io", "APIService"): names.path_segment,
+    ("networking.k8s.io", "IPAddress"): names.path_segment,
+    ("rbac.authorization.k8s.io", "Role"): names.path_segment,
+    ("rbac.authorization.k8s.io", "ClusterRole"): names.path_segment,
+    ("rbac.authorization.k8s.io", "RoleBinding"): names.path_segment,
+    ("rbac.authorization.k8s.io", "ClusterRoleBinding"): names.path_segment,
+}
+
+
+_ANY_FINALIZER = frozenset({"apiextensions.k8s.io", "apiregistration.k8s.io"})
+"""Groups that are not checked by the core's rules: their finalizers need no domain, nor do custom resources'."""
+
+
+def create(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
+    """Check a new object's metadata."""
+    _name(resource, metadata, errors)
+    _namespace(resource, metadata, errors)
+    _common(resource, metadata, errors)
+
+
+def update(resource: AnyResource, metadata: JsonObject, old: JsonObject, *, errors: FieldErrors) -> None:
+    """Check an object's metadata against its predecessor's."""
+    for field in (
+        "name",
+        "namespace",
+        "uid",
+        "creationTimestamp",
+        "deletionTimestamp",
+        "deletionGracePeriodSeconds",
+    ):
+        # A client need not send what only the server sets.
+        if field in ("name", "namespace") or field in metadata:
+            errors.unchanged(metadata, old, field, "metadata")
+    _namespace(resource, metadata, errors)
+    if "deletionTimestamp" in old:
+        added = [name for name in metadata.get("finalizers", ()) if name not in old.get("finalizers", ())]
+        if added:
+            listed = ", ".join(f'"{name}"' for name in added)
+            errors.forbidden(
+                "metadata.finalizers",
+                f"no new finalizers can be added if the object is being deleted, found new finalizers []string{{{listed}}}",
+            )
+    _common(resource, metadata, errors)
+
+
+def labels(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check a map of labels."""
+    for key, value in tree.items():
+        errors.each(path, key, names.qualified(key))
+        errors.each(path, value, names.label_value(value))
+
+
+def annotations(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check a map of annotations; keys may be upper case."""
+    size = 0
+    for key, value in tree.items():
+        errors.each(path, key, names.qualified(key.lower()))
+        size += len(key.encode()) + len(value.encode())
+    if size > ANNOTATIONS_LIMIT:
+        errors.too_long(path, ANNOTATIONS_LIMIT)
+
+
+def finalizer(name: str, path: str, errors: FieldErrors) -> None:
+    """Check a finalizer's name."""
+    errors.each(path, name, names.qualified(name))
+    if "/" not in name and name not in _FINALIZERS:
+        errors.invalid(path, name, "name is neither a standard finalizer name nor is it fully qualified")
+
+
+def _name(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
+    rule = _NAMES.get((resource.group, resource.kind), names.subdomain)
+    name, prefix = metadata.get("name", ""), metadata.get("generateName", "")
+    if prefix:
+        errors.each("metadata.generateName", prefix, names.as_prefix(rule, prefix))
+    if name:
+        errors.each("metadata.name", name, rule(name))
+    else:
+        errors.required("metadata.name", "name or generateName is required")
+
+
+def _namespace(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
+    namespace = metadata.get("namespace", "")
+    if not resource.namespaced:
+        if namespace:
+            errors.forbidden("metadata.namespace", "not allowed on this type")
+    elif not namespace:
+        errors.required("metadata.namespace")
+    else:
+        errors.each("metadata.namespace", namespace, names.label(namespace))
+
+
+def _common(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
+    labels(metadata.get("labels", {}), "metadata.labels", errors)
+    annotations(metadata.get("annotations", {}), "metadata.annotations", errors)
+    errors.at_least(metadata, "generation", "metadata")
+    _owners(metadata.get("ownerReferences", ()), errors)
+    given = metadata.get("finalizers", ())
+    for index, name in enumerate(given):
+        path = f"metadata.finalizers[{index}]"
+        if resource.custom is not None or resource.group in _ANY_FINALIZER:
+            errors.each(path, name, names.qualified(name))
+        else:
+            finalizer(name, path, errors)
+    if "orphan" in given and "foregroundDeletion" in given:
+        errors.invalid(
+            "metadata.finalizers", given, "finalizers orphan and foregroundDeletion cannot be both set"
+        )
+
+
+def _owners(owners: list[JsonObject], errors: FieldErrors) -> None:
+    controllers = []
+    for index, owner in enumerate(owners):
+        path = f"metadata.ownerReferences[{index}]"
+        if not owner.get("apiVersion", "").rpartition("/")[2]:
+            errors.invalid(f"{path}.apiVersion", owner.get("apiVersion", ""), "version must not be empty")
+        for field in ("kind", "name", "uid"):
+            if not owner.get(field):
+                errors.invalid(f"{path}.{field}", owner.get(field, ""), "must not be empty")
+        if owner.get("controller"):
+            controllers.append(owner.get("name", ""))
+    if len(controllers) > 1:
+        errors.invalid(
+            "metadata.ownerReferences",
+            owners,
+            'Only one reference can have Controller set to true. Found "true" in references for '
+            f"{controllers[0]} and {controllers[1]}",
+        )

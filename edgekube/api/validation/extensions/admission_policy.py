@@ -1,0 +1,198 @@
+"""Validation of validating admission policies and their bindings (pkg/apis/admissionregistration/validation)."""
+
+import re
+from collections.abc import Sequence
+
+from edgekube.api import names
+from edgekube.api.field_errors import FieldErrors, repeated
+from edgekube.api.validation.common.label_selector import label_selector
+from edgekube.api.validation.extensions import policy_expressions
+from edgekube.api.validation.extensions.webhooks import compiles, match_conditions, rule
+from edgekube.lib.json_types import JsonObject
+
+_IDENTIFIER = re.compile("[A-Za-z_][A-Za-z0-9_]*")
+_REASONS = ("Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized")
+_ACTIONS = ("Audit", "Deny", "Warn")
+_NOT_FOUND = ("Allow", "Deny")
+_REINVOCATIONS = ("IfNeeded", "Never")
+_PATCHES = {"ApplyConfiguration": "applyConfiguration", "JSONPatch": "jsonPatch"}
+
+
+def policy(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a ValidatingAdmissionPolicy."""
+    spec = tree.get("spec", {})
+    _common(spec, errors)
+    if not spec.get("validations") and not spec.get("auditAnnotations"):
+        for field in ("validations", "auditAnnotations"):
+            errors.required(f"spec.{field}", "validations or auditAnnotations must contain at least one item")
+    for index, validation in enumerate(spec.get("validations", ())):
+        _validation(validation, f"spec.validations[{index}]", errors)
+    _annotations(spec.get("auditAnnotations", ()), errors)
+
+
+def _common(spec: JsonObject, errors: FieldErrors) -> None:
+    if spec.get("failurePolicy") not in ("Fail", "Ignore"):
+        errors.unsupported("spec.failurePolicy", spec.get("failurePolicy"), ("Fail", "Ignore"))
+    if "paramKind" in spec:
+        _param_kind(spec["paramKind"], "spec.paramKind", errors)
+    if not spec.get("matchConstraints"):
+        errors.required("spec.matchConstraints")
+    else:
+        constraints = spec["matchConstraints"]
+        _match(constraints, "spec.matchConstraints", errors)
+        if not constraints.get("resourceRules"):
+            errors.required("spec.matchConstraints.resourceRules")
+    match_conditions(spec.get("matchConditions", ()), "spec.matchConditions", errors)
+    for index, variable in enumerate(spec.get("variables", ())):
+        _variable(variable, f"spec.variables[{index}]", errors)
+    policy_expressions.check(spec, errors)
+
+
+def mutating_policy(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a MutatingAdmissionPolicy."""
+    spec = tree.get("spec", {})
+    _common(spec, errors)
+    if spec.get("reinvocationPolicy") not in _REINVOCATIONS:
+        errors.unsupported("spec.reinvocationPolicy", spec.get("reinvocationPolicy", ""), _REINVOCATIONS)
+    if not spec.get("mutations"):
+        errors.required("spec.mutations", "mutations must contain at least one item")
+    for index, mutation in enumerate(spec.get("mutations", ())):
+        path = f"spec.mutations[{index}]"
+        kind = mutation.get("patchType", "")
+        field = _PATCHES.get(kind)
+        if field is None:
+            errors.one_of(mutation, "patchType", path, supported=sorted(_PATCHES))
+            continue
+        for other in _PATCHES.values():
+            if other != field and other in mutation:
+                errors.invalid(f"{path}.{other}", mutation[other], f"must not be set for patchType {kind}")
+        if field in mutation:
+            _expression(mutation[field], "expression", f"{path}.{field}", errors)
+        else:
+            errors.required(f"{path}.{field}", f"must be specified when patchType is {kind}")
+
+
+def mutating_binding(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a MutatingAdmissionPolicyBinding."""
+    _binding(tree.get("spec", {}), errors)
+
+
+def binding(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a ValidatingAdmissionPolicyBinding."""
+    spec = tree.get("spec", {})
+    _binding(spec, errors)
+    _actions(spec.get("validationActions", ()), errors)
+
+
+def _binding(spec: JsonObject, errors: FieldErrors) -> None:
+    name = spec.get("policyName", "")
+    if name:
+        errors.each("spec.policyName", name, names.subdomain(name))
+    else:
+        errors.required("spec.policyName")
+    if "paramRef" in spec:
+        _param_ref(spec["paramRef"], "spec.paramRef", errors)
+    if "matchResources" in spec:
+        _match(spec["matchResources"], "spec.matchResources", errors)
+
+
+def _actions(actions: Sequence[str], errors: FieldErrors) -> None:
+    if not actions:
+        errors.required("spec.validationActions")
+    twice = repeated(actions)
+    for index, action in enumerate(actions):
+        if action not in _ACTIONS:
+            errors.unsupported(f"spec.validationActions[{index}]", action, _ACTIONS)
+        if index in twice:
+            errors.duplicate(f"spec.validationActions[{index}]", action)
+    if "Deny" in actions and "Warn" in actions:
+        errors.invalid(
+            "spec.validationActions", sorted(actions), 'must not contain both "Deny" and "Warn" '
+            "(repeating the same validation failure information in the API response and headers serves no purpose)",
+        )  # fmt: skip
+
+
+def _match(match: JsonObject, path: str, errors: FieldErrors) -> None:
+    if match.get("matchPolicy") not in ("Equivalent", "Exact"):
+        errors.unsupported(f"{path}.matchPolicy", match.get("matchPolicy"), ("Equivalent", "Exact"))
+    for field in ("namespaceSelector", "objectSelector"):
+        label_selector(match.get(field, {}), f"{path}.{field}", errors)
+    for field in ("resourceRules", "excludeResourceRules"):
+        for index, one in enumerate(match.get(field, ())):
+            here = f"{path}.{field}[{index}]"
+            rule(one, here, errors)
+            for number, name in enumerate(one.get("resourceNames", ())):
+                errors.each(f"{here}.resourceNames[{number}]", name, names.path_segment(name))
+
+
+def _param_kind(kind: JsonObject, path: str, errors: FieldErrors) -> None:
+    version, what = kind.get("apiVersion", ""), kind.get("kind", "")
+    if not version:
+        errors.required(f"{path}.apiVersion")
+    elif version.count("/") > 1:
+        errors.invalid(f"{path}.apiVersion", version, f"unexpected GroupVersion string: {version}")
+    else:
+        errors.each(f"{path}.apiVersion", version, names.label_1035(version.rpartition("/")[2]))
+    if not what:
+        errors.required(f"{path}.kind")
+    else:
+        errors.each(f"{path}.kind", what, names.label_1035(what.lower()))
+
+
+def _param_ref(ref: JsonObject, path: str, errors: FieldErrors) -> None:
+    name, selector = ref.get("name"), ref.get("selector")
+    if name and selector is not None:
+        errors.forbidden(f"{path}.name", "name and selector are mutually exclusive")
+    elif not name and selector is None:
+        errors.required(path, "one of name or selector must be specified")
+    if name:
+        errors.each(f"{path}.name", name, names.path_segment(name))
+    if selector is not None:
+        label_selector(selector, f"{path}.selector", errors)
+    if not ref.get("parameterNotFoundAction"):
+        errors.required(f"{path}.parameterNotFoundAction")
+    else:
+        errors.one_of(ref, "parameterNotFoundAction", path, supported=_NOT_FOUND)
+
+
+def _variable(variable: JsonObject, path: str, errors: FieldErrors) -> None:
+    name = variable.get("name", "")
+    if not name:
+        errors.required(f"{path}.name")
+    elif not _IDENTIFIER.fullmatch(name):
+        errors.invalid(f"{path}.name", name, "name is not a valid CEL identifier")
+    _expression(variable, "expression", path, errors)
+
+
+def _validation(validation: JsonObject, path: str, errors: FieldErrors) -> None:
+    _expression(validation, "expression", path, errors)
+    if validation.get("messageExpression", "").strip():
+        compiles(validation["messageExpression"], f"{path}.messageExpression", errors)
+    message, computed = validation.get("message", ""), validation.get("messageExpression", "")
+    if message and not message.strip():
+        errors.invalid(f"{path}.message", message, "message must be non-empty if specified")
+    elif "\n" in message.strip():
+        errors.invalid(f"{path}.message", message, "message must not contain line breaks")
+    if "\n" in validation.get("expression", "").strip() and not message and not computed:
+        errors.required(f"{path}.message", "message must be specified if expression contains line breaks")
+    if validation.get("reason") and validation["reason"] not in _REASONS:
+        errors.unsupported(f"{path}.reason", validation["reason"], _REASONS)
+
+
+def _expression(tree: JsonObject, field: str, path: str, errors: FieldErrors) -> None:
+    text = tree.get(field, "")
+    if text.strip():
+        compiles(text, f"{path}.{field}", errors)
+    else:
+        errors.required(f"{path}.{field}", f"{field} is not specified")
+
+
+def _annotations(annotations: list[JsonObject], errors: FieldErrors) -> None:
+    seen: set[str] = set()
+    for index, annotation in enumerate(annotations):
+        path, key = f"spec.auditAnnotations[{index}]", annotation.get("key", "")
+        errors.each(f"{path}.key", key, names.qualified(key))
+        _expression(annotation, "valueExpression", path, errors)
+        if key in seen:
+            errors.duplicate(f"{path}.key", key)
+        seen.add(key)

@@ -1,0 +1,172 @@
+"""Validation of CustomResourceDefinitions (apiextensions/validation)."""
+
+from collections.abc import Sequence
+
+from edgekube.api import cel, jsonpath, names, structural
+from edgekube.api.field_errors import IMMUTABLE, FieldErrors
+from edgekube.api.validation.extensions import webhooks
+from edgekube.lib.json_types import JsonObject
+
+COLUMN_TYPES = ("boolean", "date", "integer", "number", "string")
+COLUMN_FORMATS = ("byte", "date", "date-time", "double", "float", "int32", "int64", "password")
+MOST_FIELDS, LONGEST_WARNING = 8, 256
+SELECTABLE = frozenset({"string", "boolean", "integer"})
+
+
+def custom_definition(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a definition."""
+    spec = tree.get("spec", {})
+    group, plural = spec.get("group", ""), spec.get("names", {}).get("plural", "")
+    name = tree.get("metadata", {}).get("name", "")
+    if name != f"{plural}.{group}":
+        errors.invalid("metadata.name", name, 'must be spec.names.plural+"."+spec.group')
+    if errors.given(spec, "group", "spec"):
+        errors.each("spec.group", group, names.subdomain(group))
+        if "." not in group:
+            errors.invalid("spec.group", group, "should be a domain with at least one dot")
+    errors.one_of(spec, "scope", "spec", supported=("Cluster", "Namespaced"))
+    _names(spec.get("names", {}), "spec.names", errors)
+    _versions(spec, errors)
+    _conversion(spec.get("conversion", {}), "spec.conversion", errors)
+    if spec.get("preserveUnknownFields") is True:
+        errors.invalid("spec.preserveUnknownFields", value=True, detail="must be false in order to use defaults in the schema, or set x-kubernetes-preserve-unknown-fields")  # fmt: skip
+
+
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change once it is established."""
+    new, before = tree.get("spec", {}), old.get("spec", {})
+    established = any(
+        c.get("type") == "Established" and c.get("status") == "True"
+        for c in old.get("status", {}).get("conditions", ())
+    )
+    fixed = [("group", "spec.group"), *([("scope", "spec.scope")] if established else [])]
+    for field, path in fixed:
+        if new.get(field) != before.get(field):
+            errors.invalid(path, new.get(field), IMMUTABLE)
+    for field in ("plural", *(("kind",) if established else ())):
+        if new.get("names", {}).get(field) != before.get("names", {}).get(field):
+            errors.invalid(f"spec.names.{field}", new.get("names", {}).get(field), IMMUTABLE)
+    kept = {version.get("name") for version in new.get("versions", ())}
+    for stored in old.get("status", {}).get("storedVersions", ()):
+        if stored not in kept:
+            errors.invalid("status.storedVersions[0]", stored, "must appear in spec.versions")
+
+
+def _names(given: JsonObject, path: str, errors: FieldErrors) -> None:
+    for field in ("plural", "singular", "kind", "listKind"):
+        if errors.given(given, field, path):
+            text = given[field]
+            errors.each(f"{path}.{field}", text, names.label_1035(text.lower() if "ind" in field else text))
+    for field in ("shortNames", "categories"):
+        for number, text in enumerate(given.get(field, ())):
+            errors.each(f"{path}.{field}[{number}]", text, names.label_1035(text))
+    if given.get("kind") and given.get("kind") == given.get("listKind"):
+        errors.invalid(f"{path}.listKind", given["listKind"], "kind and listKind may not be the same")
+
+
+def _versions(spec: JsonObject, errors: FieldErrors) -> None:
+    versions, seen = spec.get("versions", ()), set()
+    if not versions:
+        errors.required("spec.versions", "must have at least one version")
+        return
+    for number, version in enumerate(versions):
+        path, name = f"spec.versions[{number}]", version.get("name", "")
+        errors.each(f"{path}.name", name, names.label_1035(name))
+        if name in seen:
+            errors.duplicate(f"{path}.name", name)
+        seen.add(name)
+        _version(version, path, errors)
+    if sum(bool(version.get("storage")) for version in versions) != 1:
+        errors.invalid("spec.versions", [v.get("name") for v in versions], "must have exactly one version marked as storage version")  # fmt: skip
+
+
+def _version(version: JsonObject, path: str, errors: FieldErrors) -> None:
+    warning, where = version.get("deprecationWarning", ""), f"{path}.deprecationWarning"
+    if warning and not version.get("deprecated"):
+        errors.invalid(where, warning, "can only be set for deprecated versions")
+    elif len(warning) > LONGEST_WARNING or not warning.isprintable():
+        errors.invalid(where, warning, f"must be at most {LONGEST_WARNING} printable characters")
+    schema = version.get("schema", {}).get("openAPIV3Schema")
+    if schema is None:
+        errors.required(f"{path}.schema.openAPIV3Schema", "schemas are required")
+    else:
+        structural.check(schema, f"{path}.schema.openAPIV3Schema", errors)
+        cel.check_rules(schema, f"{path}.schema.openAPIV3Schema", errors)
+    for number, column in enumerate(version.get("additionalPrinterColumns", ())):
+        _column(column, f"{path}.additionalPrinterColumns[{number}]", errors)
+    scale = version.get("subresources", {}).get("scale")
+    if scale is not None:
+        _scale(scale, f"{path}.subresources.scale", errors)
+    _selectable(version.get("selectableFields", ()), schema or {}, f"{path}.selectableFields", errors)
+
+
+def _selectable(chosen: Sequence[JsonObject], schema: JsonObject, path: str, errors: FieldErrors) -> None:
+    seen = set[str]()
+    for number, field in enumerate(chosen):
+        where, text = f"{path}[{number}].jsonPath", field.get("jsonPath", "")
+        if not text:
+            errors.required(where)
+            continue
+        found: JsonObject | None = schema
+        for name in jsonpath.fields(text) or ("",):
+            found = ((found or {}).get("properties") or {}).get(name)
+        if text.startswith(".metadata"):
+            errors.invalid(where, text, "must not point to fields in metadata")
+        elif found is None:
+            errors.invalid(where, text, "is an invalid path: does not refer to a valid field")
+        elif found.get("type") not in SELECTABLE:
+            errors.invalid(where, text, "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.")  # fmt: skip
+        elif text in seen:
+            errors.duplicate(where, text)
+        seen.add(text)
+    if len(seen) > MOST_FIELDS:
+        errors.too_many(path, len(seen), MOST_FIELDS)
+
+
+def _column(column: JsonObject, path: str, errors: FieldErrors) -> None:
+    errors.given(column, "name", path)
+    errors.one_of(column, "type", path, supported=COLUMN_TYPES)
+    if column.get("format"):
+        errors.one_of(column, "format", path, supported=COLUMN_FORMATS)
+    if errors.given(column, "jsonPath", path):
+        if not column["jsonPath"].startswith("."):
+            errors.invalid(
+                f"{path}.jsonPath", column["jsonPath"], "must be a simple json path starting with ."
+            )
+            return
+        try:
+            jsonpath.parse(column["jsonPath"])
+        except jsonpath.JsonPathError as error:
+            errors.invalid(f"{path}.jsonPath", column["jsonPath"], str(error))
+
+
+def _scale(scale: JsonObject, path: str, errors: FieldErrors) -> None:
+    roots = {"specReplicasPath": (".spec",), "statusReplicasPath": (".status",), "labelSelectorPath": (".spec", ".status")}  # fmt: skip
+    for field, starts in roots.items():
+        text = scale.get(field)
+        if not text:
+            if field != "labelSelectorPath":
+                errors.required(f"{path}.{field}")
+            continue
+        if jsonpath.fields(text) is None:
+            errors.invalid(f"{path}.{field}", text, "should be a json path without array notation")
+        if not text.startswith(tuple(f"{start}." for start in starts)):
+            below = " or ".join(starts)
+            errors.invalid(f"{path}.{field}", text, f"should be a json path under {below}")
+
+
+def _conversion(conversion: JsonObject, path: str, errors: FieldErrors) -> None:
+    errors.one_of(conversion, "strategy", path, supported=("None", "Webhook"))
+    webhook = conversion.get("webhook")
+    if conversion.get("strategy") != "Webhook":
+        if webhook is not None:
+            errors.forbidden(f"{path}.webhook", "should not be set when strategy is not set to Webhook")
+        return
+    if webhook is None or "clientConfig" not in webhook:
+        errors.required(f"{path}.webhook.clientConfig", "required when strategy is set to Webhook")
+        return
+    webhooks.client_config(webhook["clientConfig"], f"{path}.webhook.clientConfig", errors)
+    if not webhook.get("conversionReviewVersions"):
+        errors.required(f"{path}.webhook.conversionReviewVersions")
+    elif "v1" not in webhook["conversionReviewVersions"]:
+        errors.invalid(f"{path}.webhook.conversionReviewVersions", webhook["conversionReviewVersions"], "must include at least one of v1")  # fmt: skip

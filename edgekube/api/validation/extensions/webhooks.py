@@ -1,0 +1,220 @@
+"""Validation of webhook configurations (pkg/apis/admissionregistration/validation)."""
+
+from collections.abc import Sequence
+from urllib.parse import urlsplit
+
+from edgekube.api import names
+from edgekube.api.cel import CelError, compile_with
+from edgekube.api.cel.admission import SCOPE
+from edgekube.api.cel.type_checker import type_error
+from edgekube.api.field_errors import FieldErrors, repeated
+from edgekube.api.validation.common.label_selector import label_selector
+from edgekube.lib.json_types import JsonObject
+
+OPERATIONS = ("CONNECT", "CREATE", "DELETE", "UPDATE", "*")
+SCOPES = ("*", "Cluster", "Namespaced")
+REVIEW_VERSIONS = ("v1", "v1beta1")
+MOST_CONDITIONS = 64
+_EXACTLY_ONE = "exactly one of url or service is required"
+_SEGMENTS = 3
+
+
+def validating(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a ValidatingWebhookConfiguration."""
+    _hooks(tree, errors, mutating=False)
+
+
+def mutating(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a MutatingWebhookConfiguration."""
+    _hooks(tree, errors, mutating=True)
+
+
+def _hooks(tree: JsonObject, errors: FieldErrors, *, mutating: bool) -> None:
+    seen: set[str] = set()
+    for index, hook in enumerate(tree.get("webhooks", ())):
+        path, name = f"webhooks[{index}]", hook.get("name", "")
+        if name:
+            errors.each(f"{path}.name", name, _fully_qualified(name))
+        else:
+            errors.required(f"{path}.name")
+        if name in seen:
+            errors.duplicate(f"{path}.name", name)
+        seen.add(name)
+        _hook(hook, path, errors)
+        if mutating:
+            _choice(hook, "reinvocationPolicy", path, ("IfNeeded", "Never"), errors=errors)
+
+
+def _hook(hook: JsonObject, path: str, errors: FieldErrors) -> None:
+    for number, one in enumerate(hook.get("rules", ())):
+        rule(one, f"{path}.rules[{number}]", errors)
+    _choice(hook, "failurePolicy", path, ("Fail", "Ignore"), errors=errors)
+    _choice(hook, "matchPolicy", path, ("Equivalent", "Exact"), errors=errors)
+    effects = hook.get("sideEffects")
+    if not effects:
+        errors.required(f"{path}.sideEffects", "must specify one of None, NoneOnDryRun")
+    else:
+        _choice(hook, "sideEffects", path, ("None", "NoneOnDryRun"), errors=errors)
+    seconds = hook.get("timeoutSeconds")
+    if seconds is not None and not 1 <= seconds <= 30:
+        errors.invalid(
+            f"{path}.timeoutSeconds", seconds, "the timeout value must be between 1 and 30 seconds"
+        )
+    for field in ("namespaceSelector", "objectSelector"):
+        if field in hook:
+            label_selector(hook[field], f"{path}.{field}", errors)
+    client_config(hook.get("clientConfig", {}), f"{path}.clientConfig", errors)
+    _versions(hook.get("admissionReviewVersions", ()), f"{path}.admissionReviewVersions", errors)
+    match_conditions(hook.get("matchConditions", ()), f"{path}.matchConditions", errors)
+
+
+def _fully_qualified(name: str) -> list[str]:
+    wrong = names.subdomain(name)
+    if not wrong and len(name.split(".")) < _SEGMENTS:
+        return ["should be a domain with at least three segments separated by dots"]
+    return wrong
+
+
+def _choice(
+    tree: JsonObject, field: str, path: str, supported: Sequence[str], *, errors: FieldErrors
+) -> None:
+    value = tree.get(field)
+    if value is not None and value not in supported:
+        errors.unsupported(f"{path}.{field}", value, supported)
+
+
+def rule(one: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check a RuleWithOperations."""
+    operations = one.get("operations", ())
+    if not operations:
+        errors.required(f"{path}.operations")
+    if len(operations) > 1 and "*" in operations:
+        errors.invalid(
+            f"{path}.operations", operations, "if '*' is present, must not specify other operations"
+        )
+    for index, operation in enumerate(operations):
+        if operation not in OPERATIONS:
+            errors.unsupported(f"{path}.operations[{index}]", operation, OPERATIONS)
+    for field, what in (("apiGroups", "API groups"), ("apiVersions", "API versions")):
+        values = one.get(field, ())
+        if not values:
+            errors.required(f"{path}.{field}")
+        if len(values) > 1 and "*" in values:
+            errors.invalid(f"{path}.{field}", values, f"if '*' is present, must not specify other {what}")
+    for index, version in enumerate(one.get("apiVersions", ())):
+        if not version:
+            errors.required(f"{path}.apiVersions[{index}]")
+    _resources(one.get("resources", ()), f"{path}.resources", errors)
+    _choice(one, "scope", path, SCOPES, errors=errors)
+
+
+def _resources(resources: list[str], path: str, errors: FieldErrors) -> None:
+    if not resources:
+        errors.required(path)
+    whole, subs = "*/*" in resources, {text[2:] for text in resources if text.startswith("*/")}
+    bare = {text for text in resources if "/" not in text}
+    if whole and len(resources) > 1:
+        errors.invalid(path, resources, "if '*/*' is present, must not specify other resources")
+        return
+    for index, text in enumerate(resources):
+        name, slash, sub = text.partition("/")
+        if not text:
+            errors.required(f"{path}[{index}]")
+        elif slash and sub != "*" and f"{name}/*" in resources:
+            errors.invalid(f"{path}[{index}]", text, f"if '{name}/*' is present, must not specify {text}")
+        elif slash and name != "*" and sub in subs:
+            errors.invalid(f"{path}[{index}]", text, f"if '*/{sub}' is present, must not specify {text}")
+    if "*" in bare and len(bare) > 1:
+        errors.invalid(
+            path, resources, "if '*' is present, must not specify other resources without subresources"
+        )
+
+
+def client_config(config: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check where a webhook is called."""
+    url, service = config.get("url"), config.get("service")
+    if (url is None) == (service is None):
+        errors.required(path, _EXACTLY_ONE)
+    elif url is not None:
+        errors.each(f"{path}.url", url, _url(url))
+    else:
+        _service(service or {}, f"{path}.service", errors)
+
+
+def _url(text: str) -> list[str]:
+    wrong = []
+    try:
+        parts = urlsplit(text)
+    except ValueError as error:
+        return [f"url must be a valid URL: {error}; desired format: https://host[/path]"]
+    if parts.scheme != "https":
+        wrong.append("'https' is the only allowed URL scheme; desired format: https://host[/path]")
+    if not parts.netloc:
+        wrong.append("host must be specified; desired format: https://host[/path]")
+    if "@" in parts.netloc:
+        wrong.append("user information is not permitted in the URL; desired format: https://host[/path]")
+    if parts.fragment:
+        wrong.append("fragments are not permitted in the URL; desired format: https://host[/path]")
+    if parts.query:
+        wrong.append("query parameters are not permitted in the URL; desired format: https://host[/path]")
+    return wrong
+
+
+def _service(service: JsonObject, path: str, errors: FieldErrors) -> None:
+    for field in ("name", "namespace"):
+        if not service.get(field):
+            errors.required(f"{path}.{field}", f"service {field} is required")
+    port = service.get("port", 443)
+    if names.port_number(port):
+        errors.invalid(f"{path}.port", port, f"port is not valid: {names.port_number(port)[0]}")
+    where = service.get("path")
+    if not where:
+        return
+    if not where.startswith("/"):
+        errors.invalid(f"{path}.path", where, "must start with a '/'")
+    elif "//" in where:
+        errors.invalid(f"{path}.path", where, "segment[0] may not be empty")
+
+
+def _versions(versions: Sequence[str], path: str, errors: FieldErrors) -> None:
+    if not versions:
+        errors.required(path, f"must specify one of {', '.join(REVIEW_VERSIONS)}")
+        return
+    twice = repeated(versions)
+    for index, version in enumerate(versions):
+        if index in twice:
+            errors.invalid(f"{path}[{index}]", version, "duplicate version")
+        errors.each(f"{path}[{index}]", version, names.label_1035(version))
+    if not set(versions) & set(REVIEW_VERSIONS):
+        errors.invalid(path, list(versions), f"must include at least one of {', '.join(REVIEW_VERSIONS)}")
+
+
+def compiles(expression: str, path: str, errors: FieldErrors, *, wanted: str = "") -> None:
+    """Check that a CEL expression compiles and has one of the types `wanted`."""
+    try:
+        compile_with(expression, SCOPE)
+    except CelError as error:
+        errors.invalid(path, expression, str(error))
+        return
+    if wanted and (why := type_error(expression, SCOPE, wanted)):
+        errors.invalid(path, expression, why)
+
+
+def match_conditions(conditions: Sequence[JsonObject], path: str, errors: FieldErrors) -> None:
+    """Check matchConditions."""
+    if len(conditions) > MOST_CONDITIONS:
+        errors.too_many(path, len(conditions), MOST_CONDITIONS)
+    seen: set[str] = set()
+    for index, condition in enumerate(conditions):
+        here, name = f"{path}[{index}]", condition.get("name", "")
+        if not condition.get("expression", "").strip():
+            errors.required(f"{here}.expression")
+        else:
+            compiles(condition["expression"], f"{here}.expression", errors, wanted="bool")
+        if not name:
+            errors.required(f"{here}.name")
+            continue
+        errors.each(f"{here}.name", name, names.qualified(name))
+        if name in seen:
+            errors.duplicate(f"{here}.name", name)
+        seen.add(name)

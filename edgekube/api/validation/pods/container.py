@@ -1,0 +1,159 @@
+"""Validation of containers, init containers and ephemeral containers."""
+
+from collections.abc import Callable
+
+from edgekube.api import names
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.validation.common.resources import requirements
+from edgekube.api.validation.networking.service import PROTOCOLS
+from edgekube.api.validation.pods import security
+from edgekube.api.validation.pods.container_fields import extras
+from edgekube.api.validation.pods.probes import probes
+from edgekube.api.validation.pods.references import field_reference, resource_reference
+from edgekube.api.validation.pods.volumes import relative_path
+from edgekube.lib.json_types import JsonObject
+
+_PULL_POLICIES = ("Always", "IfNotPresent", "Never")
+_SOURCES = ("configMapKeyRef", "fieldRef", "fileKeyRef", "resourceFieldRef", "secretKeyRef")
+_ONE_SOURCE = (
+    "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`"
+)
+_NOT_EPHEMERAL = ("ports", "livenessProbe", "readinessProbe", "startupProbe", "lifecycle")
+
+
+def container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+    """Check one container; `volumes` are those of its pod."""
+    if errors.given(tree, "name", path):
+        errors.each(f"{path}.name", tree["name"], names.label(tree["name"]))
+    image = tree.get("image", "")
+    if not image:
+        errors.required(f"{path}.image")
+    elif image != image.strip():
+        errors.invalid(f"{path}.image", image, "must not have leading or trailing whitespace")
+    errors.one_of(tree, "imagePullPolicy", path, supported=_PULL_POLICIES)
+    errors.one_of(tree, "terminationMessagePolicy", path, supported=("FallbackToLogsOnError", "File"))
+    ports(tree.get("ports", ()), f"{path}.ports", errors)
+    _environment(tree, path, errors)
+    probes(tree, path, errors)
+    requirements(tree.get("resources", {}), f"{path}.resources", errors)
+    _mounts(tree.get("volumeMounts", ()), f"{path}.volumeMounts", errors, volumes=volumes)
+    security.container(tree, f"{path}.securityContext", errors)
+    extras(tree, path, errors, volumes=volumes)
+
+
+def init_container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+    """Check one init container; only one that goes on running (restartPolicy Always) has probes and hooks."""
+    container(tree, path, errors, volumes=volumes)
+    if tree.get("restartPolicy") != "Always":
+        for name in ("livenessProbe", "readinessProbe", "startupProbe", "lifecycle"):
+            if name in tree:
+                errors.forbidden(
+                    f"{path}.{name}", "may not be set for init containers without restartPolicy=Always"
+                )
+
+
+def ephemeral_container(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+    """Check one ephemeral container: a visitor without ports, probes or resources."""
+    container(tree, path, errors, volumes=volumes)
+    for name in (*_NOT_EPHEMERAL, "resources", "resizePolicy", "restartPolicy", "restartPolicyRules"):
+        if tree.get(name):
+            errors.forbidden(f"{path}.{name}", "cannot be set for an Ephemeral Container")
+
+
+def ports(given: list[JsonObject], path: str, errors: FieldErrors) -> None:
+    """Check a container's ports."""
+    seen: set[str] = set()
+    for index, port in enumerate(given):
+        here = f"{path}[{index}]"
+        name = port.get("name", "")
+        if name:
+            errors.each(f"{here}.name", name, names.port_name(name))
+            if name in seen:
+                errors.duplicate(f"{here}.name", name)
+            seen.add(name)
+        if not port.get("containerPort"):
+            errors.required(f"{here}.containerPort")
+        else:
+            errors.each(
+                f"{here}.containerPort", port["containerPort"], names.port_number(port["containerPort"])
+            )
+        if port.get("hostPort"):
+            errors.each(f"{here}.hostPort", port["hostPort"], names.port_number(port["hostPort"]))
+        errors.one_of(port, "protocol", here, supported=PROTOCOLS)
+
+
+def _environment(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    for index, variable in enumerate(tree.get("env", ())):
+        here = f"{path}.env[{index}]"
+        if errors.given(variable, "name", here):
+            errors.each(f"{here}.name", variable["name"], names.variable(variable["name"]))
+        if "valueFrom" in variable:
+            _value_from(variable, f"{here}.valueFrom", errors)
+    for index, source in enumerate(tree.get("envFrom", ())):
+        here = f"{path}.envFrom[{index}]"
+        found = [name for name in ("configMapRef", "secretRef") if name in source]
+        if not found:
+            errors.invalid(here, "", "must specify one of: `configMapRef` or `secretRef`")
+        elif len(found) > 1:
+            errors.invalid(here, "", "may not have more than one field specified at a time")
+        for name in found:
+            if errors.given(source[name], "name", f"{here}.{name}"):
+                text = source[name]["name"]
+                errors.each(f"{here}.{name}.name", text, names.as_prefix(names.subdomain, text))
+
+
+def _value_from(variable: JsonObject, path: str, errors: FieldErrors) -> None:
+    source = variable["valueFrom"]
+    found = [name for name in _SOURCES if name in source]
+    if not found:
+        errors.invalid(path, "", _ONE_SOURCE)
+    elif variable.get("value"):
+        errors.invalid(path, "", "may not be specified when `value` is not empty")
+    elif len(found) > 1:
+        errors.invalid(path, "", "may not have more than one field specified at a time")
+    for name in found:
+        _CHECKS[name](source[name], f"{path}.{name}", errors)
+
+
+def _key_reference(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    errors.given(tree, "name", path)
+    errors.well_formed(tree, path, name=names.subdomain)
+    if errors.given(tree, "key", path):
+        errors.each(f"{path}.key", tree["key"], names.config_key(tree["key"]))
+
+
+def _file_reference(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    for field in ("volumeName", "path", "key"):
+        errors.given(tree, field, path)
+    if tree.get("key"):
+        errors.each(f"{path}.key", tree["key"], names.variable(tree["key"]))
+    if ".." in tree.get("path", "").split("/"):
+        errors.invalid(f"{path}.path", tree["path"], "must not contain '..'")
+
+
+_CHECKS: dict[str, Callable[[JsonObject, str, FieldErrors], None]] = {
+    "configMapKeyRef": _key_reference,
+    "secretKeyRef": _key_reference,
+    "fileKeyRef": _file_reference,
+    "fieldRef": lambda tree, path, errors: field_reference(tree, path, errors, in_volume=False),
+    "resourceFieldRef": resource_reference,
+}
+
+
+def _mounts(mounts: list[JsonObject], path: str, errors: FieldErrors, *, volumes: frozenset[str]) -> None:
+    seen: set[str] = set()
+    for index, mount in enumerate(mounts):
+        here = f"{path}[{index}]"
+        if errors.given(mount, "name", here) and mount["name"] not in volumes:
+            errors.not_found(f"{here}.name", mount["name"])
+        if errors.given(mount, "mountPath", here):
+            if mount["mountPath"] in seen:
+                errors.invalid(f"{here}.mountPath", mount["mountPath"], "must be unique")
+            seen.add(mount["mountPath"])
+        for field in ("subPath", "subPathExpr"):
+            if mount.get(field):
+                relative_path(mount[field], f"{here}.{field}", errors)
+        if mount.get("subPath") and mount.get("subPathExpr"):
+            errors.invalid(
+                f"{here}.subPathExpr", mount["subPathExpr"], "subPathExpr and subPath are mutually exclusive"
+            )

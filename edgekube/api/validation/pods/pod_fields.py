@@ -1,0 +1,130 @@
+"""Validation of PodSpecs: scheduling gates, DNS, host aliases, sysctls, profiles (pkg/apis/core/validation)."""
+
+import re
+from collections.abc import Mapping
+
+from edgekube.api import names
+from edgekube.api.field_errors import FieldErrors
+from edgekube.lib.json_types import JsonObject
+
+MOST_SERVERS, MOST_SEARCHES, SEARCHES_LENGTH = 3, 32, 2048
+SYSCTL_LENGTH, HOST_NAME_MAX = 253, 64
+_PART = "[a-z0-9]([-_a-z0-9]*[a-z0-9])?"
+_SYSCTL = rf"({_PART}[\./])*{_PART}"
+_SYSCTL_NAME = re.compile(_SYSCTL, re.ASCII)
+_APPARMOR = ("Localhost", "RuntimeDefault", "Unconfined")
+_POLICIES = ("Never", "PreemptLowerPriority")
+
+
+def extras(spec: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check the small things of a PodSpec."""
+    _gates(spec, path, errors)
+    if "hostnameOverride" in spec:
+        _hostname_override(spec, f"{path}.hostnameOverride", errors)
+    for index, gate in enumerate(spec.get("readinessGates", ())):
+        kind = gate.get("conditionType", "")
+        errors.each(f"{path}.readinessGates[{index}].conditionType", kind, names.qualified(kind))
+    for index, alias in enumerate(spec.get("hostAliases", ())):
+        for number, host in enumerate(alias.get("hostnames", ())):
+            errors.each(f"{path}.hostAliases[{index}].hostnames[{number}]", host, names.subdomain(host))
+    _dns(spec.get("dnsConfig", {}), f"{path}.dnsConfig", errors)
+    if spec.get("preemptionPolicy"):
+        errors.one_of(spec, "preemptionPolicy", path, supported=_POLICIES)
+    if "os" in spec:
+        errors.one_of(spec["os"], "name", f"{path}.os", supported=("linux", "windows"))
+    context, here = spec.get("securityContext", {}), f"{path}.securityContext"
+    _sysctls(context, here, errors)
+    apparmor(context, here, errors)
+    if "seLinuxChangePolicy" in context:
+        errors.one_of(context, "seLinuxChangePolicy", here, supported=("MountOption", "Recursive"))
+    if context.get("supplementalGroupsPolicy"):
+        errors.one_of(context, "supplementalGroupsPolicy", here, supported=("Merge", "Strict"))
+
+
+def apparmor(context: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check the AppArmor profile of a pod or container."""
+    if "appArmorProfile" not in context:
+        return
+    profile, here = context["appArmorProfile"], f"{path}.appArmorProfile"
+    errors.one_of(profile, "type", here, supported=_APPARMOR)
+    name = profile.get("localhostProfile")
+    if profile.get("type") == "Localhost":
+        if not (name or "").strip():
+            errors.required(f"{here}.localhostProfile", "must be set when AppArmor type is Localhost")
+    elif name is not None:
+        errors.invalid(f"{here}.localhostProfile", name, "can only be set when AppArmor type is Localhost")
+
+
+def _hostname_override(spec: JsonObject, path: str, errors: FieldErrors) -> None:
+    for other in filter(spec.get, ("setHostnameAsFQDN", "hostNetwork")):
+        errors.forbidden(path, f"may not be specified when {other} is true")
+    name = spec["hostnameOverride"]
+    if len(name) > HOST_NAME_MAX:
+        errors.too_long(path, HOST_NAME_MAX)
+    errors.each(path, name, names.subdomain(name))
+
+
+def _gates(spec: JsonObject, path: str, errors: FieldErrors) -> None:
+    seen: set[str] = set()
+    for index, gate in enumerate(spec.get("schedulingGates", ())):
+        name, here = gate.get("name", ""), f"{path}.schedulingGates[{index}]"
+        errors.each(here, name, names.qualified(name))
+        if name in seen:
+            errors.duplicate(here, name)
+        seen.add(name)
+    if seen and spec.get("nodeName"):
+        errors.forbidden(f"{path}.nodeName", "cannot be set until all schedulingGates have been cleared")
+
+
+def _dns(config: JsonObject, path: str, errors: FieldErrors) -> None:
+    if len(config.get("nameservers", ())) > MOST_SERVERS:
+        errors.invalid(
+            f"{path}.nameservers",
+            config["nameservers"],
+            f"must not have more than {MOST_SERVERS} nameservers",
+        )
+    searches = config.get("searches", ())
+    if len(searches) > MOST_SEARCHES:
+        errors.invalid(f"{path}.searches", searches, f"must not have more than {MOST_SEARCHES} search paths")
+    if len(" ".join(searches)) > SEARCHES_LENGTH:
+        errors.invalid(
+            f"{path}.searches", searches,
+            f"must not have more than {SEARCHES_LENGTH} characters (including spaces) in the search list",
+        )  # fmt: skip
+    for index, search in enumerate(searches):
+        # A dot at the end is fine, and so is a dot alone; underscores are what some services use.
+        name = search.removesuffix(".").replace("_", "a")
+        if search != ".":
+            errors.each(f"{path}.searches[{index}]", search, names.subdomain(name))
+    for index, option in enumerate(config.get("options", ())):
+        if not option.get("name"):
+            errors.required(f"{path}.options[{index}]", "must not be empty")
+
+
+def _sysctls(context: JsonObject, path: str, errors: FieldErrors) -> None:
+    for index, setting in enumerate(context.get("sysctls", ())):
+        name = setting.get("name", "")
+        if name and (len(name) > SYSCTL_LENGTH or not _SYSCTL_NAME.fullmatch(name)):
+            errors.invalid(
+                f"{path}.sysctls[{index}].name", name,
+                f"must have at most {SYSCTL_LENGTH} characters and match regex ^{_SYSCTL}$",
+            )  # fmt: skip
+
+
+APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
+"""Annotations that named a container's AppArmor profile before there was a field begin so."""
+
+
+def apparmor_annotations(
+    annotations: Mapping[str, str], spec: JsonObject, path: str, *, errors: FieldErrors
+) -> None:
+    """Check the annotations that named AppArmor profiles before there was a field."""
+    for key, profile in annotations.items():
+        if not key.startswith(APPARMOR):
+            continue
+        here, name = f"{path}[{key}]", key.removeprefix(APPARMOR)
+        lists = (spec.get(field, ()) for field in ("initContainers", "containers", "ephemeralContainers"))
+        if all(name != container.get("name") for containers in lists for container in containers):
+            errors.invalid(here, name, "container not found")
+        if profile not in {"", "runtime/default", "unconfined"} and not profile.startswith("localhost/"):
+            errors.invalid(here, profile, f'invalid AppArmor profile name: "{profile}"')

@@ -1,0 +1,72 @@
+"""Validation of security contexts of pods and containers."""
+
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.validation.pods.volumes import relative_path
+from edgekube.lib.json_types import JsonObject
+
+_ID = "must be between 0 and 2147483647, inclusive"
+_SECCOMP = ("Localhost", "RuntimeDefault", "Unconfined")
+_PROPAGATION = ("Bidirectional", "HostToContainer", "None")
+
+
+def pod(context: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check a PodSecurityContext."""
+    _ids(context, ("fsGroup", "runAsUser", "runAsGroup"), path, errors=errors)
+    for index, group in enumerate(context.get("supplementalGroups", ())):
+        if not 0 <= group < 2**31:
+            errors.invalid(f"{path}.supplementalGroups[{index}]", group, _ID)
+    if context.get("fsGroupChangePolicy"):
+        errors.one_of(context, "fsGroupChangePolicy", path, supported=("Always", "OnRootMismatch"))
+    _seccomp(context, path, errors)
+    seen: set[str] = set()
+    for index, setting in enumerate(context.get("sysctls", ())):
+        here = f"{path}.sysctls[{index}]"
+        name = setting.get("name", "")
+        if errors.given(setting, "name", here) and name in seen:
+            errors.duplicate(f"{here}.name", name)
+        seen.add(name)
+
+
+def container(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check a container's SecurityContext and what depends on it."""
+    context = tree.get("securityContext", {})
+    _ids(context, ("runAsUser", "runAsGroup"), path, errors=errors)
+    _seccomp(context, path, errors)
+    if context.get("privileged") and context.get("allowPrivilegeEscalation") is False:
+        errors.invalid(
+            path, context, "cannot set `allowPrivilegeEscalation` to false and `privileged` to true"
+        )
+    for index, mount in enumerate(tree.get("volumeMounts", ())):
+        where = f"{path.removesuffix('.securityContext')}.volumeMounts[{index}]"
+        if not mount.get("mountPropagation"):
+            continue
+        errors.one_of(mount, "mountPropagation", where, supported=_PROPAGATION)
+        if mount["mountPropagation"] == "Bidirectional" and not context.get("privileged"):
+            errors.forbidden(
+                f"{where}.mountPropagation",
+                "Bidirectional mount propagation is available only to privileged containers",
+            )
+
+
+def _ids(context: JsonObject, fields: tuple[str, ...], path: str, *, errors: FieldErrors) -> None:
+    for field in fields:
+        value = context.get(field)
+        if value is not None and not 0 <= value < 2**31:
+            errors.invalid(f"{path}.{field}", value, _ID)
+
+
+def _seccomp(context: JsonObject, path: str, errors: FieldErrors) -> None:
+    if "seccompProfile" not in context:
+        return
+    profile, here = context["seccompProfile"], f"{path}.seccompProfile"
+    errors.one_of(profile, "type", here, supported=_SECCOMP)
+    if profile.get("type") == "Localhost":
+        if not profile.get("localhostProfile"):
+            errors.required(f"{here}.localhostProfile", "must be set when seccomp type is Localhost")
+        relative_path(profile.get("localhostProfile") or "", f"{here}.localhostProfile", errors)
+    elif "localhostProfile" in profile:
+        errors.invalid(
+            f"{here}.localhostProfile",
+            profile["localhostProfile"],
+            "can only be set when seccomp type is Localhost",
+        )

@@ -1,0 +1,203 @@
+"""Validation of volumes of pods."""
+
+from collections.abc import Callable, Collection
+
+from edgekube.api import names, quantity
+from edgekube.api.field_errors import FieldErrors, repeated
+from edgekube.api.validation.certificates import pod_certificate, trust_bundle
+from edgekube.api.validation.pods.references import field_reference, resource_reference
+from edgekube.api.validation.storage import claims, network_volumes
+from edgekube.lib.json_types import JsonObject
+
+PERSISTENT_SOURCES = frozenset({
+    "awsElasticBlockStore", "azureDisk", "azureFile", "cephfs", "cinder", "csi", "fc", "flexVolume", "flocker",
+    "gcePersistentDisk", "glusterfs", "hostPath", "iscsi", "local", "nfs", "photonPersistentDisk",
+    "portworxVolume", "quobyte", "rbd", "scaleIO", "storageos", "vsphereVolume",
+})  # fmt: skip
+SOURCES = (PERSISTENT_SOURCES - {"local"}) | {
+    "configMap", "downwardAPI", "emptyDir", "ephemeral", "gitRepo", "image", "persistentVolumeClaim", "projected",
+    "secret",
+}  # fmt: skip
+_HOST_PATH_TYPES = (
+    "", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket",
+)  # fmt: skip
+_MODE = "must be a number between 0 and 0777 (octal), both inclusive"
+_PROJECTIONS = (
+    "clusterTrustBundle",
+    "configMap",
+    "downwardAPI",
+    "podCertificate",
+    "secret",
+    "serviceAccountToken",
+)
+_CERTIFICATES = (
+    ("clusterTrustBundle", trust_bundle.projection, ("path",)),
+    ("podCertificate", pod_certificate.projection, pod_certificate.PATHS),
+)
+"""Sources of projected volumes, with their checks and the fields that name files."""
+
+
+def volumes(spec: JsonObject, path: str, errors: FieldErrors) -> frozenset[str]:
+    """Check a pod's volumes; return their names."""
+    seen: set[str] = set()
+    for index, volume in enumerate(spec.get("volumes", ())):
+        here = f"{path}.volumes[{index}]"
+        if errors.given(volume, "name", here):
+            name = volume["name"]
+            errors.each(f"{here}.name", name, names.label(name))
+            if name in seen:
+                errors.duplicate(f"{here}.name", name)
+            seen.add(name)
+        if source(volume, SOURCES, here, errors=errors) is None:
+            errors.required(here, "must specify a volume type")
+    return frozenset(seen)
+
+
+def source(volume: JsonObject, known: Collection[str], path: str, *, errors: FieldErrors) -> str | None:
+    """Check that a volume has exactly one source, and that; return its name."""
+    found = [name for name in volume if name in known]
+    for name in found[1:]:
+        errors.forbidden(f"{path}.{name}", "may not specify more than 1 volume type")
+    if not found:
+        return None
+    check = _CHECKS.get(found[0])
+    if check:
+        check(volume[found[0]], f"{path}.{found[0]}", errors)
+    return found[0]
+
+
+def relative_path(text: str, path: str, errors: FieldErrors) -> None:
+    """Check a path below a volume."""
+    if text.startswith("/"):
+        errors.invalid(path, text, "must be a relative path")
+    if ".." in text.split("/"):
+        errors.invalid(path, text, "must not contain '..'")
+
+
+def _mode(tree: JsonObject, field: str, path: str, errors: FieldErrors) -> None:
+    value = tree.get(field)
+    if value is not None and not 0 <= value <= 0o777:
+        errors.invalid(f"{path}.{field}", value, _MODE)
+
+
+def _host_path(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    if errors.given(tree, "path", path) and ".." in tree["path"].split("/"):
+        errors.invalid(f"{path}.path", tree["path"], "must not contain '..'")
+    if tree.get("type", "") not in _HOST_PATH_TYPES:
+        errors.unsupported(f"{path}.type", tree["type"], _HOST_PATH_TYPES)
+
+
+def _empty_dir(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    size = tree.get("sizeLimit")
+    if size is not None and quantity.parse(size) < 0:
+        errors.forbidden(f"{path}.sizeLimit", "SizeLimit field must be a valid resource quantity")
+
+
+def _keys_of(name: str) -> Callable[[JsonObject, str, FieldErrors], None]:
+    def check(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+        errors.given(tree, name, path)
+        _mode(tree, "defaultMode", path, errors)
+        _items(tree, path, errors)
+
+    return check
+
+
+def _items(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    for index, item in enumerate(tree.get("items", ())):
+        here = f"{path}.items[{index}]"
+        errors.given(item, "key", here)
+        if errors.given(item, "path", here):
+            relative_path(item["path"], f"{here}.path", errors)
+        _mode(item, "mode", here, errors)
+
+
+def _downward(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    _mode(tree, "defaultMode", path, errors)
+    for index, file in enumerate(tree.get("items", ())):
+        here = f"{path}.items[{index}]"
+        if errors.given(file, "path", here):
+            relative_path(file["path"], f"{here}.path", errors)
+        if "fieldRef" in file and "resourceFieldRef" in file:
+            errors.invalid(
+                path, "resource", "fieldRef and resourceFieldRef can not be specified simultaneously"
+            )
+        elif "fieldRef" in file:
+            field_reference(file["fieldRef"], f"{here}.fieldRef", errors, in_volume=True)
+        elif "resourceFieldRef" in file:
+            errors.given(file["resourceFieldRef"], "containerName", f"{here}.resourceFieldRef")
+            resource_reference(file["resourceFieldRef"], f"{here}.resourceFieldRef", errors)
+        else:
+            errors.required(here, "one of fieldRef and resourceFieldRef is required")
+        _mode(file, "mode", here, errors)
+
+
+def _files(projection: JsonObject) -> list[str]:
+    """Return the paths that a source of a projected volume names; a token's may be another's, as in Kubernetes."""
+    listed = (projection.get(name, {}).get("items", ()) for name in ("secret", "configMap", "downwardAPI"))
+    named = (projection.get(name, {}).get(field) for name, _, paths in _CERTIFICATES for field in paths)
+    return [text for text in (*(item["path"] for items in listed for item in items), *named) if text]
+
+
+def _distinct_files(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    files = [text for one in tree.get("sources", ()) for text in _files(one)]
+    for index in sorted(repeated(files)):
+        errors.invalid(path, files[index], "conflicting duplicate paths")
+
+
+def _projected(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    _distinct_files(tree, path, errors)
+    _mode(tree, "defaultMode", path, errors)
+    for index, one in enumerate(tree.get("sources", ())):
+        here = f"{path}.sources[{index}]"
+        found = [name for name in _PROJECTIONS if name in one]
+        if len(found) > 1:
+            errors.forbidden(here, "may not specify more than 1 volume type per source")
+        for name in ("secret", "configMap"):
+            if name in one:
+                errors.given(one[name], "name", f"{here}.{name}")
+                _items(one[name], f"{here}.{name}", errors)
+        if "downwardAPI" in one:
+            _downward(one["downwardAPI"], f"{here}.downwardAPI", errors)
+        if "serviceAccountToken" in one:
+            _token(one["serviceAccountToken"], f"{here}.serviceAccountToken", errors)
+        for name, check, paths in _CERTIFICATES:
+            if name in one:
+                check(one[name], f"{here}.{name}", errors)
+                for field in filter(one[name].get, paths):
+                    relative_path(one[name][field], f"{here}.{name}.{field}", errors)
+
+
+def _token(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    if tree.get("expirationSeconds", 600) < 600:
+        errors.invalid(
+            f"{path}.expirationSeconds",
+            tree["expirationSeconds"],
+            "may not specify a duration less than 10 minutes",
+        )
+    if errors.given(tree, "path", path):
+        relative_path(tree["path"], f"{path}.path", errors)
+
+
+def _image(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    errors.one_of(tree, "pullPolicy", path, supported=("Always", "IfNotPresent", "Never"))
+
+
+def _claim(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    errors.given(tree, "claimName", path)
+
+
+_CHECKS: dict[str, Callable[[JsonObject, str, FieldErrors], None]] = {
+    "hostPath": _host_path,
+    "emptyDir": _empty_dir,
+    "secret": _keys_of("secretName"),
+    "configMap": _keys_of("name"),
+    "downwardAPI": _downward,
+    "projected": _projected,
+    "image": _image,
+    "ephemeral": claims.ephemeral,
+    "nfs": network_volumes.nfs,
+    "local": _host_path,
+    "persistentVolumeClaim": _claim,
+    "csi": network_volumes.csi,
+    "iscsi": network_volumes.iscsi,
+}

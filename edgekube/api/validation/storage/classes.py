@@ -1,0 +1,119 @@
+"""Validation of storage classes, volume attributes classes and attachments (pkg/apis/storage/validation)."""
+
+from edgekube.api import names
+from edgekube.api.field_errors import IMMUTABLE, FieldErrors, repeated
+from edgekube.lib.json_types import JsonObject
+
+MOST_PARAMETERS = 512
+PARAMETERS_SIZE = 256 * 1024
+DRIVER_LENGTH = 63
+_EXACTLY_ONE = "must specify exactly one of inlineVolumeSpec and persistentVolumeName"
+
+
+def storage_class(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a StorageClass."""
+    provisioner(tree.get("provisioner", ""), "provisioner", errors)
+    parameters(tree.get("parameters", {}), "parameters", errors)
+    _choice(tree, "reclaimPolicy", ("Delete", "Retain"), errors=errors)
+    _choice(tree, "volumeBindingMode", ("Immediate", "WaitForFirstConsumer"), errors=errors)
+    for index in sorted(repeated(tree.get("allowedTopologies", ()))):
+        errors.duplicate(f"allowedTopologies[{index}].matchLabelExpressions", "")
+    for index, term in enumerate(tree.get("allowedTopologies", ())):
+        seen: set[str] = set()
+        for number, requirement in enumerate(term.get("matchLabelExpressions", ())):
+            path = f"allowedTopologies[{index}].matchLabelExpressions[{number}]"
+            _topology(requirement, path, seen, errors=errors)
+
+
+def storage_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change."""
+    for field in ("parameters", "provisioner", "reclaimPolicy"):
+        if tree.get(field) != old.get(field):
+            errors.forbidden(field, f"updates to {field} are forbidden.")
+    errors.unchanged(tree, old, "volumeBindingMode", "")
+
+
+def volume_attributes_class(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a VolumeAttributesClass."""
+    provisioner(tree.get("driverName", ""), "driverName", errors)
+    if not tree.get("parameters"):
+        errors.required("parameters", "must contain at least one key/value pair")
+    parameters(tree.get("parameters", {}), "parameters", errors)
+
+
+def volume_attributes_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change."""
+    for field in ("driverName", "parameters"):
+        if tree.get(field) != old.get(field):
+            errors.forbidden(field, f"updates to {field} are forbidden.")
+
+
+def volume_attachment(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a VolumeAttachment."""
+    spec = tree.get("spec", {})
+    driver_name(spec.get("attacher", ""), "spec.attacher", errors)
+    source = spec.get("source", {})
+    inline, volume = source.get("inlineVolumeSpec"), source.get("persistentVolumeName")
+    if inline is None and not volume:
+        errors.required("spec.source", _EXACTLY_ONE)
+    elif inline is not None and volume:
+        errors.forbidden("spec.source", _EXACTLY_ONE)
+    elif volume:
+        errors.each("spec.source.persistentVolumeName", volume, names.subdomain(volume))
+    node = spec.get("nodeName", "")
+    errors.each("spec.nodeName", node, names.subdomain(node))
+
+
+def volume_attachment_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change: the spec."""
+    if tree.get("spec") != old.get("spec"):
+        errors.invalid("spec", tree.get("spec"), IMMUTABLE)
+
+
+def provisioner(name: str, path: str, errors: FieldErrors) -> None:
+    """Check the name of a provisioner."""
+    if name:
+        errors.each(path, name, names.qualified(name.lower()))
+    else:
+        errors.required(path)
+
+
+def driver_name(name: str, path: str, errors: FieldErrors) -> None:
+    """Check the name of a CSI driver."""
+    if not name:
+        errors.required(path)
+        return
+    if len(name) > DRIVER_LENGTH:
+        errors.too_long(path, DRIVER_LENGTH)
+    errors.each(path, name, names.subdomain(name.lower()))
+
+
+def parameters(given: dict[str, str], path: str, errors: FieldErrors) -> None:
+    """Check the parameters of a class."""
+    if len(given) > MOST_PARAMETERS:
+        errors.too_many(path, len(given), MOST_PARAMETERS)
+    for key in given:
+        if not key:
+            errors.invalid(path, key, "field can not be empty.")
+    if sum(len(key) + len(value) for key, value in given.items()) > PARAMETERS_SIZE:
+        errors.too_long(path, PARAMETERS_SIZE)
+
+
+def _choice(tree: JsonObject, field: str, supported: tuple[str, ...], *, errors: FieldErrors) -> None:
+    value = tree.get(field, "")
+    if value not in supported:
+        errors.unsupported(field, value, supported)
+
+
+def _topology(requirement: JsonObject, path: str, seen: set[str], *, errors: FieldErrors) -> None:
+    key, values = requirement.get("key", ""), requirement.get("values", ())
+    if not values:
+        errors.required(f"{path}.values")
+    twice = repeated(values)
+    for index, value in enumerate(values):
+        if index in twice:
+            errors.duplicate(f"{path}.values[{index}]", value)
+    errors.each(f"{path}.key", key, names.qualified(key))
+    if key in seen:
+        errors.duplicate(f"{path}.key", key)
+    seen.add(key)

@@ -1,0 +1,51 @@
+"""Validation of NFS, iSCSI and CSI volumes, of pods and persistent ones."""
+
+import re
+
+from edgekube.api import names
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.validation.storage.classes import driver_name
+from edgekube.lib.json_types import JsonObject
+
+_ISCSI_NAME = re.compile(
+    r"iqn\.\d{4}-\d{2}\.[-.A-Za-z0-9]+:[^,;*&$|\s]+|eui.[A-Za-z0-9]{16}|naa.[A-Za-z0-9]{32}"
+)
+"""RFC 3720 §3.2.6.3 and RFC 3980, as far as Kubernetes takes them."""
+_CSI_SECRETS = (
+    "controllerPublishSecretRef", "controllerExpandSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef",
+)  # fmt: skip
+MAX_LUN = 255
+
+
+def nfs(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check an NFS volume."""
+    errors.given(tree, "server", path)
+    if errors.given(tree, "path", path) and not tree["path"].startswith("/"):
+        errors.invalid(f"{path}.path", tree["path"], "must be an absolute path")
+
+
+def iscsi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check an iSCSI volume."""
+    errors.given(tree, "targetPortal", path)
+    errors.given(tree, "iqn", path)
+    for field in filter(tree.get, ("iqn", "initiatorName")):
+        if not _ISCSI_NAME.fullmatch(tree[field]):
+            why = "must be valid format starting with iqn, eui, or naa"
+            errors.invalid(f"{path}.{field.lower()}", tree[field], why)
+    if not 0 <= tree.get("lun", 0) <= MAX_LUN:
+        errors.invalid(f"{path}.lun", tree["lun"], f"must be between 0 and {MAX_LUN}, inclusive")
+    if (tree.get("chapAuthDiscovery") or tree.get("chapAuthSession")) and "secretRef" not in tree:
+        errors.required(f"{path}.secretRef")
+
+
+def csi(tree: JsonObject, path: str, errors: FieldErrors) -> None:
+    """Check a CSI volume; only a persistent one has a handle, and Secrets of other namespaces."""
+    driver_name(tree.get("driver", ""), f"{path}.driver", errors)
+    is_persistent = "volumeHandle" in tree
+    if is_persistent:
+        errors.given(tree, "volumeHandle", path)
+    for field in _CSI_SECRETS:
+        if (secret := tree.get(field)) is not None:
+            for name in ("name", "namespace") if is_persistent else ("name",):
+                errors.given(secret, name, f"{path}.{field}")
+            errors.well_formed(secret, f"{path}.{field}", name=names.subdomain, namespace=names.label)

@@ -1,0 +1,131 @@
+"""Validation of HorizontalPodAutoscalers (pkg/apis/autoscaling/validation)."""
+
+from edgekube.api import names, quantity
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.validation.common.label_selector import label_selector
+from edgekube.api.validation.common.resources import container_resource
+from edgekube.lib.json_types import JsonObject
+
+LONGEST_PERIOD, LONGEST_WINDOW = 1800, 3600
+_SOURCES = {
+    "ContainerResource": "containerResource", "External": "external", "Object": "object", "Pods": "pods",
+    "Resource": "resource",
+}  # fmt: skip
+_ONE_TARGET = "must specify either a target"
+
+
+def autoscaler(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check an autoscaler."""
+    spec = tree.get("spec", {})
+    least, most = spec.get("minReplicas"), spec.get("maxReplicas", 0)
+    if least is not None and least < 0:
+        errors.invalid("spec.minReplicas", least, "must be greater than or equal to 0")
+    if least == 0 and all(one.get("type") not in {"Object", "External"} for one in spec.get("metrics", ())):
+        why = "must specify at least one Object or External metric to support scaling to zero replicas"
+        errors.forbidden("spec.metrics", why)
+    if most < 1:
+        errors.invalid("spec.maxReplicas", most, "must be greater than 0")
+    if least is not None and most < least:
+        errors.invalid("spec.maxReplicas", most, "must be greater than or equal to `minReplicas`")
+    target = spec.get("scaleTargetRef", {})
+    _reference(target, "spec.scaleTargetRef", errors)
+    if target.get("kind") != "ReplicationController" and "/" not in (version := target.get("apiVersion", "")):
+        errors.invalid("spec.scaleTargetRef.apiVersion", version, "apiVersion must specify API group")
+    for number, metric in enumerate(spec.get("metrics", ())):
+        _metric(metric, f"spec.metrics[{number}]", errors)
+    for direction in ("scaleUp", "scaleDown"):
+        rules = spec.get("behavior", {}).get(direction)
+        if rules is not None:
+            _rules(rules, f"spec.behavior.{direction}", errors)
+
+
+def _reference(about: JsonObject, path: str, errors: FieldErrors) -> None:
+    for field in ("kind", "name"):
+        if errors.given(about, field, path):
+            errors.each(f"{path}.{field}", about[field], names.path_segment(about[field]))
+
+
+def _metric(metric: JsonObject, path: str, errors: FieldErrors) -> None:
+    kind = metric.get("type", "")
+    errors.one_of(metric, "type", path, supported=tuple(_SOURCES))
+    for other, field in _SOURCES.items():
+        if field in metric and other != kind:
+            errors.forbidden(f"{path}.{field}", "must populate the given metric source only")
+    if kind not in _SOURCES:
+        return
+    field = _SOURCES[kind]
+    source, here = metric.get(field), f"{path}.{field}"
+    if source is None:
+        errors.required(here, "must populate information for the given metric source")
+        return
+    if kind in {"Resource", "ContainerResource"}:
+        if not source.get("name"):
+            errors.required(f"{here}.name", "must specify a resource name")
+        if kind == "ContainerResource":
+            errors.given(source, "container", here)
+            errors.well_formed(source, here, container=names.label)
+            container_resource(source.get("name") or "cpu", f"{here}.name", errors)
+    else:
+        _identifier(source.get("metric", {}), f"{here}.metric", errors)
+    if kind == "Object":
+        _reference(source.get("describedObject", {}), f"{here}.describedObject", errors)
+    _target(source.get("target", {}), f"{here}.target", errors)
+    _one_target(kind, source.get("target", {}), here, errors)
+
+
+def _one_target(kind: str, target: JsonObject, here: str, errors: FieldErrors) -> None:
+    if "averageValue" in target and kind == "External" and "value" in target:
+        errors.forbidden(
+            f"{here}.target.value", "may not set both a target value for metric and a per-pod target"
+        )
+    elif "averageValue" in target and kind.endswith("Resource") and "averageUtilization" in target:
+        errors.forbidden(
+            f"{here}.target.averageValue", "may not set both a target raw value and a target utilization"
+        )
+
+
+def _identifier(metric: JsonObject, path: str, errors: FieldErrors) -> None:
+    if errors.given(metric, "name", path):
+        errors.each(f"{path}.name", metric["name"], names.path_segment(metric["name"]))
+    if "selector" in metric:
+        label_selector(metric["selector"], f"{path}.selector", errors)
+
+
+def _target(target: JsonObject, path: str, errors: FieldErrors) -> None:
+    errors.one_of(target, "type", path, supported=("Utilization", "Value", "AverageValue"))
+    share = target.get("averageUtilization")
+    if share is not None and share < 1:
+        errors.invalid(f"{path}.averageUtilization", share, "must be greater than 0")
+    for field in ("value", "averageValue"):
+        if field in target and quantity.parse(target[field]) <= 0:
+            errors.invalid(f"{path}.{field}", target[field], "must be positive")
+    if share is None and "value" not in target and "averageValue" not in target:
+        errors.required(path, f"{_ONE_TARGET} raw value or a target utilization")
+
+
+def _rules(rules: JsonObject, path: str, errors: FieldErrors) -> None:
+    window = rules.get("stabilizationWindowSeconds")
+    if window is not None and not 0 <= window <= LONGEST_WINDOW:
+        text = (
+            "must be greater than or equal to zero"
+            if window < 0
+            else f"must be less than or equal to {LONGEST_WINDOW}"
+        )
+        errors.invalid(f"{path}.stabilizationWindowSeconds", window, text)
+    if quantity.parse(rules.get("tolerance", "0")) < 0:
+        errors.invalid(f"{path}.tolerance", rules["tolerance"], "must be greater than or equal to 0")
+    errors.one_of(rules, "selectPolicy", path, supported=("Disabled", "Max", "Min"))
+    if not rules.get("policies"):
+        errors.required(f"{path}.policies", "must specify at least one Policy")
+    for number, policy in enumerate(rules.get("policies", ())):
+        here, period = f"{path}.policies[{number}]", policy.get("periodSeconds", 0)
+        errors.one_of(policy, "type", here, supported=("Percent", "Pods"))
+        if policy.get("value", 0) < 1:
+            errors.invalid(f"{here}.value", policy.get("value", 0), "must be greater than zero")
+        if not 1 <= period <= LONGEST_PERIOD:
+            text = (
+                "must be greater than zero"
+                if period < 1
+                else f"must be less than or equal to {LONGEST_PERIOD}"
+            )
+            errors.invalid(f"{here}.periodSeconds", period, text)

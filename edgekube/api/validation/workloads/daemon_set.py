@@ -1,0 +1,34 @@
+"""Validation of DaemonSets (pkg/apis/apps/validation)."""
+
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.validation.workloads import workload
+from edgekube.api.validation.workloads.deployment import share_of_pods
+from edgekube.lib.json_types import JsonObject
+
+
+def daemon_set(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a DaemonSet."""
+    spec = tree.get("spec", {})
+    for name in ("minReadySeconds", "revisionHistoryLimit"):
+        errors.at_least(spec, name, "spec")
+    workload.workload(tree, "DaemonSet", errors)
+    strategy = spec.get("updateStrategy", {})
+    errors.one_of(strategy, "type", "spec.updateStrategy", supported=("RollingUpdate", "OnDelete"))
+    if strategy.get("type") == "RollingUpdate":
+        _rolling_update(strategy.get("rollingUpdate", {}), "spec.updateStrategy.rollingUpdate", errors)
+
+
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change."""
+    errors.unchanged(tree.get("spec", {}), old.get("spec", {}), "selector", "spec")
+
+
+def _rolling_update(rolling: JsonObject, path: str, errors: FieldErrors) -> None:
+    unavailable, surge = rolling.get("maxUnavailable", 0), rolling.get("maxSurge", 0)
+    share_of_pods(unavailable, f"{path}.maxUnavailable", errors)
+    share_of_pods(surge, f"{path}.maxSurge", errors)
+    none = (0, "0%")
+    if unavailable not in none and surge not in none:
+        errors.invalid(f"{path}.maxSurge", surge, "may not be set when maxUnavailable is non-zero")
+    elif unavailable in none and surge in none:
+        errors.required(f"{path}.maxUnavailable", "cannot be 0 when maxSurge is 0")

@@ -1,0 +1,82 @@
+"""Validation of StatefulSets (pkg/apis/apps/validation)."""
+
+from edgekube.api import names
+from edgekube.api.field_errors import FieldErrors
+from edgekube.api.validation.common import metadata
+from edgekube.api.validation.storage import claims
+from edgekube.api.validation.workloads import workload
+from edgekube.api.validation.workloads.deployment import share_of_pods
+from edgekube.lib.json_types import JsonObject
+
+_MAY_CHANGE = (
+    "replicas", "ordinals", "template", "updateStrategy", "revisionHistoryLimit",
+    "persistentVolumeClaimRetentionPolicy", "minReadySeconds",
+)  # fmt: skip
+_FORBIDDEN = (
+    "updates to statefulset spec for fields other than "
+    + ", ".join(f"'{name}'" for name in _MAY_CHANGE[:-1])
+    + " and 'minReadySeconds' are forbidden"
+)
+_ONLY_ROLLING = "only allowed for updateStrategy 'RollingUpdate'"
+
+
+def stateful_set(tree: JsonObject, errors: FieldErrors) -> None:
+    """Check a StatefulSet."""
+    spec = tree.get("spec", {})
+    errors.one_of(spec, "podManagementPolicy", "spec", supported=("OrderedReady", "Parallel"))
+    for name in ("replicas", "minReadySeconds", "revisionHistoryLimit"):
+        errors.at_least(spec, name, "spec")
+    errors.at_least(spec.get("ordinals", {}), "start", "spec.ordinals")
+    _strategy(spec.get("updateStrategy", {}), errors)
+    retention = spec.get("persistentVolumeClaimRetentionPolicy", {})
+    for name in ("whenDeleted", "whenScaled"):
+        errors.one_of(
+            retention, name, "spec.persistentVolumeClaimRetentionPolicy", supported=("Delete", "Retain")
+        )
+    if service := spec.get("serviceName"):
+        errors.each("spec.serviceName", service, names.label(service))
+    for number, claim in enumerate(spec.get("volumeClaimTemplates", ())):
+        path, meta = f"spec.volumeClaimTemplates[{number}].metadata", claim.get("metadata", {})
+        metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)
+        metadata.annotations(meta.get("annotations", {}), f"{path}.annotations", errors)
+        errors.given(meta, "name", path)
+        claims.claim_spec(claim.get("spec", {}), f"spec.volumeClaimTemplates[{number}].spec", errors)
+    workload.workload(_mountable(tree), "StatefulSet", errors)
+
+
+def _mountable(tree: JsonObject) -> JsonObject:
+    """Return the StatefulSet with its claims as volumes of the template, which is what its pods will have."""
+    spec = tree.get("spec", {})
+    template = spec.get("template", {})
+    inner = template.get("spec", {})
+    claimed = [claim.get("metadata", {}).get("name", "") for claim in spec.get("volumeClaimTemplates", ())]
+    known = {volume.get("name") for volume in inner.get("volumes", ())}
+    more = [
+        {"name": name, "persistentVolumeClaim": {"claimName": name}}
+        for name in dict.fromkeys(claimed)
+        if name and name not in known
+    ]
+    if not more:
+        return tree
+    inner = {**inner, "volumes": [*inner.get("volumes", ()), *more]}
+    return {**tree, "spec": {**spec, "template": {**template, "spec": inner}}}
+
+
+def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
+    """Check what may not change."""
+    new, before = tree.get("spec", {}), old.get("spec", {})
+    if any(new.get(name) != before.get(name) for name in (new.keys() | before.keys()) - set(_MAY_CHANGE)):
+        errors.forbidden("spec", _FORBIDDEN)
+
+
+def _strategy(strategy: JsonObject, errors: FieldErrors) -> None:
+    path, rolling = "spec.updateStrategy", strategy.get("rollingUpdate")
+    errors.one_of(strategy, "type", path, supported=("OnDelete", "RollingUpdate"))
+    if strategy.get("type") == "OnDelete" and rolling is not None:
+        errors.invalid(f"{path}.rollingUpdate", rolling, _ONLY_ROLLING)
+    if strategy.get("type") == "RollingUpdate" and rolling:
+        errors.at_least(rolling, "partition", f"{path}.rollingUpdate")
+        if (most := rolling.get("maxUnavailable")) is not None:
+            share_of_pods(most, f"{path}.rollingUpdate.maxUnavailable", errors)
+            if most in (0, "0%"):
+                errors.invalid(f"{path}.rollingUpdate.maxUnavailable", most, "cannot be 0")

@@ -1,0 +1,105 @@
+"""Metrics of requests under kube-apiserver's names: counts, durations, in-flight requests and watches."""
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from edgekube.apiserver.base.authorization import AccessRequest
+from edgekube.lib.metrics import Histogram, MetricFamily, Sample
+
+BUCKETS = (0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0)  # fmt: skip
+"""Upper bounds, seconds (a part of those of kube-apiserver)."""
+SERIES_LIMIT = 1024
+"""Kinds of requests counted apart; what comes after that is counted together, so that no client can fill the memory."""
+FIRST_ERROR_CODE = 400
+METHOD_NAMES = {"create": "POST", "update": "PUT"}
+"""Verbs that are counted under the name of their method."""
+KNOWN_VERBS = frozenset({"GET", "LIST", "WATCH", "POST", "PUT", "PATCH", "DELETE", "DELETECOLLECTION"})
+MUTATING_VERBS = frozenset({"create", "update", "patch", "delete", "deletecollection"})
+
+Labels = tuple[str, str, str, str, str]
+"""Values of `LABELS`."""
+LABELS = ("verb", "group", "resource", "subresource", "scope")
+OTHER_REQUESTS: Labels = ("other", "", "", "", "")
+
+
+@dataclass(slots=True)
+class RequestSeries:
+    """Response codes and durations of one kind of request."""
+
+    codes: Counter[int] = field(default_factory=Counter)
+    durations: Histogram = field(default_factory=lambda: Histogram(BUCKETS))
+
+    def count(self, code: int, seconds: float) -> None:
+        """Count a finished request."""
+        self.codes[code] += 1
+        self.durations.observe(seconds)
+
+
+class RequestMetrics:
+    """Counts requests and their durations; plain dictionaries, since every request passes here."""
+
+    def __init__(self) -> None:
+        self._series: dict[Labels, RequestSeries] = {}
+        self.watchers = 0
+        self.inflight = {"readOnly": 0, "mutating": 0}
+        self.attempts = {"success": 0, "failure": 0}
+        """Requests from outside by whether it was known who asks."""
+
+    def begin(self, verb: str) -> str:
+        """Count a request as in flight; pass the result to `end`."""
+        kind = "mutating" if verb in MUTATING_VERBS else "readOnly"
+        self.inflight[kind] += 1
+        return kind
+
+    def end(self, kind: str) -> None:
+        """Count it no longer as in flight."""
+        self.inflight[kind] -= 1
+
+    def count(self, access: AccessRequest | None, code: int, seconds: float) -> None:
+        """Count a finished request."""
+        labels = OTHER_REQUESTS if access is None else _labels(access)
+        series = self._series.get(labels)
+        if series is None:
+            labels = self._new(labels, access, code)
+            series = self._series.setdefault(labels, RequestSeries())
+        series.count(code, seconds)
+
+    def _new(self, labels: Labels, access: AccessRequest | None, code: int) -> Labels:
+        """Return the labels to count a new kind of request under: failed ones may name resources that do not exist."""
+        if code < FIRST_ERROR_CODE and len(self._series) < SERIES_LIMIT:
+            return labels
+        return (
+            (labels[0], "", "", "", "") if access is not None and labels[0] in KNOWN_VERBS else OTHER_REQUESTS
+        )
+
+    def collect(self) -> Iterator[MetricFamily]:
+        """Yield everything that was counted."""
+        every = sorted(self._series.items())
+        yield MetricFamily(
+            "apiserver_request_total", "counter", "Requests by verb, resource and response code.", (*LABELS, "code"),
+            [Sample((*labels, str(code)), n) for labels, one in every for code, n in sorted(one.codes.items())],
+        )  # fmt: skip
+        yield MetricFamily(
+            "apiserver_request_duration_seconds", "histogram", "Response latency by verb and resource.", LABELS,
+            [Sample(labels, one.durations.copy()) for labels, one in every],
+        )  # fmt: skip
+        yield MetricFamily(
+            "apiserver_longrunning_requests", "gauge", "Open watches.", ("verb",), [Sample(("WATCH",), self.watchers)],
+        )  # fmt: skip
+        yield MetricFamily(
+            "apiserver_current_inflight_requests", "gauge", "Requests being served.", ("request_kind",),
+            [Sample((kind,), n) for kind, n in self.inflight.items()],
+        )  # fmt: skip
+        yield MetricFamily(
+            "authentication_attempts", "counter", "Authenticated requests by result.", ("result",),
+            [Sample((result,), n) for result, n in self.attempts.items()],
+        )  # fmt: skip
+
+
+def _labels(access: AccessRequest) -> Labels:
+    verb = METHOD_NAMES.get(access.verb) or access.verb.upper()
+    if not access.plural:
+        return verb, "", "", "", ""
+    scope = "resource" if access.name else "namespace" if access.namespace else "cluster"
+    return verb, access.group, access.plural, access.subresource, scope

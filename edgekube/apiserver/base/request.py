@@ -1,0 +1,111 @@
+"""Requests and responses, independent of HTTP."""
+
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from typing import Protocol
+
+import msgspec
+
+from edgekube.apiserver.base.user import User
+from edgekube.client.base import RawWatchEvent
+
+JSON = "application/json"
+REPEATABLE_PARAMETER = "exclude"
+"""The only query parameter that may be repeated. It names the checks that a health endpoint skips."""
+
+
+class SharedFrame(Protocol):
+    """A watch event that is encoded once for all of its watchers."""
+
+    @property
+    def frame(self) -> bytes:
+        """The event as one line of JSON."""
+        ...
+
+
+class Event(RawWatchEvent, frozen=True, gc=False):
+    """One event of a watch. `raw` is the object in JSON."""
+
+    line: bytes | SharedFrame | None = None
+    """The encoded event or its source. None means that it is encoded on demand."""
+
+    @property
+    def frame(self) -> bytes:
+        """The bytes to send to an HTTP client, by default `{"type":…,"object":…}` and a line feed."""
+        if isinstance(self.line, bytes):
+            return self.line
+        if self.line is not None:
+            return self.line.frame
+        return b'{"type":"%b","object":%b}\n' % (self.type.encode(), self.raw)
+
+
+Events = AsyncIterator[Sequence[Event]]
+"""The events of a watch, in batches."""
+
+
+class Request(msgspec.Struct, frozen=True, kw_only=True):
+    """One request of an authenticated user. Header names are in lower case; the first value of a query parameter counts."""
+
+    method: str
+    path: str
+    user: User
+    query: Mapping[str, str] = msgspec.field(default_factory=dict)
+    headers: Mapping[str, str] = msgspec.field(default_factory=dict)
+    body: bytes = b""
+    audit_annotations: dict[str, str] = msgspec.field(default_factory=dict)
+    """Annotations of its audit event."""
+    ignores_warnings: bool = False
+    """Whether the client ignores warnings."""
+    is_in_process: bool = False
+    """Whether a part of this server makes it."""
+
+
+class Response:
+    """One response: a body, or the events of a watch."""
+
+    __slots__ = ("code", "content_type", "events", "headers", "parts", "separator")
+
+    def __init__(
+        self, *, code: int = 200, body: bytes | Sequence[bytes] = b"", content_type: str = JSON,
+        headers: list[tuple[str, str]] | None = None, events: Events | None = None, separator: bytes = b",",
+    ) -> None:  # fmt: skip
+        self.code = code
+        self.parts: Sequence[bytes] = (body,) if isinstance(body, bytes) else body
+        """What the body is made of: a long list need never be in memory as a whole."""
+        self.separator = separator
+        self.content_type = content_type
+        self.headers = headers or []
+        self.events = events
+
+    @property
+    def body(self) -> bytes:
+        """The whole body."""
+        return self.separator.join(self.parts)
+
+    @body.setter
+    def body(self, body: bytes) -> None:
+        self.parts, self.separator = (body,), b","
+
+    @property
+    def length(self) -> int:
+        """Content-Length of the body."""
+        parts = self.parts
+        if len(parts) == 1:
+            return len(parts[0])
+        return sum(map(len, parts)) + (len(parts) - 1) * len(self.separator)
+
+    def slices(self, count: int) -> Iterator[bytes | memoryview]:
+        """Yield the body in about so many slices, each joined just before it is sent."""
+        if len(self.parts) == 1:
+            whole = memoryview(self.parts[0])
+            step = max(-(-len(whole) // count), 1)
+            yield from (whole[start : start + step] for start in range(0, len(whole), step))
+            return
+        step = -(-len(self.parts) // count)
+        for start in range(0, len(self.parts), step):
+            some = self.parts[start : start + step]
+            yield self.separator.join([b"", *some] if start else some)
+
+
+def truthy(value: str | None) -> bool:
+    """Read a boolean query parameter as apimachinery's conversion does ("", "0" and "false" are false)."""
+    return value is not None and value.lower() not in {"", "0", "false"}

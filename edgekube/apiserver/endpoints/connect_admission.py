@@ -1,0 +1,52 @@
+"""
+CONNECT admission: exec, attach, port-forward and proxy requests as webhooks and policies see them.
+
+The object is the options of the stream (core/v1 PodExecOptions and its like), made of the query.
+"""
+
+from collections.abc import Mapping, Sequence
+from urllib.parse import parse_qsl
+
+from edgekube.apiserver.base.admission import Attributes
+from edgekube.apiserver.base.request import truthy
+from edgekube.apiserver.endpoints.request_context import RequestContext
+from edgekube.lib.json_types import JsonObject
+
+OPTION_KINDS: Mapping[tuple[str, str], str] = {
+    ("pods", "exec"): "PodExecOptions",
+    ("pods", "attach"): "PodAttachOptions",
+    ("pods", "portforward"): "PodPortForwardOptions",
+    ("pods", "proxy"): "PodProxyOptions",
+    ("services", "proxy"): "ServiceProxyOptions",
+    ("nodes", "proxy"): "NodeProxyOptions",
+}
+BOOLEAN_OPTIONS, TEXT_OPTIONS = ("stdin", "stdout", "stderr", "tty"), ("container", "path")
+
+
+async def connect(context: RequestContext, raw_query: str, *, path: str = "") -> None:
+    """Ask whether a stream may be opened; raises what they refuse it with."""
+    target = context.target
+    kind = OPTION_KINDS.get((target.row.plural, target.subresource))
+    if kind is None or target.row.group:
+        return
+    pairs = parse_qsl(raw_query, keep_blank_values=True)
+    attributes = Attributes(
+        verb="connect", target=target, obj=options_of(kind, [*pairs, ("path", path)]), user=context.request.user,
+        kind=("v1", kind), warnings=context.warnings, audit_annotations=context.request.audit_annotations,
+    )  # fmt: skip
+    await context.services.registry.admission.review(attributes)
+
+
+def options_of(kind: str, pairs: Sequence[tuple[str, str]]) -> JsonObject:
+    """Parse the options of a CONNECT request's query."""
+    tree: JsonObject = {"kind": kind, "apiVersion": "v1"}
+    for name, value in pairs:
+        if name in BOOLEAN_OPTIONS and truthy(value):
+            tree[name] = True
+        elif name in TEXT_OPTIONS and value:
+            tree[name] = value
+        elif name == "command":
+            tree.setdefault("command", []).append(value)
+        elif name == "ports":
+            tree.setdefault("ports", []).extend(int(port) for port in value.split(",") if port.isdigit())
+    return tree

@@ -1,0 +1,269 @@
+"""List and watch: resource versions, pages and bookmarks (Kubernetes docs, "API Concepts")."""
+
+import asyncio
+import random
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from edgekube.api.errors import BadRequest, Cause, Expired, Invalid, Timeout
+from edgekube.api.resource import AnyResource, Key
+from edgekube.api.selectors import FieldMatcher, LabelMatcher, parse_labels
+from edgekube.apiserver.base.request import Events, Response, truthy
+from edgekube.apiserver.base.request_info import RequestTarget
+from edgekube.apiserver.cache import CacheEntry, ListPage, WatchCache, field_selectors
+from edgekube.apiserver.cache.lists import list_of_entries
+from edgekube.apiserver.cache.snapshot import select_page_cooperatively
+from edgekube.apiserver.cache.watch_caches import WatchCaches
+from edgekube.apiserver.cache.watch_stream import WatchOptions, WatchStream, error_stream
+from edgekube.apiserver.cache.watcher import WatchFilter
+from edgekube.apiserver.registry import errors
+from edgekube.lib.formats.base64url import decode_base64url, encode_base64url
+from edgekube.lib.formats.decoding import decode_json
+from edgekube.lib.json_types import JsonObject
+
+VERSION_MATCHES = ("", "NotOlderThan", "Exact")
+DEFAULT_WATCH_SECONDS = (1800, 3600)
+"""A watch without timeoutSeconds ends after a random time in between."""
+EXPIRED_CONTINUE = (
+    "The provided continue parameter is too old to display a consistent list result. You can start a new list without "
+    "the continue parameter, or use the continue token in this response to retrieve the remainder of the results. "
+    "Continuing with the provided token results in an inconsistent list - objects that were created, modified, or "
+    "deleted between the time the first chunk was returned and now may show up in the list."
+)
+CONTINUE_SECONDS = 300
+"""How long the pages of one list can be had (kube-apiserver's --etcd-compaction-interval)."""
+INCONSISTENT = -1
+"""The revision in a token that goes on with whatever there is now."""
+
+
+class ContinueToken(msgspec.Struct, frozen=True):
+    """A continue token: the list goes on after path `after`, at revision `rv`."""
+
+    rv: int
+    after: str
+    issuer: str = ""
+    """The server process that answered the first page: only its clock can tell the token's age."""
+    since: int = 0
+    """Seconds of that clock."""
+    shown: int = 0
+    """The resourceVersion that the pages of an inconsistent list carry."""
+
+    def text(self) -> str:
+        """Encode the token."""
+        return encode_base64url(msgspec.json.encode(self))
+
+    @classmethod
+    def parse(cls, text: str) -> "ContinueToken":
+        """Decode a token; raises BadRequest."""
+        try:
+            raw = decode_base64url(text)
+            return decode_json(raw, cls)
+        except ValueError as error:
+            raise BadRequest(f"continue key is not valid: {error}") from error
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectSelection:
+    """The objects a request selects: target, and label and field selectors."""
+
+    target: RequestTarget
+    labels: LabelMatcher
+    fields: FieldMatcher
+
+
+@dataclass(frozen=True, slots=True)
+class _ListOptions:
+    """ListOptions of a request (meta/v1): selection, limit, continue token and resource version."""
+
+    choice: ObjectSelection
+    limit: int
+    token: ContinueToken | None
+    version: int | None
+    exact: bool
+
+
+class ListWatch:
+    """Serves list and watch requests of every resource from the watch caches."""
+
+    def __init__(self, caches: WatchCaches) -> None:
+        self._caches = caches
+        self._issuer = secrets.token_hex(4)
+
+    async def list(self, target: RequestTarget, query: Mapping[str, str]) -> Response:
+        """Return the `…List`."""
+        options = _list_options(target, query)
+        cache = await self._fresh(target.row, options.version or 0)
+        page, token = await self._page(cache, options), options.token
+        if token is None or token.rv == INCONSISTENT:
+            shown = 0 if token is None else await self._caches.store.revision()
+            token = ContinueToken(page.revision, "", self._issuer, _now(), shown)
+        metadata: JsonObject = {"resourceVersion": str(max(page.revision, token.shown))}
+        if page.next:
+            metadata["continue"] = msgspec.structs.replace(token, after=page.next).text()
+            if page.remaining is not None:
+                metadata["remainingItemCount"] = page.remaining
+        return list_of_entries(target.row, page.entries, cache=cache, metadata=metadata)
+
+    async def keys(self, target: RequestTarget, query: Mapping[str, str]) -> Sequence[Key]:
+        """Return the keys of the selected objects."""
+        options = _list_options(target, query)
+        cache = await self._fresh(target.row, options.version or 0)
+        return [entry.key for entry in (await self._page(cache, options)).entries]
+
+    async def entries(self, choice: ObjectSelection) -> Sequence[CacheEntry]:
+        """Return all selected objects as they are cached."""
+        cache = await self._caches.fresh(choice.target.row)
+        return cache.page(choice.target.namespace, labels=choice.labels, fields=choice.fields).entries
+
+    async def _page(self, cache: WatchCache, options: _ListOptions) -> ListPage:
+        target, token = options.choice.target, options.token
+        if token and token.issuer == self._issuer and _now() - token.since > CONTINUE_SECONDS:
+            raise _expired(token)
+        at = max(options.token.rv, 0) if options.token else (options.version or 0) if options.exact else 0
+        chosen = WatchFilter(target.namespace, "", options.choice.labels, options.choice.fields)
+        try:
+            candidates = cache.candidates(chosen, after=token.after if token else "", at=at)
+        except Expired as error:
+            if options.token is None:
+                raise Expired(f"The resourceVersion for the provided list is too old: {at}") from error
+            raise _expired(options.token) from error
+        return await select_page_cooperatively(candidates, chosen, limit=options.limit)
+
+    async def _fresh(self, row: AnyResource, version: int) -> WatchCache:
+        """Return the cache once it shows all acknowledged writes; raises Timeout for a version in the future."""
+        cache = await self._caches.fresh(row)
+        if version > max(cache.revision, cache.progress) and version > await self._caches.store.revision():
+            raise too_large(version)
+        return cache
+
+    async def check_version(self, target: RequestTarget, query: Mapping[str, str]) -> None:
+        """Check the resourceVersion asked for; raises BadRequest, or Timeout for one in the future."""
+        await self._fresh(target.row, _version(query) or 0)
+
+    async def watch(self, target: RequestTarget, query: Mapping[str, str]) -> Events:
+        """Return the events after the resourceVersion asked for; they end after timeoutSeconds."""
+        choice = selection_of(target, query)
+        version = _version(query)
+        initial = truthy(query.get("sendInitialEvents"))
+        _check_initial(query, initial=initial)
+        seconds = _number(query, "timeoutSeconds") or random.randint(*DEFAULT_WATCH_SECONDS)  # noqa: S311 - spreading
+        terms = WatchOptions(
+            seconds=float(seconds), bookmarks=truthy(query.get("allowWatchBookmarks")), marked=initial
+        )
+        try:
+            cache = await self._fresh(target.row, version or 0)
+            labels, fields = choice.labels, choice.fields
+            if initial or not version:
+                watcher = await cache.watch_with_initial_events(
+                    target.namespace, labels=labels, fields=fields
+                )
+            else:
+                watcher = cache.watch(version, namespace=target.namespace, labels=labels, fields=fields)
+        except (Expired, Timeout) as error:
+            return error_stream(error)
+        return WatchStream(target.row, watcher, terms)
+
+
+def _now() -> int:
+    return int(asyncio.get_running_loop().time())
+
+
+def _expired(token: ContinueToken) -> Expired:
+    error = Expired(EXPIRED_CONTINUE)
+    error.continue_ = ContinueToken(INCONSISTENT, token.after).text()
+    return error
+
+
+def selection_of(target: RequestTarget, query: Mapping[str, str]) -> ObjectSelection:
+    """Return what the selectors choose; raises BadRequest."""
+    labels: LabelMatcher = parse_labels(query.get("labelSelector", ""))
+    chosen: FieldMatcher = field_selectors.matcher(target.row, query.get("fieldSelector", ""), target.name)
+    return ObjectSelection(target, labels, chosen)
+
+
+def _list_options(target: RequestTarget, query: Mapping[str, str]) -> _ListOptions:
+    match = query.get("resourceVersionMatch", "")
+    _check_match(query, match)
+    version = _version(query)
+    token = ContinueToken.parse(query["continue"]) if query.get("continue") else None
+    if token and version:
+        raise BadRequest("specifying resource version is not allowed when using continue")
+    exact = match == "Exact" or (not match and _implied(query, version))
+    return _ListOptions(selection_of(target, query), _number(query, "limit"), token, version, exact)
+
+
+def _implied(query: Mapping[str, str], version: int | None) -> bool:
+    """A version with a limit and no match means exactly that version (API concepts, legacy rule)."""
+    return bool(version) and query.get("limit") not in {None, "", "0"}
+
+
+def _check_match(query: Mapping[str, str], match: str) -> None:
+    """Raise Invalid for combinations that a list cannot have."""
+    text = query.get("resourceVersion", "")
+    why = ""
+    if match not in VERSION_MATCHES:
+        why = f'Unsupported value: "{match}": supported values: "Exact", "NotOlderThan", ""'
+    elif match and query.get("continue"):
+        why = "Forbidden: resourceVersionMatch is forbidden when continue is provided"
+    elif match and not text:
+        why = "Forbidden: resourceVersionMatch is forbidden unless resourceVersion is provided"
+    elif match == "Exact" and text == "0":
+        why = 'Forbidden: resourceVersionMatch "exact" is forbidden for resourceVersion "0"'
+    elif "sendInitialEvents" in query:
+        raise _list_invalid("sendInitialEvents", "Forbidden: sendInitialEvents is forbidden for list")
+    if why:
+        raise _list_invalid("resourceVersionMatch", why)
+
+
+def _version(query: Mapping[str, str]) -> int | None:
+    """Return the resourceVersion of the query, None without one; raises BadRequest."""
+    text = query.get("resourceVersion", "")
+    if not text:
+        return None
+    if not (text.isascii() and text.isdecimal()):
+        raise BadRequest(
+            f'invalid resource version "{text}": strconv.ParseUint: parsing "{text}": invalid syntax'
+        )
+    if len(text) > 20 or int(text) >= 2**64:
+        raise BadRequest(
+            f'invalid resource version "{text}": strconv.ParseUint: parsing "{text}": value out of range'
+        )
+    return int(text)
+
+
+def _check_initial(query: Mapping[str, str], *, initial: bool) -> None:
+    match = query.get("resourceVersionMatch", "")
+    if "sendInitialEvents" in query and match != "NotOlderThan":
+        raise _list_invalid(
+            "resourceVersionMatch",
+            "Forbidden: sendInitialEvents requires setting resourceVersionMatch to NotOlderThan",
+        )
+    if match and "sendInitialEvents" not in query:
+        raise _list_invalid(
+            "resourceVersionMatch",
+            "Forbidden: resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
+        )
+    if initial and not truthy(query.get("allowWatchBookmarks")):
+        raise _list_invalid("sendInitialEvents", "Forbidden: sendInitialEvents requires allowWatchBookmarks")
+
+
+def _number(query: Mapping[str, str], name: str) -> int:
+    text = query.get(name, "")
+    try:
+        return max(int(text), 0) if text else 0
+    except ValueError as error:
+        raise BadRequest(f"{name}: {text!r} is not a number") from error
+
+
+def _list_invalid(field: str, message: str) -> Invalid:
+    reason = "FieldValueForbidden" if message.startswith("Forbidden") else "FieldValueNotSupported"
+    return errors.invalid("ListOptions", "meta.k8s.io", "", [Cause(reason, message, field)])
+
+
+def too_large(version: int) -> Timeout:
+    """Return the error for a resourceVersion in the future."""
+    cause = Cause("ResourceVersionTooLarge", "Too large resource version")
+    return Timeout(f"Too large resource version: {version}", retry_after=1, causes=[cause])

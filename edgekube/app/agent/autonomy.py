@@ -1,0 +1,53 @@
+"""Composition of what lets a board spend little on its link, and do without it."""
+
+import asyncio
+from functools import partial
+
+from edgekube.api.edge.boards import LINK_ANNOTATION
+from edgekube.api.types import core_v1
+from edgekube.app.agent.local_api.activation import serve_on_demand
+from edgekube.config.options import AgentOptions
+from edgekube.config.paths import AgentPaths
+from edgekube.lib.aio import Loop, keep_running
+from edgekube.lib.process import single_heap
+from edgekube.node.kubelet import Kubelet
+from edgekube.node.link import NodeLink
+from edgekube.node.offline.autonomy import Autonomy
+from edgekube.node.offline.local_streams import LocalStreams
+from edgekube.transport.mqtt import MqttTransport
+
+
+def connect(
+    link: NodeLink,
+    kubelet: Kubelet,
+    *,
+    autonomy: Autonomy,
+    name: str,
+    transport: MqttTransport,
+    options: AgentOptions,
+) -> Loop:
+    """Connect the parts before they run; return what is to run beside them."""
+
+    def follow_metering(_old: core_v1.Node | None, node: core_v1.Node | None) -> None:
+        if node is not None and node.metadata.name == name:
+            transport.set_metered(metered=node.metadata.annotations.get(LINK_ANNOTATION) == "metered")
+
+    link.cache.nodes.subscribe(follow_metering)
+    streams = LocalStreams(
+        link, workers=kubelet.workers, kubelet_streams=kubelet.stream_handler, events=kubelet.events
+    )
+    local_api = partial(
+        serve_on_demand,
+        name,
+        streams.serve,
+        credentials=AgentPaths(options.data_dir).local_credentials,
+        run_dir=options.run_dir,
+    )
+
+    async def run() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(autonomy.run(kubelet.workers, kubelet.budget), name="offline")
+            group.create_task(keep_running(local_api, "local-api"), name="local-api")
+            group.create_task(single_heap.keep_trimmed(), name="heap")
+
+    return run

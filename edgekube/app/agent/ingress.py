@@ -1,0 +1,86 @@
+"""Runs the ingress controller of a node, with its HAProxy."""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+
+from edgekube.apiserver.dialer.allowed_address import resolve_allowed
+from edgekube.client.https import HttpsTransport
+from edgekube.client.kubeconfig import ClientConfig
+from edgekube.client.typed import Client
+from edgekube.control.informer import Informers
+from edgekube.ingress.controller import IngressController, IngressFailed
+from edgekube.ingress.haproxy import ProxyOptions
+from edgekube.ingress.haproxy_process import NOT_INSTALLED, PROGRAM, HaProxy
+from edgekube.lib import pki
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IngressOptions:
+    """Options of `edgekube ingress`."""
+
+    access: ClientConfig
+    addresses: tuple[str, ...]
+    """Published in the Ingresses' status."""
+    proxy: ProxyOptions
+    cluster_cidrs: tuple[str, ...] = ()
+    """Where no externalName may lead."""
+
+
+def run(options: IngressOptions) -> int:
+    """Serve until SIGTERM or SIGINT."""
+    if shutil.which(PROGRAM) is None:
+        raise IngressFailed(NOT_INSTALLED)
+    with contextlib.suppress(asyncio.CancelledError):
+        asyncio.run(serve(options))
+    return 0
+
+
+async def serve(options: IngressOptions) -> None:
+    """Compose and run."""
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    async with HttpsTransport(options.access) as transport:
+        await serve_ingresses(
+            Client(transport),
+            options.proxy,
+            addresses=lambda: options.addresses,
+            cluster_cidrs=options.cluster_cidrs,
+        )
+
+
+async def serve_ingresses(
+    client: Client,
+    options: ProxyOptions,
+    *,
+    addresses: Callable[[], Sequence[str]],
+    cluster_cidrs: Sequence[str],
+) -> None:
+    """Run controller and proxy until cancelled."""
+    informers, now = Informers(client), datetime.now(UTC)
+    proxy = HaProxy(replace(options, unprivileged=os.geteuid() == 0))
+    name = "edgekube default certificate"
+    pair = pki.issue(
+        pki.new_authority("edgekube ingress", now), pki.Subject(name=name, hosts=("ingress.invalid",)), now
+    )
+    controller = IngressController(
+        client,
+        informers,
+        proxy,
+        addresses=addresses,
+        clock=time.time,
+        resolve=resolve_allowed,
+        cluster_cidrs=cluster_cidrs,
+        default_certificate=pair.certificate + pair.key,
+    )
+    async with asyncio.TaskGroup() as group:
+        group.create_task(informers.run(), name="informers")
+        group.create_task(controller.run(), name="controller")
+        group.create_task(proxy.run(), name="haproxy")

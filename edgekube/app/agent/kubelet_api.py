@@ -1,0 +1,248 @@
+"""
+The kubelet's API (`agent --kubelet-port`): metrics, statistics, pods and logs for those who scrape nodes.
+
+A process of its own, so that nobody on the LAN costs the agent time. Callers are known by bearer token or client
+certificate, and the API server says what they may do (Kubernetes docs, "Kubelet authentication/authorization"). As a
+kubelet's by default, the certificate is self-signed. exec, attach and port-forward go through the API server only.
+"""
+
+import asyncio
+import hashlib
+import logging
+import resource
+import socket
+import ssl
+import sys
+import time
+from collections.abc import AsyncIterable
+from datetime import UTC, datetime
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from edgekube.api.errors import Forbidden, NotFound, StatusError, TooManyRequests, Unauthorized
+from edgekube.api.kinds.core_v1 import CONFIG_MAPS
+from edgekube.api.resource import Key
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.kubelet import metrics
+from edgekube.apiserver.serving.connection_limits import ConnectionLimits
+from edgekube.apiserver.serving.listener import Listener
+from edgekube.client.base import Unreachable
+from edgekube.client.https import HttpsTransport
+from edgekube.client.kubeconfig import ClientConfig
+from edgekube.client.typed import Client
+from edgekube.config import membership
+from edgekube.config.paths import AgentPaths
+from edgekube.lib import pki
+from edgekube.lib.metrics import CONTENT_TYPE, exposition
+from edgekube.lib.net.hosts import url_host
+from edgekube.lib.net.metered_server import UNLIMITED, MeteredServer, renew_allowance
+from edgekube.lib.rate_limit import SourceRateLimit, TokenBucket
+from edgekube.node.log import node_logs
+
+log = logging.getLogger(__name__)
+
+SUBRESOURCES = {
+    "stats": ("stats",), "metrics": ("metrics",), "logs": ("log",), "pods": ("pods", "proxy"), "healthz": ("healthz", "proxy"),
+    "configz": ("configz", "proxy"),
+}  # fmt: skip
+"""Of nodes, by the first part of the path: a caller needs `get` on one of them. All else needs `proxy`."""
+REVIEW_SECONDS, REVIEWS = 30.0, 256
+"""How long, and how many, answers of the API server are kept."""
+RETRY_SECONDS = 2.0
+OPEN_FILES, STRANGERS_CONNECTIONS = 256, 32
+CERTIFICATE_CHECK_SECONDS = 10.0
+
+
+class KubeletApi:
+    """Answers requests for one node; `api` has the node's own rights."""
+
+    def __init__(self, api: HttpsTransport, node: str, *, summary: Path, configz: bytes) -> None:
+        self._api, self._node, self._summary, self._configz = api, node, summary, configz
+        self._reviews: dict[bytes, tuple[float, Any]] = {}
+        self.limits = ConnectionLimits(STRANGERS_CONNECTIONS)
+        self._asking = asyncio.Semaphore(2)
+        # Each is a request of this node, and a line of the audit log in its name.
+        self._new_tokens = SourceRateLimit(each=TokenBucket(1 / 15, 20), total=TokenBucket(1 / 10, 100))
+
+    async def serve(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer one request."""
+        path = request.path.strip("/")
+        try:
+            user = await self._user(request)
+            await self._authorize(user, path.partition("/")[0])
+            self.limits.authenticated(request.transport, User(user["user"]))
+            renew_allowance(request, UNLIMITED)
+            if request.method != "GET":
+                return web.Response(status=405, text="Method Not Allowed")
+            if path.partition("/")[0] == "logs":
+                answer = await node_logs.answer(request.raw_path.removeprefix("/logs"))
+                return await _stream(
+                    request, web.StreamResponse(status=answer.code, headers=answer.headers), answer.body
+                )
+            content_type, body = await self._page(path)
+        except StatusError as error:
+            return web.Response(status=error.code, text=error.message)
+        except (Unreachable, FileNotFoundError) as error:
+            log.warning("%s", error)
+            return web.Response(status=503, text="the API server or the node's statistics are not available")
+        return web.Response(body=body, headers={"Content-Type": content_type})
+
+    async def _page(self, path: str) -> tuple[str, bytes]:
+        if path == "healthz":
+            return "text/plain", b"ok"
+        if path == "configz":
+            return "application/json", self._configz
+        if path == "pods":
+            return "application/json", await self._pods()
+        summary = self._summary.read_bytes()
+        if path == "stats/summary":
+            return "application/json", summary
+        if path in {"metrics", "metrics/resource"}:
+            return CONTENT_TYPE, exposition(metrics.resources(msgspec.json.decode(summary)))
+        if path == "metrics/cadvisor":
+            statuses = metrics.container_statuses(msgspec.json.decode(await self._pods())["items"])
+            return CONTENT_TYPE, exposition(metrics.cadvisor(msgspec.json.decode(summary), statuses))
+        raise NotFound("404 page not found")
+
+    async def _pods(self) -> bytes:
+        return await self._api.raw("GET", "/api/v1/pods", {"fieldSelector": f"spec.nodeName={self._node}"})
+
+    async def _user(self, request: web.BaseRequest) -> dict[str, Any]:
+        """Return who asks, as the fields of a SubjectAccessReview; raises Unauthorized."""
+        subject = [
+            pair for part in (request.get_extra_info("peercert") or {}).get("subject", ()) for pair in part
+        ]
+        name = dict(subject).get("commonName", "")
+        # Only the API server knows whether a board's certificate is still good.
+        if name and not name.startswith("system:node:"):
+            return {
+                "user": name,
+                "groups": [*(v for k, v in subject if k == "organizationName"), "system:authenticated"],
+            }
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        if scheme.lower() == "bearer" and token and token.isascii():
+            status = await self._review(
+                "authentication", "TokenReview", {"token": token}, source=request.remote
+            )
+            if status.get("authenticated"):
+                return {"user" if key == "username" else key: value for key, value in status["user"].items()}
+        raise Unauthorized("Unauthorized")
+
+    async def _authorize(self, user: dict[str, Any], first: str) -> None:
+        wanted = SUBRESOURCES.get(first, ("proxy",))
+        for subresource in wanted:
+            what = {
+                "verb": "get",
+                "version": "v1",
+                "resource": "nodes",
+                "subresource": subresource,
+                "name": self._node,
+            }
+            if (
+                await self._review(
+                    "authorization", "SubjectAccessReview", {**user, "resourceAttributes": what}
+                )
+            ).get("allowed"):
+                return
+        raise Forbidden(
+            f"Forbidden (user={user['user']}, verb=get, resource=nodes, subresource(s)=[{' '.join(wanted)}])"
+        )
+
+    async def _review(self, group: str, kind: str, spec: object, *, source: str | None = None) -> Any:
+        """Return the status of a review; one that said yes is kept, so that strangers push nobody out."""
+        body = msgspec.json.encode({"apiVersion": f"{group}.k8s.io/v1", "kind": kind, "spec": spec})
+        key = hashlib.sha256(body).digest()
+        until, status = self._reviews.get(key, (0.0, None))
+        if time.monotonic() < until:
+            return status
+        if source and status is None and not self._new_tokens.take(source, time.monotonic()):
+            raise TooManyRequests("too many unknown tokens")
+        async with self._asking:
+            answer = await self._api.raw("POST", f"/apis/{group}.k8s.io/v1/{kind.lower()}s", body=body)
+        status = msgspec.json.decode(answer)["status"]
+        if status.get("authenticated") or status.get("allowed"):
+            if len(self._reviews) >= REVIEWS:
+                self._reviews.clear()
+            self._reviews[key] = (time.monotonic() + REVIEW_SECONDS, status)
+        return status
+
+
+async def _stream(
+    request: web.BaseRequest, response: web.StreamResponse, body: AsyncIterable[bytes]
+) -> web.StreamResponse:
+    await response.prepare(request)
+    async for piece in body:
+        await response.write(piece)
+    return response
+
+
+async def _tls(client: Client, node: str, *, folder: Path) -> ssl.SSLContext:
+    """Return the server's side of TLS, once the API server has told who signs clients' certificates."""
+    while True:
+        try:
+            found = await client.get(CONFIG_MAPS, Key("kube-system", "extension-apiserver-authentication"))
+            break
+        except (StatusError, Unreachable) as error:
+            log.debug("waiting for the API server: %s", error)
+            await asyncio.sleep(RETRY_SECONDS)
+    now, files = datetime.now(UTC), (folder / "kubelet.crt", folder / "kubelet.key")
+    pki.issue(
+        pki.new_authority(f"{node}-ca"[-64:], now), pki.Subject(name=node[:64], hosts=(node,)), now
+    ).save(*files)
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cadata=found.data["client-ca-file"])
+    context.verify_mode = ssl.CERT_OPTIONAL
+    context.load_cert_chain(*files)
+    return context
+
+
+async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) -> None:
+    """Serve until the node's certificate is renewed; the agent starts another process then."""
+    member, certificate = membership.load(paths.membership), paths.api_certificate.read_bytes()
+    # The Service `kubernetes` has the first address of the range, DNS the tenth.
+    address = ip_address(member.facts.cluster_dns) - 9
+    access = ClientConfig(
+        f"https://{url_host(str(address))}",
+        paths.api_authority.read_bytes(),
+        certificate=certificate,
+        key=paths.key.read_bytes(),
+    )
+    async with HttpsTransport(access) as api:
+        context = await _tls(Client(api), member.node_name, folder=summary.parent)
+        handler = KubeletApi(api, member.node_name, summary=summary, configz=configz)
+        http = MeteredServer(
+            handler.serve,
+            access_log=None,
+            handler_cancellation=True,
+            keepalive_timeout=90,
+            max_headers=64,
+            auto_decompress=False,
+        )
+        both = socket.has_dualstack_ipv6()
+        sock = socket.create_server(
+            ("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
+        )
+        async with asyncio.TaskGroup() as group:
+            listener = group.create_task(Listener(http, handler.limits).run([sock], context))
+            while paths.api_certificate.read_bytes() == certificate:  # noqa: ASYNC110 - another process writes it
+                await asyncio.sleep(CERTIFICATE_CHECK_SECONDS)
+            listener.cancel()
+
+
+def main() -> None:
+    """Run with the arguments PORT DATA-DIR SUMMARY-FILE CONFIGZ."""
+    logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname).1s kubelet-api: %(message)s")
+    # What strangers send must neither fill the card nor cost pods their memory.
+    for name in ("aiohttp", "asyncio"):
+        logging.getLogger(name).setLevel(logging.CRITICAL)
+    Path("/proc/self/oom_score_adj").write_text("1000")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, OPEN_FILES))
+    port, data, summary, configz = sys.argv[1:]
+    asyncio.run(serve(int(port), AgentPaths(Path(data)), summary=Path(summary), configz=configz.encode()))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,76 @@
+"""Holds the local API's port in the agent, and starts its process when somebody connects."""
+
+import asyncio
+import json
+import os
+import socket
+import sys
+from asyncio.subprocess import Process
+from collections.abc import Sequence
+from pathlib import Path
+
+from edgekube.lib.aio import race
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.lib.process.children import die_with_parent, end_process
+from edgekube.transport.base import StreamHandler
+from edgekube.transport.pipe import PipeTransport
+from edgekube.transport.streams import StreamServer
+from edgekube.transport.topics import Topics
+
+KUBECONFIG = "kubeconfig"
+"""In the agent's run directory."""
+
+
+def kubeconfig(port: int, credentials: Path) -> bytes:
+    """Return the kubeconfig."""
+    file = str(credentials.absolute())
+    return json.dumps({
+        "apiVersion": "v1", "kind": "Config", "current-context": "board",
+        "clusters": [{"name": "board", "cluster": {"server": f"https://127.0.0.1:{port}", "certificate-authority": file}}],
+        "users": [{"name": "root", "user": {"client-certificate": file, "client-key": file}}],
+        "contexts": [{"name": "board", "context": {"cluster": "board", "user": "root"}}],
+    }).encode()  # fmt: skip
+
+
+async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Path, run_dir: Path) -> None:
+    """Work until cancelled; raises EdgekubeError when a process fails, OSError."""
+    if not await asyncio.to_thread(credentials.exists):
+        await _succeed(await _spawn("edgekube.security.local_api_credentials", credentials))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        write_unsynced(run_dir / KUBECONFIG, kubeconfig(listener.getsockname()[1], credentials))
+        while True:
+            await _until_readable(listener)
+            ours, theirs = socket.socketpair()
+            with theirs:
+                files = (listener.fileno(), theirs.fileno())
+                process = await _spawn(
+                    "edgekube.app.agent.local_api.server", node, credentials, *files, files=files
+                )
+            pipe = PipeTransport(*await asyncio.open_connection(sock=ours))
+            try:
+                await race(StreamServer(pipe, Topics(node), node, handler).run(), pipe.run())
+                await _succeed(process)
+            finally:
+                await end_process(process)
+
+
+async def _until_readable(sock: socket.socket) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(sock)
+
+
+async def _spawn(module: str, *arguments: object, files: Sequence[int] = ()) -> Process:
+    return await asyncio.create_subprocess_exec(
+        sys.executable, "-m", module, *map(str, arguments), stdin=asyncio.subprocess.DEVNULL,
+        pass_fds=files, preexec_fn=die_with_parent(os.getpid()),
+    )  # fmt: skip
+
+
+async def _succeed(process: Process) -> None:
+    if code := await process.wait():
+        raise EdgekubeError(f"the local API's process exited with code {code}")

@@ -1,0 +1,375 @@
+"""`edgekube agent`: one node as one process. It joins once over HTTPS; then its only connection is the broker's."""
+
+import asyncio
+import contextlib
+import gc
+import hmac
+import logging
+import os
+import signal
+import time
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from edgekube.api.edge.offline_policy import FENCING_LABEL
+from edgekube.app.agent import autonomy, nameservers
+from edgekube.app.agent.broker_list import KEEP_ALIVE_SECONDS, BrokerList
+from edgekube.app.agent.network import NetworkOptions, NodeNetwork, current_node_ips
+from edgekube.app.agent.removal import RemovalNotice
+from edgekube.app.agent.sites import AgentParts
+from edgekube.board.checks.system import SERVER_TIME_MARKER
+from edgekube.board.clock import LinuxClock
+from edgekube.board.linux import LinuxBoard
+from edgekube.board.system_files import SystemFiles
+from edgekube.config.membership import ClusterFacts, Membership
+from edgekube.config.options import AgentOptions
+from edgekube.config.paths import AgentPaths, close_to_others
+from edgekube.joining.node.enroll_process import (
+    ServerSearch,
+    ensure_member,
+    leave_if_copied,
+    stop_when_refused,
+    warn_of_ignored_options,
+)
+from edgekube.lib.aio import keep_running
+from edgekube.lib.net.hosts import url_host
+from edgekube.lib.process import open_files, single_heap
+from edgekube.lib.process.children import keep_module_running
+from edgekube.network.neighbors.announce import AddressAnnouncer
+from edgekube.network.neighbors.packet_socket import dual_stack_socket
+from edgekube.network.nftables.foreign import NftablesForeignRules
+from edgekube.network.nftables.policy_rules import NftablesPolicyRules
+from edgekube.network.nftables.ruleset_events import RulesetMonitor
+from edgekube.network.nftables.service_layout import ClusterCidrs
+from edgekube.network.nftables.service_rules import NftablesServiceRules
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.devices.board_devices import BoardDevices
+from edgekube.node.kubelet import Kubelet, KubeletHooks
+from edgekube.node.link.link import NodeLink
+from edgekube.node.offline.autonomy import Autonomy
+from edgekube.node.offline.fencing import FencePorts
+from edgekube.node.offline.guard_process import fencing_kind, start_guard
+from edgekube.node.shutdown import MARKER, is_machine_shutting_down
+from edgekube.node.static_pods.system_pods import DNS
+from edgekube.node.status.address import AddressPreference
+from edgekube.node.status.hardware import HardwareMonitor
+from edgekube.node.time_sync import TimeSync
+from edgekube.provision.service_notify import ServiceNotifier
+from edgekube.proxy.dns.server import DnsServer
+from edgekube.proxy.policies.enforcer import NetworkPolicyEnforcer
+from edgekube.proxy.relays.localhost_ports import LocalhostNodePorts
+from edgekube.proxy.routing.network_problems import NetworkProblemDetector
+from edgekube.proxy.services import proxy_health
+from edgekube.proxy.services.address_announcer import ServiceAddressAnnouncer
+from edgekube.proxy.services.plan import DNS_LISTEN_PORT
+from edgekube.proxy.services.proxy import ServiceProxy
+from edgekube.proxy.services.reserved_ports import PortGuard
+from edgekube.proxy.services.usage import ServiceUsage
+from edgekube.runtime.base import ContainerRuntime
+from edgekube.runtime.podman.runtime import open_runtime
+from edgekube.runtime.podman.service import PodmanService, ServicePaths
+from edgekube.runtime.registry.lan import Lan
+from edgekube.security import node_certificates as nodecertificate
+from edgekube.transport.base import Message
+from edgekube.transport.mqtt import MqttTransport, open_transport
+from edgekube.transport.options import TransportOptions
+from edgekube.transport.topics import Topics
+
+log = logging.getLogger(__name__)
+
+
+REPORTING = 50
+"""Tenths of seconds in which the last reports must have gone out."""
+
+
+def run(options: AgentOptions) -> int:
+    """Join if need be, then run until SIGTERM or SIGINT."""
+    paths = AgentPaths(options.data_dir)
+    # Pods' files are for any user in their containers; it is their folder that others cannot enter.
+    os.umask(0o022)
+    close_to_others(options.data_dir, options.run_dir)
+    notifier = ServiceNotifier.from_environment()
+    # Whatever they find, the node starts: it can then say what is wrong, and run what it can.
+    for failure in LinuxBoard(server=False).preflight_failures():
+        log.warning("%s", failure.describe())
+    with notifier.waiting("waiting to join a cluster"):
+        member = ensure_member(options, paths)
+    logging.getLogger("mqtt").addFilter(RemovalNotice(paths.membership))
+    _protect(options.node.oom_score_adj)
+    open_files.raise_limit()
+    single_heap.share_between_threads()
+    # Modules stay: walking them would hold up the loop at every full collection, which netlink messages cause.
+    gc.collect()
+    gc.freeze()
+    asyncio.run(_until_signalled(options, paths, member, notifier))
+    leave_if_copied(options, paths)
+    return 0
+
+
+def _protect(score: int) -> None:
+    """Make the kernel kill pods rather than us when memory runs out (proc(5), oom_score_adj)."""
+    try:
+        Path("/proc/self/oom_score_adj").write_text(str(score))
+    except OSError as error:
+        log.info("oom_score_adj %d: %s", score, error.strerror)
+
+
+async def _until_signalled(
+    options: AgentOptions, paths: AgentPaths, member: Membership, notifier: ServiceNotifier
+) -> None:
+    loop = asyncio.get_running_loop()
+    told = asyncio.Event()
+    agent = asyncio.create_task(serve(options, paths, member, told))
+
+    def stop() -> None:
+        if told.is_set():
+            agent.cancel()  # Said twice: at once.
+        told.set()
+        notifier.stopping(options.node.shutdown_grace or options.node.shutdown_timeout)
+
+    loop.add_signal_handler(signal.SIGTERM, stop)
+    loop.add_signal_handler(signal.SIGINT, agent.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        podman = ServicePaths(paths.podman, options.run_dir).socket
+        await notifier.watch(agent, lambda: bool(options.runtime) or podman.exists())
+
+
+async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, told: asyncio.Event) -> None:
+    """Compose the agent and run it until `told` to end, or cancelled."""
+    facts, name, own = member.facts, member.node_name, (member.facts.cluster_dns,)
+    transport = open_transport(_transport(options, facts, name, paths))
+    link = NodeLink(transport, facts.cluster, name, paths.desired_state)
+    brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
+    network = await _node_network(options, paths, member=member, link=link)
+    policies = NetworkPolicyEnforcer(
+        link.cache, NftablesPolicyRules(), network.open, node_name=name,
+        cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),
+    )  # fmt: skip
+    service = PodmanService(ServicePaths(paths.podman, options.run_dir))
+    runtime, images = _runtime(options.runtime or service.url, options, paths, lan=network.lan(paths))
+    rules = NftablesServiceRules(
+        ClusterCidrs(
+            service_cidr=facts.service_cidr, cluster_cidr=facts.cluster_cidr,
+            service_cidr6=facts.service_cidr6, cluster_cidr6=facts.cluster_cidr6,
+        )
+    )  # fmt: skip
+    usage = ServiceUsage(
+        link.cache, link.service_usage, node_name=name, file=paths.desired_state / "used-services.json"
+    )
+    proxy = ServiceProxy(
+        link.cache, rules, name, network=policies.open_network, own_addresses=own, health_port=proxy_health.PORT,
+        status_port=proxy_health.STATUS_PORT,
+        guard=PortGuard(name, servers=_servers(options, facts), reporter=link.reporter), usage=usage,
+    )  # fmt: skip
+    config = network.announce(_kubelet(options, facts, name, network.node_ips))
+    board_devices = BoardDevices(SystemFiles(Path("/")))
+    kubelet, offline = _compose_kubelet(
+        config,
+        link,
+        runtime=runtime,
+        board=LinuxBoard(disk=options.data_dir, images=images),
+        board_devices=board_devices,
+        proxy=proxy,
+        network=network,
+    )
+    dns = DnsServer(
+        link.cache,
+        addresses=own,
+        domain=facts.cluster_domain,
+        upstreams=nameservers.read(own, settings=config.resolv_conf),
+        port=DNS_LISTEN_PORT,
+        usage=usage,
+    )
+    announcer = AddressAnnouncer(dual_stack_socket())
+    diagnosis = NetworkProblemDetector(
+        link.reporter, name, rules, NftablesForeignRules(), sample_packets=network.sample_packets
+    )
+    itself = asyncio.current_task()
+    assert itself is not None
+
+    def rules_changed() -> None:
+        for part in (proxy, policies, network):
+            part.rules_changed()
+
+    async with RulesetMonitor(rules_changed), asyncio.TaskGroup() as group:
+        group.create_task(_farewell(options, told, kubelet, link, itself), name="farewell")
+        group.create_task(
+            TimeSync(LinuxClock(), link, file=paths.clock, marker=Path(SERVER_TIME_MARKER)).run(), name="time"
+        )
+        if not options.runtime:
+            group.create_task(service.run(), name="podman")
+            await service.ready()
+        group.create_task(_server_search(options, transport, brokers).run(), name="server-search")
+        group.create_task(warn_of_ignored_options(options, member), name="ignored-options")
+        group.create_task(stop_when_refused(link.refused, paths, agent=itself), name="duplicate")
+        group.create_task(
+            autonomy.connect(
+                link, kubelet, autonomy=offline, name=name, transport=transport, options=options
+            )(),
+            name="autonomy",
+        )
+        group.create_task(link.run(kubelet.stream_handler), name="link")
+        group.create_task(nodecertificate.keep(link, paths), name="certificate")
+        group.create_task(kubelet.run(), name="kubelet")
+        group.create_task(kubelet.image_commands.serve(options.data_dir), name="image-commands")
+        group.create_task(_watch_hardware(options, kubelet, board_devices), name="hardware")
+        group.create_task(network.follow_address(kubelet, transport), name="address")
+        await network.open()
+        group.create_task(
+            network.follow_nodes(kubelet, AgentParts(link=link, transport=transport, proxy=proxy)),
+            name="routes",
+        )
+        group.create_task(proxy.run(), name="proxy")
+        group.create_task(diagnosis.run(), name="diagnosis")
+        group.create_task(policies.run(), name="policies")
+        group.create_task(kubelet.system_pods.run(DNS, dns.run), name="dns")
+        group.create_task(LocalhostNodePorts(link.cache).run(), name="localhost-ports")
+        if config.port:
+            group.create_task(_serve_kubelet_api(config), name="kubelet-api")
+        group.create_task(
+            nameservers.follow(own, dns.set_upstreams, settings=config.resolv_conf), name="nameservers"
+        )
+        group.create_task(announcer.run(), name="announcer")
+        group.create_task(ServiceAddressAnnouncer(link.cache, announcer, name).run(), name="announced")
+
+
+def _compose_kubelet(
+    config: KubeletConfig,
+    link: NodeLink,
+    *,
+    runtime: ContainerRuntime,
+    board: LinuxBoard,
+    board_devices: BoardDevices,
+    proxy: ServiceProxy,
+    network: NodeNetwork,
+) -> tuple[Kubelet, Autonomy]:
+    """Return the kubelet, and the part of the agent that keeps it working while the node is offline."""
+    offline = Autonomy(link, config, facts=board.facts(), clock=time.time)
+    hooks = KubeletHooks(
+        fence=FencePorts(link.requests.renew_pod_leases, start_guard),
+        services_ready=proxy.programmed,
+        offline_run=offline.offline_run,
+        on_summary=offline.backlog.record_usage,
+        on_log_dropped=offline.backlog.record_log_gap,
+        bytes_beyond_lan=network.bytes_beyond_lan,
+        prepare_claimed=board_devices.prepare,
+    )
+    kubelet = Kubelet(
+        cache=link.cache,
+        reporter=link.reporter,
+        runtime=runtime,
+        network=proxy.open_network,
+        board=board,
+        config=config,
+        hooks=hooks,
+    )
+    return kubelet, offline
+
+
+def _runtime(
+    url: str, options: AgentOptions, paths: AgentPaths, *, lan: Lan
+) -> tuple[ContainerRuntime, Path]:
+    """Return the container runtime, and a folder on the disk of its images."""
+    if url.startswith("docker:"):
+        from edgekube.runtime import docker  # noqa: PLC0415 - few boards need it
+
+        return docker.open_runtime(url, state=paths.root / "docker"), docker.data_root(url)
+    node = options.node
+    runtime = open_runtime(
+        url, registries=node.private_registry, lan=lan, localhost_fallback=node.localhost_registry_fallback
+    )
+    return runtime, paths.podman
+
+
+def _server_search(options: AgentOptions, transport: MqttTransport, brokers: BrokerList) -> ServerSearch:
+    return ServerSearch(options, transport, found=lambda now: brokers.set_joined(_brokers(options, now)))
+
+
+async def _watch_hardware(options: AgentOptions, kubelet: Kubelet, board_devices: BoardDevices) -> None:
+    """Run the monitor; its first look comes before the kubelet's loops begin."""
+    monitor = HardwareMonitor(
+        SystemFiles(Path("/")),
+        options.data_dir.resolve(),
+        board_devices=board_devices,
+        devices=kubelet.devices,
+        report=kubelet.set_hardware,
+    )
+    await keep_running(monitor.run, "hardware")
+
+
+async def _farewell(
+    options: AgentOptions, told: asyncio.Event, kubelet: Kubelet, link: NodeLink, agent: "asyncio.Task[None]"
+) -> None:
+    """End the agent when told to; and before it the pods, if it is the machine that ends."""
+    (options.run_dir / MARKER).unlink(missing_ok=True)  # Of a shutdown that is over.
+    await told.wait()
+    grace, critical = options.node.shutdown_grace, options.node.shutdown_grace_critical
+    if await is_machine_shutting_down(options.run_dir):
+        if grace > 0:
+            await kubelet.shut_down(grace=grace, critical=critical)
+        else:
+            await kubelet.suspend(grace=options.node.shutdown_timeout)
+        for _ in range(REPORTING):
+            if not link.unconfirmed:
+                break
+            await asyncio.sleep(0.1)
+    agent.cancel()
+
+
+def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
+    """Return the brokers, at last that of the server we were told of: it may have another address than it had."""
+    host, port = urlsplit(options.server).hostname, urlsplit(facts.brokers[0]).port
+    told = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
+    return tuple(dict.fromkeys((*facts.brokers, *told)))
+
+
+def _servers(options: AgentOptions, facts: ClusterFacts) -> set[tuple[str, int]]:
+    """Return the addresses and ports of the brokers, and of the API server we were told of."""
+    urls = [urlsplit(url) for url in (*_brokers(options, facts), options.server)]
+    return {(url.hostname, url.port) for url in urls if url.hostname and url.port}
+
+
+def _transport(options: AgentOptions, facts: ClusterFacts, name: str, paths: AgentPaths) -> TransportOptions:
+    chosen = TransportOptions(
+        brokers=_brokers(options, facts), client_id=f"{facts.cluster}-{name}", ca_certificate=paths.broker_authority,
+        certificate=paths.broker_certificate, key=paths.key, will=Message(Topics(facts.cluster).node_will(name), b""),
+        check_dates=False,
+    )  # fmt: skip
+    return replace(chosen, keep_alive_seconds=KEEP_ALIVE_SECONDS) if len(facts.brokers) > 1 else chosen
+
+
+async def _node_network(
+    options: AgentOptions, paths: AgentPaths, *, member: Membership, link: NodeLink
+) -> NodeNetwork:
+    node = AddressPreference(options.node_ip, options.node_interface)
+    probe_key = hmac.digest(paths.key.read_bytes(), b"neighbour probes", "sha256")[:16].hex()
+    chosen = NetworkOptions(directory=paths.network, mode=options.network, node=node, probe_key=probe_key)
+    node_ips = await current_node_ips(node, member.facts)
+    return NodeNetwork(chosen, member.facts, link.cache, member.node_name, node_ips=node_ips)
+
+
+async def _serve_kubelet_api(config: KubeletConfig) -> None:
+    from edgekube.node.status.configz import configz  # noqa: PLC0415 - few nodes have the port
+
+    served = (config.port, config.data_dir, config.summary_file, configz(config).decode())
+    await keep_module_running("edgekube.app.agent.kubelet_api", *served)
+
+
+def _kubelet(
+    options: AgentOptions, facts: ClusterFacts, name: str, node_ips: tuple[str, str]
+) -> KubeletConfig:
+    node = options.node
+    config = KubeletConfig(
+        node_name=name, node_ip=node_ips[0], other_ip=node_ips[1], data_dir=options.data_dir, cluster_dns=(facts.cluster_dns,),
+        cluster_domain=facts.cluster_domain, cgroup_root=options.cgroup_root, service_cidr=facts.service_cidr,
+        run_dir=options.run_dir, max_pods=node.max_pods, kube_reserved=node.kube_reserved,
+        system_reserved=node.system_reserved, eviction=node.eviction, image_gc=node.image_gc, manifests=node.manifests,
+        **node.kubelet,
+    )  # fmt: skip
+    # The guard finds pods by their cgroups, which a runtime that is not ours may name otherwise.
+    return (
+        replace(config, labels={**config.labels, FENCING_LABEL: fencing_kind()})
+        if config.cgroup_root and not options.runtime
+        else config
+    )

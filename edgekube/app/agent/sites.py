@@ -1,0 +1,125 @@
+"""Composes a node's ways to other sites: probes of neighbours, the trap, and the tunnel."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
+
+from edgekube.api.resource import Key
+from edgekube.network.base import NetworkError, Peer
+from edgekube.network.netlink.rtnetlink import Rtnetlink
+from edgekube.network.pods.linux import LinuxPodNetwork
+from edgekube.network.wireguard.base import Tunnel
+from edgekube.network.wireguard.trap import PacketTrap
+from edgekube.node.link.link import NodeLink
+from edgekube.node_state.reporter import NodeEvent
+from edgekube.proxy.services.proxy import ServiceProxy
+from edgekube.proxy.sites.coordinator import SiteEffects, Sites
+from edgekube.proxy.sites.neighbors import NeighbourTable
+from edgekube.proxy.sites.tunnel import TunnelAccess
+from edgekube.transport.base import ConnectionState
+from edgekube.transport.mqtt import MqttTransport
+from edgekube.transport.tunnel_messages import TunnelChanged
+from edgekube.transport.wire import MessageKind
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AgentParts:
+    """The parts of the agent that sites concern."""
+
+    link: NodeLink
+    transport: MqttTransport
+    proxy: ServiceProxy
+
+
+class SiteRoutes:
+    """PeerRoutes that lead directly to neighbours only, and into the tunnel for all other pods."""
+
+    def __init__(
+        self, network: LinuxPodNetwork, parts: AgentParts, *, name: str, probe_key: str, resync: Callable[[], None]
+    ) -> None:  # fmt: skip
+        self._network, self._parts, self._name = network, parts, name
+        self._cidrs = tuple(filter(None, (network.config.cluster_cidr, network.config.cluster_cidr6)))
+        access = TunnelAccess(
+            open=self._open_tunnel, request=parts.link.requests.tunnel, hosts=parts.transport.hosts,
+            warn=lambda message: self._warn("TunnelUnavailable", message),
+        )  # fmt: skip
+        self.sites = Sites(
+            NeighbourTable(name, probe_key), parts.proxy, access=access, cluster_cidrs=self._cidrs,
+            effects=SiteEffects(resync_routes=resync, warn=self._warn, release=_release),
+        )  # fmt: skip
+        self.own = ""
+        """The address that other nodes know this one by."""
+        self._trap = PacketTrap(self.sites.trapped)
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        link, sites = self._parts.link, self.sites
+        link.dispatcher.register(
+            MessageKind.TUNNEL_CHANGED, TunnelChanged, lambda _e, _body: sites.tunnel.refresh()
+        )
+        self._parts.transport.on_connection_change(
+            lambda state: sites.set_connected(is_connected=state is not ConnectionState.DISCONNECTED)
+        )
+        sites.set_connected(is_connected=link.connected)
+        try:
+            await sites.run()
+        finally:
+            self._trap.close()
+
+    async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
+        """Probe `peers`, and make routes to those that answer; raises NetworkError."""
+        self.own = own
+        routed: set[str] = set()
+        if peers:
+            async with Rtnetlink() as kernel:
+                routed = {route.target for route in await kernel.routes() if route.gateway}
+                await self._set_trap(kernel, own)
+        try:
+            self.sites.set_peers(peers, own, routed=routed)
+        finally:
+            await self._network.set_peers(self.sites.neighbours(), own=own)
+
+    async def restore(self) -> None:
+        """Restore the pod network's packet rules."""
+        await self._network.restore()
+
+    async def _set_trap(self, kernel: Rtnetlink, own: str) -> None:
+        # A range of pods that holds machines' addresses would take away the way to the server.
+        cidrs = [cidr for cidr in self._cidrs if not _holds_any(cidr, (own, *self._parts.transport.hosts()))]
+        self.sites.trap_problem = (
+            "" if cidrs else "the cluster CIDR holds this node's or the server's address"
+        )
+        try:
+            await self._trap.ensure(kernel, self._network.config, cidrs=cidrs)
+        except (OSError, NetworkError) as error:
+            self.sites.trap_problem = f"the tunnel between sites needs a TUN device (modprobe tun): {error}"
+
+    def _open_tunnel(self) -> AbstractAsyncContextManager[Tunnel]:
+        from edgekube.network.wireguard.linux import open_tunnel  # noqa: PLC0415 - most clusters have one site
+
+        return open_tunnel(self._network.config.gateways)
+
+    def _warn(self, reason: str, message: str) -> None:
+        log.warning("%s", message)
+        self._parts.link.reporter.event(
+            NodeEvent("v1/nodes", Key("", self._name), self._name, "Warning", reason, message)
+        )
+
+
+def _holds_any(cidr: str, hosts: Iterable[str]) -> bool:
+    for host in hosts:
+        with suppress(ValueError):
+            if ip_address(host) in ip_network(cidr):
+                return True
+    return False
+
+
+async def _release(cidrs: Sequence[str]) -> int:
+    from edgekube.network.nftables.conntrack import delete_unanswered_flows  # noqa: PLC0415 - rarely needed
+
+    return await asyncio.to_thread(delete_unanswered_flows, cidrs)

@@ -1,1 +1,0 @@
-"""Composition of the dashboards: the web page, the MQTT publishers and their broker."""

@@ -1,1 +1,0 @@
-"""Several servers of one cluster: their etcd members, joining and leaving, and who leads."""

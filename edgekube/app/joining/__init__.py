@@ -1,1 +1,0 @@
-"""Joining a cluster: the board's side, the server's, and the tokens and messages between them."""

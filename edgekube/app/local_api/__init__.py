@@ -1,1 +1,0 @@
-"""The Kubernetes API of one board, on its loopback address: for root, with or without a server."""

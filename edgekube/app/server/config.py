@@ -1,0 +1,136 @@
+"""Configuration of a server's parts, derived from its options and files."""
+
+import ssl
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+
+from edgekube.api.scheme import Scheme
+from edgekube.apiserver.aggregation.extension_server import FrontProxy
+from edgekube.apiserver.authn.service_accounts import ServiceAccountTokenConfig
+from edgekube.apiserver.authn.token_file import TokenFileAuthenticator
+from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.bootstrap import BootstrapConfig
+from edgekube.apiserver.server import ApiServer, ApiServerConfig
+from edgekube.app.server.audit import auditor
+from edgekube.app.server.signing import board_signer, signer
+from edgekube.broker.mosquitto import BrokerOptions
+from edgekube.client.typed import Client
+from edgekube.cloud.open import open_cloud
+from edgekube.config.membership import ClusterFacts
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.controllers.context import ControllerOptions
+from edgekube.lib.formats import yaml
+from edgekube.scheduler.plugins import Plugins, installed_plugins
+from edgekube.scheduler.profiles import parse_profiles
+from edgekube.security.certificate_renewal import serve_with
+from edgekube.security.credentials import Credentials
+from edgekube.transport.base import Message
+from edgekube.transport.options import TransportOptions
+from edgekube.transport.topics import Topics
+
+ISSUER = "https://kubernetes.default.svc.cluster.local"
+
+
+def scheduler_profiles(options: ServerOptions) -> Mapping[str, Plugins] | None:
+    """Return the profiles of --scheduler-config; None without one."""
+    if options.scheduler_config is None:
+        return None
+    return parse_profiles(yaml.load(options.scheduler_config.read_text()) or {}, installed_plugins())
+
+
+def bootstrap_config(options: ServerOptions, secret: Credentials) -> BootstrapConfig:
+    """Return what the objects of a new cluster are made from."""
+    return BootstrapConfig(
+        address="" if options.is_replicated else options.advertise, port=options.port, service_cidr=options.service_cidr.partition(",")[0],
+        client_authority=secret.authorities.client.certificate.decode(),
+        front_proxy_authority=secret.authorities.front_proxy.certificate.decode(),
+    )  # fmt: skip
+
+
+def component_client(api: ApiServer, user: str) -> Client:
+    """Return an in-process client with all rights, as `user`."""
+    return Client(api.local(User(user, (MASTERS,))), field_manager=user.removeprefix("system:"))
+
+
+def api_config(options: ServerOptions, secret: Credentials, paths: ServerPaths) -> ApiServerConfig:
+    """Return the configuration of the API server."""
+    stem = paths.tls / "front-proxy-client"
+    return ApiServerConfig(
+        front_proxy=FrontProxy(certificate=stem.with_suffix(".crt"), key=stem.with_suffix(".key")),
+        service_cidr=options.service_cidr,
+        external_ips=options.external_ip_cidrs,
+        reserved_ports=options.server_ports,
+        tokens={secret.admin_token: User("kubernetes-admin", (MASTERS,))},
+        account_tokens=ServiceAccountTokenConfig(
+            key=secret.service_account_key, issuer=ISSUER, audiences=(ISSUER,)
+        ),
+        is_replicated=options.is_replicated,
+        auditor=auditor(options),
+        anonymous=options.anonymous_auth,
+        authenticators=(TokenFileAuthenticator(options.token_auth_file, time.monotonic),)
+        if options.token_auth_file
+        else (),
+    )
+
+
+def controller_options(options: ServerOptions, secret: Credentials, scheme: Scheme) -> ControllerOptions:
+    """Return the options of the controllers."""
+    return ControllerOptions(
+        cluster_cidr=options.cluster_cidr, root_ca=secret.authorities.server.certificate.decode(), scheme=scheme,
+        sign=signer(secret.authorities.client), sign_board=board_signer(secret.authorities),
+        cloud=open_cloud(options.cloud_url) if options.cloud else None, server_ports=options.server_ports,
+    )  # fmt: skip
+
+
+def hub_transport(options: ServerOptions, paths: ServerPaths) -> TransportOptions:
+    """Return the options of the connection by which the hub hears nodes."""
+    tls = paths.tls
+    return TransportOptions(
+        brokers=(options.broker or f"mqtts://127.0.0.1:{options.broker_port}",), client_id=f"{options.cluster}-hub",
+        ca_certificate=tls / "broker-ca.crt", certificate=tls / "hub.crt", key=tls / "hub.key",
+        will=Message(Topics(options.cluster).hub_will, b""),
+    )  # fmt: skip
+
+
+def downward_transport(options: ServerOptions, paths: ServerPaths) -> TransportOptions:
+    """Return the options of the hub's second connection: the broker lets each certificate have one."""
+    return replace(
+        hub_transport(options, paths), client_id=f"{options.cluster}-hub-down", will=None,
+        certificate=paths.tls / "hub-down.crt", key=paths.tls / "hub-down.key",
+    )  # fmt: skip
+
+
+def broker_options(options: ServerOptions, paths: ServerPaths) -> BrokerOptions:
+    """Return the settings of this server's mosquitto."""
+    tls = paths.tls
+    return BrokerOptions(
+        directory=paths.broker, cluster=options.cluster, port=options.broker_port,
+        authority=tls / "broker-ca.crt", certificate=tls / "broker.crt", key=tls / "broker.key",
+    )  # fmt: skip
+
+
+def cluster_facts(options: ServerOptions) -> ClusterFacts:
+    """Return what a joining node is told."""
+    return ClusterFacts(
+        cluster=options.cluster,
+        brokers=options.broker_urls,
+        cluster_dns=options.cluster_dns,
+        cluster_domain=options.cluster_domain,
+        cluster_cidr=options.cluster_cidrs[0],
+        cluster_cidr6=options.cluster_cidrs[1],
+        service_cidr=options.service_cidrs[0],
+        service_cidr6=options.service_cidrs[1],
+        network=options.network,
+    )
+
+
+def tls_context(paths: ServerPaths) -> ssl.SSLContext:
+    """Return the TLS context of the API."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    serve_with(context, paths)
+    context.load_verify_locations(paths.tls / "client-ca.crt")
+    # Optional: clients with a token or none at all are welcome to try.
+    context.verify_mode = ssl.CERT_OPTIONAL
+    return context

@@ -1,0 +1,258 @@
+"""What every server of a cluster runs: the API with its extra routes, and a broker."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+
+from edgekube.api.edge.boards import JOIN_USER
+from edgekube.api.errors import NotFound
+from edgekube.api.kinds.core_v1 import NAMESPACES, SECRETS
+from edgekube.api.schema import Schemas
+from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.bootstrap import advertise, bootstrap
+from edgekube.apiserver.server import ApiServer, MiddlewareFactory, Monitoring
+from edgekube.apiserver.upstreams import SummarySource
+from edgekube.app.server import dns_service
+from edgekube.app.server.addons import Addons
+from edgekube.app.server.address import ServerAddressFollower
+from edgekube.app.server.broker_access import BoardAccess
+from edgekube.app.server.config import (
+    api_config,
+    bootstrap_config,
+    broker_options,
+    cluster_facts,
+    component_client,
+    tls_context,
+)
+from edgekube.app.server.dashboards.page import DashboardPage
+from edgekube.app.server.leader import Leader
+from edgekube.broker.mosquitto import Broker, limit_connections
+from edgekube.client.typed import Client
+from edgekube.config.listeners import listening_sockets
+from edgekube.config.membership import AUTHORITY_PATH, JOIN_PATH
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import (
+    DASHBOARD_LINK_PATH,
+    ENCRYPTION_PATH,
+    SCHEDULED_SNAPSHOTS_PATH,
+    SNAPSHOT_KEY_PATH,
+    SNAPSHOT_PATH,
+    ServerPaths,
+)
+from edgekube.control.informer import Informers
+from edgekube.controllers.certificates.signers import JOIN_TOKEN
+from edgekube.joining.server.discovery import serve_discovery
+from edgekube.joining.server.handler import JoinHandler
+from edgekube.lib.process import single_heap
+from edgekube.network.netlink.host_addresses import LinuxHostAddresses
+from edgekube.security import credentials
+from edgekube.security.certificate_renewal import CertificateRenewal
+from edgekube.security.credentials import Credentials
+from edgekube.security.join_tokens import JoinToken, secret_of
+from edgekube.security.secrets_encryption import SecretsEncryption
+from edgekube.snapshots.archive import Snapshots
+from edgekube.snapshots.scheduled import ScheduledSnapshots
+from edgekube.transport.base import StreamGateway, Transport
+
+log = logging.getLogger(__name__)
+
+Extra = Callable[[bytes, Mapping[str, str], User | None], Awaitable[tuple[int, str, bytes]]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaHooks:
+    """What the API server needs when it is one of several servers."""
+
+    middleware: MiddlewareFactory
+    """Keeps responses consistent with the other servers."""
+    is_etcd_ready: Callable[[], bool]
+    """Returns whether this server can reach both etcd and the leader."""
+    summaries: SummarySource
+    """Returns a node's metrics summary from the leader's hub."""
+
+
+class ControlPlane:
+    """The parts of one server, whether it leads or not. The caller runs `informers` and `run_broker`."""
+
+    def __init__(
+        self,
+        options: ServerOptions,
+        secret: Credentials,
+        *,
+        encryption: SecretsEncryption,
+        gateway: StreamGateway,
+        replica: ReplicaHooks | None = None,
+    ) -> None:
+        self.options, self.secret = options, secret
+        self.paths = paths = ServerPaths(options.data_dir)
+        self.leader: Leader | None = None
+        """None while another server leads."""
+        self.joining = JoinHandler(
+            client_for=lambda token: Client(self.api.audited(_joining_user(token))), facts=cluster_facts(options),
+            authority=secret.authorities.server.certificate, needs_token=not options.discovery,
+            broker_authority=secret.authorities.broker.certificate, admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - made below
+        )  # fmt: skip
+        self.snapshots = Snapshots(encryption, paths.snapshot_key)
+        self._routes = dict(
+            _routes(self.joining, secret.authorities.server.certificate, self.snapshots, encryption)
+        )
+        """Keyed by `METHOD /path`. `start` adds the routes whose handlers are clients of the API."""
+        self._scheduled = ScheduledSnapshots(
+            self.snapshots.take, paths.snapshots, retention=options.snapshot_retention
+        )
+        self._routes[f"GET {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_list
+        self._routes[f"POST {SCHEDULED_SNAPSHOTS_PATH}"] = self._scheduled.answer_prune
+        monitoring = Monitoring(
+            readiness={"etcd": replica.is_etcd_ready} if replica else {},
+            components={
+                "scheduler": lambda: self.leader.scheduler_health() if self.leader else _standing_by(),
+                "controller-manager": lambda: (
+                    self.leader.controllers_health() if self.leader else _standing_by()
+                ),
+            },
+            collectors=[lambda: self.leader.collect_metrics() if self.leader else ()],
+        )
+        self.api: ApiServer = ApiServer(
+            encryption.store,
+            Schemas.load(),
+            api_config(options, secret, paths),
+            gateway=gateway,
+            summaries=replica.summaries if replica else self.own_summary_of,
+            extra_routes=self._routes,
+            middleware=replica.middleware if replica else None,
+            monitoring=monitoring,
+        )
+        self.manager = component_client(self.api, "system:kube-controller-manager")
+        self.informers = Informers(self.manager)
+        self._addons = Addons(options, self.manager, informers=self.informers, scheme=self.api.scheme)
+        self.broker = Broker(broker_options(options, paths))
+        self.access: BoardAccess = BoardAccess(
+            self.broker, self.informers, secret.authorities.broker, self.api.end_connections
+        )
+
+    def build_leader(self, informers: Informers, *, transport: Transport, downward: Transport) -> Leader:
+        """Make the leader's parts, anew for each term; running them runs `informers`, too."""
+        self.leader = Leader(
+            self.options,
+            self.secret,
+            api=self.api,
+            informers=informers,
+            transport=transport,
+            downward=downward,
+        )
+        return self.leader
+
+    def discard_leader(self) -> None:
+        """Release the leader's parts at the end of a term."""
+        self.leader = None
+
+    def is_connected(self, node: str) -> bool:
+        """Tell whether this server's hub has a connection to a node."""
+        return self.leader is not None and self.leader.hub.presence.is_connected(node)
+
+    def own_summary_of(self, node: str) -> bytes | None:
+        """Return the metrics summary that this server's hub has of a node, or None if the node is offline."""
+        return self.leader.hub.summaries.current(node) if self.leader else None
+
+    async def furnish(self) -> None:
+        """Make the objects that a cluster always has; the API must be ready."""
+        await _furnish(self.manager, self.options, self.secret)
+
+    async def start(self, group: asyncio.TaskGroup, routes: Mapping[str, Extra] | None = None) -> None:
+        """Start serving in tasks of `group`, with the given additional routes. The API must be ready."""
+        self._routes.update(routes or {})
+        options, context = self.options, tls_context(self.paths)
+        await self.access.load(self.manager)
+        group.create_task(self.api.serve(listening_sockets(options), context), name="http")
+        group.create_task(self.access.controller.run(), name="board-access")
+        group.create_task(single_heap.keep_trimmed(), name="heap")
+        renewal = CertificateRenewal(options, self.paths, context, self.broker.reload)
+        group.create_task(renewal.run(), name="renewal")
+        group.create_task(serve_discovery(self.joining, lambda: renewal.options), name="discovery")
+
+        def address_for_users() -> str:
+            return options.published_address or renewal.options.advertise
+
+        group.create_task(self._addons.run(address_for_users), name="addons")
+        page = DashboardPage(self.api, options, secret=self.secret, address=address_for_users)
+        self._routes[f"POST {DASHBOARD_LINK_PATH}"] = page.answer_link
+        group.create_task(page.run(), name=page.name)
+        if not options.settled:
+            group.create_task(_follow_address(renewal, self.joining, self.manager), name="residence")
+        if options.snapshot_schedule:
+            group.create_task(self._scheduled.run(options.snapshot_schedule), name="snapshots")
+        log.info("serving %s:%d", options.advertise, options.port)
+
+    async def run_broker(self) -> None:
+        """Run mosquitto until cancelled, unless the cluster uses another broker; after `start`."""
+        if not self.options.broker:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self.broker.run(), name="broker")
+                group.create_task(limit_connections(self.options.broker_port), name="broker-connections")
+
+
+async def _standing_by() -> str:
+    return ""
+
+
+async def _follow_address(renewal: CertificateRenewal, joining: JoinHandler, client: Client) -> None:
+    """Tell everybody when this machine has another address."""
+
+    async def move(address: str) -> None:
+        renewal.set_address(address)
+        options = renewal.options
+        joining.facts = cluster_facts(options)
+        await advertise(client, [address], port=options.port)
+        log.info("serving %s:%d", address, options.port)
+
+    async with LinuxHostAddresses() as host:
+        await ServerAddressFollower(renewal.options.advertise, move).run(host)
+
+
+async def _furnish(client: Client, options: ServerOptions, secret: Credentials) -> None:
+    """Make what a cluster always has."""
+    is_new = not (await client.list(NAMESPACES)).items
+    await bootstrap(client, bootstrap_config(options, secret))
+    await dns_service.ensure(client, options.cluster_dns)
+    if is_new:
+        await _create_token(client, secret.node_token)
+    elif await _is_revoked(client, secret.node_token):
+        # This machine may join with the new one, whoever kept the old one may not.
+        token = credentials.renew_node_token(ServerPaths(options.data_dir), secret.authorities.server)
+        await _create_token(client, token)
+
+
+async def _create_token(client: Client, token: JoinToken) -> None:
+    await client.create(SECRETS, secret_of(token, description="the server's own node token"))
+
+
+async def _is_revoked(client: Client, token: JoinToken) -> bool:
+    try:
+        await client.get(SECRETS, token.key)
+    except NotFound:
+        return True
+    return False
+
+
+def _joining_user(token: str) -> User:
+    """Return who makes the request of a board that brought the join token of that id."""
+    return User(JOIN_USER, (MASTERS,), extra={JOIN_TOKEN: (token,)} if token else {})
+
+
+def _routes(
+    joining: JoinHandler, authority: bytes, snapshots: Snapshots, encryption: SecretsEncryption
+) -> Mapping[str, Extra]:
+    async def show_authority(
+        _body: bytes, _headers: Mapping[str, str], _user: User | None
+    ) -> tuple[int, str, bytes]:
+        return 200, "application/x-pem-file", authority
+
+    return {
+        f"POST {JOIN_PATH}": joining.route,
+        f"GET {AUTHORITY_PATH}": show_authority,
+        f"GET {SNAPSHOT_PATH}": snapshots.get,
+        f"GET {SNAPSHOT_KEY_PATH}": snapshots.get_key,
+        f"GET {ENCRYPTION_PATH}": encryption.answer,
+        f"POST {ENCRYPTION_PATH}": encryption.answer_rotation,
+    }

@@ -1,0 +1,76 @@
+"""Composition of the dashboards that the leading server keeps."""
+
+import asyncio
+from collections.abc import Iterable
+
+from edgekube.api.kinds.edgekube_v1 import BOARDS, INTERRUPTIONS, WORKLOAD_PROBLEMS
+from edgekube.apiserver.base.user import MASTERS, User
+from edgekube.apiserver.registry.read_only import ReadOnlyObjects
+from edgekube.apiserver.server import ApiServer
+from edgekube.app.server.dashboards.broker import dashboard_broker_options
+from edgekube.app.server.dashboards.mqtt import MqttDashboards
+from edgekube.client.typed import Client
+from edgekube.config.options import ServerOptions
+from edgekube.control.informer import Informers
+from edgekube.controllers.context import Runnable
+from edgekube.dashboards.api_publisher import ApiPublisher, differs_in_figures_only
+from edgekube.dashboards.boards import BoardController
+from edgekube.dashboards.history import UsageHistory
+from edgekube.dashboards.interruptions import InterruptionLog
+from edgekube.dashboards.metrics import collect_metrics
+from edgekube.dashboards.workloads import WorkloadController
+from edgekube.lib.aio import keep_running
+from edgekube.lib.metrics import MetricFamily
+
+MQTT_USER = "system:edgekube-mqtt"
+
+
+class Dashboards:
+    """Serves boards, interruptions, workload problems, history, metrics and MQTT topics while it runs."""
+
+    name = "dashboards"
+
+    def __init__(self, api: ApiServer, informers: Informers, *, options: ServerOptions) -> None:
+        self._api = api
+        self.controller = BoardController(informers)
+        boards, storage = self.controller.boards, api.services.registry.storage
+        self.history = UsageHistory(boards)
+        interruptions = InterruptionLog(boards).interruptions
+        workloads = WorkloadController(informers)
+        self._parts: tuple[Runnable, ...] = (
+            self.controller,
+            self.history,
+            MqttDashboards(
+                Client(api.local(User(MQTT_USER, (MASTERS,)))),
+                informers,
+                boards=boards,
+                own=dashboard_broker_options(options),
+                commanding=lambda key: Client(
+                    api.audited(User(f"{MQTT_USER}:{key or 'users'}", (MASTERS,))),
+                    field_manager="edgekube-mqtt",
+                ),
+            ),
+            ApiPublisher(
+                boards, ReadOnlyObjects(storage, BOARDS), name="boards-api", can_wait=differs_in_figures_only
+            ),
+            ApiPublisher(interruptions, ReadOnlyObjects(storage, INTERRUPTIONS), name="interruptions-api"),
+            workloads,
+            ApiPublisher(
+                workloads.problems, ReadOnlyObjects(storage, WORKLOAD_PROBLEMS), name="workload-problems-api"
+            ),
+        )
+
+    async def run(self) -> None:
+        """Work until cancelled; no fault of a dashboard ends the server."""
+        self._api.collectors.append(self._metrics)
+        self._api.services.histories[BOARDS] = self.history.encode
+        try:
+            async with asyncio.TaskGroup() as group:
+                for part in self._parts:
+                    group.create_task(keep_running(part.run, part.name), name=part.name)
+        finally:
+            self._api.collectors.remove(self._metrics)
+            del self._api.services.histories[BOARDS]
+
+    def _metrics(self) -> Iterable[MetricFamily]:
+        return collect_metrics(self.controller.boards, self.controller.samples)

@@ -1,0 +1,181 @@
+"""MqttDashboards: a connection to each broker that a Secret names, and a broker of our own while it has users."""
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from edgekube.api.errors import NotFound, StatusError
+from edgekube.api.kinds.core_v1 import EVENTS, SECRETS
+from edgekube.api.kinds.edgekube_v1 import Board
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.app.server.dashboards.broker import DashboardBroker
+from edgekube.broker.mosquitto import BrokerOptions
+from edgekube.client.typed import Client
+from edgekube.control.informer import Informers
+from edgekube.control.object_cache import Lister
+from edgekube.control.reconcile import Controller
+from edgekube.dashboards.mqtt import settings
+from edgekube.dashboards.mqtt.commands import CommandHandler
+from edgekube.dashboards.mqtt.publisher import RetainedPublisher, subject_of
+from edgekube.dashboards.mqtt.settings import (
+    BROKER_TYPE,
+    NAMESPACE,
+    USER_TYPE,
+    BrokerSettings,
+    InvalidSettings,
+)
+from edgekube.dashboards.mqtt.topics import NODE, WORKLOADS, DashboardTopics
+from edgekube.lib.aio import Loop, drop, keep_running
+from edgekube.lib.clock import format_time
+from edgekube.transport.mqtt import open_transport
+from edgekube.transport.options import TransportOptions
+
+OWN = ""
+"""The key of our own broker; those of others are their Secrets' names."""
+WITHDRAW_SECONDS = 20.0
+RECONNECT_SECONDS = 8.0
+LOOK_SECONDS, REPEAT_LOOKS = 0.5, 1200
+"""A connection's state is an Event, repeated before it expires."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Bridge:
+    publisher: RetainedPublisher
+    tasks: Sequence["asyncio.Task[None]"]
+
+
+class MqttDashboards:
+    """Follows the Secrets of brokers and users; `commanding(key)` returns the client for a broker's commands."""
+
+    name = "mqtt-dashboards"
+
+    def __init__(
+        self, client: Client, informers: Informers, *, boards: Lister[Board], own: BrokerOptions, commanding: Callable[[str], Client]
+    ) -> None:  # fmt: skip
+        self._client, self._own, self._commanding = client, own, commanding
+        self._caches: dict[str, Lister[Any]] = {
+            NODE: boards,
+            **{kind: informers.of(row) for kind, row in WORKLOADS.items()},
+        }
+        self._brokers, self._users = (
+            informers.of(SECRETS, fields=f"metadata.namespace={NAMESPACE},type={kind}")
+            for kind in (BROKER_TYPE, USER_TYPE)
+        )
+        self._bridges: dict[str, _Bridge] = {}
+        self._group = asyncio.TaskGroup()
+        self._controller: Controller[str] = Controller(self.name, self)
+        self._controller.watch(self._brokers, lambda secret: (secret.metadata.name,))
+        self._controller.watch(self._users, lambda _: (OWN,))
+        for kind, cache in self._caches.items():
+            cache.subscribe(partial(self._changed, kind))
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        # Else all that is not known yet would be removed from Home Assistant.
+        for cache in self._caches.values():
+            await cache.synced.wait()
+        async with asyncio.TaskGroup() as self._group:
+            await self._controller.run()
+
+    async def reconcile(self, key: str) -> float | None:
+        """End a connection, and make it anew as its Secrets say. Our own broker starts anew, too: no session outlives its user."""
+        sources = list(self._users if key == OWN else filter(None, (self._brokers.get(Key(NAMESPACE, key)),)))
+        if old := self._bridges.pop(key, None):
+            if not sources:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(WITHDRAW_SECONDS):
+                        await old.publisher.withdraw()
+            for task in old.tasks:
+                await drop(task)
+        valid = [(secret, found) for secret in sources if (found := await self._parse(secret))]
+        if valid and key == OWN:
+            broker = DashboardBroker(self._own, [user for _, user in valid])
+            self._connect(key, broker.settings, sources=[secret for secret, _ in valid], broker=broker)
+        elif valid:
+            self._connect(key, valid[0][1], sources=sources)
+        return None
+
+    async def _parse(self, secret: core_v1.Secret) -> Any:
+        values = settings.decode_data(secret.data)
+        try:
+            return (
+                settings.parse_user(secret.metadata.name, values)
+                if secret.type == USER_TYPE
+                else settings.parse_broker(values)
+            )
+        except InvalidSettings as error:
+            await self._report(secret, ("Invalid", str(error)))
+            return None
+
+    def _connect(
+        self, key: str, wanted: BrokerSettings, *, sources: Sequence[core_v1.Secret], broker: DashboardBroker | None = None
+    ) -> None:  # fmt: skip
+        topics = DashboardTopics(self._own.cluster, wanted.discovery_prefix, wanted.allowed)
+        transport = open_transport(
+            TransportOptions(
+                # Whoever knows a client's id can end its connection.
+                brokers=(wanted.url,), client_id=f"edgekube-{secrets.token_hex(7)}", username=wanted.username, password=wanted.password,
+                ca_data=wanted.authority, will=topics.will, max_reconnect_seconds=RECONNECT_SECONDS,
+            )
+        )  # fmt: skip
+        publisher = RetainedPublisher(transport, topics, caches=self._caches)
+        commands = CommandHandler(transport, topics, client=self._commanding(key), boards=self._caches[NODE])
+
+        def state() -> tuple[str, str]:
+            if publisher.is_connected:
+                return (
+                    "Connected",
+                    f"serving on port {self._own.port}" if broker else f"publishing to {wanted.url}",
+                )
+            return (
+                ("Failed", f"{wanted.url}: {transport.last_error}")
+                if transport.last_error
+                else ("Connecting", wanted.url)
+            )
+
+        loops: list[Loop] = [
+            partial(self._follow, sources, state),
+            commands.run,
+            publisher.run,
+            transport.run,
+        ]
+        loops += (broker.run,) if broker else ()
+        self._bridges[key] = _Bridge(
+            publisher, [self._group.create_task(keep_running(each, self.name)) for each in loops]
+        )
+
+    def _changed(self, kind: str, old: Any, new: Any) -> None:
+        for bridge in self._bridges.values():
+            bridge.publisher.changed(subject_of(kind, key_of(new or old)))
+
+    async def _follow(self, sources: Sequence[core_v1.Secret], state: Callable[[], tuple[str, str]]) -> None:
+        while True:
+            told = state()
+            for secret in sources:
+                await self._report(secret, told)
+            for _ in range(REPEAT_LOOKS):
+                await asyncio.sleep(LOOK_SECONDS)
+                if state() != told:
+                    break
+
+    async def _report(self, secret: core_v1.Secret, state: tuple[str, str]) -> None:
+        """Keep reason and message in the one Event that has the Secret's name: `edgekube mqtt` shows it."""
+        meta, now = secret.metadata, format_time(time.time())
+        about = core_v1.ObjectReference(
+            api_version="v1", kind="Secret", namespace=NAMESPACE, name=meta.name, uid=meta.uid, resource_version=meta.resource_version
+        )  # fmt: skip
+        event = core_v1.Event(
+            metadata=meta_v1.ObjectMeta(name=meta.name, namespace=NAMESPACE), involved_object=about, reason=state[0], message=state[1],
+            type="Warning" if state[0] in {"Failed", "Invalid"} else "Normal", first_timestamp=now, last_timestamp=now, count=1,
+            source=core_v1.EventSource(component=self.name),
+        )  # fmt: skip
+        with suppress(StatusError):
+            with suppress(NotFound):
+                await self._client.delete(EVENTS, key_of(secret))
+            await self._client.create(EVENTS, event)

@@ -1,0 +1,146 @@
+"""The page on every server, for phones. Its port is open only while there is a link or a session."""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+
+import msgspec
+
+from edgekube.api.errors import ServiceUnavailable, StatusError
+from edgekube.api.kinds.edgekube_v1 import BOARDS
+from edgekube.apiserver.base.authorization import AccessRequest, forbidden_error
+from edgekube.apiserver.base.user import ANONYMOUS, MASTERS, User
+from edgekube.apiserver.server import ApiServer
+from edgekube.apiserver.serving.connection_limits import ConnectionLimits
+from edgekube.apiserver.serving.listener import Listener
+from edgekube.client.kubeconfig import ClientConfig
+from edgekube.client.typed import Client
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.dashboards.web.gateway import PageGateway
+from edgekube.dashboards.web.stored_sessions import StoredSessions
+from edgekube.dashboards.web.upstream import ApiUpstream
+from edgekube.lib import pki
+from edgekube.lib.aio import keep_running
+from edgekube.lib.net.hosts import socket_family, url_host
+from edgekube.security.certificate_renewal import serve_with
+from edgekube.security.credentials import Credentials
+
+LOOK_SECONDS, OPEN_SECONDS = 60.0, 5.0
+LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
+LIST_BOARDS = AccessRequest(verb="list", group=BOARDS.group, plural=BOARDS.plural)
+
+
+class DashboardPage:
+    """Serves the page with the API's certificate, on a port that does not ask browsers for theirs; `address()` is ours."""
+
+    name = "dashboard-page"
+
+    def __init__(
+        self, api: ApiServer, options: ServerOptions, *, secret: Credentials, address: Callable[[], str]
+    ) -> None:
+        self._address = address
+        self._api, self._options, self._paths = api, options, ServerPaths(options.data_dir)
+        host = next((LOOPBACK.get(each, each) for each in options.bind), "127.0.0.1")
+        self._access = ClientConfig(
+            server=f"https://{url_host(host)}:{options.port}", server_name="localhost",
+            authority=secret.authorities.server.certificate, token=secret.admin_token,
+        )  # fmt: skip
+        client = Client(api.local(User("system:edgekube-dashboard", (MASTERS,))))
+        self._sessions = StoredSessions(client, self._access, key=secret.service_account_key)
+        self._changed, self._open = asyncio.Event(), asyncio.Event()
+        self._failure = "it is starting"
+        self._sessions.informer.subscribe(lambda _old, _new: self._changed.set())
+
+    async def answer_link(
+        self, _body: bytes, _headers: Mapping[str, str], user: User | None
+    ) -> tuple[int, str, bytes]:
+        """Answer with a link that signs in as the user who asks."""
+        try:
+            return 200, "application/json", msgspec.json.encode(await self._link(user))
+        except StatusError as error:
+            return error.code, "application/json", msgspec.json.encode(error.tree())
+
+    async def _link(self, user: User | None) -> Mapping[str, object]:
+        # HTTP drops blanks around a header's value: " admin" would be impersonated as "admin".
+        if user is None or any(
+            text != text.strip() or not text.isprintable() for text in (user.name, *user.groups)
+        ):
+            raise forbidden_error(user or ANONYMOUS, LIST_BOARDS)
+        self._api.services.authorization.require(user, LIST_BOARDS)
+        port = self._options.dashboard_port
+        if not port:
+            raise ServiceUnavailable("the server runs with --dashboard-port 0")
+        code = await self._sessions.create_link(user.name, user.groups)
+        if not await _is_set_within(self._open, OPEN_SECONDS):
+            raise ServiceUnavailable(
+                f"the server does not listen on --dashboard-port {port}: {self._failure}"
+            )
+        fingerprint = pki.fingerprint((self._paths.tls / "apiserver.crt").read_bytes())
+        return {"code": code, "address": self._address(), "port": port, "fingerprint": fingerprint}
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        if self._options.dashboard_port:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._sessions.informer.run())
+                await keep_running(self._serve_at_need, self.name)
+
+    async def _serve_at_need(self) -> None:
+        await self._sessions.informer.synced.wait()
+        while True:
+            self._changed.clear()
+            if await self._is_needed():
+                try:
+                    with ExitStack() as stack:
+                        await self._serve(
+                            [stack.enter_context(self._listen(each)) for each in self._options.bind]
+                        )
+                except OSError as error:
+                    self._failure = error.strerror or str(error)
+            await _is_set_within(self._changed, LOOK_SECONDS)
+
+    async def _is_needed(self) -> bool:
+        with suppress(StatusError):
+            await self._sessions.prune()
+        return len(self._sessions.informer) > 0
+
+    def _listen(self, address: str) -> socket.socket:
+        family = socket_family(address)
+        return socket.create_server(
+            (address, self._options.dashboard_port), family=family, dualstack_ipv6=address == "::"
+        )
+
+    async def _serve(self, sockets: list[socket.socket]) -> None:
+        context, limits, options = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ConnectionLimits(), self._options
+        serve_with(context, self._paths)
+        async with ApiUpstream(self._access) as upstream, asyncio.TaskGroup() as group:
+            gateway = PageGateway(
+                upstream, self._sessions, port=options.dashboard_port,
+                facts={"title": options.cluster, "server": f"https://{url_host(self._address())}:{options.port}"},
+                authenticated=lambda request, user: limits.authenticated(request.transport, User(user.impersonate)),
+            )  # fmt: skip
+            listener = group.create_task(Listener(gateway.protocols, limits).run(sockets, context))
+            self._open.set()
+            try:
+                # One more round after the last session: its page learns that it is signed out.
+                while await self._is_needed() or await self._lingers():
+                    await asyncio.sleep(LOOK_SECONDS)
+                    serve_with(context, self._paths)
+            finally:
+                self._open.clear()
+                listener.cancel()
+                await gateway.protocols.shutdown(0.1)
+
+    async def _lingers(self) -> bool:
+        await asyncio.sleep(LOOK_SECONDS)
+        return await self._is_needed()
+
+
+async def _is_set_within(event: asyncio.Event, seconds: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    return event.is_set()

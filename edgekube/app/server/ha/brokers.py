@@ -1,0 +1,86 @@
+"""A server's connections to the brokers of all servers: its stream gateway's, and while it leads the hub's."""
+
+import secrets
+from dataclasses import replace
+
+from edgekube.app.server.config import downward_transport, hub_transport
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.lib.aio import race
+from edgekube.lib.net.hosts import url_host
+from edgekube.store.etcd.election import Election, ServerIdentity, Term
+from edgekube.transport.base import Message
+from edgekube.transport.mqtt import open_transport
+from edgekube.transport.multi_broker import MultiBrokerTransport, NodeRoute
+from edgekube.transport.options import TransportOptions
+from edgekube.transport.streams import NodeStreamGateway
+from edgekube.transport.topics import Topics
+
+KEEP_ALIVE_SECONDS = 10
+
+
+class BrokerLinks:
+    """Makes transports that follow the list of servers."""
+
+    def __init__(self, options: ServerOptions, election: Election) -> None:
+        self._options, self._election = options, election
+        self._paths, self._topics = ServerPaths(options.data_dir), Topics(options.cluster)
+        prefix, tls = secrets.token_hex(4), self._paths.tls
+        self._streams = self._open(
+            replace(
+                hub_transport(options, self._paths), client_id=f"{options.cluster}-streams-{prefix}",
+                certificate=tls / "streams.crt", key=tls / "streams.key", will=Message(self._topics.hub_will, prefix.encode()),
+            )
+        )  # fmt: skip
+        self.gateway = NodeStreamGateway(self._streams, self._topics, prefix=prefix)
+        self._streams.on_node_unreachable(self.gateway.node_disconnected)
+
+    def url_of(self, server: ServerIdentity) -> str:
+        """Return the URL of a server's broker."""
+        return f"mqtts://{url_host(server.address)}:{self._options.broker_port}"
+
+    def open_hub(self, term: Term) -> tuple[MultiBrokerTransport, MultiBrokerTransport]:
+        """
+        Return the hub's two transports. Every leader has the same client ids, so brokers drop a deposed one.
+
+        They are silent once the term may be over: a hub that stood still would tell boards of the past.
+        """
+        upward = self._open(replace(hub_transport(self._options, self._paths), will=None), term=term)
+        return upward, self._open(
+            downward_transport(self._options, self._paths), term=term, routes=upward.routes
+        )
+
+    async def run_gateway(self) -> None:
+        """Carry logs, exec and the like until cancelled."""
+        await race(self.gateway.run(), self.run(self._streams))
+
+    async def run(self, transport: MultiBrokerTransport) -> None:
+        """Keep a transport connected to the brokers of all servers until cancelled."""
+        election = self._election
+
+        async def follow() -> None:
+            while True:
+                known, alive = election.known, election.alive
+                # A server without a lease is about to stop its broker: a stream through it would break again.
+                used = alive if transport is self._streams else known
+                if self._options.cells and transport is not self._streams:
+                    used = [election.identity]
+                transport.set_brokers(list(map(self.url_of, used)), alive=list(map(self.url_of, alive)))
+                await election.changed.until_changed(lambda: (election.known, election.alive), (known, alive))
+
+        await race(transport.run(), follow())
+
+    def _open(
+        self,
+        options: TransportOptions,
+        *,
+        term: Term | None = None,
+        routes: dict[str, NodeRoute] | None = None,
+    ) -> MultiBrokerTransport:
+        options = replace(options, keep_alive_seconds=KEEP_ALIVE_SECONDS)
+        return MultiBrokerTransport(
+            lambda url: open_transport(replace(options, brokers=(url,))),
+            self._topics,
+            routes=routes,
+            is_entitled=lambda: term is None or term.is_valid(),
+        )

@@ -1,0 +1,99 @@
+"""`--cells`: a server that does not lead runs a hub, too, for the boards at its own broker. The leader's setting counts."""
+
+import asyncio
+import logging
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from edgekube.app.server.config import downward_transport, hub_transport
+from edgekube.app.server.control_plane import ControlPlane
+from edgekube.app.server.leader import build_hub
+from edgekube.control.informer import Informers
+from edgekube.hub.hub import Hub
+from edgekube.hub.sessions.cells import REPORT_SECONDS, CellAnswer, CellReport
+from edgekube.lib.aio import race
+from edgekube.store.base import StoreUnavailable
+from edgekube.store.peers import PeerConnection, PeerMethods
+from edgekube.transport.mqtt import open_transport
+from edgekube.transport.tunnel_messages import TUNNEL_REQUEST
+from edgekube.transport.wire import HISTORY_REQUEST, POD_LEASE_REQUEST, Reply, Request
+
+log = logging.getLogger(__name__)
+
+LEADERS_SUBJECTS = (HISTORY_REQUEST, POD_LEASE_REQUEST, TUNNEL_REQUEST)
+"""Requests of nodes that one hub has to answer for all."""
+
+
+class Cell:
+    """Both ends: `methods` are what the leader answers, `run` is what the others do."""
+
+    def __init__(self, plane: ControlPlane, name: str) -> None:
+        self._plane, self._name = plane, name
+        self.methods: PeerMethods = {
+            "has-cells": (None, lambda _peer, _nothing: asyncio.sleep(0, plane.options.cells)),
+            "cell-report": (CellReport, self._take_report),
+            "cell-request": (
+                tuple[str, Request],
+                lambda _peer, asked: self._leading_hub().requests.handle(*asked),
+            ),
+        }
+
+    async def run(self, leader: PeerConnection) -> None:
+        """Be a cell if the leader says so, until cancelled; with fresh caches, so that no board is told of the past."""
+        has_cells, plane = False, self._plane
+        with suppress(StoreUnavailable):  # The leader may have stopped.
+            has_cells = await leader.call("has-cells", None, returns=bool)
+        if not has_cells:
+            await asyncio.Event().wait()
+        upward = open_transport(replace(hub_transport(plane.options, plane.paths), will=None))
+        downward = open_transport(downward_transport(plane.options, plane.paths))
+        informers = Informers(plane.manager)
+        hub = build_hub(
+            plane.options,
+            plane.secret,
+            api=plane.api,
+            informers=informers,
+            transport=upward,
+            downward=downward,
+        )
+        for subject in LEADERS_SUBJECTS:
+            hub.requests.register(subject, partial(_forward, leader, subject))
+        log.info("serving the boards of this server's cell")
+        await race(self._report(hub, leader), informers.run(), hub.run(), upward.run(), downward.run())
+
+    async def _report(self, hub: Hub, leader: PeerConnection) -> None:
+        fresh: dict[str, bytes] = {}
+        hub.summaries.subscribe(fresh.__setitem__)
+        while True:
+            await asyncio.sleep(REPORT_SECONDS)
+            known = frozenset(node for node, _session in hub.sessions)
+            connected = frozenset(filter(hub.sessions.is_connected, known))
+            report = CellReport(self._name, connected, known - connected, dict(fresh))
+            fresh.clear()
+            try:
+                answer = await leader.call("cell-report", report, returns=CellAnswer)
+            except StoreUnavailable:
+                fresh.update(report.summaries | fresh)
+                continue
+            for node, kind in answer.notices:
+                hub.messenger.notify(node, (kind, ()))
+            hub.sessions.elsewhere.update("", answer.elsewhere)
+
+    async def _take_report(self, _peer: PeerConnection, report: CellReport) -> CellAnswer:
+        hub = self._leading_hub()
+        for node, summary in report.summaries.items():
+            hub.summaries.observe(node, summary)
+        return hub.sessions.elsewhere.answer(report, hub.presence.is_connected)
+
+    def _leading_hub(self) -> Hub:
+        if self._plane.leader is None:
+            raise StoreUnavailable("this server does not lead")
+        return self._plane.leader.hub
+
+
+async def _forward(leader: PeerConnection, subject: str, node: str, body: bytes) -> bytes:
+    reply = await leader.call("cell-request", (node, Request(0, subject, body)), returns=Reply)
+    if reply.error:
+        raise StoreUnavailable(reply.error)
+    return reply.body

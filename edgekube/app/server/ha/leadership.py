@@ -1,0 +1,99 @@
+"""A term as the leader of several servers: what is taken over, in which order."""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from functools import partial
+
+from edgekube.api.errors import StatusError
+from edgekube.api.kinds.discovery_v1 import ENDPOINT_SLICES
+from edgekube.api.types import discovery_v1
+from edgekube.apiserver.bootstrap import advertise, create_or_replace, endpoint_slice
+from edgekube.app.agent.broker_list import BROKER_PORT_NAME, SERVERS_SLICE
+from edgekube.app.server.control_plane import ControlPlane
+from edgekube.app.server.ha.brokers import BrokerLinks
+from edgekube.config.options import ServerOptions
+from edgekube.control.informer import Informers
+from edgekube.ha.roster import Roster
+from edgekube.lib.aio import keep_running
+from edgekube.network.neighbors import virtual_ip
+from edgekube.store.base import StoreUnavailable
+from edgekube.store.etcd.election import Election, ServerIdentity, Term
+from edgekube.store.replicated import ReplicatedStore
+
+log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 0.5
+
+
+class Leadership:
+    """Runs what only the leader runs, made anew for each term."""
+
+    def __init__(
+        self,
+        plane: ControlPlane,
+        store: ReplicatedStore,
+        *,
+        election: Election,
+        brokers: BrokerLinks,
+        roster: Roster,
+    ) -> None:
+        self._plane, self._store, self._election = plane, store, election
+        self._brokers, self._roster = brokers, roster
+
+    async def lead(self, term: Term) -> None:
+        """Lead until cancelled; raises StoreError."""
+        plane = self._plane
+        try:
+            # Before anybody finds a leader here and sends Services.
+            await plane.api.load_service_addresses()
+            # In this order: the server follows the next leader while its own parts are still ending.
+            async with asyncio.TaskGroup() as group, self._store.leading(term):
+                log.info("leading the cluster, term %d", term.token.revision)
+                if address := plane.options.virtual_ip:
+                    group.create_task(
+                        keep_running(partial(virtual_ip.hold, address, term.is_valid), "--virtual-ip"),
+                        name="virtual-ip",
+                    )
+                group.create_task(self._advertise(), name="endpoints")
+                group.create_task(self._roster.run(), name="roster")
+                group.create_task(plane.api.repair_service_addresses(), name="addresses")
+                await self._store.sync()
+                await plane.api.services.registry.storage.adopt_events()
+                upward, downward = self._brokers.open_hub(term)
+                leader = plane.build_leader(Informers(plane.manager), transport=upward, downward=downward)
+                group.create_task(self._brokers.run(upward), name="transport")
+                group.create_task(self._brokers.run(downward), name="transport-down")
+                group.create_task(leader.run(), name="lead")
+                await asyncio.Event().wait()
+        except* StatusError as errors:
+            # An API without its store ends the term, not the server.
+            raise StoreUnavailable(str(errors.exceptions[0])) from errors
+        finally:
+            plane.discard_leader()
+            log.info("no longer leading, term %d", term.token.revision)
+
+    async def _advertise(self) -> None:
+        """Keep the living servers in the endpoints of the Service `kubernetes`."""
+        election, plane = self._election, self._plane
+        while True:
+            known, alive = election.known, election.alive
+            try:
+                await advertise(plane.manager, [each.address for each in alive], port=plane.options.port)
+                await create_or_replace(plane.manager, ENDPOINT_SLICES, _servers_slice(known, plane.options))
+            except StatusError as error:
+                log.info("endpoints of the Service kubernetes: %s", error)
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                await election.changed.until_changed(lambda: (election.known, election.alive), (known, alive))
+
+
+def _servers_slice(servers: Sequence[ServerIdentity], options: ServerOptions) -> discovery_v1.EndpointSlice:
+    """Return the servers' other ports: agents find brokers there, and proxies keep Services off them."""
+    ports = {
+        BROKER_PORT_NAME: options.broker_port,
+        "peer": options.peer_port,
+        "etcd": options.etcd_port,
+        "etcd-peer": options.etcd_port + 1,
+    }
+    return endpoint_slice(SERVERS_SLICE.name, [each.address for each in servers], ports=ports)

@@ -1,0 +1,248 @@
+"""One of several servers at work: it answers the API, follows the leader, and leads when it is elected."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+
+import msgspec
+
+from edgekube.api.errors import ServiceUnavailable, StatusError
+from edgekube.apiserver.registry.volatile_keys import volatile_keys
+from edgekube.apiserver.replication import ReplicationMiddleware, forwarding_methods
+from edgekube.app.server.control_plane import ControlPlane, ReplicaHooks
+from edgekube.app.server.ha.brokers import BrokerLinks
+from edgekube.app.server.ha.cell import Cell
+from edgekube.app.server.ha.leadership import Leadership
+from edgekube.broker.mosquitto import limit_connections
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.ha import joining
+from edgekube.ha.health import ServerHealth
+from edgekube.ha.peer_service import PeerService
+from edgekube.ha.roster import Roster
+from edgekube.ha.routes import server_routes
+from edgekube.ha.server_tokens import ServerTokens
+from edgekube.ha.shared_keys import SharedSecretsEncryption
+from edgekube.ha.state import MembershipError, MemberState, Phase, has_etcd_data, save_state
+from edgekube.lib.aio import Signal, keep_running, race
+from edgekube.security.credentials import Credentials, renew
+from edgekube.store.base import StoreUnavailable
+from edgekube.store.etcd import EtcdStore
+from edgekube.store.etcd.election import Election, ServerIdentity
+from edgekube.store.etcd.maintenance import Maintenance
+from edgekube.store.peers import PeerConnection, PeerMethods
+from edgekube.store.replicated import ReplicatedStore
+
+log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 0.2
+ISOLATION_SECONDS = 7.0
+"""Without a leader, longer than a takeover, after which a server sends its watchers and boards to the others."""
+NO_LEASE_SECONDS = 1.0
+"""The same without a lease in etcd; a server that merely stood still has a new one sooner."""
+ISOLATED_READ_SECONDS = 1.0
+GENERATION_SECONDS = 5.0
+REMINDER_SECONDS = 60.0
+NO_QUORUM = (
+    "This server does not reach a majority of etcd's members; pods keep running. See `edgekube etcd member-list`, "
+    "check this server's clock, and start the missing ones."
+)
+RESET = " If they are lost for good, stop this server and run `edgekube server --cluster-reset` once."
+
+
+class Replica:
+    """Composes a server around a store on etcd; `state` is kept as it is on the disk."""
+
+    def __init__(
+        self, options: ServerOptions, secret: Credentials, *, state: MemberState, durable: EtcdStore
+    ) -> None:
+        self.state = state
+        self._options, self._paths = options, ServerPaths(options.data_dir)
+        self._advice = NO_QUORUM if options.store else NO_QUORUM + RESET
+        self._is_isolated = False
+        self._store = store = ReplicatedStore(durable, volatile_keys())
+        self._election = election = Election(durable, ServerIdentity(state.name, state.address))
+        self._peers = peers = PeerService(options)
+        self._brokers = BrokerLinks(options, election)
+        self._encryption = SharedSecretsEncryption(store, self._paths, election=election, peers=peers)
+        hooks = ReplicaHooks(
+            middleware=partial(ReplicationMiddleware, store=store, catch_up=self._catch_up),
+            is_etcd_ready=self._is_etcd_ready,
+            summaries=self._summary_of,
+        )
+        self._plane = plane = ControlPlane(
+            options, secret, encryption=self._encryption, gateway=self._brokers.gateway, replica=hooks
+        )
+        roster = Roster(options, durable, election=election, generation=state.generation)
+        self._leadership = Leadership(plane, store, election=election, brokers=self._brokers, roster=roster)
+        self._cell = Cell(plane, state.name)
+        tokens = ServerTokens(plane.manager, secret.authorities.server)
+        self._routes = server_routes(roster, tokens, election=election, peers=peers)
+        self._peer_methods: PeerMethods = {
+            **store.methods,
+            **self._encryption.methods,
+            **forwarding_methods(plane.api.handler),
+            **self._cell.methods,
+            "generation": (None, lambda _peer, _nothing: asyncio.sleep(0, state.generation)),
+            "health": (None, lambda _peer, _nothing: self._health()),
+            "join": (joining.ServerJoinRequest, lambda _peer, request: roster.admit(request)),
+            "leave": (str, lambda _peer, name: roster.remove(name)),
+            "summary": (str, lambda _peer, node: self._summary_of(node)),
+        }
+
+    async def run(self) -> None:
+        """Work until cancelled; raises MembershipError when the cluster goes on without this server."""
+        plane, options = self._plane, self._options
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._peers.run(self._peer_methods), name="peers")
+            group.create_task(self._check_generation(), name="generation")
+            for port in () if options.store else (options.etcd_port, options.etcd_port + 1):
+                group.create_task(limit_connections(port), name="etcd-connections")
+            await self._wait_for_quorum()
+            self.state = save_state(self._paths, self.state, phase=Phase.MEMBER, peer_port=options.peer_port)
+            group.create_task(Maintenance(self._store.durable.client).run(), name="maintenance")
+            group.create_task(self._election.observe(), name="servers")
+            await self._encryption.check()
+            group.create_task(plane.api.run(), name="api")
+            await plane.api.ready.wait()
+            group.create_task(self._election.campaign(self._leadership.lead), name="election")
+            group.create_task(self._follow_leader(), name="follower")
+            await self._start_plane(group)
+            group.create_task(keep_running(self._follow_servers, "servers"), name="server-list")
+            group.create_task(self._encryption.run(), name="secrets-encryption")
+            group.create_task(plane.informers.run(), name="informers")
+            group.create_task(self._brokers.run_gateway(), name="streams")
+            group.create_task(self._end_stale_watches(), name="stale-watches")
+            group.create_task(self._serve_while_led(), name="broker")
+
+    async def _wait_for_quorum(self) -> None:
+        now = asyncio.get_running_loop().time
+        due = now() + (REMINDER_SECONDS if self.state.phase is Phase.JOINING else 0)
+        while True:
+            try:
+                await self._store.revision()
+            except StoreUnavailable as error:
+                if now() >= due:
+                    if not self._options.store and not has_etcd_data(self._paths):
+                        raise MembershipError("this server's etcd does not start; see above") from error
+                    log.warning("waiting for %s. %s", error, self._advice)
+                    due = now() + REMINDER_SECONDS
+                    # Certificates that expired while the server was off: at its start the clock was in doubt.
+                    # A wrong one spoils none: they begin with their CA, and are only replaced by later ones.
+                    renew(self._options, self._paths, datetime.now(UTC))
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                return
+
+    async def _start_plane(self, group: asyncio.TaskGroup) -> None:
+        while True:
+            try:
+                await self._plane.furnish()
+                await self._store.sync()
+                await self._plane.api.services.registry.storage.adopt_events()
+                await self._plane.start(group, self._routes)
+            except (StatusError, StoreUnavailable) as error:
+                log.warning("starting the API: %s", error)
+                await asyncio.sleep(1)
+            else:
+                return
+
+    async def _catch_up(self) -> int:
+        try:
+            async with asyncio.timeout(ISOLATED_READ_SECONDS if self._is_isolated else None):
+                return await self._store.revision()
+        except (StoreUnavailable, TimeoutError) as error:
+            raise StoreUnavailable(f"{str(error) or 'etcd does not answer'}. {self._advice}") from error
+
+    def _is_etcd_ready(self) -> bool:
+        return self._store.has_leader and self._election.has_lease
+
+    async def _health(self) -> ServerHealth:
+        return ServerHealth(is_ready=self._is_etcd_ready(), time=time.time())
+
+    async def _summary_of(self, node: str) -> bytes | None:
+        try:
+            leader = await self._store.leader()
+            if isinstance(leader, PeerConnection):
+                found = await leader.call("summary", node, returns=object)
+                return found if isinstance(found, bytes) else None
+        except StoreUnavailable as error:
+            raise ServiceUnavailable(str(error)) from error
+        return self._plane.own_summary_of(node)
+
+    async def _follow_leader(self) -> None:
+        election = self._election
+
+        async def follow(leader: ServerIdentity) -> None:
+            while True:
+                with suppress(StoreUnavailable):
+                    connection = await self._peers.connect(leader)
+                    await race(self._store.follow(connection, self.state.name), self._cell.run(connection))
+                await asyncio.sleep(RETRY_SECONDS)
+
+        while True:
+            leader = election.leader
+            changed = election.changed.until_changed(lambda: election.leader, leader)
+            await (
+                changed if leader is None or leader == election.identity else race(changed, follow(leader))
+            )
+
+    async def _follow_servers(self) -> None:
+        """Let all servers into the broker, name them to joining boards, and note them for the next start."""
+        election, plane = self._election, self._plane
+        while True:
+            known = election.known
+            others = [each for each in known if each != election.identity]
+            brokers = tuple(map(self._brokers.url_of, (election.identity, *others)))
+            plane.joining.facts = msgspec.structs.replace(plane.joining.facts, brokers=brokers)
+            plane.broker.set_servers([each.address for each in known])
+            self.state = save_state(self._paths, self.state, peers=tuple(each.address for each in others))
+            await election.changed.until_changed(lambda: election.known, known)
+
+    async def _serve_while_led(self) -> None:
+        """Run the broker, except without a leader (nobody would hear its boards) or etcd (it would miss removals)."""
+        store, election = self._store, self._election
+        while True:
+            await race(
+                self._plane.run_broker(),
+                _until_false(store.changed, lambda: store.has_leader, seconds=ISOLATION_SECONDS),
+                _until_false(election.changed, lambda: election.has_lease, seconds=NO_LEASE_SECONDS),
+            )
+            log.error("no leader or no etcd in reach: boards are sent to other servers. %s", self._advice)
+            self._is_isolated = True
+            while not (store.has_leader and election.has_lease):
+                self._plane.api.http.end_watches()
+                await election.changed.until(lambda: election.has_lease)
+                await race(store.changed.until(lambda: store.has_leader), asyncio.sleep(ISOLATION_SECONDS))
+            log.info("the leader is in reach again")
+            self._is_isolated = False
+
+    async def _end_stale_watches(self) -> None:
+        """Without its etcd a server hears of no changes."""
+        while True:
+            await self._election.changed.until(lambda: not self._election.has_lease)
+            self._plane.api.http.end_watches()
+            await asyncio.sleep(ISOLATION_SECONDS)
+
+    async def _check_generation(self) -> None:
+        """Ask servers that are missed: two from before a reset would otherwise be a majority of the old cluster."""
+        while True:
+            await asyncio.sleep(GENERATION_SECONDS)
+            is_whole = self._store.has_leader and self._election.alive == self._election.known
+            if not is_whole and await joining.is_superseded(self._paths, self.state):
+                raise MembershipError(
+                    "the cluster was reset or restored on another server; this one joins it at its next start"
+                )
+
+
+async def _until_false(changed: Signal, condition: Callable[[], bool], *, seconds: float) -> None:
+    """Return when `condition` has been false for so long."""
+    with suppress(TimeoutError):
+        while True:
+            await changed.until(lambda: not condition())
+            async with asyncio.timeout(seconds):
+                await changed.until(condition)

@@ -1,0 +1,98 @@
+"""What only one server of a cluster runs: controllers, scheduler and hub."""
+
+import asyncio
+import secrets
+import time
+from collections.abc import Iterable
+from dataclasses import replace
+
+from edgekube.apiserver.node.identity import node_user
+from edgekube.apiserver.server import ApiServer
+from edgekube.app.server.config import component_client, controller_options, scheduler_profiles
+from edgekube.app.server.dashboards.leader import Dashboards
+from edgekube.app.server.leader_tasks import LeaderTasks
+from edgekube.app.server.signing import board_renewer
+from edgekube.app.server.tunnel_relay import RelayProcess
+from edgekube.board.clock import LinuxClock
+from edgekube.client.typed import Client
+from edgekube.config.options import ServerOptions
+from edgekube.control import queue_metrics
+from edgekube.control.informer import Informers
+from edgekube.control.reconcile import Controller
+from edgekube.controllers.all_controllers import build_controllers
+from edgekube.controllers.context import Runnable
+from edgekube.hub.hub import Hub
+from edgekube.lib.metrics import MetricFamily
+from edgekube.scheduler import metrics as scheduler_metrics
+from edgekube.scheduler.scheduler import Scheduler
+from edgekube.security.credentials import Credentials
+from edgekube.transport.base import Transport
+from edgekube.transport.topics import Topics
+from edgekube.transport.wire import HISTORY_REQUEST
+
+
+def build_hub(
+    options: ServerOptions, secret: Credentials, *, api: ApiServer, informers: Informers, transport: Transport,
+    downward: Transport,
+) -> Hub:  # fmt: skip
+    """Return a hub that reads and writes through this server's API."""
+    return Hub(
+        transport, component_client(api, "system:edgekube-hub"), informers, Topics(options.cluster), epoch=secrets.token_hex(6),
+        clients=lambda node: Client(api.local(node_user(node)), field_manager="kubelet"), sign_certificate=board_renewer(secret.authorities),
+        downward=downward, system_clock=LinuxClock(),
+    )  # fmt: skip
+
+
+class Leader:
+    """The leader's parts for one term; the caller runs the hub's connections, `transport` and `downward`."""
+
+    def __init__(
+        self, options: ServerOptions, secret: Credentials, *, api: ApiServer, informers: Informers,
+        transport: Transport, downward: Transport,
+    ) -> None:  # fmt: skip
+        manager = component_client(api, "system:kube-controller-manager")
+        self.hub = hub = build_hub(
+            options, secret, api=api, informers=informers, transport=transport, downward=downward
+        )
+        relay = RelayProcess(options.broker_port)
+        hub.serve_tunnels(relay)
+        self._scheduler = Scheduler(
+            component_client(api, "system:kube-scheduler"), informers, profiles=scheduler_profiles(options)
+        )
+        controllers = build_controllers(
+            manager,
+            informers,
+            replace(
+                controller_options(options, secret, api.scheme),
+                is_connected=hub.presence.is_connected,
+                pod_lease_age=hub.pod_leases.age,
+            ),
+        )
+        self._queues = [*(part for part in controllers if isinstance(part, Controller)), *hub.controllers]
+        self._health = LeaderTasks(informers)
+        self.dashboards = Dashboards(api, informers, options=options)
+        hub.requests.register(HISTORY_REQUEST, self.dashboards.history.fill_in)
+        hub.summaries.subscribe(self.dashboards.controller.observe_summary)
+        self.parts: list[Runnable] = [*controllers, self._scheduler, hub, relay, self.dashboards, informers]
+
+    async def run(self) -> None:
+        """Run all parts until cancelled."""
+        self._health.begin()
+        async with asyncio.TaskGroup() as group:
+            for part in self.parts:
+                group.create_task(part.run(), name=part.name)
+
+    def collect_metrics(self) -> Iterable[MetricFamily]:
+        """Yield the metrics of the work queues and the scheduler."""
+        yield from queue_metrics.collect_metrics(
+            ((q.name, len(q.queue), q.queue.metrics) for q in self._queues), time.monotonic()
+        )
+        yield from scheduler_metrics.collect_metrics(self._scheduler.queue)
+
+    async def scheduler_health(self) -> str:
+        """Return why the scheduler is unhealthy; "" if it is healthy."""
+        return await self._health.scheduler()
+
+    async def controllers_health(self) -> str:
+        """Return why the controllers are unhealthy; "" if they are healthy."""
+        return await self._health.controllers((q.name, q.queue.metrics) for q in self._queues)

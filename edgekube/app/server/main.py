@@ -1,0 +1,95 @@
+"""`edgekube server`: the whole control plane as one process, and the broker it supervises."""
+
+import asyncio
+import contextlib
+import os
+import signal
+
+import uvloop
+
+from edgekube.app.server.config import downward_transport, hub_transport
+from edgekube.app.server.control_plane import ControlPlane
+from edgekube.cloud.open import open_cloud
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths, close_to_others
+from edgekube.lib.process import cycle_collector, open_files, single_heap
+from edgekube.provision.service_notify import ServiceNotifier, is_listening
+from edgekube.security import credentials
+from edgekube.security.credentials import Credentials
+from edgekube.security.secrets_encryption import SecretsEncryption
+from edgekube.snapshots.restore import kept_file
+from edgekube.store.base import StoreError
+from edgekube.store.open import open_store
+from edgekube.transport.mqtt import open_transport
+from edgekube.transport.streams import NodeStreamGateway
+from edgekube.transport.topics import Topics
+
+
+def run(options: ServerOptions) -> int:
+    """Run until SIGTERM or SIGINT."""
+    collections = cycle_collector.configure()
+    single_heap.share_between_threads()
+    open_files.raise_limit()
+    os.umask(0o077)
+    close_to_others(options.data_dir)
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(_until_signalled(options, collections))
+    return 0
+
+
+async def _until_signalled(options: ServerOptions, collections: cycle_collector.FullCollections) -> None:
+    loop = asyncio.get_running_loop()
+    collections.collect_when_idle(loop)
+    server = asyncio.create_task(serve(options))
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, server.cancel)
+    with contextlib.suppress(asyncio.CancelledError):
+        await ServiceNotifier.from_environment().watch(server, lambda: is_listening(options.port))
+
+
+async def serve(options: ServerOptions) -> None:
+    """Compose everything and run it until cancelled."""
+    paths = ServerPaths(options.data_dir)
+    if options.cloud:
+        open_cloud(options.cloud)  # A bad URL is refused now, not when this server comes to lead.
+    if paths.member.exists() or options.cluster_init or options.server or options.store.startswith("etcd:"):
+        from edgekube.app.server.ha import startup  # noqa: PLC0415 - a single server loads none of it
+
+        await startup.serve(options)
+        return
+    if options.virtual_ip:
+        raise StoreError("--virtual-ip moves between several servers: add --cluster-init")
+    secret = credentials.prepare(options, paths)
+    store = open_store(options.store or f"sqlite:///{paths.store}")
+    try:
+        encryption = SecretsEncryption(store, paths.encryption_config, kept=kept_file(paths))
+        await encryption.check()
+        await _compose(options, paths, secret, encryption)
+    finally:
+        await store.close()
+
+
+async def _compose(
+    options: ServerOptions, paths: ServerPaths, secret: Credentials, encryption: SecretsEncryption
+) -> None:
+    transport = open_transport(hub_transport(options, paths))
+    downward = open_transport(downward_transport(options, paths))
+
+    def is_connected(node: str) -> bool:
+        # The hub is made later: it needs the API, which needs the gateway.
+        return plane.is_connected(node)
+
+    gateway = NodeStreamGateway(transport, Topics(options.cluster), is_connected=is_connected)
+    plane: ControlPlane = ControlPlane(options, secret, encryption=encryption, gateway=gateway)
+    leader = plane.build_leader(plane.informers, transport=transport, downward=downward)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(plane.api.run(), name="api")
+        group.create_task(encryption.run(), name="secrets-encryption")
+        await plane.api.ready.wait()
+        await plane.furnish()
+        await plane.start(group)
+        group.create_task(plane.run_broker(), name="broker")
+        group.create_task(transport.run(), name="transport")
+        group.create_task(downward.run(), name="transport-down")
+        group.create_task(gateway.run(), name="streams")
+        group.create_task(leader.run(), name="lead")

@@ -1,1 +1,0 @@
-"""Snapshots of a cluster: taken on request or by schedule, and restored."""

@@ -1,0 +1,99 @@
+"""`edgekube etcd`: list the servers' etcd members, and remove a server."""
+
+import argparse
+import json
+import time
+from typing import Any
+
+from edgekube.api.errors import NotFound
+from edgekube.cli.output import print_table
+from edgekube.cli.parsing import UsageError, timeout
+from edgekube.cli.session import Session, open_server_session
+from edgekube.config.paths import SERVERS_PATH
+from edgekube.lib.errors import EdgekubeError
+
+POLL_SECONDS = 0.5
+HEADER = ["NAME", "ADDRESS", "ROLE", "HEALTHY", "LEADER", "VERSION", "DB-SIZE", "PROBLEM"]
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    parser.add_argument("action", choices=("member-list", "leave"))
+    parser.add_argument("name", nargs="?", default="", help="for leave: the server's name or address")
+    parser.add_argument("-o", "--output", choices=("json",))
+    parser.add_argument(
+        "--wait",
+        type=int,
+        default=0,
+        metavar="NUMBER",
+        help="wait until there are at least so many members, and all are healthy voters",
+    )
+    parser.add_argument("--timeout", type=timeout, default="120s", metavar="DURATION", help="of --wait")
+
+
+def run(options: argparse.Namespace) -> int:
+    """List members, or remove one."""
+    if options.action == "leave":
+        if not options.name:
+            raise UsageError("name the server: edgekube etcd leave NAME")
+        with open_server_session(options) as session:
+            call(session, "leave", options.name)
+        print(f'server "{options.name}" removed; its disk still has the keys of the cluster: erase it')
+        return 0
+    members = _wait(options) if options.wait else _members(options)
+    if options.output:
+        print(json.dumps({"members": members}, indent=4))
+    else:
+        print_table(HEADER, [_row(member) for member in members])
+    return 0
+
+
+def call(session: Session, action: str = "", body: object = None) -> Any:
+    """Return the answer of a route about servers; raises UsageError of a cluster without etcd."""
+    try:
+        return (
+            session.client.send("POST", f"{SERVERS_PATH}/{action}", body)
+            if action
+            else session.get(SERVERS_PATH)
+        )
+    except NotFound as error:
+        if "could not find the requested resource" not in str(error):
+            raise
+        raise UsageError(
+            "this cluster has a single server without etcd; restart it with --cluster-init"
+        ) from error
+
+
+def _members(options: argparse.Namespace) -> list[dict[str, Any]]:
+    with open_server_session(options) as session:
+        return list(call(session)["members"])
+
+
+def _wait(options: argparse.Namespace) -> list[dict[str, Any]]:
+    deadline = time.monotonic() + options.timeout
+    while True:
+        try:
+            members = _members(options)
+        except EdgekubeError as error:
+            # A server that is still joining has not even a kubeconfig.
+            wrong = [str(error)]
+        else:
+            wrong = [
+                f"{each['address']}: {each['problem'] or 'a learner'}"
+                for each in members
+                if not (each["healthy"] and each["voter"])
+            ]
+            if not wrong and len(members) >= options.wait:
+                return members
+        if time.monotonic() > deadline:
+            raise UsageError(
+                f"timed out waiting for {options.wait} healthy members: {'; '.join(wrong) or 'there are fewer'}"
+            )
+        time.sleep(POLL_SECONDS)
+
+
+def _row(member: dict[str, Any]) -> list[str]:
+    return [
+        member["name"] or "<starting>", member["address"], "voter" if member["voter"] else "learner", str(member["healthy"]),
+        str(member["leader"]), member["version"] or "-", f"{member['dbSize'] / 2**20:.1f}Mi", member["problem"],
+    ]  # fmt: skip

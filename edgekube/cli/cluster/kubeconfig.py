@@ -1,0 +1,88 @@
+"""`edgekube kubeconfig`: print this machine's admin kubeconfig, or merge it into a person's own."""
+
+import argparse
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from edgekube.cli.hints import repeat_with_sudo
+from edgekube.cli.output import as_yaml
+from edgekube.cli.parsing import UsageError
+from edgekube.cli.session import local_data_dir
+from edgekube.client import kubeconfig
+from edgekube.config.paths import ServerPaths
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    parser.add_argument(
+        "--data-dir",
+        type=Path,
+        default=local_data_dir(),
+        metavar="DIR",
+        help="of the cluster, as for `up`",
+    )
+    parser.add_argument(
+        "--merge", action="store_true",
+        help="add a context to $KUBECONFIG or ~/.kube/config; what is there stays",
+    )  # fmt: skip
+    parser.add_argument("--into", type=Path, metavar="FILE", help="merge into this file, and touch no other")
+    parser.add_argument(
+        "--from", dest="source", type=Path, metavar="FILE", help="what this command printed on a server; - for standard input"
+    )  # fmt: skip
+    parser.add_argument("--server", default="", metavar="URL", help="where this computer reaches the API")
+    parser.add_argument("--name", default="", help="of the context; default: the cluster's")
+    parser.add_argument("--dry-run", action="store_true", help="only say whether merging changes the file")
+
+
+def run(options: argparse.Namespace) -> int:
+    """Print or merge."""
+    paths = ServerPaths(options.data_dir / "server")
+    has_virtual_ip = os.path.exists(paths.remote_kubeconfig)  # noqa: PTH110 - Path.exists raises where we may not look
+    source = options.source or (paths.remote_kubeconfig if has_virtual_ip else paths.kubeconfig)
+    text = _read(source)
+    merging = options.merge or options.into
+    if not (merging or options.server or options.name):
+        sys.stdout.write(text)
+        return 0
+    new = kubeconfig.parse(text, source)
+    if any(len(new.get(section) or ()) != 1 for section in ("clusters", "users")):
+        raise UsageError(f"{source}: expected one cluster and one user, as `edgekube kubeconfig` prints them")
+    (cluster,) = new["clusters"]
+    cluster["name"] = options.name or cluster["name"]
+    cluster["cluster"]["server"] = options.server or cluster["cluster"]["server"]
+    if merging:
+        _merge(new, options, source=source, server=None if options.source else paths)
+    else:
+        sys.stdout.write(as_yaml(kubeconfig.merge_into({}, new)[0]))
+    return 0
+
+
+def _read(source: Path) -> str:
+    try:
+        return sys.stdin.read() if str(source) == "-" else source.read_text(encoding="utf-8")
+    except PermissionError as error:
+        raise UsageError(f"only root can read {source}. Run: {repeat_with_sudo()}") from error
+    except OSError as error:
+        raise UsageError(
+            f"{source}: {error.strerror}. Run this command on a server, or start a cluster: sudo edgekube up"
+        ) from error
+
+
+def _merge(
+    new: Mapping[str, Any], options: argparse.Namespace, *, source: Path, server: ServerPaths | None
+) -> None:
+    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - printing does not need it
+
+    context = user_kubeconfig.merge(new, options.into, source=source, backup=True, dry_run=options.dry_run)
+    if server is not None and not options.dry_run:
+        user_kubeconfig.record(server, context)
+    outcome = "written to" if context.is_changed else "unchanged in"
+    print(f'context "{context.name}" {outcome} {context.path}{" (dry run)" if options.dry_run else ""}')
+    if not context.is_current:
+        print(
+            f'The current context is still "{context.previous_context}". '
+            f"To use the new one, run: kubectl --context {context.name} get nodes"
+        )

@@ -1,0 +1,125 @@
+"""`edgekube token`: create, list and delete join tokens."""
+
+import argparse
+import hashlib
+import json
+import ssl
+from datetime import timedelta
+
+from edgekube.api.edge.join_tokens import NODE_NAMES, SERIALS, USED_BY, USES, TokenTerms
+from edgekube.cli.cluster import etcd
+from edgekube.cli.output import print_table
+from edgekube.cli.parsing import UsageError, duration
+from edgekube.cli.session import Session, open_server_session
+from edgekube.lib.clock import format_time, utcnow
+
+SECRETS = "/api/v1/namespaces/kube-system/secrets"
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    parser.add_argument(
+        "action",
+        choices=("create", "list", "delete", "ca-hash"),
+        help="ca-hash prints a token without a secret: its boards believe only this cluster, and wait for approval",
+    )
+    parser.add_argument("id", nargs="?", default="", help="for delete: the ID that `token list` shows")
+    parser.add_argument(
+        "--ttl", type=duration, default="24h", metavar="DURATION", help="how long it is valid; 0: for ever"
+    )
+    parser.add_argument(
+        "--uses",
+        type=int,
+        metavar="N",
+        help="how many boards may join with it; default: those named, else any number",
+    )
+    parser.add_argument(
+        "--node-name",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="only for the board of this name; may be repeated",
+    )
+    parser.add_argument(
+        "--serial",
+        action="append",
+        default=[],
+        metavar="NUMBER",
+        help="only for the board with this serial number; may be repeated",
+    )
+    parser.add_argument(
+        "--role",
+        choices=("agent", "server"),
+        default="agent",
+        help="who joins with it; a server gets all keys of the cluster",
+    )
+    parser.add_argument("--description", default="made by edgekube token create", metavar="TEXT")
+
+
+def run(options: argparse.Namespace) -> int:
+    """Create, list or delete join tokens."""
+    with open_server_session(options) as session:
+        if options.action == "create" and options.role == "server":
+            if options.uses is not None or options.node_name or options.serial:
+                raise UsageError("--uses, --node-name and --serial limit tokens of agents only; use --ttl")
+            print(etcd.call(session, "tokens", {"seconds": options.ttl, "description": options.description}))
+        elif options.action == "create":
+            print(_create(session, options))
+        elif options.action == "ca-hash":
+            print(f"edge1::{authority_hash(session)}")
+        elif options.action == "delete":
+            if not options.id:
+                raise UsageError("name the token: edgekube token delete ID")
+            session.client.request("DELETE", f"{SECRETS}/bootstrap-token-{options.id}")
+            print(f'token "{options.id}" deleted')
+        else:
+            items = session.get(SECRETS, fieldSelector="type=bootstrap.kubernetes.io/token")["items"]
+            rows = [_row(TokenTerms.parse(item.get("data") or {})) for item in items]
+            print_table(["ID", "STATUS", "EXPIRES", "USES", "BOARDS", "DESCRIPTION"], rows)
+    return 0
+
+
+def _create(session: Session, options: argparse.Namespace) -> object:
+    import msgspec  # noqa: PLC0415 - only here
+
+    from edgekube.security.join_tokens import JoinToken, secret_of  # noqa: PLC0415 - only here
+
+    token = JoinToken.new(authority_hash(session))
+    expires = format_time(utcnow() + timedelta(seconds=options.ttl)) if options.ttl else ""
+    secret = secret_of(token, description=options.description, expiration=expires, terms=_terms(options))
+    session.client.send("POST", SECRETS, json.loads(msgspec.json.encode(secret)))
+    return token
+
+
+def authority_hash(session: Session) -> str:
+    """Return the SHA-256 of the kubeconfig's CA, by which boards know the cluster; raises UsageError."""
+    authority = session.client.config.authority
+    if not authority:
+        raise UsageError(
+            "the kubeconfig has no certificate-authority; boards know a cluster by its CA's hash"
+        )
+    return hashlib.sha256(ssl.PEM_cert_to_DER_cert(authority.decode())).hexdigest()
+
+
+def _terms(options: argparse.Namespace) -> dict[str, str]:
+    names, serials = (
+        [each for word in words for each in word.split(",")] for words in (options.node_name, options.serial)
+    )
+    if not all((*names, *serials)):
+        raise UsageError("--node-name and --serial may not be empty")
+    if options.uses is not None and options.uses < 1:
+        raise UsageError("--uses must be at least 1; leave it out for any number")
+    uses = options.uses or len(names or serials)
+    return {USES: str(uses or ""), NODE_NAMES: ",".join(names), SERIALS: ",".join(serials)}
+
+
+def _row(terms: TokenTerms) -> list[str]:
+    reason, _ = terms.exhaustion(utcnow().timestamp()) or ("Active", "")
+    return [
+        terms.id,
+        reason.removeprefix("Token"),
+        terms.fields.get("expiration") or "never",
+        "unlimited" if terms.uses is None else f"{len(terms.listed(USED_BY))}/{terms.uses}",
+        ",".join((*terms.listed(NODE_NAMES), *terms.listed(SERIALS))) or "any",
+        terms.fields.get("description", ""),
+    ]

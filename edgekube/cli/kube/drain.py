@@ -1,0 +1,207 @@
+"""The built-in `edgekube cordon`, `uncordon` and `drain`, which run when kubectl is not installed.
+
+The Ansible playbooks use them on a server. The rules and messages follow `pkg/drain` of kubectl.
+"""
+
+import argparse
+import sys
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from edgekube.api.errors import Conflict, Forbidden, NotFound, StatusError, TooManyRequests
+from edgekube.api.helpers.annotations import MIRROR_ANNOTATION
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.cli.parsing import UsageError, deadline_after, timeout
+from edgekube.cli.session import Session, open_server_session
+
+Pod = dict[str, Any]
+POLL_SECONDS = 0.5
+
+
+class Verdict(NamedTuple):
+    """The decision of a drain about one pod. A `refusal` stops the drain before any pod is evicted."""
+
+    evict: bool = False
+    warning: str = ""
+    refusal: str = ""
+
+
+def add_cordon(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `cordon` and `uncordon`."""
+    parser.add_argument("node", nargs="+", metavar="NODE", type=_node_name)
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `drain`."""
+    add_cordon(parser)
+    parser.add_argument(
+        "--ignore-daemonsets", action="store_true", help="leave the pods of DaemonSets running"
+    )
+    parser.add_argument(
+        "--delete-emptydir-data", action="store_true", help="also evict pods whose emptyDir data will be lost"
+    )
+    parser.add_argument("--force", action="store_true", help="also evict pods that have no controller")
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default="0",
+        metavar="DURATION",
+        help="how long to wait for each node (default: no limit)",
+    )
+
+
+def _node_name(word: str) -> str:
+    kind, _, name = word.rpartition("/")
+    if kind not in {"", "no", "node", "nodes"}:
+        raise argparse.ArgumentTypeError(f"expected the name of a node, got {word!r}")
+    return name
+
+
+def run_cordon(options: argparse.Namespace) -> int:
+    """Mark nodes as unschedulable."""
+    with open_server_session(options) as session:
+        _set_unschedulable(session, options.node, wanted=True)
+    return 0
+
+
+def run_uncordon(options: argparse.Namespace) -> int:
+    """Mark nodes as schedulable."""
+    with open_server_session(options) as session:
+        _set_unschedulable(session, options.node, wanted=False)
+    return 0
+
+
+def run(options: argparse.Namespace) -> int:
+    """Cordon the nodes and evict their pods. Like kubectl, continue with the next node after an error."""
+    errors = []
+    with open_server_session(options) as session:
+        _set_unschedulable(session, options.node, wanted=True)
+        for node in options.node:
+            try:
+                pods = _pods_to_evict(session, node, options=options)
+                _evict_all(session, node, pods=pods, deadline=deadline_after(options.timeout))
+            except (UsageError, StatusError) as error:
+                errors.append(UsageError(f'unable to drain node "{node}", which stays cordoned:\n{error}'))
+            else:
+                print(f"node/{node} drained", flush=True)
+    if errors:
+        raise ExceptionGroup("drain failed", errors)
+    return 0
+
+
+def plan(pod: Pod, options: argparse.Namespace, *, orphaned: bool) -> Verdict:
+    """Decide what a drain does with a pod. `orphaned` means that the pod's DaemonSet no longer exists."""
+    if MIRROR_ANNOTATION in (pod["metadata"].get("annotations") or {}):
+        return Verdict()
+    if pod.get("status", {}).get("phase") in TERMINAL_PHASES:
+        return Verdict(evict=True)
+    if _daemon_set_of(pod) and not orphaned:
+        ignored = Verdict(warning="ignoring DaemonSet-managed Pods")
+        refused = Verdict(refusal="DaemonSet-managed Pods (use --ignore-daemonsets to ignore)")
+        return ignored if options.ignore_daemonsets else refused
+    warning = ""
+    if any("emptyDir" in volume for volume in pod["spec"].get("volumes") or ()):
+        if not options.delete_emptydir_data:
+            return Verdict(refusal="Pods with local storage (use --delete-emptydir-data to override)")
+        warning = "deleting Pods with local storage"
+    if orphaned or not _controller_of(pod):
+        if not options.force:
+            return Verdict(refusal="Pods that declare no controller (use --force to override)")
+        warning = "deleting Pods that declare no controller"
+    return Verdict(evict=True, warning=warning)
+
+
+def _controller_of(pod: Pod) -> dict[str, Any]:
+    owners = pod["metadata"].get("ownerReferences") or ()
+    return next((owner for owner in owners if owner.get("controller")), {})
+
+
+def _daemon_set_of(pod: Pod) -> str:
+    owner = _controller_of(pod)
+    return owner["name"] if (owner.get("apiVersion"), owner.get("kind")) == ("apps/v1", "DaemonSet") else ""
+
+
+def _is_orphaned(session: Session, pod: Pod) -> bool:
+    if name := _daemon_set_of(pod):
+        try:
+            session.get(f"/apis/apps/v1/namespaces/{pod['metadata']['namespace']}/daemonsets/{name}")
+        except NotFound:
+            return True
+    return False
+
+
+def _pods_to_evict(session: Session, node: str, *, options: argparse.Namespace) -> list[Pod]:
+    """Return the pods to evict and print warnings about them. Raise UsageError if a pod requires a flag."""
+    groups: dict[Verdict, list[Pod]] = {}
+    for pod in _pods_on(session, node):
+        groups.setdefault(plan(pod, options, orphaned=_is_orphaned(session, pod)), []).append(pod)
+    names = {verdict: ", ".join(map(_name, pods)) for verdict, pods in groups.items()}
+    if refusals := [f"cannot delete {each.refusal}: {names[each]}" for each in groups if each.refusal]:
+        raise UsageError("\n".join(refusals))
+    if warnings := [f"{each.warning}: {names[each]}" for each in groups if each.warning]:
+        print(f"Warning: {'; '.join(warnings)}", file=sys.stderr)
+    return [pod for verdict, pods in groups.items() if verdict.evict for pod in pods]
+
+
+def _evict_all(session: Session, node: str, *, pods: Sequence[Pod], deadline: float) -> None:
+    """Evict pods as their disruption budgets allow, and wait until they are gone or the deadline passes."""
+    refusals: dict[str, str] = {}
+    for pod in pods:
+        print(f"evicting pod {_name(pod)}", flush=True)
+    while pods:
+        if refusals and time.monotonic() > deadline:
+            left = "".join(f"\n  {name}: {refusals.get(name) or 'terminating'}" for name in map(_name, pods))
+            raise UsageError(f"the timeout expired before these pods were gone:{left}")
+        for pod in pods:
+            refusal = "" if pod["metadata"].get("deletionTimestamp") else _evict(session, pod)
+            if refusal and refusal != refusals.get(_name(pod)):
+                print(f"error when evicting pod {_name(pod)} (will retry): {refusal}", file=sys.stderr)
+            refusals[_name(pod)] = refusal
+        time.sleep(POLL_SECONDS)
+        present = {pod["metadata"]["uid"]: pod for pod in _pods_on(session, node)}
+        for meta in (pod["metadata"] for pod in pods):
+            if meta["uid"] not in present:
+                print(f"pod/{meta['name']} evicted", flush=True)
+        pods = [present[uid] for pod in pods if (uid := pod["metadata"]["uid"]) in present]
+
+
+def _evict(session: Session, pod: Pod) -> str:
+    """Request an eviction. Return the reason for a temporary refusal, or "" if the server accepted it."""
+    namespace, name, uid = (pod["metadata"][field] for field in ("namespace", "name", "uid"))
+    body = {
+        "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},
+        # A StatefulSet's next pod has the same name, maybe on another node.
+        "deleteOptions": {"preconditions": {"uid": uid}},
+    }  # fmt: skip
+    try:
+        session.client.send("POST", session.pods.path(namespace, name, "eviction"), body)
+    except TooManyRequests as error:
+        return error.message
+    except Forbidden as error:
+        # The namespace controller is about to delete the pod.
+        if not any(cause.reason == "NamespaceTerminating" for cause in error.causes):
+            raise
+        return error.message
+    except (NotFound, Conflict):
+        pass
+    return ""
+
+
+def _set_unschedulable(session: Session, nodes: Sequence[str], *, wanted: bool) -> None:
+    for ref in session.objects(["nodes", *nodes]):
+        already = bool(session.get(session.path(ref)).get("spec", {}).get("unschedulable")) == wanted
+        if not already:
+            patch = {"spec": {"unschedulable": wanted or None}}
+            session.client.send(
+                "PATCH", session.path(ref), patch, content_type="application/merge-patch+json"
+            )
+        print(f"{ref} {'already ' if already else ''}{'cordoned' if wanted else 'uncordoned'}", flush=True)
+
+
+def _pods_on(session: Session, node: str) -> list[Pod]:
+    return list(session.get(session.pods.path(""), fieldSelector=f"spec.nodeName={node}")["items"])
+
+
+def _name(pod: Pod) -> str:
+    return f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"

@@ -1,0 +1,45 @@
+"""`edgekube down`: stop the cluster on this machine."""
+
+import argparse
+import shlex
+from pathlib import Path
+
+from edgekube.cli.hints import sudo_command_line
+from edgekube.cli.machine.cluster_flags import add_cluster, existing_cluster
+from edgekube.cli.machine.host import need_root
+from edgekube.config.options import UpOptions
+from edgekube.machine import installation
+from edgekube.machine.uninstall import plan_uninstall
+from edgekube.provision import settings
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `down`: those of `up`, so that one word of a command line changes."""
+    add_cluster(parser)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Stop the cluster."""
+    from edgekube.machine import up  # noqa: PLC0415
+
+    need_root("down")
+    wanted = existing_cluster(options)
+    if installation.is_installed() and wanted.data_dir == UpOptions().data_dir:
+        installed = settings.in_effect()
+        for step in plan_uninstall(installed, keep_data=True):
+            print(step.summary, flush=True)
+            step.apply()
+        print(_uninstall_advice(installed.data_dir))
+        return 0
+    up.down(wanted, print)
+    if wanted.data_dir == UpOptions().data_dir and wanted.data_dir.exists():
+        print(_uninstall_advice(wanted.data_dir))
+    elif wanted.data_dir.exists():
+        print(
+            f"The cluster's data is kept. To delete it, run: sudo rm -r {shlex.quote(str(wanted.data_dir))}"
+        )
+    return 0
+
+
+def _uninstall_advice(data_dir: Path) -> str:
+    return f"The cluster's data is kept in {data_dir}. To delete it, run: {sudo_command_line('uninstall')}"

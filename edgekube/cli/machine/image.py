@@ -1,0 +1,280 @@
+"""`edgekube image`: import, list and remove the container images of the node on this machine, or of a lab's nodes."""
+
+import argparse
+import contextlib
+import hashlib
+import os
+import re
+import secrets
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from edgekube.cli.hints import pasteable
+from edgekube.cli.machine.host import need_root
+from edgekube.cli.output import print_table
+from edgekube.cli.parsing import UsageError, dns_label
+from edgekube.lib.architecture import architecture_mismatch, goarch
+from edgekube.lib.filesystem.files import private_folder, sync_folder
+from edgekube.node.images.protocol import (
+    AgentNotRunning,
+    ImageCommandError,
+    ImportArchive,
+    ListedImage,
+    ListImages,
+    RemoveImage,
+    Request,
+    Response,
+    send_request,
+)
+from edgekube.provision import settings
+from edgekube.runtime.registry.reference import parse_reference
+from edgekube.runtime.saved_images import SavedImage, read_images, unpacked
+
+SHORT_ID_LENGTH = 12
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A node whose data directory is on this machine. Only the nodes of a lab have a name here."""
+
+    agent_dir: Path
+    name: str = ""
+
+    @property
+    def images_dir(self) -> Path:
+        """The folder from which the agent loads archives."""
+        return self.agent_dir / "images"
+
+    @property
+    def prefix(self) -> str:
+        """The text that starts each message about this node."""
+        return f"{self.name}: " if self.name else ""
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the subcommands and their arguments."""
+    actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
+
+    def action(
+        name: str, summary: str, *, details: str = "", aliases: Sequence[str] = ()
+    ) -> argparse.ArgumentParser:
+        description = f"{summary[0].upper()}{summary[1:]}. {details} This command needs root."
+        subparser = actions.add_parser(name, aliases=aliases, help=summary, description=description)
+        where = subparser.add_mutually_exclusive_group()
+        where.add_argument(
+            "--data-dir",
+            type=Path,
+            metavar="DIR",
+            help="the directory that contains agent/ (default: that of the node on this machine)",
+        )
+        where.add_argument("--lab", action="store_true", help="act on all nodes of `edgekube lab`")
+        subparser.add_argument("--name", type=dns_label, help="the lab's name, if it is not the default one")
+        return subparser
+
+    load = action(
+        "import",
+        "import images from archives",
+        details="Pods that name an imported image use it instead of the registry's, whatever their imagePullPolicy is.",
+    )
+    load.set_defaults(handler=_import)
+    load.add_argument(
+        "files",
+        nargs="+",
+        metavar="FILE",
+        help="an archive from `docker save` or `podman save`, plain or compressed with gzip, bzip2 or xz; - reads standard input",
+    )
+    load.add_argument(
+        "--other-architecture",
+        choices=("fail", "skip", "import"),
+        default="fail",
+        help="what to do with an archive that was built for another CPU architecture (default: fail)",
+    )
+    listing = action("ls", "list the node's images", aliases=("list",))
+    listing.set_defaults(handler=_list)
+    listing.add_argument("-q", "--quiet", action="store_true", help="print only the names")
+    remove = action(
+        "rm",
+        "remove images",
+        details="An imported image does not come back from its archive.",
+        aliases=("remove",),
+    )
+    remove.set_defaults(handler=_remove)
+    remove.add_argument("images", nargs="+", metavar="IMAGE", help="a name or an image ID")
+    remove.add_argument(
+        "-f",
+        "--force",
+        action="store_true",
+        help="remove the name even if pods use the image; their containers keep running",
+    )
+
+
+def run(options: argparse.Namespace) -> int:
+    """Run the subcommand and return the exit code."""
+    need_root("image", options.action)
+    return int(options.handler(options, _nodes(options)))
+
+
+def _nodes(options: argparse.Namespace) -> list[Node]:
+    if options.lab:
+        from edgekube.cli.machine.lab import LABS, NAME  # noqa: PLC0415
+        from edgekube.lab import Lab  # noqa: PLC0415 - slow to import, and only a lab needs it
+
+        lab = Lab.find((LABS / (options.name or NAME)).resolve())
+        return [Node(lab.options.directory / name / settings.AGENT, name) for name in lab.names]
+    if options.name:
+        raise UsageError("--name selects a lab, so it needs --lab. To select another node, use --data-dir.")
+    installed = settings.Settings() if options.data_dir else settings.in_effect()
+    agent_dir = (options.data_dir or installed.data_dir) / settings.AGENT
+    if not agent_dir.is_dir() and settings.AGENT not in installed.services:
+        raise UsageError(
+            f"this machine has no node in {agent_dir.parent}. Run the command on a node, "
+            "add --lab for the nodes of a lab, or start a cluster with: sudo edgekube up"
+        )
+    return [Node(agent_dir.absolute())]
+
+
+def _import(options: argparse.Namespace, nodes: Sequence[Node]) -> int:
+    for file in options.files:
+        if file != "-" and not Path(file).exists():
+            raise UsageError(f"{file}: no such file")
+    for node in nodes:
+        private_folder(node.agent_dir)
+        node.images_dir.mkdir(exist_ok=True)
+    for file in options.files:
+        with _regular_file(file, nodes[0].images_dir) as archive:
+            for node in nodes:
+                # The agent ignores this suffix, so it never finds half an archive.
+                staged = node.images_dir / f".{secrets.token_hex(8)}.part"
+                try:
+                    _unpack(archive, staged)
+                    _import_staged(staged, node, other_architecture=options.other_architecture)
+                except (ValueError, ImageCommandError) as error:
+                    reason = str(error).replace(str(staged), "the file")
+                    raise UsageError(f"{node.prefix}cannot import {file}: {reason}") from error
+                except OSError as error:
+                    reason = error.strerror or str(error)
+                    raise UsageError(f"cannot copy {file} to {node.images_dir}: {reason}") from error
+                finally:
+                    staged.unlink(missing_ok=True)
+    return 0
+
+
+@contextlib.contextmanager
+def _regular_file(file: str, folder: Path) -> Iterator[Path]:
+    """Provide a file that can be read several times. Standard input and pipes are copied into `folder` for that."""
+    if file != "-" and Path(file).is_file():
+        yield Path(file)
+        return
+    with (
+        contextlib.nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as source,
+        tempfile.TemporaryFile(dir=folder) as copy,
+    ):
+        shutil.copyfileobj(source, copy)
+        copy.flush()
+        yield Path(f"/proc/self/fd/{copy.fileno()}")
+
+
+def _unpack(archive: Path, target: Path) -> None:
+    with target.open("xb") as copy:
+        copy.writelines(unpacked(archive))
+        copy.flush()
+        os.fsync(copy.fileno())
+
+
+def _import_staged(staged: Path, node: Node, *, other_architecture: str) -> None:
+    """Check an archive in the node's folder and have the agent load it. Raises ValueError, ImageCommandError or OSError."""
+    images = read_images(staged)
+    names = [parse_reference(name).exact for image in images for name in image.names]
+    if not names:
+        raise ValueError("its images have no names. Save them by name instead of by ID: podman save NAME:TAG")
+    if other_architecture != "import" and (problem := _architecture_problem(images)):
+        if other_architecture == "fail":
+            raise ValueError(
+                f"{problem}. Build or pull the image with --platform linux/{goarch()}. "
+                "If this node emulates that architecture, add --other-architecture=import."
+            )
+        print(f"{node.prefix}Skipped an archive: {problem}.")
+        return
+    try:
+        response = send_request(node.agent_dir, ImportArchive(staged.name, _file_name(names)))
+    except AgentNotRunning:
+        staged.replace(node.images_dir / _file_name(names))
+        sync_folder(node.images_dir)
+        print(
+            f"{node.prefix}Queued {', '.join(names)}. "
+            "The agent will load the archive as soon as it runs and has joined a cluster."
+        )
+        return
+    for image in response.images:
+        print(f"{node.prefix}Imported {image.name} ({image.id[:SHORT_ID_LENGTH]})", flush=True)
+    for warning in response.warnings:
+        print(f"warning: {node.prefix}{warning}", file=sys.stderr)
+
+
+def _architecture_problem(images: Sequence[SavedImage]) -> str:
+    for image in images:
+        if image.names and architecture_mismatch(image.architecture, goarch()):
+            return f"{image.names[0]} is built for {image.architecture}, but this node is {goarch()}"
+    return ""
+
+
+def _file_name(names: Sequence[str]) -> str:
+    """Return a file name that depends only on the image names, so that a new version replaces the old archive."""
+    digest = hashlib.sha256("\n".join(sorted(names)).encode()).hexdigest()
+    return f"{re.sub(r'[^A-Za-z0-9.-]+', '_', min(names))[-80:].lstrip('.')}-{digest[:8]}.tar"
+
+
+def _list(options: argparse.Namespace, nodes: Sequence[Node]) -> int:
+    responses = [(node, _request(node, ListImages())) for node in nodes]
+    found = [(node, image) for node, response in responses if response for image in response.images]
+    if options.quiet:
+        for name in dict.fromkeys(image.name or image.id[:SHORT_ID_LENGTH] for _, image in found):
+            print(name)
+    elif any(response for _, response in responses):
+        header = ["NODE", "IMAGE", "TAG", "IMAGE ID", "SIZE", "IMPORTED", "PODS"]
+        first = 0 if options.lab else 1
+        print_table(header[first:], [[node.name, *_cells(image)][first:] for node, image in found])
+    return 0 if all(response for _, response in responses) else 1
+
+
+def _cells(image: ListedImage) -> list[str]:
+    reference = parse_reference(image.name)
+    size = f"{image.size_bytes / 1e6:.1f}MB" if image.size_bytes >= 1e6 else f"{image.size_bytes / 1e3:.1f}kB"
+    return [
+        reference.repository if image.name else "<none>",
+        reference.tag if image.name and reference.tag else "<none>",
+        image.id[:SHORT_ID_LENGTH],
+        size,
+        "yes" if image.is_imported else "no",
+        str(len(image.pods)),
+    ]
+
+
+def _remove(options: argparse.Namespace, nodes: Sequence[Node]) -> int:
+    exit_code = 0
+    for node in nodes:
+        for name in options.images:
+            response = _request(node, RemoveImage(name, force=options.force))
+            if response is None:
+                exit_code = 1
+                continue
+            for image in response.images:
+                print(f"{node.prefix}Removed {image.name or image.id[:SHORT_ID_LENGTH]}", flush=True)
+    return exit_code
+
+
+def _request(node: Node, request: Request) -> Response | None:
+    """Return the agent's response. Print a failure and return None, so that the other nodes and images are still tried."""
+    try:
+        return send_request(node.agent_dir, request)
+    except AgentNotRunning:
+        check = "sudo edgekube lab status" if node.name else "sudo edgekube status"
+        message = f"the agent is not running, or it has not joined a cluster yet. Check it with: {check}"
+    except ImageCommandError as error:
+        message = str(error)
+    print(pasteable(f"error: {node.prefix}{message}", ("image", "lab", "status")), file=sys.stderr)
+    return None

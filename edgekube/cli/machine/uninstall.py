@@ -1,0 +1,68 @@
+"""`edgekube uninstall`: remove pods, services, settings and data from this machine."""
+
+import argparse
+import contextlib
+import sys
+from functools import partial
+from pathlib import Path
+
+from edgekube.cli.machine import changes, lab
+from edgekube.cli.machine.host import need_root
+from edgekube.cli.parsing import UsageError
+from edgekube.machine import installation
+from edgekube.machine.uninstall import plan_program_removal, plan_uninstall
+from edgekube.provision import settings
+from edgekube.provision.steps import Action
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments."""
+    parser.add_argument(
+        "--keep-data", action="store_true", help="keep settings, state and volumes for the next install"
+    )
+    parser.add_argument("-y", "--yes", action="store_true", help="delete the data without asking")
+    changes.add(parser)
+
+
+def run(options: argparse.Namespace) -> int:
+    """Remove what is there."""
+    need_root("uninstall")
+    current = settings.in_effect()
+    member = installation.member(current)
+    steps = plan_uninstall(current, keep_data=options.keep_data)
+    labs = [] if options.keep_data else sorted(path for path in lab.LABS.glob("*") if path.is_dir())
+    for path in labs:
+        steps.append(Action(f"remove the lab {path.name}", partial(_remove_lab, path)))
+    if not options.keep_data:
+        steps += plan_program_removal([current.data_dir, *labs])
+    deletes = bool(steps) and not options.keep_data and not options.dry_run
+    if deletes and not options.yes and not _confirm(current.data_dir, labs):
+        return 1
+    changes.carry_out(steps, options)
+    if options.output:
+        changes.print_json(steps)
+    elif deletes:
+        if member is not None and current.role == settings.AGENT:
+            print(f"the cluster still lists this node; there: edgekube board remove {member.node_name}")
+        if installation.package_version():
+            print("to remove the program as well: sudo apt-get purge --autoremove edgekube")
+    return 0
+
+
+def _confirm(data_dir: Path, labs: list[Path]) -> bool:
+    """Return whether the user agrees to delete the data. Raises UsageError if there is no terminal."""
+    warning = f"This deletes the cluster's keys, state and volumes in {data_dir}"
+    if labs:
+        warning += f", and these labs: {', '.join(path.name for path in labs)}"
+    if not sys.stdin.isatty():
+        raise UsageError(f"{warning}. Add --yes to confirm, or add --keep-data.")
+    print(f"{warning}. Continue? [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in {"y", "yes"}
+
+
+def _remove_lab(path: Path) -> None:
+    # Standard output is reserved for the list of steps, which may be JSON.
+    with contextlib.redirect_stdout(sys.stderr):
+        lab.stop_lab(path.resolve(), path.name, keep=False)
+    with contextlib.suppress(OSError):
+        lab.LABS.rmdir()

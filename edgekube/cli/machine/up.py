@@ -1,0 +1,150 @@
+"""`edgekube up`: start a whole cluster on this machine."""
+
+import argparse
+import contextlib
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from edgekube.cli.hints import command_line, ssh_tunnel_advice, sudo_command_line
+from edgekube.cli.machine import agent, up_services
+from edgekube.cli.machine.cluster_flags import add_cluster, up_options
+from edgekube.cli.machine.host import need_root, own_address
+from edgekube.cli.parsing import Parser, UsageError, timeout
+from edgekube.client.errors import KubeconfigError
+from edgekube.config.options import UpOptions
+from edgekube.config.paths import ServerPaths
+
+if TYPE_CHECKING:
+    from edgekube.lab.demo import DemoEndpoint
+
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the arguments of `up`."""
+    add_cluster(parser)
+    parser.add_argument(
+        "--agent-flag", action="append", default=[], metavar="FLAG",
+        help="an option for the node's agent, e.g. --agent-flag=--max-pods=20; may be repeated",
+    )  # fmt: skip
+    parser.add_argument(
+        "--ingress",
+        action=argparse.BooleanOptionalAction,
+        default=True,
+        help="serve Ingresses on ports 80 and 443 of the node",
+    )
+    parser.add_argument("--demo", action="store_true", help="deploy a small web server and print its URL")
+    parser.add_argument(
+        "--timeout", dest="patience", type=timeout, default=UpOptions().patience, metavar="DURATION",
+        help="how long to wait until the node is Ready",
+    )  # fmt: skip
+
+
+def run(options: argparse.Namespace) -> int:
+    """Start the cluster, point the user's kubectl at it, and print what to do next."""
+    from edgekube.lab import demo  # noqa: PLC0415 - each command loads only its own modules
+    from edgekube.machine import up  # noqa: PLC0415 - each command loads only its own modules
+    from edgekube.machine.preflight import check  # noqa: PLC0415
+
+    need_root("up")
+    _check_agent_flags(options.agent_flag)
+    wanted = up_options(options)
+    if not wanted.sandbox:
+        wanted = replace(wanted, address=own_address(ipv6=wanted.families.startswith("IPv6")))
+    wanted = replace(
+        wanted,
+        patience=options.patience,
+        agent_flags=tuple(options.agent_flag),
+        ingress=options.ingress,
+    )
+    check(print)
+    is_default = wanted.data_dir == UpOptions().data_dir
+    where = () if is_default else ("--data-dir", str(wanted.data_dir))
+    with report_interruption(sudo_command_line("down", *where)):
+        if up_services.is_managed(wanted):
+            wanted = up_services.start(wanted)
+        else:
+            up.up(wanted, print)
+        is_current = connect_kubectl(wanted.data_dir, automatically=is_default)
+        endpoint = demo.run(wanted, print) if options.demo else None
+    if is_current:
+        print("\nThe cluster is ready. Try these commands:")
+        print("  kubectl get pods")
+        print(f"  {command_line('status')}")
+        print(f"  {command_line('dashboard')}")
+        print(f"To remove the cluster and its data, run: {sudo_command_line('uninstall')}")
+    else:
+        print(f"\nThe cluster is ready. To stop it, run: {sudo_command_line('down', *where)}")
+    if wanted.sandbox and wanted.offline:
+        command = sudo_command_line("image", "import", "FILE", *where)
+        print(f"The cluster is offline and cannot pull images. To import one, run: {command}")
+    if endpoint is not None and (wanted.publish_address or not wanted.sandbox):
+        print_demo_url(endpoint)
+    return 0
+
+
+@contextlib.contextmanager
+def report_interruption(stop_command: str) -> Iterator[None]:
+    """Report that the cluster keeps running in the background if the user presses Ctrl-C."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        print(
+            f"\nInterrupted. The cluster may still be running. To stop it, run: {stop_command}",
+            file=sys.stderr,
+        )
+        raise
+
+
+def connect_kubectl(data_dir: Path, *, automatically: bool) -> bool:
+    """
+    Make the cluster in a data directory the user's current context, or print the command that adds it.
+
+    Returns:
+        Whether the cluster is now the current context.
+    """
+    from edgekube.machine import user_kubeconfig  # noqa: PLC0415 - each command loads only its own modules
+
+    merge = ("kubeconfig", "--merge", "--data-dir", str(data_dir))
+    if not automatically:
+        print(f"To add this cluster to your kubeconfig, run: {sudo_command_line(*merge)}")
+        return False
+    try:
+        context = user_kubeconfig.use_cluster(ServerPaths(data_dir / "server"))
+    except (OSError, UnicodeError, KubeconfigError) as error:
+        print(
+            f"warning: your kubeconfig could not be changed: {error}\n"
+            "To use this cluster, write its kubeconfig to a new file:\n"
+            f"  {sudo_command_line(*merge)} --into ~/edgekube.yaml\n"
+            "  export KUBECONFIG=~/edgekube.yaml",
+            file=sys.stderr,
+        )
+        return False
+    print(f'kubectl now uses the context "{context.name}" in {context.path}.')
+    if context.previous_context not in {"", context.name}:
+        print(f"To switch back, run: kubectl config use-context {shlex.quote(context.previous_context)}")
+    if context.uid is not None and "KUBECONFIG" not in os.environ:
+        print(
+            "If you have set KUBECONFIG, sudo removed it. In that case, repeat this command with `sudo --preserve-env=KUBECONFIG`."
+        )
+    return True
+
+
+def print_demo_url(endpoint: "DemoEndpoint") -> None:
+    """Print where the user's browser reaches the demo."""
+    if advice := ssh_tunnel_advice(endpoint.address, endpoint.port):
+        print(f"\n{advice}")
+    print(f"\nThe demo is running at {endpoint.url}")
+
+
+def _check_agent_flags(flags: Sequence[str]) -> None:
+    """Raise UsageError for what the agent would refuse, minutes later and in its log."""
+    parser = Parser(prog="edgekube agent", add_help=False)
+    agent.add(parser)
+    try:
+        parser.parse(flags)
+    except UsageError as error:
+        raise UsageError(f"--agent-flag: {error}") from error

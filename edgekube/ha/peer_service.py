@@ -1,0 +1,91 @@
+"""A server's port for the other servers, and its calls to theirs."""
+
+import asyncio
+import socket
+import ssl
+from dataclasses import replace
+from typing import TypeVar
+
+from edgekube.apiserver.base.user import User
+from edgekube.apiserver.serving.connection_limits import ConnectionLimits
+from edgekube.config.listeners import listening_sockets
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.ha.state import peer_tls
+from edgekube.lib.net import tcp_keepalive
+from edgekube.store.etcd.election import ServerIdentity
+from edgekube.store.peers import CONNECT_SECONDS, PeerConnection, PeerMethods, ask_peer
+
+T = TypeVar("T")
+CALL_SECONDS = 30.0
+SILENCE_SECONDS = 30
+MAX_HANDSHAKES = 128
+ACCEPT_RETRY_SECONDS = 0.1
+
+
+class PeerService:
+    """Calls other servers, and serves calls from clients that have a server's certificate."""
+
+    def __init__(self, options: ServerOptions) -> None:
+        self._options, self._tls = options, peer_tls(ServerPaths(options.data_dir))
+        self._limits = ConnectionLimits(MAX_HANDSHAKES)
+
+    async def connect(self, server: ServerIdentity) -> PeerConnection:
+        """Return a new connection to a server; raises StoreUnavailable."""
+        return await PeerConnection.open((server.address, self._options.peer_port), self._tls.context())
+
+    async def ask(self, server: ServerIdentity, method: str, *, argument: object, returns: type[T]) -> T:
+        """Make one call; raises StoreUnavailable."""
+        endpoint = (server.address, self._options.peer_port)
+        return await ask_peer(
+            endpoint,
+            self._tls.context(),
+            method=method,
+            argument=argument,
+            returns=returns,
+            seconds=CALL_SECONDS,
+        )
+
+    async def run(self, methods: PeerMethods) -> None:
+        """Serve `methods` until canceled. Raises OSError if the port is in use."""
+        loop, options = asyncio.get_running_loop(), self._options
+        (listener,) = listening_sockets(
+            replace(options, bind=(options.advertise,), port=options.peer_port, listen_fd=-1)
+        )
+        for option in tcp_keepalive.socket_options(SILENCE_SECONDS):
+            listener.setsockopt(*option)
+        loaded: int | None = None
+        with listener:
+            async with asyncio.TaskGroup() as group:
+                while True:
+                    try:
+                        accepted, peer = await loop.sock_accept(listener)
+                    except OSError:
+                        await asyncio.sleep(ACCEPT_RETRY_SECONDS)
+                        continue
+                    # It is renewed while the server runs.
+                    if loaded != (loaded := self._tls.certificate.stat().st_mtime_ns):
+                        context = self._tls.context(ssl.Purpose.CLIENT_AUTH)
+                    self._limits.accepted(accepted, peer)
+                    group.create_task(
+                        self._serve(accepted, peer[0], context=context, methods=methods),
+                        name=f"peer-{peer[0]}",
+                    )
+
+    async def _serve(
+        self, accepted: socket.socket, host: str, *, context: ssl.SSLContext, methods: PeerMethods
+    ) -> None:
+        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+        try:
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            transport, protocol = await loop.connect_accepted_socket(
+                lambda: asyncio.StreamReaderProtocol(reader),
+                accepted,
+                ssl=context,
+                ssl_handshake_timeout=CONNECT_SECONDS,
+            )
+        except OSError:
+            accepted.close()
+            return
+        self._limits.authenticated(transport, User(host))
+        await PeerConnection(reader, asyncio.StreamWriter(transport, protocol, reader, loop)).run(methods)

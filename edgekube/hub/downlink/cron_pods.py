@@ -1,0 +1,152 @@
+"""Prepares the pod of each CronJob that is pinned to a node, by a dry run: no node runs what admission would refuse."""
+
+import asyncio
+import re
+from datetime import datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from edgekube.api.edge.cron_pods import SCHEDULE_ANNOTATION, CronSchedule
+from edgekube.api.edge.offline_pods import pinned_node, stops_when_cut_off
+from edgekube.api.errors import StatusError
+from edgekube.api.helpers.node_affinity import matches_node
+from edgekube.api.kinds.batch_v1 import CRON_JOBS
+from edgekube.api.kinds.core_v1 import NODES, PODS
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import batch_v1, core_v1, meta_v1
+from edgekube.client.base import ApiRequest
+from edgekube.client.typed import Client
+from edgekube.control.index import Index, node_of
+from edgekube.control.informer import Informers
+from edgekube.control.object_cache import ObjectCache
+from edgekube.control.reconcile import Controller
+
+ADMIT_SECONDS, REFUSED_SECONDS = 900.0, 60.0
+"""Until admission is asked again."""
+FIRST_ROUND_SECONDS, POLL_SECONDS = 2.0, 0.05
+"""How long nodes wait for these pods at the hub's start: a webhook may need those nodes."""
+MAX_PER_NODE, MAX_PER_NAMESPACE, MAX_POD_BYTES = 48, 32, 32 << 10
+"""On one node; no namespace has all places."""
+
+
+def draft(owner: batch_v1.CronJob) -> core_v1.Pod | None:
+    """Return the pod to admit; None if a node cannot run the CronJob by itself."""
+    job = owner.spec.job_template.spec
+    if job is None or job.suspend or owner.metadata.deletion_timestamp or "@every" in owner.spec.schedule:
+        return None
+    meta, spec = job.template.metadata or meta_v1.ObjectMeta(), job.template.spec
+    is_one_pod = {job.parallelism, job.completions} <= {None, 1} and job.completion_mode != "Indexed"
+    needs_server = (
+        spec.resource_claims or spec.scheduling_gates or any(each.ephemeral for each in spec.volumes)
+    )
+    deadline = min(filter(None, (job.active_deadline_seconds, spec.active_deadline_seconds)), default=None)
+    pod = core_v1.Pod(
+        metadata=meta_v1.ObjectMeta(
+            generate_name=f"{owner.metadata.name}-", labels=meta.labels, annotations=meta.annotations
+        ),
+        spec=replace(spec, node_name=pinned_node(spec), active_deadline_seconds=deadline),
+    )
+    return (
+        pod
+        if pod.spec.node_name and is_one_pod and not needs_server and not stops_when_cut_off(pod)
+        else None
+    )
+
+
+def schedule_of(owner: batch_v1.CronJob) -> CronSchedule:
+    """Return what the node is told of a CronJob."""
+    spec, job, offset = owner.spec, owner.spec.job_template.spec, datetime.now().astimezone().utcoffset()
+    return CronSchedule(
+        schedule=spec.schedule,
+        time_zone=spec.time_zone,
+        utc_offset_seconds=int(offset.total_seconds()) if offset else 0,
+        suspend=bool(spec.suspend),
+        concurrency_policy=spec.concurrency_policy,
+        starting_deadline_seconds=spec.starting_deadline_seconds,
+        backoff_limit=6 if job is None or job.backoff_limit is None else job.backoff_limit,
+    )
+
+
+class CronPods:
+    """Fills `pods`. Keys are those of CronJobs."""
+
+    def __init__(self, client: Client, informers: Informers) -> None:
+        self.pods: ObjectCache[core_v1.Pod] = ObjectCache()
+        self._on_node, self._nodes = Index(self.pods, node_of), informers.of(NODES)
+        self._client, self._cron_jobs, self._version = client, informers.of(CRON_JOBS), 0
+        self.controller: Controller[Key] = Controller("hub-cron-pods", self, workers=2)
+        self.controller.wait_for(self._nodes)
+        self._cron_jobs.subscribe(self._changed)
+
+    async def announce_synced(self) -> None:
+        """Set `pods.synced`: a node that resynced before would drop its pods and their Secrets, and get them again."""
+        await self._cron_jobs.synced.wait()
+        wanted = sum(draft(each) is not None for each in self._cron_jobs)
+        for _ in range(round(FIRST_ROUND_SECONDS / POLL_SECONDS)):
+            if len(self.pods) < wanted:
+                await asyncio.sleep(POLL_SECONDS)
+        self.pods.synced.set()
+
+    async def reconcile(self, key: Key) -> float | None:
+        """Have one pod admitted."""
+        owner = self._cron_jobs.get(key)
+        if owner is None or (wanted := draft(owner)) is None:
+            self.pods.delete(key)
+            return None
+        if (pod := await self._admit(key, wanted)) is None:
+            self.pods.delete(key)
+            return REFUSED_SECONDS
+        self._version += 1
+        meta = meta_v1.ObjectMeta(
+            name=key.name,
+            namespace=key.namespace,
+            uid=owner.metadata.uid,
+            resource_version=str(self._version),
+            labels=pod.metadata.labels,
+            annotations={
+                **pod.metadata.annotations,
+                SCHEDULE_ANNOTATION: msgspec.json.encode(schedule_of(owner)).decode(),
+            },
+        )
+        self.pods.set(core_v1.Pod(metadata=meta, spec=pod.spec))
+        return ADMIT_SECONDS
+
+    async def _admit(self, key: Key, pod: core_v1.Pod) -> core_v1.Pod | None:
+        body, node = msgspec.json.encode(pod), self._nodes.get(Key("", pod.spec.node_name))
+        # Whoever joins may have any free name: the other labels count, too.
+        if node is None or not matches_node(pod.spec, node.metadata.name, node.metadata.labels):
+            return None
+        others = [
+            each.metadata.namespace for each in self._on_node.of(pod.spec.node_name) if key_of(each) != key
+        ]
+        if (
+            len(others) >= MAX_PER_NODE
+            or others.count(key.namespace) >= MAX_PER_NAMESPACE
+            or len(body) > MAX_POD_BYTES
+        ):
+            return None
+        request = ApiRequest(
+            verb="create", resource=PODS, namespace=key.namespace, query={"dryRun": "All"}, body=body
+        )
+        try:
+            raw = await self._client.transport.do(request)
+        except StatusError as error:
+            if error.code >= 500:
+                raise
+            return None
+        # The random name of the token's volume would have the pod sent again each time.
+        return msgspec.json.decode(
+            re.sub(rb'"kube-api-access-\w{5}"', b'"kube-api-access-cron"', raw), type=core_v1.Pod
+        )
+
+    def _changed(self, old: batch_v1.CronJob | None, new: batch_v1.CronJob | None) -> None:
+        is_status_only = (
+            old
+            and new
+            and old.spec == new.spec
+            and old.status != new.status
+            and old.metadata.uid == new.metadata.uid
+        )
+        if (owner := new or old) and not is_status_only:
+            self.controller.queue.add(key_of(owner))

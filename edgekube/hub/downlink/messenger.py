@@ -1,0 +1,45 @@
+"""Queues the messages for a node that do not contain objects: notices, replies and confirmations."""
+
+from collections.abc import Iterable
+
+from edgekube.hub.downlink.sender import Downlink
+from edgekube.hub.sessions.registry import NodeSessions
+from edgekube.transport.wire import MessageKind, Reply
+
+
+class NodeMessenger:
+    """Adds messages to a node's session. `Downlink` sends them after any objects that are due."""
+
+    def __init__(self, sessions: NodeSessions, downlink: Downlink) -> None:
+        self._sessions = sessions
+        self._downlink = downlink
+
+    def notify(self, node: str, message: tuple[MessageKind, object]) -> None:
+        """Send a message with an empty body to a node, which may be connected to the hub of another cell."""
+        self._sessions.elsewhere.notify(node, message[0])
+        self.send(node, message)
+
+    def send(self, node: str, message: tuple[MessageKind, object]) -> None:
+        """Send a message to a node that has a session with this hub, unless an equal message is waiting."""
+        session = self._sessions.get(node)
+        if session is None:
+            return
+        # The first message does not count as waiting, because the downlink may already be publishing it.
+        if message not in session.pending_replies[1:]:
+            session.pending_replies.append(message)
+        self._downlink.send_now(node)
+
+    def reply(self, node: str, reply: Reply, *, epoch: str) -> None:
+        """Answer a request that was sent in `epoch`, unless the agent has restarted and reuses its IDs."""
+        session = self._sessions.get_or_create(node)
+        if session.receiver.epoch == epoch:
+            session.pending_replies.append((MessageKind.REPLY, reply))
+            self._downlink.send_now(node)
+
+    def mark_written(self, node: str, seqs: Iterable[int]) -> None:
+        """Confirm the reports with these sequence numbers, so that the node stops repeating them."""
+        session = self._sessions.get(node)
+        written = set(seqs)
+        if session is not None and written:
+            session.written_seqs |= written
+            self._downlink.send_soon(node)

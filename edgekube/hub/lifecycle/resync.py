@@ -1,0 +1,43 @@
+"""Applies the messages of nodes and changes of Node objects to the state machine in `resync_state`."""
+
+from edgekube.api.types import core_v1
+from edgekube.hub.downlink.sender import Downlink
+from edgekube.hub.sessions import resync_state
+from edgekube.hub.sessions.registry import NodeSessions
+from edgekube.hub.uplink.acknowledgment import MarkWritten
+from edgekube.transport.wire import Ack, Envelope, Resync, UsedServices
+
+
+class ResyncHandler:
+    """Records which objects each node has and needs. `Downlink` then sends the difference."""
+
+    def __init__(self, sessions: NodeSessions, downlink: Downlink, *, mark_written: MarkWritten) -> None:
+        self._sessions = sessions
+        self._downlink = downlink
+        self._mark_written = mark_written
+
+    def resync_received(self, node: str, _envelope: Envelope, request: Resync) -> None:
+        """Schedule a snapshot for a node."""
+        session = self._sessions.get_or_create(node)
+        session.sync = resync_state.resync_requested(session.sync, request)
+        self._downlink.set_used(node, request.used)
+        self._downlink.send_now(node)
+
+    def ack_received(self, node: str, _envelope: Envelope, ack: Ack) -> None:
+        """Record an acknowledgment, unless it belongs to an earlier epoch of the hub."""
+        session = self._sessions.get_or_create(node)
+        if ack.epoch == session.sender.epoch:
+            session.sync = resync_state.ack_received(session.sync, ack.node_seq)
+
+    def used_services_received(self, node: str, envelope: Envelope, used: UsedServices) -> None:
+        """Record the Services whose endpoints a node needs, and confirm the message."""
+        self._downlink.set_used(node, used)
+        self._mark_written(node, (envelope.seq,))
+
+    def node_changed(self, old: core_v1.Node | None, new: core_v1.Node | None) -> None:
+        """End the session of a deleted Node, or answer a request that was waiting for a new Node."""
+        if new is None and old is not None:
+            self._sessions.remove(old.metadata.name)
+            self._downlink.set_used(old.metadata.name, UsedServices(()))
+        elif old is None and new is not None:
+            self._downlink.send_now(new.metadata.name)

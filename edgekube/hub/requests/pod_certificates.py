@@ -1,0 +1,109 @@
+"""
+Makes the PodCertificateRequests of nodes' pods, and tells nodes what signers answered (KEP-4317).
+
+A node brings only a key. All that a signer goes by is taken from the pod, and each source of a volume has one request
+at a time; so nodes need no rights to that resource.
+"""
+
+import asyncio
+from hashlib import blake2b
+
+import msgspec
+
+from edgekube.api.errors import Forbidden, ServiceUnavailable
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.kinds.certificates_v1 import POD_CERTIFICATE_REQUESTS
+from edgekube.api.kinds.core_v1 import NODES, PODS, SERVICE_ACCOUNTS
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.api.types.certificates_v1 import PodCertificateRequest, PodCertificateRequestSpec
+from edgekube.client.typed import Client
+from edgekube.control.informer import Informers
+from edgekube.control.writer import ObjectWriter
+from edgekube.lib.clock import Clock, parse_time
+from edgekube.lib.formats.decoding import decode_msgpack
+from edgekube.lib.pod_pki import read_certificates
+from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
+from edgekube.transport.wire import PodCertificate, PodCertificateOrder
+
+REQUESTS_PER_SECOND, REQUEST_BURST = 0.2, 256
+"""New requests of one node: each is written to flash, and signed."""
+SOONEST_REFRESH_SECONDS = 300.0
+"""Even if the clocks of server and signer disagree."""
+
+
+class PodCertificateHandler:
+    """Answers nodes' orders of certificates."""
+
+    def __init__(self, client: Client, informers: Informers, *, clock: Clock) -> None:
+        self._client, self._clock = client, clock
+        self._pods = informers.of(PODS)
+        self._writer = ObjectWriter(client, informers.of(POD_CERTIFICATE_REQUESTS))
+        self._budgets = SourceBuckets(TokenBucket(REQUESTS_PER_SECOND, REQUEST_BURST))
+
+    async def handle(self, node: str, body: bytes) -> bytes:
+        """Return the PodCertificate for a PodCertificateOrder; raises StatusError, also while its signer has not answered."""
+        order = decode_msgpack(body, PodCertificateOrder)
+        pod = self._pods.get(Key(order.namespace, order.pod))
+        if pod is None or pod.spec.node_name != node or (source := _source(pod, order)) is None:
+            raise Forbidden(f'node "{node}" can only request the certificates that its pods mount')
+        request = await self._writer.get_live(Key(order.namespace, _name(order)))
+        if request is None or request.spec.stub_pkcs10_request != order.stub:
+            if not self._budgets.take(node, asyncio.get_running_loop().time()):
+                raise Forbidden(f'node "{node}" requests certificates too often')
+            if request is not None:
+                await self._writer.delete(request)
+            request = await self._writer.create(await self._request(order, pod, source=source))
+        return msgspec.msgpack.encode(_certificate(request, self._clock()))
+
+    async def _request(
+        self, order: PodCertificateOrder, pod: core_v1.Pod, *, source: core_v1.PodCertificateProjection
+    ) -> PodCertificateRequest:
+        node = await self._client.get(NODES, Key("", pod.spec.node_name))
+        account = await self._client.get(
+            SERVICE_ACCOUNTS, Key(order.namespace, pod.spec.service_account_name)
+        )
+        owner = meta_v1.OwnerReference(api_version="v1", kind="Pod", name=order.pod, uid=order.uid)
+        return PodCertificateRequest(
+            metadata=meta_v1.ObjectMeta(name=_name(order), namespace=order.namespace, owner_references=(owner,)),
+            spec=PodCertificateRequestSpec(
+                signer_name=source.signer_name, max_expiration_seconds=source.max_expiration_seconds,
+                unverified_user_annotations=source.user_annotations, stub_pkcs10_request=order.stub,
+                pod_name=order.pod, pod_uid=order.uid, node_name=node.metadata.name, node_uid=node.metadata.uid,
+                service_account_name=account.metadata.name, service_account_uid=account.metadata.uid,
+            ),
+        )  # fmt: skip
+
+
+def _source(pod: core_v1.Pod, order: PodCertificateOrder) -> core_v1.PodCertificateProjection | None:
+    """Return what an order is for. A mirror pod, which its node wrote, has no ServiceAccount."""
+    if (
+        pod.metadata.uid != order.uid
+        or pod.status.phase in TERMINAL_PHASES
+        or not pod.spec.service_account_name
+    ):
+        return None
+    for volume in pod.spec.volumes:
+        if (
+            volume.name == order.volume
+            and volume.projected
+            and 0 <= order.source < len(volume.projected.sources)
+        ):
+            return volume.projected.sources[order.source].pod_certificate
+    return None
+
+
+def _name(order: PodCertificateOrder) -> str:
+    digest = blake2b(f"{order.uid}/{order.volume}/{order.source}".encode(), digest_size=8).hexdigest()
+    return f"{order.pod[:128].rstrip('.')}-{digest}"
+
+
+def _certificate(request: PodCertificateRequest, now: float) -> PodCertificate:
+    status, about = request.status, f"PodCertificateRequest {request.metadata.name}"
+    if not status.conditions:
+        raise ServiceUnavailable(f"{about} waits for the signer {request.spec.signer_name}")
+    if (verdict := status.conditions[0]).type != "Issued":
+        raise Forbidden(f"{about}: {verdict.type}: {verdict.reason}: {verdict.message}"[:1024])
+    left = parse_time(status.begin_refresh_at) - max(now, parse_time(status.not_before))
+    chain = "".join(each.pem for each in read_certificates(status.certificate_chain))
+    return PodCertificate(chain, max(left, SOONEST_REFRESH_SECONDS))

@@ -1,0 +1,90 @@
+"""Renews the Leases of connected nodes on their behalf, so that heartbeats cost no traffic."""
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Sequence
+
+from edgekube.api.errors import AlreadyExists, NotFound, StatusError
+from edgekube.api.helpers.conditions import has_condition
+from edgekube.api.kinds import coordination_v1 as coordination
+from edgekube.api.kinds import core_v1 as core
+from edgekube.api.resource import Key
+from edgekube.api.types import coordination_v1, core_v1, meta_v1
+from edgekube.client.base import Unreachable
+from edgekube.control.informer import Informers
+from edgekube.hub.node_clients import NodeClients
+from edgekube.lib.clock import Clock, format_micro_time
+from edgekube.lib.rate_limit import TokenBucket
+
+log = logging.getLogger(__name__)
+
+NAMESPACE = "kube-node-lease"
+LEASE_SECONDS = 40
+"""Seconds a Lease is good for (Kubernetes' default), four rounds; longer where it is not renewed in each."""
+RENEWED_PER_ROUND = 50
+"""In larger fleets nodes take turns: who is there is known from connections, and Leases only show it."""
+
+
+class NodeLeases:
+    """Renews one Lease for each node."""
+
+    def __init__(self, clients: NodeClients, informers: Informers, *, clock: Clock = time.time) -> None:
+        self._clients, self._clock = clients, clock
+        self._nodes = informers.of(core.NODES)
+        self._round, self._rounds = 0, 1
+        self._arrivals = TokenBucket(RENEWED_PER_ROUND / 10, 2 * RENEWED_PER_ROUND)
+
+    async def renew_on_arrival(self, name: str) -> None:
+        """Renew the Lease of a node that has connected; of a whole fleet most wait for their turn."""
+        await self._nodes.synced.wait()
+        node = self._nodes.get(Key("", name))
+        if node is None:
+            return
+        # Of a node that counts as lost, the node controller waits for it.
+        is_ready = has_condition(node.status.conditions, "Ready")
+        if not is_ready or self._arrivals.take(asyncio.get_running_loop().time()):
+            await self.renew(name)
+
+    async def renew_some(self, connected: Sequence[str]) -> None:
+        """Renew the Leases of those nodes whose turn it is."""
+        self._round, self._rounds = self._round + 1, math.ceil(len(self._nodes) / RENEWED_PER_ROUND) or 1
+        async with asyncio.TaskGroup() as group:
+            for name in connected:
+                if (hash(name) + self._round) % self._rounds == 0:
+                    group.create_task(self.renew(name), name=f"hub-lease-{name}")
+
+    async def renew(self, name: str) -> None:
+        """Renew a node's Lease, made at need; a failure is logged: the next renewal comes soon."""
+        node = self._nodes.get(Key("", name))
+        if node is None:
+            return
+        key, now = Key(NAMESPACE, name), format_micro_time(self._clock())
+        try:
+            await self._clients(name).patch(
+                coordination.LEASES,
+                key,
+                {"spec": {"renewTime": now, "leaseDurationSeconds": LEASE_SECONDS * self._rounds}},
+            )
+        except NotFound:
+            await self._create(key, node, now)
+        except (StatusError, Unreachable) as error:
+            log.warning("lease of %s: %s", name, error)
+
+    async def _create(self, key: Key, node: core_v1.Node, now: str) -> None:
+        owner = meta_v1.OwnerReference(
+            api_version="v1", kind="Node", name=node.metadata.name, uid=node.metadata.uid
+        )
+        lease = coordination_v1.Lease(
+            metadata=meta_v1.ObjectMeta(name=key.name, namespace=key.namespace, owner_references=(owner,)),
+            spec=coordination_v1.LeaseSpec(
+                holder_identity=key.name, lease_duration_seconds=LEASE_SECONDS * self._rounds, renew_time=now
+            ),
+        )
+        try:
+            await self._clients(key.name).create(coordination.LEASES, lease)
+        except AlreadyExists:
+            return
+        except (StatusError, Unreachable) as error:
+            log.warning("lease of %s: %s", key.name, error)

@@ -1,0 +1,153 @@
+"""HAProxy as a child process, and its files."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import shutil
+import signal
+from asyncio.subprocess import DEVNULL, Process
+from dataclasses import replace
+from pathlib import Path
+
+from edgekube.ingress.controller import IngressFailed
+from edgekube.ingress.haproxy import ProxyOptions, certificate_list, render, server_commands, servers_of
+from edgekube.ingress.plan import RoutingTable
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.debian_packages import install_command
+from edgekube.lib.filesystem.files import private_folder, write_atomic, write_changed
+from edgekube.lib.process.children import die_with_parent
+from edgekube.lib.process.programs import run_program
+
+log = logging.getLogger(__name__)
+
+PROGRAM = "haproxy"
+CONFIG = "haproxy.cfg"
+NOT_INSTALLED = f"haproxy is not installed. Run: {install_command('haproxy')}"
+RELOAD_SECONDS = 30.0
+WORKERS = 8
+"""A worker outlives a reload until its last connection ends. Beyond so many the oldest is ended: each takes megabytes."""
+
+
+class HaProxy:
+    """HAProxy in master-worker mode; servers change by its admin socket, all else by a reload that drops no connection."""
+
+    def __init__(self, options: ProxyOptions) -> None:
+        self._options = options
+        self._configured = asyncio.Event()
+        self._served: RoutingTable | None = None
+        """What the newest worker has; None: unknown."""
+        self._draining: set[str] = set()
+        """Servers that are disabled, and are deleted once they have no connections."""
+        self._restarts = Backoff[str](first=2.0, limit=60.0)
+        self._process: Process | None = None
+        self._checked: RoutingTable | None = None
+        """The last table that HAProxy accepted."""
+
+    async def run(self) -> None:
+        """Run it once there is a configuration, again when it dies; until cancelled."""
+        await self._configured.wait()
+        while True:
+            self._process = await asyncio.create_subprocess_exec(
+                PROGRAM, "-W", "-f", str(self._options.directory / CONFIG), stdin=DEVNULL, preexec_fn=die_with_parent(os.getpid()),
+            )  # fmt: skip
+            try:
+                code = await self._process.wait()
+            finally:
+                if self._process.returncode is None:
+                    self._process.terminate()
+                    await self._process.wait()
+            log.error("haproxy exited with code %d", code)
+            await asyncio.sleep(self._restarts.next(""))
+
+    async def check(self, table: RoutingTable) -> str:
+        """Have HAProxy read the table's configuration, beside the one in use; return its errors."""
+        if shutil.which(PROGRAM) is None:
+            raise IngressFailed(NOT_INSTALLED)
+        self._checked = None
+        trial = replace(self._options, directory=self._options.directory / "trial")
+        await asyncio.to_thread(_write, table, trial)
+        exit_code, out, err = await run_program(PROGRAM, "-c", "-f", str(trial.directory / CONFIG))
+        if exit_code:
+            return (err or out).decode(errors="replace").strip() or "no reason given"
+        self._checked = replace(table, problems=())
+        return ""
+
+    async def serve(self, table: RoutingTable) -> None:
+        """Write the configuration and have it taken up; raises IngressFailed, and goes on with the old one."""
+        if replace(table, problems=()) != self._checked and (error := await self.check(table)):
+            raise IngressFailed(error)
+        before, self._served = self._served, None
+        self._options = replace(self._options, generation=self._options.generation + 1)
+        await asyncio.to_thread(_write, table, self._options)
+        if before is None or not await self._change_servers(before, table):
+            await self._reload()
+        self._served = table
+        self._restarts.forget("")
+
+    async def _change_servers(self, old: RoutingTable, new: RoutingTable) -> bool:
+        """Make the running worker serve `new`; False if that takes a reload."""
+        commands = server_commands(old, new, draining=self._draining)
+        if commands is None:
+            return False
+        for command in commands:
+            if (answer := await self._ask(command)) not in {"", "New server registered."}:
+                log.warning("haproxy: %s: %s", command, answer)
+                return False
+        gone = self._draining.union(servers_of(old)).difference(servers_of(new))
+        self._draining = {name for name in gone if await self._ask(f"del server {name}") != "Server deleted."}
+        return True
+
+    async def _reload(self) -> None:
+        """Return when a worker has the new configuration: until then the master may miss another signal."""
+        if self._process is not None and self._process.returncode is None:
+            _end_oldest_workers(self._process.pid)
+            self._process.send_signal(signal.SIGUSR2)
+        self._configured.set()
+        self._draining.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RELOAD_SECONDS):
+                while self._process is None or self._process.returncode is None:
+                    if (
+                        f"description: {self._options.generation}"
+                        in (await self._ask("show info")).splitlines()
+                    ):
+                        return
+                    await asyncio.sleep(0.1)
+        places = f"{self._options.http} or {self._options.https}"
+        raise IngressFailed(
+            f"HAProxy does not take up its configuration: another program may listen on {places} (ss -ltnp)"
+        )
+
+    async def _ask(self, command: str) -> str:
+        """Return the answer of the admin socket (management.txt, 9.3), or why there is none."""
+        try:
+            async with asyncio.timeout(RELOAD_SECONDS):
+                reader, writer = await asyncio.open_unix_connection(
+                    str(self._options.directory / "admin.sock")
+                )
+                with contextlib.closing(writer):
+                    writer.write(f"{command}\n".encode())
+                    return (await reader.read()).decode(errors="replace").strip()
+        except OSError as error:
+            return f"no answer: {error}"
+
+
+def _end_oldest_workers(master: int) -> None:
+    with contextlib.suppress(OSError):
+        for pid in Path(f"/proc/{master}/task/{master}/children").read_text().split()[:-WORKERS]:
+            os.kill(int(pid), signal.SIGTERM)
+
+
+def _write(table: RoutingTable, options: ProxyOptions) -> None:
+    """Write the certificates, their list, and the configuration."""
+    folder = options.directory / "certificates"
+    private_folder(options.directory)
+    private_folder(folder)
+    for name, (pem, _hosts) in table.certificates.items():
+        write_changed(folder / f"{name}.pem", pem, mode=0o600)
+    for path in folder.glob("*.pem"):
+        if path.stem not in table.certificates:
+            path.unlink()
+    write_atomic(options.directory / "certificates.list", certificate_list(table, options).encode())
+    write_atomic(options.directory / CONFIG, render(table, options).encode())

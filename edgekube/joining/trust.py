@@ -1,0 +1,91 @@
+"""
+Checks that a machine joins, and stays in, only the cluster that its owner named.
+
+A server can run anything as root on its nodes, so a node must know which cluster to trust before it joins.
+A cluster is identified by the hash of its server CA, which is part of every join token.
+A machine stores the CA certificate when it joins. A later token or `--server` that names another cluster is
+reported, because the stored membership would otherwise win silently.
+
+The running agent imports this module, so it must not import `cryptography`, which costs 19 MB of memory.
+"""
+
+import hashlib
+import socket
+import ssl
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from edgekube.board.base import PreflightFailure
+from edgekube.config.options import API_PORT
+from edgekube.lib.net.tls import ignore_dates
+from edgekube.security.join_tokens import JoinToken
+
+PROBE_TIMEOUT_SECONDS = 3.0
+TOKEN_REQUIRED = (
+    "a node needs a join token to verify its server. "  # noqa: S105 - This is a message, not a secret.
+    "Create one on the server with `sudo edgekube token create`, and pass it with --token-file FILE. "
+    "To trust whichever server answers instead, which gives that server root on this machine, pass --insecure-join"
+)
+
+
+def stored_ca_hash(certificate: Path) -> str:
+    """Return the SHA-256 hash of a PEM certificate file as a token contains it, or "" if the file is unreadable."""
+    try:
+        return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate.read_text())).hexdigest()
+    except (OSError, ValueError):
+        return ""
+
+
+def token_mismatch(token: JoinToken, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
+    """Return a fatal failure if a token is for another cluster than the one that this machine belongs to.
+
+    Args:
+        token: The token that the owner provided.
+        certificate: The server CA certificate that the machine stored when it joined or created its cluster.
+        data_dir: The data directory that contains `certificate`. The remedy names it.
+    """
+    stored = stored_ca_hash(certificate)
+    if stored in {"", token.authority}:
+        return None
+    return PreflightFailure(
+        f"the join token is for the cluster with the CA hash {token.authority[:12]}, "
+        f"but this machine belongs to the cluster with the CA hash {stored[:12]}",
+        f"{_how_to_leave(data_dir)} To stay in the current cluster, omit the token. "
+        "`sudo edgekube install --unset token-file` removes a stored one.",
+        fatal=True,
+        reason="TokenForAnotherCluster",
+    )
+
+
+def server_mismatch(url: str, certificate: Path, *, data_dir: Path) -> PreflightFailure | None:
+    """Connect to a server, and return a warning if it does not belong to this machine's cluster.
+
+    The result is only a warning, because another machine may have taken over the address of a server that moved.
+    It is None if the server is unreachable or if `url` is not an HTTPS URL. Nothing but a TLS handshake is sent.
+    The other arguments are those of `token_mismatch`.
+    """
+    try:
+        parts = urlsplit(url)
+        if parts.scheme != "https":
+            return None
+        context = ignore_dates(ssl.create_default_context(cafile=certificate))
+        context.check_hostname = False
+        address = (parts.hostname, parts.port or API_PORT)
+        with socket.create_connection(address, PROBE_TIMEOUT_SECONDS) as connection:
+            context.wrap_socket(connection).close()
+    except ssl.SSLCertVerificationError:
+        return PreflightFailure(
+            f"--server {url} is not a server of the cluster that this machine belongs to",
+            f"{_how_to_leave(data_dir)} To stay in the current cluster, set --server to one of its servers.",
+            reason="ServerOfAnotherCluster",
+        )
+    except (OSError, ValueError):
+        return None
+    return None
+
+
+def _how_to_leave(data_dir: Path) -> str:
+    return (
+        "To change clusters, run `sudo edgekube uninstall`, which deletes this machine's pods and data, "
+        f"and install again. If you started this process by hand, stop it and delete {data_dir} instead."
+    )

@@ -1,0 +1,224 @@
+"""Demo for `edgekube up --demo` and `edgekube lab up --demo`: a Deployment of two web servers and a Service."""
+
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from edgekube.client import kubeconfig
+from edgekube.config.options import UpOptions
+from edgekube.config.paths import ServerPaths
+from edgekube.lib.architecture import goarch
+from edgekube.lib.net.hosts import socket_family, url_host
+from edgekube.machine import sandbox
+from edgekube.machine.up import Api, Say, UpError, agent_paths
+
+if TYPE_CHECKING:
+    from edgekube.lab import Lab
+
+IMAGE = "localhost/edgekube-demo:1"
+NAME = "demo"
+PORT = 8080
+NODE_PORT = 30080
+"""The Service's node port, unless that port is in use."""
+FALLBACK_NODE_PORTS = range(30180, 30280)
+SCRIPT = """
+mkdir -p /www && echo "Hello from ${POD_NAME:-$(hostname)}${NODE_NAME:+ on $NODE_NAME}" > /www/index.html
+[ -e /proc/net/if_inet6 ] && all='[::]:'
+exec httpd -f -p ${all}8080 -h /www
+"""
+APPLETS = (
+    "sh httpd wget nc nslookup cat echo ls mkdir rm touch tar env hostname ps kill id sleep date tail head grep seq "
+    "tty stty true false test dd"
+)
+READY = 180.0
+"""Seconds the demo may take to become ready."""
+_FETCH = """
+import sys, urllib.request
+without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+print(without_proxy.open(sys.argv[1], timeout=5).read().decode(), end="")
+"""
+
+Enter = Callable[[Sequence[str]], Sequence[str]]
+"""Wraps a command so that it runs on a particular machine."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DemoEndpoint:
+    """The IP address and the port at which the demo's Service responds."""
+
+    address: str
+    port: int
+
+    @property
+    def url(self) -> str:
+        """The URL of the demo's page."""
+        return f"http://{url_host(self.address)}:{self.port}/"
+
+
+def run(options: UpOptions, say: Say) -> DemoEndpoint:
+    """Deploy the demo on a cluster of one machine, and wait until it responds. Raises UpError."""
+    api = Api(kubeconfig.load((ServerPaths(options.data_dir / "server").kubeconfig,)))
+    place_image(agent_paths(options).root / "images")
+    address = options.publish_address if options.sandbox else options.address
+    endpoint = _deploy(api, say, host_address=address, node_address=options.node_addresses[0])
+    enter: Enter = list
+    if not address:
+        machine = sandbox.find(options.run_dir, options.name)
+        if machine is None:
+            raise UpError("the cluster has stopped")
+        enter = partial(sandbox.enter, machine)
+    say(f"Service {NAME} responds: {_fetch(endpoint.url, enter)}")
+    return endpoint
+
+
+def run_in_lab(lab: "Lab", say: Say) -> DemoEndpoint:
+    """Deploy the demo on a lab whose nodes have the image, and wait until it responds. Raises UpError."""
+    address = lab.options.publish_address
+    endpoint = _deploy(lab.api(), say, host_address=address, node_address=lab.address(lab.names[0]))
+    enter: Enter = list if address else partial(lab.command, lab.node_lan_client)
+    say(f"Service {NAME} responds: {_fetch(endpoint.url, enter)}")
+    return endpoint
+
+
+def _deploy(api: Api, say: Say, *, host_address: str, node_address: str) -> DemoEndpoint:
+    """Apply the manifests. `host_address` is where the host reaches node ports, or empty if it cannot."""
+    services = api.json("GET", "/api/v1/services")["items"]
+    port = _choose_node_port(services, host_address)
+    exposed = service()
+    exposed["spec"]["type"] = "NodePort"
+    exposed["spec"]["ports"][0]["nodePort"] = port
+    workload = deployment()
+    # A pod with a memory limit cannot run on Raspberry Pi OS until the memory cgroup is enabled.
+    del workload["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]
+    apply(api, "/apis/apps/v1/namespaces/default/deployments", workload)
+    apply(api, "/api/v1/namespaces/default/services", exposed)
+    wait(api, say)
+    return DemoEndpoint(address=host_address or node_address, port=port)
+
+
+def _choose_node_port(services: Sequence[dict[str, Any]], host_address: str) -> int:
+    """Return the demo's current node port, or else the first one that neither a Service nor the host uses."""
+    taken = set()
+    for each in services:
+        ports = [port["nodePort"] for port in each["spec"].get("ports", ()) if port.get("nodePort")]
+        if ports and (each["metadata"]["namespace"], each["metadata"]["name"]) == ("default", NAME):
+            return int(ports[0])
+        taken.update(ports)
+    for port in (NODE_PORT, *FALLBACK_NODE_PORTS):
+        if port not in taken and not (host_address and _is_in_use(host_address, port)):
+            return port
+    raise UpError(f"the demo needs a free port, but {NODE_PORT} and all of its alternatives are in use")
+
+
+def _is_in_use(address: str, port: int) -> bool:
+    try:
+        socket.create_server((address, port), family=socket_family(address)).close()
+    except OSError:
+        return True
+    return False
+
+
+def place_image(folder: Path) -> None:
+    """Put the image's archive where the agent loads images from; the same bytes every time."""
+    from edgekube.runtime.image_archive import write_archive  # noqa: PLC0415 - only the demo builds images
+
+    busybox = shutil.which("busybox") or "/bin/busybox"
+    if not Path(busybox).exists():
+        raise UpError("busybox is missing; apt-get install busybox-static")
+    applets = APPLETS.split()
+    folder.mkdir(parents=True, exist_ok=True)
+    write_archive(
+        folder / "edgekube-demo.tar",
+        IMAGE,
+        binary=Path(busybox),
+        applets=applets,
+        command=("sh", "-c", SCRIPT),
+        architecture=goarch(),
+    )
+
+
+def apply(api: Api, collection: str, manifest: dict[str, Any]) -> None:
+    """Create or update an object with server-side apply. `collection` is the URL path of its resource."""
+    path = f"{collection}/{manifest['metadata']['name']}?fieldManager=edgekube-demo&force=true"
+    api.json("PATCH", path, manifest, content_type="application/apply-patch+yaml")
+
+
+def wait(api: Api, say: Say) -> None:
+    """Wait until both replicas are ready."""
+    deadline, said = time.monotonic() + READY, -1
+    while time.monotonic() < deadline:
+        ready = (
+            api.json("GET", f"/apis/apps/v1/namespaces/default/deployments/{NAME}")
+            .get("status", {})
+            .get("readyReplicas", 0)
+        )
+        if ready != said:
+            say(f"Deployment {NAME}: {ready}/2 Ready")
+            said = ready
+        if ready == 2:
+            return
+        time.sleep(0.1)
+    raise UpError(
+        f"Deployment {NAME} is not ready after {READY:.0f} seconds. To see why, run: edgekube status"
+    )
+
+
+def _fetch(url: str, enter: Enter) -> str:
+    """Return the page at a URL, retrying while the Service's endpoints reach the node. Raises UpError."""
+    command = enter([sys.executable, "-I", "-c", _FETCH, url])
+    deadline = time.monotonic() + READY
+    while True:
+        result = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command
+        if result.returncode == 0:
+            return result.stdout.strip()
+        if time.monotonic() > deadline:
+            reason = result.stderr.strip().rpartition("\n")[2]
+            raise UpError(
+                f"{url} does not respond: {reason}\nTo see why, run: kubectl describe service {NAME}"
+            )
+        time.sleep(0.1)
+
+
+def deployment() -> dict[str, Any]:
+    """Return the demo's Deployment."""
+    container = {
+        "name": "web",
+        "image": IMAGE,
+        "ports": [{"name": "http", "containerPort": PORT}],
+        "env": [
+            {"name": "POD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}},
+            {"name": "NODE_NAME", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
+        ],
+        "readinessProbe": {"httpGet": {"path": "/", "port": "http"}, "periodSeconds": 1},
+        "resources": {"requests": {"cpu": "10m", "memory": "8Mi"}, "limits": {"memory": "32Mi"}},
+    }
+    return {
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": NAME, "labels": {"app": NAME}},
+        "spec": {
+            "replicas": 2,
+            "selector": {"matchLabels": {"app": NAME}},
+            "template": {
+                "metadata": {"labels": {"app": NAME}},
+                "spec": {"terminationGracePeriodSeconds": 2, "containers": [container]},
+            },
+        },
+    }
+
+
+def service() -> dict[str, Any]:
+    """Return the demo's Service."""
+    return {
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"name": NAME, "labels": {"app": NAME}},
+        "spec": {"selector": {"app": NAME}, "ports": [{"name": "http", "port": 80, "targetPort": "http"}]},
+    }

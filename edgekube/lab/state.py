@@ -1,0 +1,112 @@
+"""State of a running lab: a JSON file in its directory, shared by all processes."""
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from edgekube.lab.topology import LabError, LabOptions
+from edgekube.lib.filesystem.files import write_atomic
+from edgekube.machine.sandbox import MachineRef
+
+FILE = "lab.json"
+
+
+class MachineState(msgspec.Struct, omit_defaults=True):
+    """A machine's process and its link's faults."""
+
+    handle: MachineRef | None = None
+    plugged: bool = True
+    link: str = "up"
+    loss: float = 0.0
+    """Percent of the frames lost, in each direction."""
+    latency: float = 0.0
+    """Milliseconds added to each frame, in each direction."""
+    relay: int = 0
+    """The pid of the process that delays the cable's frames; 0: there is none."""
+
+
+class LabState(msgspec.Struct):
+    """The options the lab was made with, and its machines."""
+
+    name: str
+    nodes: int
+    lans: int
+    port: int
+    network: str
+    families: str
+    images: list[str]
+    machines: dict[str, MachineState]
+    masters: int = 1
+    cells: bool = False
+    sites: int = 0
+    server_flags: tuple[str, ...] = ()
+    agent_flags: tuple[str, ...] = ()
+    online: bool = False
+    publish_address: str = ""
+
+    def options(self, directory: Path) -> LabOptions:
+        """Return the options again."""
+        return LabOptions(
+            directory=directory, name=self.name, nodes=self.nodes, masters=self.masters, cells=self.cells, lans=self.lans, port=self.port,
+            sites=self.sites, network=self.network, families=self.families, images=tuple(Path(image) for image in self.images),
+            server_flags=self.server_flags, agent_flags=self.agent_flags, online=self.online, publish_address=self.publish_address,
+        )  # fmt: skip
+
+
+def fresh(options: LabOptions, names: list[str]) -> LabState:
+    """Return the state of a lab of which nothing runs yet."""
+    return LabState(
+        name=options.name, nodes=options.nodes, masters=options.masters, cells=options.cells, lans=options.lans, port=options.port, network=options.network,
+        sites=options.sites, families=options.families, images=[str(image) for image in options.images], machines={name: MachineState() for name in names},
+        server_flags=options.server_flags, agent_flags=options.agent_flags, online=options.online, publish_address=options.publish_address,
+    )  # fmt: skip
+
+
+class StateFile:
+    """The file; writers in any process or thread take turns (flock(2) on the directory)."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / FILE
+
+    def read(self) -> LabState | None:
+        """Return the state, or None when there is no lab; raises LabError on a damaged file."""
+        try:
+            return msgspec.json.decode(self.path.read_bytes(), type=LabState)
+        except FileNotFoundError:
+            return None
+        except (msgspec.DecodeError, OSError) as error:
+            raise LabError(f"{self.path}: {error}") from error
+
+    def write(self, state: LabState) -> None:
+        """Replace the state."""
+        with self._turn():
+            self._write(state)
+
+    @contextlib.contextmanager
+    def edit(self, machine: str) -> Iterator[MachineState]:
+        """Give one machine's state to change and write it back. Raises LabError when there is no such machine."""
+        with self._turn():
+            state = self.read()
+            if state is None:
+                raise LabError(f"no lab in {self.path.parent}; start one: sudo edgekube lab up")
+            if machine not in state.machines:
+                raise LabError(f"no machine {machine!r}; there are {', '.join(state.machines)}")
+            yield state.machines[machine]
+            self._write(state)
+
+    @contextlib.contextmanager
+    def _turn(self) -> Iterator[None]:
+        self.path.parent.mkdir(parents=True, exist_ok=True)
+        descriptor = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
+    def _write(self, state: LabState) -> None:
+        write_atomic(self.path, msgspec.json.encode(state))

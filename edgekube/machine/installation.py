@@ -1,0 +1,143 @@
+"""This machine's installed services: what they should run with, what they do run with, and whether they are ready."""
+
+import contextlib
+import ipaddress
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from edgekube import __version__
+from edgekube.client import kubeconfig
+from edgekube.client.errors import KubeconfigError
+from edgekube.config import membership
+from edgekube.config.membership import Membership, NotJoined
+from edgekube.config.options import ServerOptions
+from edgekube.config.paths import RUN, AgentPaths, ServerPaths
+from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.provision import fixed_settings, systemd, units
+from edgekube.provision.install import DesiredInstallation, ObservedServices, fingerprint
+from edgekube.provision.settings import AGENT, BOTH, SANDBOX, SERVER, Settings, local_url
+from edgekube.provision.steps import ProvisionError, content_of
+
+ROOT = Path("/")
+FINGERPRINTS = RUN / "services"
+SOURCE_INSTALL = Path("/opt/edgekube")
+"""The directory into which `make up` installs edgekube and kubectl. See tools/install."""
+SOURCE_INSTALL_LINKS = Path("/usr/local/bin")
+START_OVER = "to start over, without data and volumes: sudo edgekube uninstall"
+
+
+def is_installed() -> bool:
+    """Tell whether systemd runs edgekube on this machine."""
+    return systemd.is_booted() and (units.FOLDER / units.SLICE).exists()
+
+
+def package_version() -> str:
+    """Return the version of the Debian package that this program is from; "" if it is from none."""
+    return (content_of(Path(sys.executable).parent.parent / "BUILD") or b"").decode().strip()
+
+
+def is_source_install() -> bool:
+    """Return whether this program is the copy that `make up` installed."""
+    return Path(sys.prefix) == SOURCE_INSTALL / "venv" and Path(sys.prefix, "SOURCE_DIGEST").exists()
+
+
+def _build() -> str:
+    """Return a text that changes whenever this program is replaced, so that its services are restarted."""
+    source_digest = content_of(Path(sys.prefix, "SOURCE_DIGEST")) or b""
+    return package_version() or source_digest.decode().strip() or __version__
+
+
+def desired(
+    settings: Settings, arguments: Mapping[str, Sequence[str]], *, token: bytes | None = None
+) -> DesiredInstallation:
+    """Return the installation of this very program with these settings."""
+    packaged = package_version()
+    program = ("/usr/bin/edgekube",) if packaged else (sys.executable, "-m", "edgekube.cli.main")
+    return DesiredInstallation(
+        settings=settings, arguments=arguments, program=program, build=_build(), token=token
+    )
+
+
+def observe() -> ObservedServices:
+    """Ask systemd and the services; raises ProvisionError."""
+    noted = {file.name: file.read_text() for file in FINGERPRINTS.glob("*.service")}
+    return ObservedServices(states=systemd.unit_states(units.all_names()), fingerprints=noted)
+
+
+def note_start(service: str, arguments: Sequence[str]) -> None:
+    """Note what a service starts with. Without the note it is only restarted once too often."""
+    name = units.unit_name(service)
+    with contextlib.suppress(OSError):
+        noted = fingerprint(arguments, unit=(units.FOLDER / name).read_text(), build=_build())
+        write_unsynced(FINGERPRINTS / name, noted.encode())
+
+
+def member(settings: Settings) -> Membership | None:
+    """Return the node's membership; None before it has joined."""
+    try:
+        return membership.load(AgentPaths(settings.data_dir / AGENT).membership)
+    except NotJoined:
+        return None
+
+
+def check_change(before: Settings, after: Settings) -> None:
+    """Raise ProvisionError for a change that would be ignored, split the cluster, or orphan pods and data."""
+    joined = member(before) if AGENT in before.services else None
+    has_cluster = SERVER in before.services and ServerPaths(before.data_dir / SERVER).name.exists()
+    if (joined or has_cluster) and before.data_dir != after.data_dir:
+        raise ProvisionError(
+            f"data-dir: the data is in {before.data_dir}, and volumes are known by their paths. To move it: "
+            f"sudo edgekube uninstall --keep-data, copy it, mount the copy at {before.data_dir}, sudo edgekube install"
+        )
+    if has_cluster and SERVER in after.services:
+        _check_cluster(before, after)
+    if joined is None:
+        return
+    name = after.values.get("node-name")
+    if name is not None and str(name) not in {str(before.values.get("node-name")), joined.node_name}:
+        raise ProvisionError(f"node-name: this machine has joined as {joined.node_name}; {START_OVER}")
+    if before.role == AGENT and after.role in {BOTH, SANDBOX} and "server" not in after.values:
+        raise ProvisionError(
+            f"role: this machine is a node of the cluster {joined.facts.cluster}; {START_OVER}"
+        )
+    for key in ("run-dir", "cgroup-root"):
+        if is_installed() and before.values.get(key) != after.values.get(key):
+            raise ProvisionError(f"{key}: cannot change while pods run; first: sudo edgekube down")
+
+
+def _check_cluster(before: Settings, after: Settings) -> None:
+    """Refuse a change of what boards learn when they join: those that come later would disagree with the others."""
+    from edgekube.ha.state import load_state  # noqa: PLC0415 - services start without a client of etcd
+
+    state = load_state(ServerPaths(before.data_dir / SERVER))
+    for key in fixed_settings.OF_CLUSTER:
+        name = key.replace("-", "_")
+        default = (state.settings if state else {}).get(name, getattr(ServerOptions(), name))
+        old, new = (_as_flag(each.values.get(key, default)) for each in (before, after))
+        if old != new and not (key == "cluster-cidr" and _is_resized(old, new)):
+            raise ProvisionError(f"{key}: this cluster has {old} for good; {START_OVER}")
+
+
+def _as_flag(value: object) -> str:
+    return ",".join(map(str, value)) if isinstance(value, list) else str(value)
+
+
+def _is_resized(old: str, new: str) -> bool:
+    """Tell whether two lists of CIDRs differ only in the ranges' sizes."""
+    try:
+        pairs = zip(old.split(","), new.split(","), strict=True)
+        return all(ipaddress.ip_network(a).overlaps(ipaddress.ip_network(b)) for a, b in pairs)
+    except ValueError:
+        return False
+
+
+def is_api_ready(settings: Settings) -> bool:
+    """Tell whether this machine's own API server is ready."""
+    from edgekube.machine.up import Api  # noqa: PLC0415 - services start without an HTTP client
+
+    try:
+        access = kubeconfig.load((ServerPaths(settings.data_dir / SERVER).kubeconfig,))
+    except KubeconfigError:
+        return False
+    return Api(access._replace(server=local_url(settings))).ready()

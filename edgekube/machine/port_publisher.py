@@ -1,0 +1,70 @@
+"""
+The process that publishes a sandbox's ports on the host.
+
+The sandbox's supervisor starts it in the host's network namespace, so it listens on the host. Only
+its outgoing sockets are created inside the sandbox. See `edgekube.proxy.relays.published_ports`.
+
+Usage: python -m edgekube.machine.port_publisher KUBECONFIG PUBLISH_ADDRESS SERVER_ADDRESS
+"""
+
+import asyncio
+import logging
+import socket
+import sys
+import time
+from pathlib import Path
+
+from edgekube.api.edge.machine_ports import DASHBOARD, DASHBOARD_BROKER
+from edgekube.api.kinds.core_v1 import NODES, SERVICES
+from edgekube.api.kinds.networking_v1 import INGRESSES
+from edgekube.client import kubeconfig
+from edgekube.client.https import HttpsTransport
+from edgekube.client.typed import Client
+from edgekube.control.events import EventBroadcaster
+from edgekube.control.informer import Informers
+from edgekube.lib.process import open_files
+from edgekube.machine.host_network import SANDBOX_NAMESPACE
+from edgekube.machine.up import Api, wait_for
+from edgekube.network import netns
+from edgekube.proxy.relays.published_ports import HostPort, PortPublisher, PortTarget
+
+
+def _sandbox_socket(family: int, kind: int) -> socket.socket:
+    return netns.run_inside(Path(SANDBOX_NAMESPACE), lambda: socket.socket(family, kind))
+
+
+async def _serve(access: kubeconfig.ClientConfig, address: str, *, server_address: str) -> None:
+    async with HttpsTransport(access) as transport, asyncio.TaskGroup() as group:
+        client = Client(transport)
+        informers = Informers(client)
+        events = EventBroadcaster(client, time.time)
+        publisher = PortPublisher(
+            address,
+            _sandbox_socket,
+            services=informers.of(SERVICES),
+            ingresses=informers.of(INGRESSES),
+            nodes=informers.of(NODES),
+            events=events.recorder("port-publisher"),
+            fixed_ports={
+                HostPort("TCP", port): PortTarget(((server_address, port),))
+                for port in (DASHBOARD, DASHBOARD_BROKER)
+            },
+        )
+        group.create_task(informers.run(), name="informers")
+        group.create_task(events.run(), name="events")
+        group.create_task(publisher.run(), name="publisher")
+
+
+def main() -> None:
+    """Wait for the API server, then publish ports until the process is terminated."""
+    kubeconfig_name, address, server_address = sys.argv[1:]
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname).1s %(name)s: %(message)s")
+    open_files.raise_limit()
+    file = Path(kubeconfig_name)
+    # Until the server is ready, the kubeconfig may be missing or name the port of the previous start.
+    wait_for(lambda: file.exists() and Api(kubeconfig.load((file,))).ready(), "the API server is ready")
+    asyncio.run(_serve(kubeconfig.load((file,)), address, server_address=server_address))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,92 @@
+"""Runs the table of checks for this machine, and puts what failed into words."""
+
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from edgekube.board.base import PreflightFailure
+from edgekube.board.checks.cgroups import NOT_APPLIED, REBOOT_PENDING
+from edgekube.board.checks.inputs import BOOT_ID, REBOOT_NOTE, CheckInputs
+from edgekube.board.linux import LinuxBoard
+from edgekube.board.preflight import Depth, preflight_failures
+from edgekube.config.options import API_PORT, BROKER_PORT
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.files import write_atomic
+from edgekube.machine import installation
+from edgekube.provision.settings import AGENT, SANDBOX, SERVER, Settings
+
+
+class PreflightError(EdgekubeError):
+    """The machine failed a fatal preflight check."""
+
+
+def check(say: Callable[[str], None]) -> None:
+    """Check the machine before `up` or `lab up`, and print warnings. Raises PreflightError for fatal problems."""
+    failures = run_checks(LinuxBoard().check_inputs(), Depth.START)
+    for failure in failures:
+        if not prevents_start(failure):
+            say(replace(failure, fatal=False).describe())
+    refuse(failures)
+
+
+def prevents_start(failure: PreflightFailure) -> bool:
+    """
+    Return whether a failed check must keep the node from starting.
+
+    A node does start with a problem that it reports as a condition. For example, Raspberry Pi OS
+    disables the memory cgroup by default, and only pods with a memory limit need it.
+    """
+    return failure.fatal and not failure.condition
+
+
+def refuse(failures: Sequence[PreflightFailure]) -> None:
+    """Raise PreflightError if any of these failures must keep the node from starting."""
+    if failures := list(filter(prevents_start, failures)):
+        raise PreflightError("this machine is not ready:\n" + "\n".join(each.describe() for each in failures))
+
+
+def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> Sequence[PreflightFailure]:
+    """Run the checks; `remember` an advised reboot, so that the next boot can tell that it did not help."""
+    files, note = inputs.files, inputs.files.path(REBOOT_NOTE)
+    boot, advised = files.text(BOOT_ID), files.text(REBOOT_NOTE)
+    failures = preflight_failures(inputs, depth)
+    waits = any(failure.reason in {REBOOT_PENDING, NOT_APPLIED} for failure in failures)
+    with contextlib.suppress(OSError):
+        if remember and waits and not advised:
+            write_atomic(note, boot.encode(), mode=0o644)
+        elif remember and advised and not waits:
+            note.unlink()
+    return failures
+
+
+def failures_of(
+    settings: Settings, depth: Depth = Depth.MACHINE, *, remember: bool = True
+) -> Sequence[PreflightFailure]:
+    """Run the checks for what the settings say; a machine without any is checked as a future node."""
+    values, member = settings.values, installation.member(settings)
+    ports = {"port": API_PORT, "broker-port": BROKER_PORT} if SERVER in settings.services else {}
+    brokers = [urlsplit(url) for url in member.facts.brokers] if member and settings.role == AGENT else []
+    addresses = [(url.hostname or "", url.port or BROKER_PORT) for url in brokers]
+    if addresses and (host := urlsplit(str(values.get("server", ""))).hostname):
+        addresses.insert(0, (host, addresses[0][1]))
+    inputs = replace(
+        LinuxBoard().check_inputs(), server=bool({SERVER, SANDBOX} & set(settings.services)), agent=settings.role != SERVER,
+        data_dir=str(settings.data_dir.resolve()), brokers=tuple(dict.fromkeys(addresses)),
+        ports={key: int(text) for key, port in ports.items() if (text := str(values.get(key, port))).isdecimal()},
+        certificates=_certificate_dates(settings) if depth >= Depth.CLUSTER else {},
+    )  # fmt: skip
+    return run_checks(inputs, depth, remember=remember)
+
+
+def _certificate_dates(settings: Settings) -> dict[str, tuple[float, float]]:
+    from edgekube.lib import pki  # noqa: PLC0415 - takes seconds to load on a small board
+
+    files: list[Path] = sorted(settings.data_dir.glob("*/tls/*.crt"))
+    found = {}
+    for file in files:
+        with contextlib.suppress(OSError, ValueError):
+            pem = file.read_bytes()
+            found[str(file)] = pki.not_before(pem).timestamp(), pki.not_after(pem).timestamp()
+    return found

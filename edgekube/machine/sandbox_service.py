@@ -1,0 +1,38 @@
+"""The sandbox of `edgekube up` as a systemd service."""
+
+import contextlib
+import signal
+import threading
+from dataclasses import replace
+from pathlib import Path
+
+from edgekube.client import kubeconfig
+from edgekube.client.errors import KubeconfigError
+from edgekube.config import saved_options
+from edgekube.config.options import UpOptions
+from edgekube.config.paths import NODE_RUN, ServerPaths
+from edgekube.machine import sandbox, up
+from edgekube.node.shutdown import MARKER
+from edgekube.provision.service_notify import ServiceNotifier
+
+
+def run(options: UpOptions) -> int:
+    """Run the sandbox until SIGTERM; it counts as alive while its API server is. Raises UpError."""
+    notifier, stopping = ServiceNotifier.from_environment(), threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+    saved = saved_options.load_options(options.data_dir)
+    options = replace(options, ingress=saved.ingress, agent_flags=saved.agent_flags)
+    up.start_supervisor(options)
+    notifier.send("READY=1", f"STATUS=logs are in {options.data_dir / 'logs'}")
+    while (machine := sandbox.find(options.run_dir, options.name)) and not stopping.wait(notifier.period):
+        with contextlib.suppress(KubeconfigError, up.UpError):
+            up.Api(kubeconfig.load((ServerPaths(options.data_dir / "server").kubeconfig,))).call(
+                "GET", "/livez"
+            )
+            notifier.send("WATCHDOG=1")
+    if machine is not None:
+        # Its pods end with it: the agent is to stop them in order first.
+        with contextlib.suppress(OSError):
+            Path(f"/proc/{machine.pid}/root{NODE_RUN}", MARKER).touch()
+    up.down(options, print)
+    return 0 if stopping.is_set() else 1

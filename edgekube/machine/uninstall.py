@@ -1,0 +1,205 @@
+"""Plans of `edgekube uninstall`, and the end of an installed node's pods."""
+
+import contextlib
+import os
+import shlex
+import shutil
+from collections.abc import Collection
+from functools import partial
+from pathlib import Path
+
+from edgekube.board.checks.inputs import REBOOT_NOTE
+from edgekube.config import saved_options
+from edgekube.config.options import AgentOptions, UpOptions
+from edgekube.config.paths import NODE_RUN, RUN, AgentPaths, ServerPaths
+from edgekube.joining import status as join_status
+from edgekube.lib.filesystem.mounts import unmount_below
+from edgekube.machine import installation, sandbox, user_kubeconfig
+from edgekube.node.shutdown import MARKER
+from edgekube.provision import fixes, systemd, units
+from edgekube.provision.install import plan_removal
+from edgekube.provision.settings import AGENT, FOLDER, SERVER, Settings
+from edgekube.provision.steps import Action, ProvisionError, Step, output_of
+
+PURGED = ".purged"
+"""The package's postrm script creates this file in the data directory when it deletes the settings."""
+DATA = (SERVER, AGENT, "logs", PURGED, saved_options.FILE, Path(REBOOT_NOTE).name)
+"""What is ours in the data directory: it may be a disk with other things on it."""
+NAMESPACES, PODMAN = Path("/run/netns"), Path("/var/lib/containers")
+SHORT_NAME_LOCK = Path("/var/cache/containers/short-name-aliases.conf.lock")
+"""podman creates this file when it looks up an image name that has no registry."""
+SHARED_FOLDERS = (
+    str(SHORT_NAME_LOCK.parent),
+    str(RUN),
+    str(NAMESPACES),
+    str(PODMAN),
+    "/run/containers/networks",
+    "/run/containers",
+    "/run/cdi",
+    "/run/wireguard",
+    "/run/crun",
+    "/run/runc",
+    "/var/lib/cni/networks",
+    "/var/lib/cni",
+)
+KUBELET_FOLDERS = ("/var/log/pods", "/var/log/containers", "/var/lib/kubelet")
+OTHER_KUBELETS = (
+    "/var/lib/rancher",
+    "/var/lib/k0s",
+    "/etc/kubernetes/kubelet.conf",
+    "/var/lib/kubelet/config.yaml",
+    "/snap/microk8s",
+)
+LAST_GRACE_SECONDS = 10.0
+
+
+def stop_pods(settings: Settings) -> None:
+    """End what is left of the pods, and remove their mounts, links, packet rules and cgroups."""
+    from edgekube.joining.node_cleanup import clear_node, terminate_pods  # noqa: PLC0415 - a dry run needs no netlink
+
+    cgroup = str(settings.values.get("cgroup-root", AgentOptions().cgroup_root))
+    terminate_pods(cgroup, seconds=LAST_GRACE_SECONDS)
+    clear_node(AgentPaths(settings.data_dir / AGENT), cgroup)
+    unmount_below(_run_dir(settings))
+    sandbox.remove_cgroups(cgroup)
+
+
+def plan_uninstall(settings: Settings, *, keep_data: bool) -> list[Step]:
+    """Return the steps that end pods and services and remove them; unless `keep_data`, settings and data as well."""
+    observed = installation.observe() if systemd.is_booted() else None
+    steps = plan_removal(observed, root=installation.ROOT)
+    if (
+        observed
+        and observed.states[units.unit_name(AGENT)].active == "active"
+        and _run_dir(settings).is_dir()
+    ):
+        steps.insert(0, Action("tell the agent to stop its pods", (_run_dir(settings) / MARKER).touch))
+    started_by_up = (settings.data_dir / saved_options.FILE).exists()
+    if started_by_up and not steps:
+        steps += _plan_stop_without_systemd(settings.data_dir)
+    paths = [installation.FINGERPRINTS]
+    # Otherwise the data directory belongs to a server or an agent that the user runs by hand.
+    if not keep_data and (settings.role or steps or started_by_up or (settings.data_dir / PURGED).exists()):
+        server = ServerPaths(settings.data_dir / SERVER)
+        steps += [
+            Action(
+                f'remove the context "{each.name}" from {each.path}',
+                partial(user_kubeconfig.remove, server, each),
+            )
+            for each in user_kubeconfig.recorded(server)
+        ]
+        if settings.role != SERVER:
+            steps.append(
+                Action("remove the node's mounts, links and packet rules", partial(_clear_node, settings))
+            )
+        overrides = (units.FOLDER / f"{name}.d" for name in units.all_names())
+        paths += [
+            *overrides,
+            NODE_RUN,
+            Path("/run/edgekube-ingress"),
+            *(settings.data_dir / name for name in DATA),
+        ]
+        # Last: an uninstall that was interrupted finds the data directory again.
+        paths.append(FOLDER)
+    return [*steps, *(Action(f"remove {path}", partial(_remove, path)) for path in paths if path.exists())]
+
+
+def plan_program_removal(data_dirs: Collection[Path]) -> list[Step]:
+    """
+    Return the steps that remove the copies of edgekube and kubectl that `make up` installed, if this is one.
+
+    The changes of `edgekube doctor --fix` are undone first, because nothing could undo them afterward.
+
+    Args:
+        data_dirs: The directories of the clusters and labs that the same uninstall stops.
+
+    Raises:
+        ProvisionError: Another cluster still needs this program, or a fixed boot file was edited since.
+    """
+    if not installation.is_source_install():
+        return []
+    for logs in sandbox.running_log_dirs():
+        if not any(logs.resolve().is_relative_to(folder.resolve()) for folder in data_dirs):
+            stop = f"sudo edgekube down --data-dir {shlex.quote(str(logs.parent))}"
+            raise ProvisionError(f"the cluster in {logs.parent} is still running. Stop it first: {stop}")
+    prefix = installation.SOURCE_INSTALL
+    links = [
+        link
+        for link in sorted(installation.SOURCE_INSTALL_LINKS.iterdir())
+        if link.is_symlink() and link.readlink().is_relative_to(prefix)
+    ]
+    paths = [path for path in (*links, prefix / "kubectl", prefix / "venv") if os.path.lexists(path)]
+    return [
+        *fixes.plan_undo(installation.ROOT),
+        *(Action(f"remove {path}", partial(_remove_program, path)) for path in paths),
+    ]
+
+
+def _remove_program(path: Path) -> None:
+    if path.is_symlink() or not path.is_dir():
+        path.unlink()
+    else:
+        shutil.rmtree(path)
+    # These directories are kept if they contain anything else.
+    for folder in (installation.SOURCE_INSTALL, fixes.UNDO_FILE.parent):
+        with contextlib.suppress(OSError):
+            folder.rmdir()
+
+
+def _plan_stop_without_systemd(data_dir: Path) -> list[Step]:
+    """Return the step that stops a cluster that `edgekube up` started under its own supervisor, if there is one."""
+    from edgekube.config import cluster_name  # noqa: PLC0415 - the pods service does not need these modules
+    from edgekube.machine import up  # noqa: PLC0415 - the pods service does not need these modules
+
+    saved = saved_options.load_options(data_dir)
+    name = cluster_name.stored_name(ServerPaths(data_dir / SERVER)) or cluster_name.default_name(data_dir)
+    options = UpOptions(
+        data_dir=data_dir, run_dir=Path(saved.run_dir), name=name, sandbox=bool(saved.sandbox)
+    )
+    if not sandbox.was_started(options.run_dir, name):
+        return []
+    return [Action(f"stop the cluster {name}", partial(up.down, options, lambda _: None))]
+
+
+def _clear_node(settings: Settings) -> None:
+    """Remove what a node has outside its own folders; what other programs use as well, only if it is empty."""
+    if AGENT in settings.services:
+        stop_pods(settings)
+    join_status.clear(AgentPaths(settings.data_dir / AGENT))
+    # These have the kubelet's names, and may be another cluster's.
+    if not any(Path(file).exists() for file in OTHER_KUBELETS):
+        for name in KUBELET_FOLDERS:
+            _remove(Path(name))
+    if NAMESPACES.is_dir() and not any(NAMESPACES.iterdir()):
+        # It is bound onto itself, which Path.is_mount does not see.
+        with contextlib.suppress(ProvisionError):
+            output_of(("umount", NAMESPACES))
+    # Loading an image leaves these, empty, wherever the storage is.
+    for empty in ("storage/tmp", "storage"):
+        with contextlib.suppress(OSError):
+            (PODMAN / empty).rmdir()
+    if not (PODMAN / "storage").exists():
+        shutil.rmtree(PODMAN / "cache", ignore_errors=True)
+        SHORT_NAME_LOCK.unlink(missing_ok=True)
+    for folder in SHARED_FOLDERS:
+        with contextlib.suppress(OSError):
+            Path(folder).rmdir()
+
+
+def _run_dir(settings: Settings) -> Path:
+    return Path(str(settings.values.get("run-dir", NODE_RUN)))
+
+
+def _remove(path: Path) -> None:
+    """Remove a tree, but nothing of what is mounted in it; a mount point stays, and so does the target of a link."""
+    if path.is_dir():
+        unmount_below(path)
+        for entry in path.iterdir():
+            (shutil.rmtree if entry.is_dir() and not entry.is_symlink() else os.unlink)(entry)
+    if path.is_symlink() or not path.is_dir():
+        path.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):
+        path.rmdir()
+    if path.name in DATA or path.parent == RUN:
+        with contextlib.suppress(OSError):
+            path.parent.rmdir()

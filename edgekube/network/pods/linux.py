@@ -1,0 +1,388 @@
+"""
+Pods' networks on Linux: point-to-point veth pairs and host routes, no bridge.
+
+Each pod has a namespace `/run/netns/ek-<uid>` with `eth0`; the node's end is named after the pod's
+address (`ek0af40105` is 10.244.1.5), so names cannot collide, and carries the uid as its alias, so
+the address file can be rebuilt from the kernel. The gateway is an address of the node on `ek0`.
+"""
+
+import asyncio
+import contextlib
+import re
+import socket
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from ipaddress import IPv4Address, IPv4Network
+from pathlib import Path
+from typing import TypeVar
+
+from edgekube.network import netns
+from edgekube.network.base import UNLIMITED, Attachment, Bandwidth, NetworkError, Peer, TrafficCounters
+from edgekube.network.config import NodeNetworkConfig
+from edgekube.network.netlink.messages import NetlinkError
+from edgekube.network.netlink.rtnetlink import Rtnetlink
+from edgekube.network.netlink.rtnetlink_socket import open_socket
+from edgekube.network.peer_routes import gateway_of, plan_routes, pod_address6
+from edgekube.network.pods import interfaces as pod_interfaces
+from edgekube.network.pods import route_programming
+from edgekube.network.pods import sysctls as network_sysctls
+from edgekube.network.pods.ipam import PodAddressAllocator
+from edgekube.network.pods.rules import PodRules
+from edgekube.network.pods.shaping import limit_rate
+from edgekube.network.vxlan import DEVICE
+from edgekube.network.wireguard.base import DEVICE as TUNNEL_DEVICE
+
+T = TypeVar("T")
+
+_UID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,200}")
+
+
+class LinuxPodNetwork:
+    """
+    PodNetwork and PeerRoutes of the namespace the process runs in. Call `prepare` once before anything else.
+
+    Calls run one after the other; one that its caller gave up is still finished. What blocks (files, sysctls,
+    namespaces, nftables) runs in a thread.
+    """
+
+    def __init__(
+        self, config: NodeNetworkConfig, state_dir: Path, *, netns_dir: Path = Path("/run/netns"), prefix: str = "ek-"
+    ) -> None:  # fmt: skip
+        self._config = config
+        self._netns_dir = netns_dir
+        self._prefix = prefix
+        self._file = state_dir / "addresses.json"
+        self._addresses = _allocator(config, self._file)
+        self._six: dict[str, str] = {}
+        """Pods' IPv6 addresses by uid, where they are known."""
+        self._mtu = config.mtu
+        self._kernel: Rtnetlink | None = None
+        self._lock = asyncio.Lock()
+        self._running: set[asyncio.Task[object]] = set()
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="network")
+        self._rules = PodRules()
+
+    @property
+    def config(self) -> NodeNetworkConfig:
+        """The present CIDRs and settings."""
+        return self._config
+
+    @property
+    def pod_cidrs(self) -> tuple[str, str]:
+        """Where new pods' IPv4 and IPv6 addresses are from, "" for none."""
+        return self._config.pod_cidr, self._config.pod_cidr6
+
+    async def prepare(self) -> None:
+        """Set up forwarding, gateway, service routes and masquerading; adopt the pods that the kernel has."""
+        await self._do(self._prepare)
+
+    async def renumber(self, pod_cidr: str, pod_cidr6: str = "") -> None:
+        """
+        Allocate from another CIDR from now on; existing pods keep their addresses and routes.
+
+        Other nodes have no routes to them any more: whoever runs them should restart them.
+        """
+
+        async def work(kernel: Rtnetlink) -> None:
+            self._config = replace(self._config, pod_cidr=pod_cidr, pod_cidr6=pod_cidr6)
+            self._addresses = _allocator(self._config, self._file)
+            await self._prepare(kernel)
+
+        await self._do(work)
+
+    async def reserve(self, uid: str) -> Attachment:
+        """Allocate the pod's address and create its namespace, without interfaces."""
+        _check(uid)
+        return await self._in_turn(lambda: self._in_thread(lambda: self._reserve(uid)))
+
+    async def attach(
+        self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
+        loopback: bool = False,
+    ) -> Attachment:  # fmt: skip
+        """Create the pod's namespace and address. Of `sysctls` only those under net. are set."""
+        _check(uid)
+
+        async def work(kernel: Rtnetlink) -> Attachment:
+            made = await self._attach(kernel, uid, hostname, sysctls, bandwidth)
+            if loopback and self._config.pod_cidr:
+                await self._in_thread(lambda: self._open_loopback(made.interface))
+            self._sync_addresses()
+            return made
+
+        return await self._do(work)
+
+    async def detach(self, uid: str) -> None:
+        """Remove the pod's namespace and interfaces, then release its address."""
+        _check(uid)
+        await self._do(lambda kernel: self._detach(kernel, uid))
+        self._sync_addresses()
+
+    async def list(self) -> Sequence[Attachment]:
+        """Return the pods that hold an address, half-made ones too: attach or detach them."""
+
+        async def work() -> Sequence[Attachment]:
+            return self._list()
+
+        return await self._in_turn(work)
+
+    async def traffic(self, uid: str) -> TrafficCounters:
+        """Return the pod's counters; NetworkError if it is not attached."""
+
+        async def work(kernel: Rtnetlink) -> TrafficCounters:
+            address = self._addresses.get(uid)
+            link = await kernel.find(pod_interfaces.host_interface_name(address)) if address else None
+            if link is None:
+                raise NetworkError(f"pod {uid} has no interface")
+            return link.traffic
+
+        return await self._do(work)
+
+    async def set_peers(self, peers: Mapping[str, Peer], *, own: str = "") -> None:
+        """
+        Make routes to each node's pods, by a LAN shared with it or by VXLAN, and remove those of other nodes.
+
+        `own` is the address peers know this node by. Called again, it restores what other programs removed:
+        routes, tunnels, pods' MTU, and the masquerading of `prepare`.
+        """
+        await self._do(lambda kernel: self._set_peers(kernel, peers, own))
+
+    async def restore(self) -> None:
+        """Write the masquerading rules again if another program removed them."""
+        await self._in_turn(lambda: self._in_thread(self._masquerade))
+
+    async def clear(self) -> None:
+        """Remove every pod's network and what `prepare` made (sysctls stay as they are), and close the sockets."""
+        await self._do(self._clear)
+        self.close()
+
+    def close(self) -> None:
+        """Close the rtnetlink socket; the next call opens another."""
+        if self._kernel is not None:
+            self._kernel.close()
+            self._kernel = None
+
+    def _sync_addresses(self) -> None:
+        # Nobody waits for it: on an SD card it may take longer than the rest of a pod's start.
+        asyncio.get_running_loop().run_in_executor(None, self._addresses.sync)
+
+    async def _do(self, work: Callable[[Rtnetlink], Awaitable[T]]) -> T:
+        async def connected() -> T:
+            if self._kernel is None:
+                # Of the namespace that the thread is in, wherever the caller is.
+                self._kernel = Rtnetlink(await self._in_thread(open_socket))
+            return await work(self._kernel)
+
+        return await self._in_turn(connected)
+
+    async def _in_turn(self, work: Callable[[], Awaitable[T]]) -> T:
+        task = asyncio.get_running_loop().create_task(self._alone(work), name="pod-network")
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+        return await asyncio.shield(task)
+
+    async def _alone(self, work: Callable[[], Awaitable[T]]) -> T:
+        async with self._lock:
+            try:
+                return await work()
+            except OSError as error:
+                raise NetworkError(str(error)) from error
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._executor, work)
+
+    async def _prepare(self, kernel: Rtnetlink) -> None:
+        config = self._config
+        await self._in_thread(lambda: network_sysctls.enable_forwarding(ipv6=bool(config.pod_cidr6)))
+        await kernel.set_link(pod_interfaces.LOOPBACK_INDEX)
+        index = await pod_interfaces.ensure_gateway_interface(kernel)
+        for address in (*config.gateways, *config.addresses):
+            await kernel.add_address(index, address)
+        await kernel.set_link(index)
+        # Without a default route a ClusterIP would be unreachable before NAT sees the packet.
+        for pods, services in (
+            (config.pod_cidr, config.service_cidr),
+            (config.pod_cidr6, config.service_cidr6),
+        ):
+            if pods and services:
+                await kernel.add_route(services, index=index, source=gateway_of(pods))
+        links = await kernel.links()
+        self._six = pod_interfaces.ipv6_addresses_of(links)
+        if not self._mtu:
+            lans = await route_programming.lan_addresses(kernel)
+            self._mtu = plan_routes(
+                {}, lans, mode=config.mode, pod_cidr=config.pod_cidr or config.pod_cidr6
+            ).pod_mtu
+        await self._in_thread(lambda: self._adopt(pod_interfaces.pods_of(links)))
+        await self._remove_former_gateways(kernel, index)
+        await self._in_thread(lambda: self._masquerade(afresh=True))
+
+    def _adopt(self, found: Mapping[str, str]) -> None:
+        """Bring the recorded addresses in line with the pods' interfaces (blocking)."""
+        self._addresses.adopt(found)
+        for uid, address in self._addresses.all().items():
+            is_attached = uid in found or self._path(uid).exists()
+            if not is_attached and not self._addresses.is_allocatable(address):
+                self._addresses.release(uid)
+
+    async def _remove_former_gateways(self, kernel: Rtnetlink, index: int) -> None:
+        """Remove the gateway addresses of a former CIDR once no pod is left that uses them."""
+        if not self._config.pod_cidr:
+            return
+        network = IPv4Network(self._config.pod_cidr)
+        if any(IPv4Address(address) not in network for address in self._addresses.all().values()):
+            return
+        ours = IPv4Network(self._config.cluster_cidr)
+        for item in await kernel.addresses(socket.AF_INET):
+            former = IPv4Address(item.address) in ours and item.address not in self._config.gateways
+            if item.index == index and former:
+                await kernel.remove_address(item.index, item.address)
+
+    def _masquerade(self, *, afresh: bool = False, loopback: bool = False) -> None:
+        """Ensure the masquerading rules, or write them `afresh` (blocking)."""
+        loopback = loopback or any(
+            pod_interfaces.allows_loopback_routing(item.interface) for item in self._list()
+        )
+        self._rules.ensure(self._config, afresh=afresh, loopback=loopback)
+
+    def _open_loopback(self, interface: str) -> None:
+        # First what keeps the pod from the node's own servers there.
+        self._masquerade(loopback=True)
+        pod_interfaces.allow_loopback_routing(interface)
+
+    async def _attach(
+        self, kernel: Rtnetlink, uid: str, hostname: str, sysctls: Mapping[str, str], bandwidth: Bandwidth
+    ) -> Attachment:
+        attachment, opened = await self._in_thread(lambda: self._create_namespace(uid))
+        name, path, gateways = attachment.interface, Path(attachment.netns), self._config.gateways
+        async with Rtnetlink(opened) as pod:
+            inner = await pod_interfaces.ensure_eth0(kernel, pod, name, netns=path, mtu=self._mtu)
+            await self._in_thread(lambda: network_sysctls.configure_pod(attachment, sysctls))
+            await pod_interfaces.configure_eth0(
+                pod, inner, attachment.addresses, gateways, rate=bandwidth.egress
+            )
+        outer = await kernel.find(name)
+        if outer is None:
+            raise NetworkError(f"interface {name} of pod {uid} was removed while it was being set up")
+        await limit_rate(kernel, outer, bandwidth.ingress)
+        six = next((address for address in attachment.addresses if ":" in address), "")
+        self._six |= {uid: six} if six else {}
+        await kernel.set_link(outer.index, alias=f"{uid} {hostname} {six}".rstrip())
+        if self._config.pod_cidr6:
+            # Other than with ARP, only the interface that has the address answers for it.
+            await kernel.add_address(outer.index, gateway_of(self._config.pod_cidr6))
+        for address in attachment.addresses:
+            await kernel.add_route(pod_interfaces.host_cidr(address), index=outer.index)
+        return attachment
+
+    def _reserve(self, uid: str) -> Attachment:
+        attachment = self._attachment(uid, self._addresses.allocate(uid))
+        netns.create(Path(attachment.netns))
+        return attachment
+
+    def _create_namespace(self, uid: str) -> tuple[Attachment, socket.socket]:
+        """Allocate an address, create the namespace, and open an rtnetlink socket in it (blocking)."""
+        attachment = self._reserve(uid)
+        return attachment, netns.run_inside(Path(attachment.netns), open_socket)
+
+    async def _detach(self, kernel: Rtnetlink, uid: str) -> None:
+        address = self._addresses.get(uid)
+        if address is not None:
+            await kernel.remove_link(pod_interfaces.host_interface_name(address))
+        await self._in_thread(lambda: self._release(uid, address))
+
+    def _release(self, uid: str, address: str | None) -> None:
+        """Remove the namespace, then release the address (blocking)."""
+        netns.remove(self._path(uid))
+        if address is not None:
+            for each in self._attachment(uid, address).addresses:
+                _delete_flows(each)
+            self._six.pop(uid, None)
+            self._addresses.release(uid)
+
+    def _list(self) -> Sequence[Attachment]:
+        return [self._attachment(uid, address) for uid, address in self._addresses.all().items()]
+
+    async def _set_peers(self, kernel: Rtnetlink, peers: Mapping[str, Peer], own: str) -> None:
+        await self._in_thread(self._masquerade)
+        config = self._config
+        plan = plan_routes(
+            peers, await route_programming.lan_addresses(kernel), mode=config.mode, own=own,
+            pod_cidr=config.pod_cidr or config.pod_cidr6, pod_cidr6=config.pod_cidr6 if config.pod_cidr else "",
+        )  # fmt: skip
+        problems = await route_programming.program_routes(
+            kernel,
+            plan,
+            own=config.gateways,
+            device_added=lambda: self._in_thread(network_sysctls.configure_vxlan),
+        )
+        nodes = frozenset(peer.address for peer in peers.values()) if plan.device else frozenset[str]()
+        await self._in_thread(lambda: self._rules.filter_vxlan(nodes))
+        self._mtu = config.mtu or plan.pod_mtu or self._mtu
+        await self._resize(kernel)
+        lost = [
+            f"no route to {peers[name].pod_cidr} by {peers[name].address} ({name}): {why}"
+            for name, why in plan.unreachable.items()
+        ]
+        if lost or problems:
+            raise NetworkError("; ".join([*lost, *problems]))
+
+    async def _resize(self, kernel: Rtnetlink) -> None:
+        """Set the current MTU on existing pods' interfaces."""
+        attached = {item.interface: Path(item.netns) for item in self._list()} if self._mtu else {}
+        for outer in await kernel.links() if attached else ():
+            path = attached.get(outer.name)
+            if path is None or outer.mtu == self._mtu or not netns.exists(path):
+                continue
+            opened = await self._in_thread(lambda path=path: netns.run_inside(path, open_socket))  # type: ignore[misc]  # the default binds it
+            async with Rtnetlink(opened) as pod:
+                inner = await pod.find("eth0")
+                if inner is not None:
+                    await pod.set_link(inner.index, mtu=self._mtu)
+            # The host's end last: it tells whether this was done.
+            await kernel.set_link(outer.index, up=outer.up, mtu=self._mtu)
+
+    async def _clear(self, kernel: Rtnetlink) -> None:
+        links = await kernel.links()
+        await self._in_thread(lambda: self._addresses.adopt(pod_interfaces.pods_of(links)))
+        for uid in self._addresses.all():
+            await self._detach(kernel, uid)
+        for link in await kernel.links():
+            if pod_interfaces.is_pod_interface(link.name) or link.name in {
+                pod_interfaces.GATEWAY_INTERFACE,
+                DEVICE,
+                TUNNEL_DEVICE,
+            }:
+                await kernel.remove_link(link.name)
+        for route in await kernel.routes():
+            await kernel.remove_route(route.target)
+        await self._in_thread(lambda: self._rules.clear(self._config))
+
+    def _attachment(self, uid: str, number: str) -> Attachment:
+        config = self._config
+        six = self._six.get(uid) or pod_address6(config.pod_cidr6, number) if config.pod_cidr6 else ""
+        addresses = [number, six] if config.pod_cidr else [six, ""]
+        first, second = reversed(addresses) if config.ipv6_first and all(addresses) else addresses
+        return Attachment(
+            uid, str(self._path(uid)), first, pod_interfaces.host_interface_name(number), second
+        )
+
+    def _path(self, uid: str) -> Path:
+        return self._netns_dir / f"{self._prefix}{uid}"
+
+
+def _allocator(config: NodeNetworkConfig, file: Path) -> PodAddressAllocator:
+    return PodAddressAllocator(config.numbers, file, reserved=frozenset({gateway_of(config.numbers)}))
+
+
+def _delete_flows(address: str) -> None:
+    """Delete a former pod's conntrack entries, if the kernel can: the next pod with that address must not get them."""
+    from edgekube.network.nftables.conntrack import delete_pod_flows  # noqa: PLC0415 - not needed before a pod ends
+
+    with contextlib.suppress(NetlinkError):  # A kernel without flow tracking lists none.
+        delete_pod_flows(address)
+
+
+def _check(uid: str) -> None:
+    if not _UID.fullmatch(uid):
+        raise NetworkError(f"pod uid {uid!r} is not fit for a file name")

@@ -1,1 +1,0 @@
-"""WireGuard between boards of different sites, end to end, through a relay on the server (docs/sites.md)."""

@@ -1,0 +1,121 @@
+"""
+The Tunnel of this network namespace: a WireGuard device, its peers and routes.
+
+Its key is new each time and never on disk. So a clock that went back does no harm either: a peer
+refuses handshakes of a known key that are dated before the last one.
+"""
+
+import asyncio
+import errno
+import secrets
+import socket
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import TypeVar
+
+from edgekube.lib.net.hosts import socket_family
+from edgekube.network.netlink.rtnetlink import Rtnetlink, ignoring
+from edgekube.network.peer_routes import gateway_of
+from edgekube.network.wireguard.base import (
+    DEVICE,
+    MTU,
+    PeerCounters,
+    SocketAddress,
+    Tunnel,
+    TunnelPeer,
+    WireGuardControl,
+)
+from edgekube.network.wireguard.kernel import KernelWireGuard
+from edgekube.network.wireguard.relay_client import find_relay, register
+from edgekube.network.wireguard.trap import is_ipv6
+from edgekube.network.wireguard.userspace import UserspaceWireGuard
+
+T = TypeVar("T")
+
+_METRIC = 2048
+"""A route over the LAN comes first."""
+_DISCARD_PORT = 9
+_ETH_P_IP, _ETH_P_IPV6 = 0x0800, 0x86DD
+
+
+@asynccontextmanager
+async def open_tunnel(gateways: Sequence[str]) -> AsyncIterator[Tunnel]:
+    """Yield the tunnel of a node with these addresses in its pod CIDRs."""
+    async with AsyncExitStack() as stack:
+        tunnel = _LinuxTunnel(gateways)
+        await tunnel.open(stack)
+        yield tunnel
+
+
+class _LinuxTunnel:
+    _control: WireGuardControl
+
+    def __init__(self, gateways: Sequence[str]) -> None:
+        self._sources = {":" in address: address for address in gateways}
+        self._kernel = Rtnetlink()
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix="wireguard")
+        self._peers: set[TunnelPeer] = set()
+        self._relay: SocketAddress = ("", 0)
+        self._index = self._port = self._registrations = 0
+        self.public_key = self._secret = b""
+
+    async def open(self, stack: AsyncExitStack) -> None:
+        stack.callback(self._executor.shutdown, wait=False)
+        stack.callback(self._kernel.close)
+        stack.push_async_callback(self._kernel.remove_link, DEVICE)
+        control: Callable[[], WireGuardControl] = UserspaceWireGuard
+        with ignoring(errno.EOPNOTSUPP):
+            await self._kernel.add_link(DEVICE, "wireguard")
+            control = KernelWireGuard
+        self._control = await self._in_thread(control)
+        stack.push_async_callback(self._in_thread, self._control.close)
+        self._index = socket.if_nametoindex(DEVICE)
+        await self._kernel.set_link(self._index, mtu=MTU)
+        self.public_key, self._port = await self._in_thread(
+            partial(self._control.set_key, secrets.token_bytes(32))
+        )
+
+    async def connect(self, hosts: Iterable[str], port: int, *, secret: bytes) -> None:
+        self._relay, self._secret = await find_relay(hosts, port, secret=secret), secret
+        self.keep_alive()
+
+    def keep_alive(self) -> None:
+        self._registrations += 1
+        # Without a link now, peers' silence tells.
+        with suppress(OSError):
+            register(self._relay, self._port, secret=self._secret, counter=self._registrations)
+
+    async def set_peers(self, peers: Iterable[TunnelPeer]) -> None:
+        wanted = set(peers)
+        # A route without its peer would refuse connections; without the route they wait in the trap.
+        for peer in self._peers - wanted:
+            for cidr in peer.cidrs:
+                await self._kernel.remove_route(cidr, metric=_METRIC)
+            await self._in_thread(partial(self._control.remove_peer, peer.key))
+        for peer in wanted - self._peers:
+            await self._in_thread(partial(self._control.add_peer, peer, self._relay))
+            for cidr in peer.cidrs:
+                if source := self._sources.get(":" in cidr):
+                    await self._kernel.add_route(cidr, index=self._index, source=source, metric=_METRIC)
+        self._peers = wanted
+
+    def send(self, peer: TunnelPeer, packets: Iterable[bytes]) -> None:
+        gateway = gateway_of(peer.cidrs[0])
+        kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+        with (
+            suppress(OSError),
+            socket.socket(socket_family(gateway), kind) as udp,
+        ):
+            udp.sendto(b"", (gateway, _DISCARD_PORT))
+        # Past netfilter: they have been translated and judged on their way into the trap.
+        with suppress(OSError), socket.socket(socket.AF_PACKET, kind) as raw:
+            for packet in packets:
+                raw.sendto(packet, (DEVICE, _ETH_P_IPV6 if is_ipv6(packet) else _ETH_P_IP))
+
+    async def counters(self) -> Mapping[bytes, PeerCounters]:
+        return await self._in_thread(self._control.counters)
+
+    async def _in_thread(self, work: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._executor, work)

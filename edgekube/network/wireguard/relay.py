@@ -1,0 +1,67 @@
+"""
+The relay as a program: `python -m edgekube.network.wireguard.relay PORT`. It needs no privileges.
+
+Lines on its input admit boards (`SECRET PUBLIC-KEY`, hexadecimal) and remove them (`SECRET`); it ends with its input.
+"""
+
+import os
+import select
+import socket
+import sys
+import time
+from contextlib import suppress
+
+from edgekube.network.wireguard.relay_table import RelayTable
+
+_IP_PKTINFO = 8
+_LARGEST, _BATCH, _BUFFER = 1500, 256, 4 << 20
+
+
+def _listen(port: int) -> socket.socket:
+    try:
+        udp = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+        udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+    except OSError:
+        udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+    udp.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _BUFFER)
+    udp.settimeout(0)
+    udp.bind(("", port))
+    return udp
+
+
+def _forward(udp: socket.socket, table: RelayTable) -> None:
+    now = time.monotonic()
+    # Nothing more to read, or a full queue: the ends repeat what matters.
+    with suppress(OSError):
+        for _ in range(_BATCH):
+            data, ((level, kind, info),), _flags, source = udp.recvmsg(_LARGEST, 64)
+            # NAT lets in only what comes from the address that the board dialled; the interface is left to routing.
+            local = info[:16] + bytes(4) if level == socket.IPPROTO_IPV6 else bytes(4) + info[4:]
+            if delivery := table.route(data, source, local=local, now=now):
+                udp.sendmsg((delivery[0],), ((level, kind, delivery[2]),), 0, delivery[1])
+
+
+def serve(udp: socket.socket, commands: int) -> None:
+    """Relay until the file descriptor `commands` ends."""
+    table, rest = RelayTable(), b""
+    while True:
+        if commands in select.select((commands, udp.fileno()), (), ())[0]:
+            if not (text := os.read(commands, 1 << 16)):
+                return
+            *lines, rest = (rest + text).split(b"\n")
+            for line in lines:
+                secret, *key = map(bytes.fromhex, line.decode().split())
+                if key:
+                    table.add(secret, key[0])
+                else:
+                    table.remove(secret)
+        _forward(udp, table)
+
+
+if __name__ == "__main__":
+    try:
+        serve(_listen(int(sys.argv[1])), sys.stdin.fileno())
+    except OSError as error:
+        sys.exit(f"the relay between sites cannot use UDP port {sys.argv[1]}: {error.strerror}")

@@ -1,0 +1,54 @@
+"""A board's own messages to the relay: finding it among the servers, and registering WireGuard's port."""
+
+import asyncio
+import socket
+import struct
+from collections.abc import Iterable
+from contextlib import suppress
+
+from edgekube.lib.aio import race
+from edgekube.lib.net.hosts import socket_family
+from edgekube.network.base import NetworkError
+from edgekube.network.wireguard.base import SocketAddress
+from edgekube.network.wireguard.relay_table import CONTROL_SIZE, PING, PONG, REGISTER, control_message
+
+FIND_SECONDS = 8.0
+_CHECKSUM_OFFSET = 6
+
+
+async def find_relay(hosts: Iterable[str], port: int, *, secret: bytes) -> SocketAddress:
+    """Return the first address of `hosts` at which a relay knows the secret; raises NetworkError."""
+    hosts = sorted(hosts)
+    try:
+        async with asyncio.timeout(FIND_SECONDS):
+            families = (socket.AF_INET, socket.AF_INET6)
+            return await race(*(_ping((host, port), family, secret) for host in hosts for family in families))
+    except TimeoutError as error:
+        raise NetworkError(
+            f"the server's relay does not answer at UDP port {port} of {', '.join(hosts)}: open or forward that port"
+        ) from error
+
+
+async def _ping(target: SocketAddress, family: int, secret: bytes) -> SocketAddress:
+    loop = asyncio.get_running_loop()
+    seconds = 0.1
+    while True:
+        seconds *= 1.5
+        due = loop.time() + seconds
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as udp:
+            await loop.sock_connect(udp, target)
+            udp.send(control_message(PING, secret, counter=0))
+            async with asyncio.timeout(seconds):
+                if await loop.sock_recv(udp, CONTROL_SIZE) == control_message(PONG, secret, counter=0):
+                    return udp.getpeername()[0], target[1]
+        await asyncio.sleep(due - loop.time())
+
+
+def register(relay: SocketAddress, port: int, *, secret: bytes, counter: int) -> None:
+    """Send a registration from UDP `port`: by a raw socket, since that port is WireGuard's. Raises OSError."""
+    family = socket_family(relay[0])
+    header = struct.pack(">4H", port, relay[1], 8 + CONTROL_SIZE, 0)
+    with socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_UDP) as raw:
+        if family == socket.AF_INET6:
+            raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_CHECKSUM, _CHECKSUM_OFFSET)
+        raw.sendto(header + control_message(REGISTER, secret, counter=counter), (relay[0], 0))

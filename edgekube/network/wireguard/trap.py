@@ -1,0 +1,86 @@
+"""
+A TUN device that gets the packets for pods to which there is no route yet (tuntap.rst).
+
+The first of them opens the tunnel; none leaves by the default route. Device and routes end with the process.
+"""
+
+import asyncio
+import fcntl
+import os
+import struct
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from edgekube.network.config import NodeNetworkConfig
+from edgekube.network.netlink.rtnetlink import Rtnetlink
+from edgekube.network.peer_routes import gateway_of
+from edgekube.network.wireguard.base import DEVICE, MTU, TRAP
+
+_TUNSETIFF, _TUN_WITHOUT_HEADER = 0x400454CA, 0x1001
+_BATCH, _PAUSE_SECONDS = 32, 0.05
+"""Packets read at once, and the pause after them: what a pod sends beyond that, the kernel drops."""
+_METRIC = 4096
+
+
+class PacketTrap:
+    """Calls `handle(destination, packet)` for trapped packets; the destination is packed."""
+
+    def __init__(self, handle: Callable[[bytes, bytes], None]) -> None:
+        self._handle = handle
+        self._descriptor = -1
+        self._pause: asyncio.TimerHandle | None = None
+
+    async def ensure(self, kernel: Rtnetlink, config: NodeNetworkConfig, *, cidrs: Sequence[str]) -> None:
+        """Make the device and routes to `cidrs` if they are missing; raises OSError, NetworkError."""
+        if self._descriptor < 0:
+            # Left by an agent that was killed; nobody knows its key any more.
+            await kernel.remove_link(DEVICE)
+            self._descriptor = _open_device()
+            self._listen()
+        link = await kernel.find(TRAP)
+        if link is None:
+            return
+        if not link.up:
+            await kernel.set_link(link.index, mtu=MTU)
+        for cidr in cidrs:
+            if own := config.pod_cidr6 if ":" in cidr else config.pod_cidr:
+                await kernel.add_route(cidr, index=link.index, source=gateway_of(own), metric=_METRIC)
+
+    def close(self) -> None:
+        """Remove the device."""
+        if self._pause is not None:
+            self._pause.cancel()
+        if self._descriptor >= 0:
+            asyncio.get_running_loop().remove_reader(self._descriptor)
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _listen(self) -> None:
+        asyncio.get_running_loop().add_reader(self._descriptor, self._read)
+
+    def _read(self) -> None:
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(self._descriptor)
+        self._pause = loop.call_later(_PAUSE_SECONDS, self._listen)
+        try:
+            with suppress(BlockingIOError):
+                for _ in range(_BATCH):
+                    packet = os.read(self._descriptor, MTU)
+                    self._handle(packet[24:40] if is_ipv6(packet) else packet[16:20], packet)
+        except OSError:
+            self.close()  # Somebody deleted the device; the next `ensure` makes another.
+
+
+def is_ipv6(packet: bytes) -> bool:
+    """Tell the version of an IP packet."""
+    return packet[0] >> 4 == 6
+
+
+def _open_device() -> int:
+    descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        fcntl.ioctl(descriptor, _TUNSETIFF, struct.pack("16sH22x", TRAP.encode(), _TUN_WITHOUT_HEADER))
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor

@@ -1,0 +1,86 @@
+"""WireGuardControl of wireguard-go, for kernels without the module (https://www.wireguard.com/xplatform/)."""
+
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Mapping
+
+from edgekube.lib.net.hosts import url_host
+from edgekube.network.base import NetworkError
+from edgekube.network.wireguard.base import DEVICE, PeerCounters, SocketAddress, TunnelPeer
+
+_SOCKET = f"/var/run/wireguard/{DEVICE}.sock"
+_TIMEOUT_SECONDS, _POLL_SECONDS = 10.0, 0.02
+
+
+class UserspaceWireGuard:
+    """Starts the program, which makes the device, and ends when that is removed."""
+
+    def __init__(self) -> None:
+        program = shutil.which("wireguard-go")
+        if program is None:
+            raise NetworkError("this kernel lacks WireGuard: modprobe wireguard, or apt install wireguard-go")
+        self._process = subprocess.Popen(  # noqa: S603 - constant arguments
+            (program, "--foreground", DEVICE), stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )  # fmt: skip
+        try:
+            self._wait_for("errno")
+        except NetworkError:
+            self.close()
+            raise
+
+    def set_key(self, private_key: bytes) -> tuple[bytes, int]:
+        """Set the private key; return the public key and the UDP port."""
+        from cryptography.hazmat.primitives.asymmetric import x25519  # noqa: PLC0415 - large; the program does not tell the key
+
+        _request("set=1", f"private_key={private_key.hex()}")
+        public = x25519.X25519PrivateKey.from_private_bytes(private_key).public_key()
+        return public.public_bytes_raw(), int(self._wait_for("listen_port"))
+
+    def add_peer(self, peer: TunnelPeer, endpoint: SocketAddress) -> None:
+        """Add a peer that is reached at `endpoint`."""
+        host = url_host(endpoint[0])
+        allowed = (f"allowed_ip={cidr}" for cidr in peer.cidrs)
+        _request("set=1", f"public_key={peer.key.hex()}", f"endpoint={host}:{endpoint[1]}", *allowed)
+
+    def remove_peer(self, key: bytes) -> None:
+        """Remove the peer of that public key."""
+        _request("set=1", f"public_key={key.hex()}", "remove=true")
+
+    def counters(self) -> Mapping[bytes, PeerCounters]:
+        """Return the counters of all peers by public key."""
+        answer = _request("get=1")
+        columns = (answer.get(name, ()) for name in ("public_key", "rx_bytes", "tx_bytes"))
+        return {
+            bytes.fromhex(key): PeerCounters(int(rx), int(tx)) for key, rx, tx in zip(*columns, strict=True)
+        }
+
+    def close(self) -> None:
+        """End the program."""
+        self._process.kill()
+        self._process.wait()
+
+    def _wait_for(self, name: str) -> str:
+        deadline = time.monotonic() + _TIMEOUT_SECONDS
+        while self._process.poll() is None and time.monotonic() < deadline:
+            try:
+                return _request("get=1")[name][0]
+            except (OSError, KeyError):
+                time.sleep(_POLL_SECONDS)
+        raise NetworkError(f"wireguard-go does not start; see why: wireguard-go --foreground {DEVICE}")
+
+
+def _request(*lines: str) -> dict[str, list[str]]:
+    """Return the values of the answer by name, in their order."""
+    answer: dict[str, list[str]] = {}
+    with socket.socket(socket.AF_UNIX) as connection, connection.makefile() as file:
+        connection.settimeout(_TIMEOUT_SECONDS)
+        connection.connect(_SOCKET)
+        connection.sendall("\n".join((*lines, "\n")).encode())
+        while line := file.readline().strip():
+            name, _, value = line.partition("=")
+            answer.setdefault(name, []).append(value)
+    if answer.get("errno") != ["0"]:
+        raise NetworkError(f"wireguard-go refuses its configuration: errno {answer.get('errno')}")
+    return answer

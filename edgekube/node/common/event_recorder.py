@@ -1,0 +1,63 @@
+"""Records Kubernetes events about this node and its pods."""
+
+from collections.abc import Callable
+
+from edgekube.api.resource import Key, key_of
+from edgekube.api.types import core_v1
+from edgekube.node_state.reporter import MAX_MESSAGE, NodeEvent, Reporter
+
+
+class EventRecorder:
+    """Builds events and passes them to a reporter.
+
+    Args:
+        reporter: Receives the events.
+        node_name: The name of this node.
+        is_over_budget: Returns whether the node has spent its daily data or flash budget. While it has,
+            Normal events about pods stay on the node.
+    """
+
+    def __init__(
+        self, reporter: Reporter, node_name: str, *, is_over_budget: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._reporter = reporter
+        self._node_name = node_name
+        self._is_over_budget = is_over_budget
+
+    def node_event(self, reason: str, message: str, *, warning: bool = False) -> None:
+        """Record an event about the node. Like the Kubernetes kubelet, it uses the node's name as the UID."""
+        event = NodeEvent(
+            path="v1/nodes",
+            key=Key("", self._node_name),
+            uid=self._node_name,
+            type="Warning" if warning else "Normal",
+            reason=reason,
+            message=message,
+        )
+        self._reporter.event(event)
+
+    def pod_event(
+        self, pod: core_v1.Pod, reason: str, message: str, *, warning: bool = False, container: str = ""
+    ) -> None:
+        """Record an event about a pod, or about the container that `container` names."""
+        event = NodeEvent(
+            path="v1/pods",
+            key=key_of(pod),
+            uid=pod.metadata.uid,
+            type="Warning" if warning else "Normal",
+            reason=reason,
+            message=message[:MAX_MESSAGE],
+            field_path=f"spec.{_list_of(pod, container)}{{{container}}}" if container else "",
+            is_local=not warning and self._is_over_budget(),
+        )
+        self._reporter.event(event)
+
+
+def _list_of(pod: core_v1.Pod, container: str) -> str:
+    """Return which list of the spec a container is in."""
+    spec = pod.spec
+    if any(item.name == container for item in spec.init_containers):
+        return "initContainers"
+    if any(item.name == container for item in spec.ephemeral_containers):
+        return "ephemeralContainers"
+    return "containers"

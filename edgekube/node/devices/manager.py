@@ -1,0 +1,209 @@
+"""
+Device manager: extended resources that stand for devices, and which container has which (kubelet's cm/devicemanager).
+
+What a pod was given is in a file among its volumes: it outlives the agent and a boot, and goes when the pod ends.
+"""
+
+import asyncio
+import logging
+import re
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from edgekube.api import quantity
+from edgekube.api.edge.resource_claims import KIND_OF_RESOURCE
+from edgekube.api.types import core_v1
+from edgekube.lib.filesystem.files import write_changed
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.pod_folder import PodFolder
+from edgekube.node.common.pod_spec import is_sidecar
+from edgekube.node.devices.container_claims import NO_CLAIMS, ContainerClaims
+from edgekube.node.env.environment import ConfigError
+from edgekube.runtime.spec import Device, Mount
+
+log = logging.getLogger(__name__)
+
+ASSIGNED = ".devices"
+Assignments = dict[str, dict[str, tuple[str, ...]]]
+"""Device ids of one pod, by resource and container."""
+
+
+class DeviceError(ConfigError):
+    """Devices cannot be given to a container now; it waits, with this message."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeviceAllocation:
+    """What a container gets with its devices."""
+
+    devices: tuple[Device, ...] = ()
+    mounts: tuple[Mount, ...] = ()
+    env: Mapping[str, str] = field(default_factory=dict)
+    groups: tuple[int, ...] = ()
+    """Supplementary groups, which may open the devices."""
+
+
+PrepareClaimed = Callable[[Mapping[str, str]], DeviceAllocation]
+"""Returns what a container gets for `ContainerClaims.claimed`. Raises DeviceError."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeviceOffer:
+    """The devices of a resource, by id. `allocate(ids)` is called before each start of a container; raises DeviceError."""
+
+    healthy: tuple[str, ...]
+    unhealthy: tuple[str, ...] = ()
+    allocate: Callable[[Sequence[str]], Awaitable[DeviceAllocation]]
+
+
+def cdi_device(name: str) -> Device:
+    """Return the device of a CDI name, `vendor.com/class=name`, which the runtime looks up; raises DeviceError."""
+    if not re.fullmatch(r"\w[-\w.]*/[-\w.]+=[-\w.:]+", name):
+        raise DeviceError(f"{name[:100]!r} is no name of a CDI device")
+    return Device(source=name, target=name, is_cdi=True)
+
+
+def choose_devices(
+    healthy: Sequence[str], count: int, *, taken: Collection[str], preferred: Sequence[str]
+) -> tuple[str, ...]:
+    """Return `count` healthy ids that are not taken, or as many as there are."""
+    usable = set(healthy).difference(taken)
+    return tuple(each for each in dict.fromkeys((*preferred, *healthy)) if each in usable)[:count]
+
+
+class DeviceManager:
+    """All devices of this node; `changed()` is called when there are others."""
+
+    def __init__(
+        self,
+        config: KubeletConfig,
+        changed: Callable[[], None],
+        *,
+        prepare_claimed: PrepareClaimed | None = None,
+    ) -> None:
+        self._pods, self._changed = config.pods_dir, changed
+        self._offers: dict[str, DeviceOffer] = {}
+        self._file = config.data_dir / "device-resources"
+        # After a boot pods are there before the plug-ins, and must not start without their devices.
+        self._resources = (
+            set(self._file.read_text(errors="replace").split()) if self._file.exists() else set()
+        )
+        self._lock = asyncio.Lock()
+        self._prepare_claimed = prepare_claimed
+
+    def offer(self, resource: str, offer: DeviceOffer) -> None:
+        """Replace the devices of an extended resource."""
+        old, self._offers[resource] = self._offers.get(resource), offer
+        if resource not in self._resources:
+            self._resources.add(resource)
+            try:
+                write_changed(self._file, "\n".join(sorted(self._resources)).encode())
+            except OSError as error:
+                log.warning("cannot record device resource %s: %s", resource, error)
+        if old is None or (old.healthy, old.unhealthy) != (offer.healthy, offer.unhealthy):
+            self._changed()
+
+    def capacity(self) -> dict[str, str]:
+        """Return how many devices each resource has."""
+        return self._count(lambda offer: len(offer.healthy) + len(offer.unhealthy))
+
+    def allocatable(self) -> dict[str, str]:
+        """Return how many of them are healthy."""
+        return self._count(lambda offer: len(offer.healthy))
+
+    def health_of(self, ids: set[str], resources: Iterable[str]) -> str:
+        """Return Healthy if these resources offer a device by one of its ids, Unknown if none is offered yet, else Unhealthy."""
+        offers = [self._offers[name] for name in resources if name in self._offers]
+        if not offers:
+            return "Unknown"
+        return "Unhealthy" if all(ids.isdisjoint(offer.healthy) for offer in offers) else "Healthy"
+
+    def statuses(self, pod: core_v1.Pod, container: core_v1.Container) -> Iterator[core_v1.ResourceStatus]:
+        """Yield the health of the devices that a container got for its limits."""
+        for resource in sorted(
+            self._resources.intersection(container.resources.limits if container.resources else ())
+        ):
+            assigned = _read(PodFolder.of(self._pods, pod).volume(ASSIGNED))
+            if ids := assigned.get(resource, {}).get(container.name):
+                health = (
+                    core_v1.ResourceHealth(resource_id=each, health=self.health_of({each}, [resource]))
+                    for each in ids
+                )
+                yield core_v1.ResourceStatus(name=resource, resources=tuple(health))
+
+    def _count(self, count: Callable[[DeviceOffer], int]) -> dict[str, str]:
+        offered = {name: quantity.canonical(str(count(offer))) for name, offer in self._offers.items()}
+        return dict.fromkeys(self._resources, "0") | offered
+
+    async def allocate(
+        self, pod: core_v1.Pod, container: core_v1.Container, *, claims: ContainerClaims = NO_CLAIMS
+    ) -> DeviceAllocation:
+        """Return the devices that a container's claims and limits ask for, if possible those it had. Raises DeviceError, OSError."""
+        limits = container.resources.limits if container.resources else {}
+        parts = [await self._claimed(claims)] if claims.claimed else []
+        for resource in sorted(self._resources.union(KIND_OF_RESOURCE).intersection(limits)):
+            if count := quantity.value(limits[resource]):
+                async with self._lock:
+                    ids = await asyncio.to_thread(
+                        self._assign, pod, container.name, resource=resource, count=count, claims=claims
+                    )
+                parts.append(await self._offers[resource].allocate(ids))
+        return DeviceAllocation(
+            devices=tuple(device for part in parts for device in part.devices),
+            mounts=tuple(mount for part in parts for mount in part.mounts),
+            env={name: value for part in parts for name, value in part.env.items()},
+            groups=tuple(group for part in parts for group in part.groups),
+        )
+
+    async def _claimed(self, claims: ContainerClaims) -> DeviceAllocation:
+        if self._prepare_claimed is None:
+            raise DeviceError("this node has no devices for resource claims")
+        async with self._lock:
+            # A pod that came past the scheduler may have taken one by its limits.
+            taken = await asyncio.to_thread(self._all_assigned)
+        if used := taken.intersection(claims.claimed.values()) - claims.admin_access:
+            raise DeviceError(f"device {min(used)} is in use by another container; waiting for it")
+        return self._prepare_claimed(claims.claimed)
+
+    def _all_assigned(self) -> set[str]:
+        found = (_read(PodFolder(folder).volume(ASSIGNED)) for folder in self._pods.iterdir())
+        own = (pod.get(resource, {}) for pod in found for resource in KIND_OF_RESOURCE)
+        return {each for containers in own for ids in containers.values() for each in ids}
+
+    def _assign(
+        self, pod: core_v1.Pod, container: str, *, resource: str, count: int, claims: ContainerClaims
+    ) -> tuple[str, ...]:
+        file = PodFolder.of(self._pods, pod).volume(ASSIGNED)
+        others = {PodFolder(folder).volume(ASSIGNED) for folder in self._pods.iterdir()} - {file}
+        taken = {each for other in others for ids in _read(other).get(resource, {}).values() for each in ids}
+        assigned = _read(file)
+        own = assigned.setdefault(resource, {})
+        preferred = list(own.pop(container, ()))
+        # Init containers run before the others, and hand their devices on.
+        passing = {each.name for each in pod.spec.init_containers if not is_sidecar(each)}
+        mains = {each.name for each in pod.spec.containers} if container in passing else set()
+        for name, ids in own.items():
+            (preferred.extend if name in passing | mains else taken.update)(ids)
+        offer = self._offers.get(resource)
+        own[container] = choose_devices(
+            offer.healthy if offer else (),
+            count,
+            taken=taken | claims.reserved,
+            preferred=(*claims.preferred, *preferred),
+        )
+        if len(own[container]) < count:
+            raise DeviceError(
+                f"requested number of devices unavailable for {resource}. Requested: {count}, Available: {len(own[container])}"
+            )
+        write_changed(file, msgspec.json.encode(assigned, order="sorted"))
+        return own[container]
+
+
+def _read(file: Path) -> Assignments:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=Assignments)
+    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+        return {}

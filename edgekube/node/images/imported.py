@@ -1,0 +1,281 @@
+"""
+Images that an administrator imported from archives.
+
+The archives are files in the node's `images` folder. `edgekube image import` puts them there, and a file that is copied
+there by other means works too. The agent loads each archive into the container runtime once and records the ID of each
+image in a catalog on disk.
+
+Pods get an imported image by that ID, never by the runtime's tag, because a pull can move a tag to a private image.
+See docs/container-images.md for the rules that users rely on.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
+
+import msgspec
+
+from edgekube.lib.aio import Signal
+from edgekube.lib.backoff import Backoff
+from edgekube.lib.filesystem.files import sync_folder, write_changed
+from edgekube.runtime.base import ContainerRuntimeError, ImageInfo, ImageManager, ImageNotFound
+from edgekube.runtime.registry.reference import local_names, parse_reference
+from edgekube.runtime.saved_images import read_image_names
+
+log = logging.getLogger(__name__)
+
+ARCHIVE_PATTERNS = ("*.tar", "*.tar.gz", "*.tgz", "*.tar.xz", "*.tar.bz2")
+SCAN_PERIOD_SECONDS = 30.0
+
+FileVersion = tuple[int, int]
+"""A file's modification time in nanoseconds and its size in bytes."""
+
+
+class LoadedArchive(msgspec.Struct, frozen=True):
+    """An entry of the catalog."""
+
+    file: str
+    version: FileVersion
+    images: dict[str, str]
+    """Image IDs by full name, without the names that were removed or that a later archive took over."""
+
+
+Catalog = tuple[LoadedArchive, ...]
+"""The loaded archives, oldest first. The order does not depend on the clock, which may be wrong on a board."""
+
+
+def without_names(catalog: Catalog, names: Collection[str]) -> Catalog:
+    """Return the catalog without these image names. Emptied entries stay, so that their files are not loaded again."""
+    return tuple(
+        LoadedArchive(
+            archive.file,
+            archive.version,
+            {name: image_id for name, image_id in archive.images.items() if name not in names},
+        )
+        for archive in catalog
+    )
+
+
+def with_archive(catalog: Catalog, newest: LoadedArchive) -> Catalog:
+    """Return the catalog with an archive that takes its names over from all earlier ones."""
+    others = tuple(archive for archive in catalog if archive.file != newest.file)
+    return (*without_names(others, newest.images), newest)
+
+
+class ImportedImages:
+    """Loads the archives in `folder` and maps image references to the imported images."""
+
+    def __init__(
+        self, runtime: ImageManager, folder: Path, *, catalog_file: Path, on_loaded: Callable[[], None]
+    ) -> None:
+        self._runtime = runtime
+        self._folder = folder
+        self._catalog_file = catalog_file
+        self._on_loaded = on_loaded
+        self._catalog = _read_catalog(catalog_file)
+        self._lock = asyncio.Lock()
+        self._loaded = Signal()
+        self._has_scanned = False
+        self._backoff = Backoff[tuple[str, FileVersion]](first=1.0, limit=300.0)
+        self._retry_at: dict[tuple[str, FileVersion], float] = {}
+
+    @property
+    def ids(self) -> Mapping[str, str]:
+        """The IDs of all imported images by full name, oldest first."""
+        return {name: image_id for archive in self._catalog for name, image_id in archive.images.items()}
+
+    def name_for(self, image: str) -> str | None:
+        """Return the imported name that a pod's image reference means. If it can mean two, the later import wins."""
+        candidates = local_names(image)
+        return next((name for name in reversed(tuple(self.ids)) if name in candidates), None)
+
+    async def find(self, image: str) -> ImageInfo | None:
+        """
+        Return the imported image that a reference means, or None if there is none.
+
+        Raises:
+            ImageNotFound: The runtime has lost the image, and its archive cannot be loaded again.
+            RuntimeUnavailable: The runtime does not respond.
+        """
+        if not self._has_scanned:
+            await self.scan()
+        if parse_reference(image).digest:
+            return await self._find_by_digest(image)
+        name = self.name_for(image)
+        if name is None:
+            return None
+        with contextlib.suppress(ImageNotFound):
+            return await self._runtime.inspect(self.ids[name])
+        await self.scan(restore=True)
+        return await self._runtime.inspect(self.ids[name]) if name in self.ids else None
+
+    async def wait_for(self, image: str) -> None:
+        """Wait until the reference means an imported image."""
+        await self._loaded.until(lambda: self.name_for(image) is not None)
+
+    async def run(self) -> None:
+        """Load archives as they appear in the folder, until cancelled."""
+        while True:
+            await self.scan()
+            await asyncio.sleep(SCAN_PERIOD_SECONDS)
+
+    async def scan(self, *, restore: bool = False) -> None:
+        """
+        Load the archives that are new or changed. Failures to load are logged and retried.
+
+        Args:
+            restore: Also load archives again whose images are missing from the runtime.
+        """
+        async with self._lock:
+            files = await asyncio.to_thread(_list_archives, self._folder)
+            before = self._catalog
+            self._catalog = tuple(archive for archive in before if archive.file in files)
+            up_to_date = {(archive.file, archive.version) for archive in self._catalog}
+            if restore:
+                present = {image.id for image in await self._runtime.list()}
+                up_to_date -= {
+                    (archive.file, archive.version)
+                    for archive in self._catalog
+                    if not present.issuperset(archive.images.values())
+                }
+            for file, version in files.items():
+                if (file, version) not in up_to_date:
+                    await self._try_to_load(file, version)
+            self._has_scanned = True
+            if self._catalog != before:
+                try:
+                    await self._save(self._catalog)
+                except OSError as error:
+                    log.warning("cannot write %s: %s", self._catalog_file, error.strerror)
+
+    async def add(self, staged: str, file: str) -> Mapping[str, str]:
+        """
+        Import the archive named `staged` in the folder, and rename it to `file` if the runtime accepts it.
+
+        A rejected archive therefore never replaces one that worked.
+
+        Returns:
+            The IDs of the archive's images by full name.
+
+        Raises:
+            ContainerRuntimeError: The runtime rejected the archive.
+            OSError: The archive or the catalog cannot be written.
+        """
+        await self.scan()
+        async with self._lock:
+            images = await self._load(self._folder / staged)
+            version = await asyncio.to_thread(_rename, self._folder / staged, self._folder / file)
+            await self._save(with_archive(self._catalog, LoadedArchive(file, version, images)))
+            self._announce(file, images)
+            await asyncio.to_thread(self._delete_empty_archives)
+        return images
+
+    async def forget(self, names: Collection[str]) -> None:
+        """Stop treating these full names as imported, and delete the archives that have no other. Raises OSError."""
+        async with self._lock:
+            catalog = without_names(self._catalog, names)
+            if catalog == self._catalog:
+                return
+            self._catalog = catalog
+            # The archives are deleted first, because a full disk has no room for the new catalog before that.
+            await asyncio.to_thread(self._delete_empty_archives)
+            await self._save(catalog)
+
+    async def _find_by_digest(self, image: str) -> ImageInfo | None:
+        repository = parse_reference(image).repository
+        ids = {each for name, each in self.ids.items() if parse_reference(name).repository == repository}
+        if ids:
+            with contextlib.suppress(ImageNotFound):
+                found = await self._runtime.inspect(image)
+                return found if found.id in ids else None
+        return None
+
+    async def _try_to_load(self, file: str, version: FileVersion) -> None:
+        clock = asyncio.get_running_loop().time
+        key = (file, version)
+        if clock() < self._retry_at.get(key, 0.0):
+            return
+        try:
+            images = await self._load(self._folder / file)
+            known = next((each for each in self._catalog if (each.file, each.version) == key), None)
+            if known is not None:
+                images = await self._keep_only(images, known.images)
+        except ContainerRuntimeError as error:
+            # If the archive itself is intact, the cause may be temporary, such as a full disk.
+            is_intact = await asyncio.to_thread(_is_intact, self._folder / file)
+            if key not in self._retry_at:
+                retry = "retrying" if is_intact else "retrying when the file changes"
+                log.warning("cannot load the image archive %s: %s (%s)", file, error, retry)
+            self._retry_at[key] = clock() + self._backoff.next(key) if is_intact else float("inf")
+            return
+        self._backoff.forget(key)
+        self._retry_at.pop(key, None)
+        self._catalog = with_archive(self._catalog, LoadedArchive(file, version, images))
+        self._announce(file, images)
+
+    async def _load(self, archive: Path) -> dict[str, str]:
+        names = await self._runtime.load(archive)
+        return {name: (await self._runtime.inspect(name)).id for name in names}
+
+    async def _keep_only(self, loaded: Mapping[str, str], wanted: Collection[str]) -> dict[str, str]:
+        """Undo the return of removed names after an archive was loaded a second time."""
+        for name in loaded.keys() - self.ids.keys():
+            await self._runtime.untag(name)
+        return {name: image_id for name, image_id in loaded.items() if name in wanted}
+
+    def _announce(self, file: str, names: Collection[str]) -> None:
+        log.info("loaded the image archive %s: %s", file, ", ".join(names) or "its images have no names")
+        self._loaded.notify()
+        self._on_loaded()
+
+    async def _save(self, catalog: Catalog) -> None:
+        await asyncio.to_thread(write_changed, self._catalog_file, msgspec.json.encode(catalog))
+        self._catalog = catalog
+
+    def _delete_empty_archives(self) -> None:
+        files = _list_archives(self._folder)
+        for archive in self._catalog:
+            if not archive.images and files.get(archive.file) == archive.version:
+                (self._folder / archive.file).unlink()
+                sync_folder(self._folder)
+
+
+def _read_catalog(path: Path) -> Catalog:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Catalog)
+    except FileNotFoundError:
+        return ()
+    except (OSError, msgspec.DecodeError) as error:
+        log.warning("cannot read %s, so all image archives are loaded again: %s", path, error)
+        return ()
+
+
+def _list_archives(folder: Path) -> dict[str, FileVersion]:
+    """Return the versions of the archives by file name, oldest first."""
+    found: list[tuple[FileVersion, str]] = []
+    for pattern in ARCHIVE_PATTERNS:
+        for path in folder.glob(pattern):
+            with contextlib.suppress(OSError):
+                found.append((_version(path), path.name))
+    return {name: version for version, name in sorted(found)}
+
+
+def _version(path: Path) -> FileVersion:
+    status = path.stat()
+    return status.st_mtime_ns, status.st_size
+
+
+def _rename(source: Path, target: Path) -> FileVersion:
+    source.replace(target)
+    sync_folder(target.parent)
+    return _version(target)
+
+
+def _is_intact(path: Path) -> bool:
+    try:
+        read_image_names(path)
+    except (OSError, ValueError):
+        return False
+    return True

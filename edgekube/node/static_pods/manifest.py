@@ -1,0 +1,128 @@
+"""Static pod manifests: converts YAML or JSON to a pod with the API server's defaults."""
+
+import hashlib
+from typing import Any
+
+import msgspec
+
+from edgekube.api.helpers.annotations import CONFIG_HASH_ANNOTATION, CONFIG_SOURCE_ANNOTATION
+from edgekube.api.helpers.mirror_pods import is_mirror_pod
+from edgekube.api.helpers.pod_references import (
+    has_volume_claims,
+    pod_config_map_names,
+    pod_secret_names,
+    projected_sources,
+)
+from edgekube.api.types import core_v1
+from edgekube.lib.clock import format_time
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.formats import yaml
+
+SEEN = "kubernetes.io/config.seen"
+PRIORITIES = {"system-node-critical": 2_000_001_000, "system-cluster-critical": 2_000_000_000}
+LIMIT = 1 << 20
+"""Bytes; a longer file is no pod."""
+
+
+class InvalidManifest(EdgekubeError):
+    """The manifest is not a pod that can run without a control plane; the message says why."""
+
+
+def pod_from_api(pod: core_v1.Pod | None) -> core_v1.Pod | None:
+    """Return a pod as the master has it for us: None for a mirror; whoever calls theirs static is not believed."""
+    if pod is None or is_mirror_pod(pod):
+        return None
+    if CONFIG_SOURCE_ANNOTATION not in pod.metadata.annotations:
+        return pod
+    annotations = {**pod.metadata.annotations, CONFIG_SOURCE_ANNOTATION: "api"}
+    return msgspec.structs.replace(
+        pod, metadata=msgspec.structs.replace(pod.metadata, annotations=annotations)
+    )
+
+
+def read_manifest(data: bytes, *, path: str, node: str, now: float) -> core_v1.Pod:
+    """Return the pod in a file; raises BadManifest. The same file gives the same uid on the same node."""
+    from edgekube.api import defaults  # noqa: PLC0415 - only nodes with static pods pay for these
+    from edgekube.api.kinds.core_v1 import PODS  # noqa: PLC0415
+
+    tree = _cleaned(_tree(data))
+    meta, spec = tree.setdefault("metadata", {}), tree.setdefault("spec", {})
+    if not meta.get("name"):
+        raise InvalidManifest("metadata.name: Required value")
+    digest = hashlib.blake2b(b"\0".join((node.encode(), path.encode(), data)), digest_size=16).hexdigest()
+    tree["metadata"] = {
+        "name": f"{meta['name']}-{node.lower()}",
+        "namespace": meta.get("namespace") or "default",
+        "uid": digest,
+        "labels": meta.get("labels") or {},
+        "annotations": {
+            **(meta.get("annotations") or {}), CONFIG_HASH_ANNOTATION: digest, SEEN: format_time(now), CONFIG_SOURCE_ANNOTATION: "file",
+        },
+        "creationTimestamp": format_time(now),
+    }  # fmt: skip
+    spec["nodeName"] = node
+    # It was not scheduled and cannot go elsewhere: no taint drives it out.
+    spec["tolerations"] = [*(spec.get("tolerations") or ()), {"operator": "Exists", "effect": "NoExecute"}]
+    if "priority" not in spec and spec.get("priorityClassName") in PRIORITIES:
+        spec["priority"] = PRIORITIES[spec["priorityClassName"]]
+    tree.pop("status", None)
+    defaults.apply(PODS, tree)
+    _check(tree)
+    try:
+        made = msgspec.convert(tree, core_v1.Pod)
+    except msgspec.ValidationError as error:
+        raise InvalidManifest(str(error)) from error
+    if others := _others(made):
+        raise InvalidManifest(f"a static pod cannot refer to {', '.join(others)}: it runs without a master")
+    return made
+
+
+def _tree(data: bytes) -> dict[str, Any]:
+    if len(data) > LIMIT:
+        raise InvalidManifest(f"over {LIMIT} bytes")
+    try:
+        documents = [item for item in yaml.load_all(data) if item is not None]
+    except yaml.YamlError as error:
+        raise InvalidManifest(f"no YAML: {' '.join(str(error).split())}") from error
+    if len(documents) != 1 or not isinstance(documents[0], dict):
+        raise InvalidManifest(f"one Pod is wanted in a file, not {len(documents)} documents")
+    tree: dict[str, Any] = documents[0]
+    if (tree.get("apiVersion"), tree.get("kind")) != ("v1", "Pod"):
+        raise InvalidManifest(f"a v1 Pod is wanted, not {tree.get('apiVersion')} {tree.get('kind')}")
+    return tree
+
+
+def _cleaned(tree: dict[str, Any]) -> dict[str, Any]:
+    from edgekube.api.schema.schemas import Schemas  # noqa: PLC0415
+
+    found = Schemas.load().normalise("io.k8s.api.core.v1.Pod", tree)
+    problems = [f"unknown field {name}" for name in found.unknown]
+    problems += [f"{cause.field}: {cause.message}" for cause in found.causes]
+    if problems:
+        raise InvalidManifest("; ".join(problems))
+    return found.tree
+
+
+def _check(tree: dict[str, Any]) -> None:
+    from edgekube.api.field_errors import FieldErrors  # noqa: PLC0415
+    from edgekube.api.kinds.core_v1 import PODS  # noqa: PLC0415
+    from edgekube.api.validation.common import metadata  # noqa: PLC0415
+    from edgekube.api.validation.pods import pod  # noqa: PLC0415
+
+    problems = FieldErrors()
+    metadata.create(PODS, tree["metadata"], problems)
+    pod.pod(tree, problems)
+    if problems.causes:
+        raise InvalidManifest("; ".join(f"{cause.field}: {cause.message}" for cause in problems.causes))
+
+
+def _others(pod: core_v1.Pod) -> list[str]:
+    """Return the kinds of objects a pod needs that only the master has."""
+    sources = projected_sources(pod)
+    needs = {
+        "serviceaccounts": pod.spec.service_account_name or any(s.service_account_token for s in sources),
+        "configmaps": pod_config_map_names(pod),
+        "secrets": pod_secret_names(pod) or pod.spec.image_pull_secrets,
+        "persistentvolumeclaims": has_volume_claims(pod),
+    }
+    return sorted(kind for kind, needed in needs.items() if needed)

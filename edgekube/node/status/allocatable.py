@@ -1,0 +1,67 @@
+"""Allocatable resources: capacity minus reserved resources and eviction thresholds."""
+
+from collections.abc import Iterable, Mapping
+
+from edgekube.api import quantity
+from edgekube.board.base import Board, BoardFacts, BoardStats
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.eviction_settings import Threshold
+
+GUARDED: Mapping[str, str] = {"memory.available": "memory", "nodefs.available": "ephemeral-storage"}
+"""Hard thresholds that pods may never come near, and the resource they take from."""
+
+
+def allocatable_resources(
+    capacity: Mapping[str, str], reserved: Iterable[Mapping[str, str]], thresholds: Iterable[Threshold] = ()
+) -> dict[str, str]:
+    """Return the allocatable resources as quantities (kubelet's cm/node_container_manager)."""
+    taken: dict[str, int] = {}
+    for amounts in reserved:
+        for name, amount in amounts.items():
+            taken[name] = taken.get(name, 0) + quantity.milli(amount)
+    for threshold in thresholds:
+        name = GUARDED.get(threshold.signal, "")
+        if name in capacity and threshold.grace is None:
+            taken[name] = taken.get(name, 0) + 1000 * threshold.amount.of(quantity.value(capacity[name]))
+    found = dict(capacity)
+    for name, much in taken.items():
+        if name in found:
+            left = max(quantity.milli(found[name]) - much, 0)
+            text = f"{left}m" if name == "cpu" or left % 1000 else f"{left // 1000}"
+            binary = name in ("memory", "ephemeral-storage")
+            found[name] = quantity.canonical(f"{left // 1024_000}Ki" if binary else text)
+    return found
+
+
+def capacity_of(facts: BoardFacts, usage: BoardStats, config: KubeletConfig) -> dict[str, str]:
+    """Return the node's capacity as quantities."""
+    return {
+        "cpu": str(facts.cpus),
+        "memory": f"{facts.memory // 1024}Ki",
+        "ephemeral-storage": f"{usage.disk_capacity // 1024}Ki",
+        "pods": str(config.max_pods),
+    }
+
+
+class NodeResources:
+    """The node's capacity and allocatable resources, without devices."""
+
+    def __init__(self, *, config: KubeletConfig, board: Board, facts: BoardFacts) -> None:
+        self._config = config
+        self._board = board
+        self._facts = facts
+        self._allocatable: dict[str, str] = {}
+
+    def measure_capacity(self) -> dict[str, str]:
+        """Return the current capacity as quantities, and update the allocatable resources to match it."""
+        config = self._config
+        capacity = capacity_of(self._facts, self._board.stats(sensors=False), config)
+        reserved = (config.kube_reserved, config.system_reserved)
+        self._allocatable = allocatable_resources(capacity, reserved, config.eviction.thresholds())
+        return capacity
+
+    def allocatable(self) -> dict[str, str]:
+        """Return the allocatable resources as quantities, as of the last measurement."""
+        if not self._allocatable:
+            self.measure_capacity()
+        return self._allocatable

@@ -1,0 +1,406 @@
+"""Node status: capacity, addresses, conditions and images (kubelet's nodestatus)."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+
+import msgspec
+
+from edgekube.api.helpers.node_features import DECLARED_FEATURES
+from edgekube.api.helpers.node_labels import HOSTNAME
+from edgekube.api.resource import Key
+from edgekube.api.types import core_v1, meta_v1
+from edgekube.board.base import Board, BoardFacts
+from edgekube.control.object_cache import ObjectCache
+from edgekube.lib.clock import Clock, format_time
+from edgekube.lib.filesystem.files import write_atomic
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.common.event_recorder import EventRecorder
+from edgekube.node.common.eviction_settings import DISK, MEMORY, PIDS
+from edgekube.node.devices.manager import DeviceManager
+from edgekube.node.plugins.manager import PluginManager
+from edgekube.node.status import events as node_events
+from edgekube.node.status.allocatable import NodeResources
+from edgekube.node.status.budget import BudgetMeter
+from edgekube.node.status.check_conditions import check_verdicts, check_warnings
+from edgekube.node.status.hardware import HardwareStatus
+from edgekube.node.status.network_state import NetworkState
+from edgekube.node.volumes.manager import VolumeManager
+from edgekube.node_state.reporter import Reporter
+from edgekube.runtime.base import ContainerRuntime, ContainerRuntimeError, ImageInfo, RuntimeInfo
+
+log = logging.getLogger(__name__)
+
+STORAGE_PATH = "edgekube.io/storage-path"
+"""Annotation: where this node keeps local volumes."""
+LOOK_PERIOD = 20.0
+REPEAT_SECONDS = 6 * 3600.0
+"""An unchanged Node is reported again after this time: that costs a kilobyte, and a write on the server."""
+RUNTIME_AWAY = 30.0
+"""Seconds the runtime may be away before the node is not ready (kubelet's maxWaitForContainerRuntime)."""
+NETWORK_WAIT_SECONDS = 5.0
+"""A starting agent waits this long for its pod network before it reports the node as NotReady."""
+MAX_IMAGES, MAX_NAMES = 50, 5
+PRESSURES: Mapping[str, tuple[tuple[str, str], tuple[str, str]]] = {
+    MEMORY: (
+        ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
+        ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
+    ),
+    DISK: (
+        ("KubeletHasDiskPressure", "kubelet has disk pressure"),
+        ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
+    ),
+    PIDS: (
+        ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
+        ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
+    ),
+}
+"""Condition → reason and message when it is true, and when it is not."""
+
+Verdict = tuple[bool, str, str]
+
+
+def pressures(true: frozenset[str]) -> dict[str, Verdict]:
+    """Return the pressure conditions: type → (status, reason, message)."""
+    return {
+        kind: (True, *words[0]) if kind in true else (False, *words[1]) for kind, words in PRESSURES.items()
+    }
+
+
+def readiness(runtime: RuntimeInfo | None, *, network: bool, trouble: str = "") -> Verdict:
+    """Return the Ready condition, in the kubelet's words; `trouble` is what else is wrong."""
+    troubles = [
+        "container runtime is down" if runtime is None else "",
+        "" if network else "container runtime network not ready: the node has no pod network yet",
+        trouble,
+    ]
+    said = [text for text in troubles if text]
+    if not said:
+        return True, "KubeletReady", "kubelet is posting ready status"
+    return False, "KubeletNotReady", said[0] if len(said) == 1 else f"[{', '.join(said)}]"
+
+
+def connectivity(problem: str) -> Verdict:
+    """Return the NetworkUnavailable condition: True when other nodes cannot be reached."""
+    if problem:
+        return True, "NoRouteCreated", problem
+    return False, "RouteCreated", "routes to the other nodes are there"
+
+
+def conditions(
+    verdicts: Mapping[str, Verdict], before: Sequence[core_v1.NodeCondition], now: float
+) -> tuple[core_v1.NodeCondition, ...]:
+    """Return conditions, keeping the transition times of those that did not change."""
+    old = {condition.type: condition for condition in before}
+    found = []
+    for kind, (value, reason, message) in verdicts.items():
+        status = "True" if value else "False"
+        known = old.get(kind)
+        same = known is not None and known.status == status
+        since = known.last_transition_time if known is not None and same else format_time(now)
+        found.append(
+            core_v1.NodeCondition(
+                type=kind, status=status, reason=reason, message=message,
+                last_heartbeat_time=format_time(now), last_transition_time=since,
+            )
+        )  # fmt: skip
+    return tuple(found)
+
+
+def images_of(images: Sequence[ImageInfo]) -> tuple[core_v1.ContainerImage, ...]:
+    """Return the largest images, at most 50."""
+    largest = sorted(images, key=lambda image: (-image.size, image.id))[:MAX_IMAGES]
+    return tuple(
+        core_v1.ContainerImage(names=(*image.digests, *image.names)[:MAX_NAMES], size_bytes=image.size)
+        for image in largest
+    )
+
+
+def node_labels(facts: BoardFacts, config: KubeletConfig) -> dict[str, str]:
+    """Return the node's labels: well-known ones, the board's, the configured ones."""
+    return {
+        **facts.labels,
+        HOSTNAME: config.node_name,
+        "kubernetes.io/arch": facts.architecture,
+        "kubernetes.io/os": facts.operating_system or "linux",
+        **config.labels,
+    }
+
+
+def node_info(
+    facts: BoardFacts, runtime: RuntimeInfo | None, config: KubeletConfig
+) -> core_v1.NodeSystemInfo:
+    """Return status.nodeInfo."""
+    return core_v1.NodeSystemInfo(
+        architecture=facts.architecture,
+        boot_id=facts.boot_id,
+        container_runtime_version=f"{runtime.name}://{runtime.version}" if runtime else "",
+        kernel_version=facts.kernel_version,
+        kube_proxy_version="",
+        kubelet_version=config.kubelet_version,
+        machine_id=facts.machine_id,
+        operating_system=facts.operating_system or "linux",
+        os_image=facts.os_image,
+        system_uuid=facts.system_uuid,
+    )
+
+
+class NodeConditions:
+    """Collects the node's conditions. `pressure()` returns the pressure conditions that are true now."""
+
+    def __init__(
+        self,
+        *,
+        board: Board,
+        network: NetworkState,
+        budget: BudgetMeter,
+        hardware: Callable[[], HardwareStatus],
+        pressure: Callable[[], frozenset[str]],
+    ) -> None:
+        self._board = board
+        self._network = network
+        self._budget = budget
+        self._hardware = hardware
+        self._pressure = pressure
+        self._not_ready_message = ""
+
+    def set_not_ready(self, message: str) -> None:
+        """Make the Ready condition false from now on, with the given message."""
+        self._not_ready_message = message
+
+    @property
+    def is_waiting_for_network(self) -> bool:
+        """Whether the pod network is missing, and the node may become ready when it is set up."""
+        return self._network.pod_network is None and not self._not_ready_message
+
+    def verdicts(self, runtime: RuntimeInfo | None) -> dict[str, Verdict]:
+        """Return the status, reason and message of each condition. `runtime` is None if the runtime is down."""
+        has_network = self._network.pod_network is not None
+        return pressures(self._pressure()) | {
+            **check_verdicts(self._board.condition_failures()),
+            **self._hardware().conditions,
+            **self._budget.status.conditions,
+            "Ready": readiness(runtime, network=has_network, trouble=self._not_ready_message),
+            "NetworkUnavailable": connectivity(self._network.problem),
+        }
+
+
+class NodeBuilder:
+    """Builds the Node object that the kubelet reports."""
+
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        facts: BoardFacts,
+        network: NetworkState,
+        resources: NodeResources,
+        devices: DeviceManager,
+        plugins: PluginManager,
+        volumes: VolumeManager,
+        hardware: Callable[[], HardwareStatus],
+    ) -> None:
+        self._config = config
+        self._facts = facts
+        self._network = network
+        self._resources = resources
+        self._devices = devices
+        self._plugins = plugins
+        self._volumes = volumes
+        self._hardware = hardware
+
+    @property
+    def boot_id(self) -> str:
+        """The ID of the current boot."""
+        return self._facts.boot_id
+
+    def own_labels(self) -> dict[str, str]:
+        """Return the labels that come from the hardware and the configuration."""
+        return {**self._hardware().labels, **node_labels(self._facts, self._config)}
+
+    def build(
+        self,
+        runtime: RuntimeInfo | None,
+        *,
+        images: tuple[core_v1.ContainerImage, ...],
+        node_conditions: tuple[core_v1.NodeCondition, ...],
+    ) -> core_v1.Node:
+        """Return the Node as it is now. `runtime` is None if the container runtime is down."""
+        config = self._config
+        capacity = self._resources.measure_capacity()
+        addresses = [core_v1.NodeAddress(type="InternalIP", address=self._network.node_ip)]
+        if self._network.other_ip:
+            addresses.append(core_v1.NodeAddress(type="InternalIP", address=self._network.other_ip))
+        addresses.append(core_v1.NodeAddress(type="Hostname", address=config.node_name))
+        status = core_v1.NodeStatus(
+            addresses=tuple(addresses),
+            capacity=capacity | self._devices.capacity(),
+            allocatable=self._resources.allocatable() | self._devices.allocatable(),
+            daemon_endpoints=core_v1.NodeDaemonEndpoints(
+                kubelet_endpoint=core_v1.DaemonEndpoint(port=config.port)
+            ),
+            conditions=node_conditions,
+            node_info=node_info(self._facts, runtime, config),
+            images=images,
+            declared_features=DECLARED_FEATURES,
+            features=core_v1.NodeFeatures(supplemental_groups_policy=True),
+            volumes_in_use=self._volumes.in_use(),
+        )
+        meta = meta_v1.ObjectMeta(
+            name=config.node_name,
+            labels=self._plugins.labels() | self.own_labels(),
+            annotations={
+                STORAGE_PATH: str(config.data_dir / "storage"),
+                **config.annotations,
+                **self._plugins.annotations(),
+                **self._hardware().annotations,
+            },
+        )
+        taints = tuple(
+            core_v1.Taint(key=key, value=value, effect=effect) for key, value, effect in config.taints
+        )
+        return core_v1.Node(metadata=meta, spec=core_v1.NodeSpec(taints=taints), status=status)
+
+
+class NodeStatusLoop:
+    """Reports the Node when something about it changed, and every REPEAT_SECONDS.
+
+    The loop checks for changes every LOOK_PERIOD, and immediately when another part of the kubelet sets `changed`.
+    """
+
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        builder: NodeBuilder,
+        node_conditions: NodeConditions,
+        runtime: ContainerRuntime,
+        nodes: ObjectCache[core_v1.Node],
+        reporter: Reporter,
+        events: EventRecorder,
+        changed: asyncio.Event,
+        clock: Clock,
+    ) -> None:
+        self._config = config
+        self._builder = builder
+        self._node_conditions = node_conditions
+        self._runtime = runtime
+        self._nodes = nodes
+        self._reporter = reporter
+        self._events = events
+        self._changed = changed
+        self._clock = clock
+        self._runtime_info: RuntimeInfo | None = None
+        self._runtime_at = -float("inf")
+        self._images: tuple[core_v1.ContainerImage, ...] = ()
+        self._images_at = -float("inf")
+        self._told: core_v1.Node | None = None
+        self._told_at = -float("inf")
+
+    def labels(self) -> Mapping[str, str]:
+        """Return the node's labels: our own, and over them the Node's, by which the scheduler chose it."""
+        known = self._known()
+        return {**self._builder.own_labels(), **(known.metadata.labels if known else {})}
+
+    def taints(self) -> tuple[core_v1.Taint, ...]:
+        """Return the node's taints as far as they are known here."""
+        known = self._known()
+        return known.spec.taints if known else ()
+
+    def _known(self) -> core_v1.Node | None:
+        return self._nodes.get(Key("", self._config.node_name))
+
+    async def run(self) -> None:
+        """Report the node's status until canceled."""
+        await self._wait_for_network()
+        while True:
+            await self._look()
+            try:
+                async with asyncio.timeout(LOOK_PERIOD):
+                    await self._changed.wait()
+            except TimeoutError:
+                continue
+            # The change may concern images, so list them again.
+            self._images_at = -float("inf")
+            self._changed.clear()
+
+    async def _wait_for_network(self) -> None:
+        """Delay the first report briefly. Otherwise, each restart of the agent would make its running pods not Ready."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(NETWORK_WAIT_SECONDS):
+                while self._node_conditions.is_waiting_for_network:
+                    await self._changed.wait()
+                    self._changed.clear()
+
+    async def _look(self) -> None:
+        now = asyncio.get_running_loop().time()
+        await self._ask_runtime(now)
+        verdicts = self._node_conditions.verdicts(self._runtime_info)
+        node = self._builder.build(
+            self._runtime_info,
+            images=self._images,
+            node_conditions=conditions(verdicts, self._before(), self._clock()),
+        )
+        if _same(self._told, node) and now - self._told_at < REPEAT_SECONDS:
+            return
+        self._announce(node)
+        self._told, self._told_at = node, now
+        self._reporter.node_status(node)
+
+    def _announce(self, node: core_v1.Node) -> None:
+        """Report as events what is new."""
+        name = node.metadata.name
+        boot_id = self._builder.boot_id
+        for reason, message in check_warnings(self._before(), node.status.conditions):
+            self._events.node_event(reason, message, warning=True)
+        said = [] if self._told else list(node_events.startup_events(name, boot_id, self._last_boot(boot_id)))
+        for reason, message in (
+            *said,
+            *node_events.condition_events(name, self._before(), node.status.conditions),
+        ):
+            self._events.node_event(reason, message, warning=reason == node_events.REBOOTED)
+
+    def _last_boot(self, boot: str) -> str:
+        """Return the boot id of the agent's last start, "" if that is unknown; keep today's. The cache has no status."""
+        file = self._config.data_dir / "boot_id"
+        try:
+            before = file.read_text(encoding="ascii") if file.exists() else ""
+            if before != boot:
+                write_atomic(file, boot.encode())
+        except (OSError, UnicodeError) as error:
+            log.warning("boot id: %s", error)
+            return ""
+        return before
+
+    async def _ask_runtime(self, now: float) -> None:
+        try:
+            self._runtime_info = await self._runtime.info()
+            self._runtime_at = now
+            if now - self._images_at >= self._config.status_period:
+                self._images = images_of(await self._runtime.images.list())
+                self._images_at = now
+        except ContainerRuntimeError as error:
+            log.warning("runtime: %s", error)
+            # It may be starting again, which takes a second.
+            if now - self._runtime_at >= RUNTIME_AWAY:
+                self._runtime_info = None
+
+    def _before(self) -> Sequence[core_v1.NodeCondition]:
+        if self._told is not None:
+            return self._told.status.conditions
+        known = self._known()
+        return known.status.conditions if known is not None else ()
+
+
+def _same(told: core_v1.Node | None, node: core_v1.Node) -> bool:
+    """Compare without heartbeat times."""
+    if told is None or told.metadata != node.metadata:
+        return False
+    quiet = [_quiet(form.status) for form in (told, node)]
+    return quiet[0] == quiet[1]
+
+
+def _quiet(status: core_v1.NodeStatus) -> core_v1.NodeStatus:
+    calm = tuple(msgspec.structs.replace(c, last_heartbeat_time="") for c in status.conditions)
+    return msgspec.structs.replace(status, conditions=calm)

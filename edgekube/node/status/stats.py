@@ -1,0 +1,243 @@
+"""Resource usage in the format of kubelet's summary API (/stats/summary)."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from edgekube.board.base import Board, BoardStats
+from edgekube.lib.clock import Clock, format_time
+from edgekube.lib.errors import EdgekubeError
+from edgekube.lib.filesystem.files import write_unsynced
+from edgekube.network.base import TrafficCounters
+from edgekube.node.common import container_labels
+from edgekube.node.common.config import KubeletConfig
+from edgekube.node.containers.cache import ContainerCache
+from edgekube.node.status.budget import BudgetMeter
+from edgekube.node.status.hardware import HardwareStatus
+from edgekube.node.status.network_state import NetworkState
+from edgekube.node_state.reporter import Reporter
+from edgekube.runtime.base import ContainerInfo, ContainerManager, ContainerStats
+
+log = logging.getLogger(__name__)
+
+AT_LEAST = 8
+"""Periods after which the summary is sent though hardly anything changed."""
+SETTLING_PERIODS = 3
+"""After a container began, each is sent: the first has no rate, and autoscalers ignore those before it was ready."""
+METERED_PERIODS = 20
+"""The same on a metered link, where nothing but other containers has it sent sooner."""
+OVER_BUDGET_PERIODS = 120
+"""The same over budget, where nothing has."""
+NEWS_SHARE, NEWS_NANO_CORES, NEWS_BYTES = 0.1, 10_000_000, 4 << 20
+"""A container's use is news when it has changed by that share, autoscalers' tolerance, and by that much."""
+
+ContainerUse = Mapping[str, tuple[int, int]]
+"""Billionths of a core and bytes, by container."""
+
+
+@dataclass(frozen=True, slots=True)
+class CpuSample:
+    """CPU time at a point in time; two samples give a rate."""
+
+    at: float
+    cpu_ns: int
+
+
+def nano_cores(before: CpuSample | None, now: CpuSample) -> int:
+    """Return CPU use in billionths of a core between two readings."""
+    if before is None or now.at <= before.at or now.cpu_ns < before.cpu_ns:
+        return 0
+    return int((now.cpu_ns - before.cpu_ns) / (now.at - before.at))
+
+
+class SummaryBuilder:
+    """Formats measurements as the parts of a stats summary."""
+
+    def __init__(
+        self,
+        *,
+        node_name: str,
+        meter: BudgetMeter,
+        network: NetworkState,
+        hardware: Callable[[], HardwareStatus],
+    ) -> None:
+        self._node_name = node_name
+        self._meter = meter
+        self._network = network
+        self._hardware = hardware
+
+    def node(self, usage: BoardStats, rate: int, now: float) -> dict[str, Any]:
+        """Return the node's part of the summary. `rate` is its CPU usage in nanocores."""
+        time = format_time(now)
+        return {
+            "nodeName": self._node_name,
+            "cpu": {"time": time, "usageNanoCores": rate, "usageCoreNanoSeconds": usage.cpu_ns},
+            "memory": {
+                "time": time,
+                "availableBytes": usage.memory_available,
+                "usageBytes": usage.memory_used,
+                "workingSetBytes": usage.memory_working_set,
+            },
+            "board": {"temperatureCelsius": usage.temperature, **self._hardware().figures},
+            "today": {"dataBytes": self._meter.spent.data, "flashBytes": self._meter.spent.flash},
+            "network": {"time": time, "rxBytes": usage.received_bytes, "txBytes": usage.sent_bytes},
+            "fs": {
+                "time": time,
+                "capacityBytes": usage.disk_capacity,
+                "availableBytes": usage.disk_available,
+                "usedBytes": usage.disk_capacity - usage.disk_available,
+                "inodes": usage.inodes,
+                "inodesFree": usage.inodes_free,
+            },
+        }
+
+    async def pods(
+        self,
+        infos: list[ContainerInfo],
+        used: Mapping[str, ContainerStats],
+        rates: Mapping[str, int],
+        *,
+        now: float,
+    ) -> list[dict[str, Any]]:
+        """Return the pods' part of the summary. `used` and `rates` (in nanocores) are keyed by container ID."""
+        by_pod: dict[str, list[ContainerInfo]] = {}
+        for info in infos:
+            by_pod.setdefault(info.labels.get(container_labels.POD_UID, ""), []).append(info)
+        found = []
+        for uid, own in by_pod.items():
+            containers = [_container(info, used[info.id], rates[info.id], now=now) for info in own]
+            pod = {
+                "podRef": {
+                    "name": own[0].labels.get(container_labels.POD_NAME, ""),
+                    "namespace": own[0].labels.get(container_labels.POD_NAMESPACE, ""),
+                    "uid": uid,
+                },
+                "startTime": format_time(min(info.started_at for info in own)),
+                "containers": containers,
+                "cpu": _total(containers, "cpu", now),
+                "memory": _total(containers, "memory", now),
+            }
+            if (traffic := await self._traffic(uid)) is not None:
+                pod["network"] = {
+                    "time": format_time(now), "name": "eth0", "rxBytes": traffic.received_bytes, "txBytes": traffic.sent_bytes,
+                }  # fmt: skip
+            found.append(pod)
+        return found
+
+    async def _traffic(self, uid: str) -> TrafficCounters | None:
+        network = self._network.pod_network
+        if network is None:
+            return None
+        try:
+            return await network.traffic(uid)
+        except EdgekubeError:
+            return None
+
+
+class StatsLoop:
+    """Reads the usage every `stats_period`, and sends the summary when that is news or due."""
+
+    def __init__(
+        self,
+        *,
+        config: KubeletConfig,
+        board: Board,
+        meter: BudgetMeter,
+        runtime: ContainerManager,
+        containers: ContainerCache,
+        summaries: SummaryBuilder,
+        reporter: Reporter,
+        on_summary: Callable[[Mapping[str, Any]], None],
+        clock: Clock,
+    ) -> None:
+        self._config = config
+        self._board = board
+        self._meter = meter
+        self._runtime = runtime
+        self._containers = containers
+        self._summaries = summaries
+        self._reporter = reporter
+        self._on_summary = on_summary
+        self._clock = clock
+        self._readings: dict[str, CpuSample] = {}
+        self._sent: ContainerUse | None = None
+        self._skipped = self._steady = 0
+
+    async def run(self) -> None:
+        """Report until cancelled."""
+        log.info("reading the resource usage of node and pods every %.0f s", self._config.stats_period)
+        while True:
+            try:
+                await self._report()
+            except EdgekubeError as error:
+                log.warning("stats: %s", error)
+            await asyncio.sleep(self._config.stats_period)
+
+    async def _report(self) -> None:
+        now = self._clock()
+        usage, was_over = self._board.stats(), self._meter.status.is_over
+        await self._meter.count(usage)
+        used = {item.id: item for item in await self._runtime.stats()}
+        infos = [info for info in self._containers.all() if info.id in used]
+        readings = {"": CpuSample(now, usage.cpu_ns)} | {
+            i.id: CpuSample(now, used[i.id].cpu_ns) for i in infos
+        }
+        rates = {key: nano_cores(self._readings.get(key), reading) for key, reading in readings.items()}
+        self._steady = self._steady + 1 if readings.keys() <= self._readings.keys() else 0
+        self._readings = readings
+        node = self._summaries.node(usage, rates[""], now)
+        budget = self._meter.status
+        self._on_summary(node)
+        use = {info.id: (rates[info.id], used[info.id].working_set_bytes) for info in infos}
+        self._skipped += 1
+        if budget.is_over:
+            due = not was_over or self._skipped >= OVER_BUDGET_PERIODS
+        else:
+            due = is_due(self._sent, use, periods=self._skipped, metered=budget.is_metered)
+        if not due and not self._config.port:
+            return
+        summary = msgspec.json.encode(
+            {"node": node, "pods": await self._summaries.pods(infos, used, rates, now=now)}
+        )
+        if self._config.port:
+            write_unsynced(self._config.summary_file, summary)
+        if due:
+            self._sent, self._skipped = use if self._steady >= SETTLING_PERIODS else None, 0
+            self._reporter.stats(summary)
+
+
+def _container(info: ContainerInfo, usage: ContainerStats, rate: int, *, now: float) -> dict[str, Any]:
+    time = format_time(now)
+    return {
+        "name": info.labels.get(container_labels.CONTAINER_NAME, ""),
+        "startTime": format_time(info.started_at),
+        "cpu": {"time": time, "usageNanoCores": rate, "usageCoreNanoSeconds": usage.cpu_ns},
+        "memory": {
+            "time": time,
+            "usageBytes": usage.memory_bytes,
+            "workingSetBytes": usage.working_set_bytes,
+        },
+    }
+
+
+def _total(containers: list[dict[str, Any]], what: str, now: float) -> dict[str, Any]:
+    names = [name for name in containers[0][what] if name != "time"]
+    return {
+        "time": format_time(now),
+        **{name: sum(item[what][name] for item in containers) for name in names},
+    }
+
+
+def is_due(sent: ContainerUse | None, use: ContainerUse, *, periods: int, metered: bool) -> bool:
+    """Tell whether a summary is worth its bytes, `periods` after the one that was sent."""
+    if sent is None or sent.keys() != use.keys() or periods >= (METERED_PERIODS if metered else AT_LEAST):
+        return True
+    return not metered and any(
+        abs(new - old) > max(NEWS_SHARE * old, least)
+        for key in use
+        for old, new, least in zip(sent[key], use[key], (NEWS_NANO_CORES, NEWS_BYTES), strict=True)
+    )

@@ -1,0 +1,76 @@
+"""
+TCP node ports on the node's own 127.0.0.1, e.g. for a registry at localhost:30500.
+
+They are relayed by this process. Packet rules would need route_localnet on the LAN's interface, by which neighbours
+reach all that listens on 127.0.0.1 whenever another program flushes the rules (CVE-2020-8558).
+"""
+
+import logging
+import socket
+
+from edgekube.api.types import core_v1
+from edgekube.control.reconcile import Controller
+from edgekube.lib.net.hosts import socket_family
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.proxy.relays.relay import PortRelays, connect_socket
+
+log = logging.getLogger(__name__)
+
+CONNECTIONS_PER_PORT = 64
+CONNECT_SECONDS = 10.0
+RETRY_SECONDS = 30.0
+
+
+def plan_localhost_ports(service: core_v1.Service) -> dict[int, tuple[str, int]]:
+    """Return the cluster IP and port behind each TCP node port of a Service."""
+    return {
+        port.node_port: (service.spec.cluster_ip, port.port)
+        for port in service.spec.ports
+        if port.node_port and port.protocol in {"", "TCP"}
+    }
+
+
+class LocalhostNodePorts:
+    """Listens on 127.0.0.1 for each node port. Keys are port numbers."""
+
+    def __init__(self, cache: ClusterCache) -> None:
+        self._cache = cache
+        self._targets: dict[int, dict[str, tuple[str, int]]] = {}
+        """By port and Service uid: a port's new Service may be heard of before its old one is gone."""
+        self._relays = PortRelays(self._connect, max_clients=CONNECTIONS_PER_PORT)
+
+    async def run(self) -> None:
+        """Follow Services until cancelled."""
+        controller = Controller("localhost-node-ports", self)
+        self._cache.services.subscribe(self._service_changed)
+        controller.watch(self._cache.services, plan_localhost_ports)
+        async with self._relays.running():
+            await controller.run()
+
+    async def reconcile(self, port: int) -> float | None:
+        """Open or close one port."""
+        if not self._targets.get(port):
+            await self._relays.stop(port)
+        elif port not in self._relays.ports:
+            try:
+                listener = socket.create_server(("127.0.0.1", port))
+            except OSError as error:
+                log.debug("node port %d is not served on 127.0.0.1: %s", port, error)
+                return RETRY_SECONDS
+            self._relays.start(port, listener)
+        return None
+
+    def _service_changed(self, old: core_v1.Service | None, new: core_v1.Service | None) -> None:
+        if old is not None:
+            for port in plan_localhost_ports(old):
+                self._targets.get(port, {}).pop(old.metadata.uid, None)
+        if new is not None:
+            for port, target in plan_localhost_ports(new).items():
+                self._targets.setdefault(port, {})[new.metadata.uid] = target
+
+    async def _connect(self, port: int) -> socket.socket:
+        if not self._targets[port]:
+            raise ConnectionError(f"node port {port} has no Service")
+        *_, target = self._targets[port].values()
+        upstream = socket.socket(socket_family(target[0]))
+        return await connect_socket(upstream, target, timeout_seconds=CONNECT_SECONDS)

@@ -1,0 +1,52 @@
+"""Announces load balancer addresses that the cloud controller assigned to this node."""
+
+from edgekube.api.helpers.annotations import ANNOUNCED_BY_ANNOTATION
+from edgekube.api.types import core_v1
+from edgekube.control.reconcile import Controller
+from edgekube.network.neighbors.announce import AddressAnnouncer
+from edgekube.node_state.cluster_cache import ClusterCache
+from edgekube.proxy.services.endpoints import FAMILIES
+
+_KEY = "addresses"
+
+
+def announced_addresses(service: core_v1.Service, node_name: str) -> tuple[str, ...]:
+    """Return the addresses of a Service that the node is to announce."""
+    if (
+        service.spec.type != "LoadBalancer"
+        or service.metadata.annotations.get(ANNOUNCED_BY_ANNOTATION) != node_name
+    ):
+        return ()
+    ingress = service.status.load_balancer.ingress if service.status.load_balancer else ()
+    given = [item.ip for item in ingress]
+    return tuple(address for family in FAMILIES for address in family.of(given))
+
+
+class ServiceAddressAnnouncer:
+    """Follows Services, and gives their addresses to an AddressAnnouncer."""
+
+    def __init__(self, cache: ClusterCache, announcer: AddressAnnouncer, node_name: str) -> None:
+        self._cache, self._announcer, self._node_name = cache, announcer, node_name
+        self._controller: Controller[str] = Controller("announcer", self)
+        self._last: frozenset[str] | None = None
+
+    async def run(self) -> None:
+        """Follow the Services until cancelled."""
+        self._controller.watch(self._cache.services, self._keys)
+        self._controller.queue.add(_KEY)
+        await self._controller.run()
+
+    def _keys(self, service: core_v1.Service) -> list[str]:
+        return [_KEY] if announced_addresses(service, self._node_name) else []
+
+    async def reconcile(self, key: str) -> None:
+        """Update the announced addresses if they changed."""
+        del key
+        desired = frozenset(
+            address
+            for service in self._cache.services
+            for address in announced_addresses(service, self._node_name)
+        )
+        if desired != self._last:
+            self._announcer.set_addresses(desired)
+            self._last = desired

@@ -1,0 +1,94 @@
+"""hostPorts of this node's pods: ports of the node forwarded to the pod, which sees the client's address."""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
+from edgekube.api.types import core_v1
+from edgekube.network.base import (
+    ANY_IPV4,
+    UNLIMITED,
+    Attachment,
+    Backend,
+    Bandwidth,
+    ForwardingRule,
+    Frontend,
+    PodNetwork,
+    TrafficCounters,
+    Transport,
+)
+from edgekube.proxy.services.endpoints import FAMILIES, IPFamily
+
+
+def plan_host_ports(pod: core_v1.Pod, *addresses: str) -> dict[Frontend, ForwardingRule]:
+    """
+    Return the rules of a pod at `addresses`; none without one, and for pods in the node's own network.
+
+    hostIP narrows a port to one address of the node. ::1 cannot be forwarded from: left out.
+    """
+    if pod.spec.host_network or pod.status.phase in TERMINAL_PHASES:
+        return {}
+    places = {family: found[0] for family in FAMILIES if (found := family.of(addresses))}
+    rules: dict[Frontend, ForwardingRule] = {}
+    sidecars = (container for container in pod.spec.init_containers if container.restart_policy == "Always")
+    for container in (*pod.spec.containers, *sidecars):
+        for port in container.ports:
+            name = f"{pod.metadata.namespace}/{pod.metadata.name}:{port.name or port.container_port}"
+            for family, address in places.items():
+                frontend = _frontend(port, family)
+                if frontend is not None:
+                    backend = Backend(address, port.container_port, local=True)
+                    anywhere = frontend.is_node_port
+                    rule = ForwardingRule(
+                        name, (backend,), own_address=not anywhere, loopback=frontend.address == ANY_IPV4
+                    )
+                    rules.setdefault(frontend, rule)
+    return rules
+
+
+def _frontend(port: core_v1.ContainerPort, family: IPFamily) -> Frontend | None:
+    transport = port.protocol or "TCP"
+    if not port.host_port or transport not in Transport.__members__:
+        return None
+    hosts = family.of([port.host_ip or family.any_address])
+    if not hosts or hosts[0] == "::1":
+        return None
+    return Frontend(hosts[0], Transport[transport], port.host_port)
+
+
+OpenNetwork = Callable[[], Awaitable[PodNetwork]]
+
+
+class NotifyingPodNetwork:
+    """A PodNetwork that calls `told` after pods were attached or detached."""
+
+    def __init__(self, network: PodNetwork, told: Callable[[], None]) -> None:
+        self._network = network
+        self._told = told
+
+    async def reserve(self, uid: str) -> Attachment:
+        """Hold the pod's address and namespace."""
+        return await self._network.reserve(uid)
+
+    async def attach(
+        self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
+        loopback: bool = False,
+    ) -> Attachment:  # fmt: skip
+        """Give the pod its place."""
+        made = await self._network.attach(
+            uid, hostname, sysctls=sysctls, bandwidth=bandwidth, loopback=loopback
+        )
+        self._told()
+        return made
+
+    async def detach(self, uid: str) -> None:
+        """Take it away."""
+        await self._network.detach(uid)
+        self._told()
+
+    async def list(self) -> Sequence[Attachment]:
+        """Return every pod that holds an address."""
+        return await self._network.list()
+
+    async def traffic(self, uid: str) -> TrafficCounters:
+        """Return the pod's counters."""
+        return await self._network.traffic(uid)

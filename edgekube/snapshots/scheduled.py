@@ -1,0 +1,106 @@
+"""Snapshots that a server takes by itself, into its data directory."""
+
+import asyncio
+import logging
+import re
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from edgekube.api import cron
+from edgekube.api.errors import BadRequest
+from edgekube.apiserver.base.user import User
+from edgekube.lib.clock import format_time
+from edgekube.lib.filesystem.files import write_atomic
+from edgekube.lib.formats.decoding import MalformedData, decode_json
+from edgekube.security.secrets_encryption import refusal
+from edgekube.store.base import StoreError
+
+log = logging.getLogger(__name__)
+
+CHECK_SECONDS = 60.0
+"""Longest sleep: the clock may be set meanwhile. Also the pause after a failure."""
+NAME = re.compile(r"snapshot-(\d+)-\d{8}T\d{6}Z")
+"""The number gives the order: a wrong clock must not make the newest one the first to go."""
+
+
+class _PruneRequest(msgspec.Struct):
+    retention: Annotated[int, msgspec.Meta(ge=0)] | None = None
+
+
+class ScheduledSnapshots:
+    """Keeps the newest `retention` of what `take` returns in `folder`."""
+
+    def __init__(self, take: Callable[[], Awaitable[bytes]], folder: Path, *, retention: int) -> None:
+        self._take, self._folder, self._retention = take, folder, retention
+
+    async def run(self, schedule: str) -> None:
+        """Take snapshots until cancelled; one that was due while the server was off is made up for."""
+        times = cron.parse(schedule)
+        last = max((file.stat().st_mtime for file in self._files().values()), default=time.time())
+        while (due := times.next(last := min(last, now := time.time()))) is not None:
+            if due > now:
+                await asyncio.sleep(min(due - now, CHECK_SECONDS))
+                continue
+            try:
+                await self.save(datetime.fromtimestamp(now, UTC))
+                last = now
+            except (StoreError, OSError) as error:
+                log.warning("the scheduled snapshot failed: %s", error)
+                await asyncio.sleep(CHECK_SECONDS)
+
+    async def save(self, now: datetime) -> None:
+        """Take one, then delete the oldest; raises StoreError, OSError."""
+        file = self._folder / f"snapshot-{max(self._files(), default=0) + 1}-{now:%Y%m%dT%H%M%SZ}"
+        await asyncio.to_thread(write_atomic, file, await self._take())
+        log.info("saved %s", file)
+        self._prune(self._retention)
+
+    async def answer_list(
+        self, _body: bytes, _headers: Mapping[str, str], user: User | None
+    ) -> tuple[int, str, bytes]:
+        """Tell an administrator which there are, the oldest first."""
+        if refused := refusal(user):
+            return refused
+        rows = [
+            {
+                "name": file.name,
+                "location": str(file),
+                "size": file.stat().st_size,
+                "created": format_time(datetime.fromisoformat(file.name.rpartition("-")[2])),
+            }
+            for file in self._files().values()
+        ]
+        return 200, "application/json", msgspec.json.encode({"snapshots": rows})
+
+    async def answer_prune(
+        self, body: bytes, _headers: Mapping[str, str], user: User | None
+    ) -> tuple[int, str, bytes]:
+        """Delete the oldest for an administrator; raises BadRequest."""
+        if refused := refusal(user):
+            return refused
+        try:
+            retention = decode_json(body, _PruneRequest).retention
+        except MalformedData as error:
+            raise BadRequest(str(error)) from error
+        deleted = self._prune(self._retention if retention is None else retention)
+        return 200, "application/json", msgspec.json.encode({"deleted": deleted})
+
+    def _prune(self, retention: int) -> list[str]:
+        surplus = list(reversed(self._files().values()))[retention:]
+        for file in surplus:
+            file.unlink()
+        return [file.name for file in surplus]
+
+    def _files(self) -> dict[int, Path]:
+        return dict(
+            sorted(
+                (int(match[1]), file)
+                for file in self._folder.glob("*")
+                if (match := NAME.fullmatch(file.name))
+            )
+        )

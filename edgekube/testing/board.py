@@ -1,0 +1,97 @@
+"""An in-memory board for tests: reports the values it is given."""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from edgekube.api.edge.labels import BOARD_MODEL
+from edgekube.board.base import BoardFacts, BoardStats, PreflightFailure
+
+FACTS = BoardFacts(
+    hostname="board",
+    architecture="arm64",
+    operating_system="linux",
+    os_image="Debian GNU/Linux 12 (bookworm)",
+    kernel_version="6.12.25+rpt-rpi-v8",
+    machine_id="0123456789abcdef0123456789abcdef",
+    boot_id="01234567-89ab-cdef-0123-456789abcdef",
+    system_uuid="10000000deadbeef",
+    model="Raspberry Pi 4 Model B Rev 1.5",
+    cpus=4,
+    memory=4 << 30,
+    page_size=4096,
+    labels={
+        BOARD_MODEL: "raspberry-pi-4-model-b-rev-1.5",
+        "edgekube.io/storage": "sd",
+        "edgekube.io/gpu": "v3d",
+        "edgekube.io/rtc": "false",
+    },
+)
+STATS = BoardStats(
+    time=1_800_000_000.0,
+    cpu_ns=60_000_000_000,
+    memory_used=2 << 30,
+    memory_working_set=1 << 30,
+    memory_available=3 << 30,
+    disk_capacity=32 << 30,
+    disk_available=20 << 30,
+    inodes=2_000_000,
+    inodes_free=1_500_000,
+    received_bytes=1_000_000,
+    sent_bytes=500_000,
+    load=(0.5, 0.4, 0.3),
+    temperature=48.3,
+)
+
+
+class FakeBoard:
+    """A board with given facts, statistics and preflight failures; change them with `set_…`."""
+
+    def __init__(
+        self, facts: BoardFacts = FACTS, stats: BoardStats = STATS, failures: Sequence[PreflightFailure] = ()
+    ) -> None:
+        self._facts = facts
+        self._stats = stats
+        self._failures = tuple(failures)
+        self._waiting: dict[asyncio.Event, int] = {}
+
+    def facts(self) -> BoardFacts:
+        """Return the given facts."""
+        return self._facts
+
+    def stats(self, *, sensors: bool = True) -> BoardStats:  # noqa: ARG002 - the port's
+        """Return the given statistics."""
+        return self._stats
+
+    async def wait_for_memory_growth(self, size: int) -> None:
+        """Return when `set_stats` has lowered the available memory by `size`."""
+        reached = asyncio.Event()
+        self._waiting[reached] = self._stats.memory_available - size
+        try:
+            await reached.wait()
+        finally:
+            del self._waiting[reached]
+
+    def condition_failures(self) -> Sequence[PreflightFailure]:
+        """Return the given failures that are node conditions."""
+        return [failure for failure in self._failures if failure.condition]
+
+    def preflight_failures(self) -> Sequence[PreflightFailure]:
+        """Return the given failures."""
+        return self._failures
+
+    def set_facts(self, **changes: Any) -> None:
+        """Replace some facts, e.g. `boot_id` for a reboot."""
+        self._facts = replace(self._facts, **changes)
+
+    def set_stats(self, **changes: Any) -> None:
+        """Replace some statistics, e.g. `temperature`."""
+        self._stats = replace(self._stats, **changes)
+        for reached, limit in self._waiting.items():
+            if self._stats.memory_available <= limit:
+                reached.set()
+
+    def set_preflight_failures(self, failures: Sequence[PreflightFailure]) -> None:
+        """Replace the failures."""
+        self._failures = tuple(failures)

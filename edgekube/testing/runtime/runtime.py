@@ -1,0 +1,357 @@
+"""The fake runtime's client: the port over a FakeMachine."""
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from edgekube.runtime.base import (
+    POD_UID_LABEL,
+    ContainerEvent,
+    ContainerInfo,
+    ContainerNotFound,
+    ContainerPhase,
+    ContainerRuntimeError,
+    ContainerStats,
+    ExecResult,
+    ImageInfo,
+    ImageNotFound,
+    ImagePullError,
+    InvalidContainerSpec,
+    PullTooLarge,
+    RegistryCredentials,
+    RegistryUnavailable,
+    RuntimeHandlerNotFound,
+    RuntimeInfo,
+    RuntimeUnavailable,
+)
+from edgekube.runtime.exec_sync import exec_in_session
+from edgekube.runtime.registry.reference import parse_reference
+from edgekube.runtime.saved_images import read_images
+from edgekube.runtime.spec import ContainerSpec, ResourceLimits
+from edgekube.testing.runtime.machine import FakeContainer, FakeMachine, process_context
+from edgekube.testing.runtime.process import FakeProcess
+from edgekube.testing.runtime.shell import run
+
+BACKLOG = 65536
+"""Pieces of output a session may hold unread; what comes after is dropped."""
+
+HANDLERS = ("", "fake")
+LIMITS = ("memory", "cpu_shares", "cpu_quota", "cpu_period", "pids")
+
+STARTUP_ITERATIONS = 4
+"""
+The event loop iterations that a new process gets to install its signal handlers before `start` returns.
+
+A simulated program is an arbitrary coroutine. Like a real process, it does not report when it is ready.
+"""
+
+
+class FakeSession:
+    """Streams of one simulated process; `wait` on an attached one returns 0."""
+
+    def __init__(self, process: FakeProcess, *, stdin: bool, owner: bool, close_stdin: bool = True) -> None:
+        self._process = process
+        self._stdin = stdin
+        self._owner = owner
+        self._close_stdin = close_stdin
+        self._output: asyncio.Queue[tuple[int, bytes] | None] = asyncio.Queue()
+        process.sinks.append(self._take)
+        process.ended.add_done_callback(lambda _: self._output.put_nowait(None))
+
+    async def write(self, data: bytes) -> None:
+        """Feed stdin."""
+        if self._stdin and (data or self._close_stdin):
+            self._process.feed(data)
+
+    async def read(self) -> tuple[int, bytes] | None:
+        """Return the next output."""
+        item = await self._output.get()
+        if item is None:
+            self._output.put_nowait(None)
+        return item
+
+    async def resize(self, width: int, height: int) -> None:
+        """Set the terminal's size."""
+        self._process.size = (width, height)
+
+    async def wait(self) -> int:
+        """Return the exit code."""
+        code = await asyncio.shield(self._process.ended)
+        return code if self._owner else 0
+
+    async def close(self) -> None:
+        """Do nothing; containers run on."""
+        if self._take in self._process.sinks:
+            self._process.sinks.remove(self._take)
+        self._output.put_nowait(None)
+
+    def _take(self, channel: int, data: bytes) -> None:
+        if self._output.qsize() < BACKLOG:
+            self._output.put_nowait((channel, data))
+
+
+class FakeContainers:
+    """Containers of a `FakeMachine`."""
+
+    def __init__(self, machine: FakeMachine) -> None:
+        self._machine = machine
+
+    async def create(self, spec: ContainerSpec) -> str:
+        """Create; a name in use is refused unless its container never ran."""
+        machine = self._machine
+        machine.check("create")
+        if spec.handler not in HANDLERS:
+            raise RuntimeHandlerNotFound(spec.handler)
+        image = machine.image(spec.image_id or spec.image)
+        self._replace_unstarted(spec.name)
+        for mount in spec.mounts:
+            if mount.image:
+                machine.image(mount.source)
+        binds = (m.source for m in spec.mounts if not m.image)
+        missing = next((source for source in binds if not Path(source).exists()), None)  # noqa: ASYNC240 - a fake
+        if missing is not None:
+            raise InvalidContainerSpec(f"statfs {missing}: no such file or directory")
+        info = ContainerInfo(
+            id=machine.next_id(),
+            name=spec.name,
+            image=spec.image,
+            image_id=image.info.id,
+            phase=ContainerPhase.CREATED,
+            labels=dict(spec.labels),
+            created_at=machine.now(),
+        )
+        machine.containers[info.id] = FakeContainer(spec, info)
+        machine.publish(machine.containers[info.id], "created")
+        return info.id
+
+    async def start(self, container: str) -> None:
+        """Start."""
+        self._machine.check("start")
+        found = self._machine.container(container)
+        if found.info.phase is not ContainerPhase.RUNNING:
+            self._machine.start(found)
+            for _ in range(STARTUP_ITERATIONS):
+                await asyncio.sleep(0)
+
+    async def stop(self, container: str, *, grace: float) -> None:
+        """Signal, wait, kill."""
+        self._machine.check("stop")
+        found = self._machine.container(container)
+        process = found.process
+        if process is None or found.info.phase is not ContainerPhase.RUNNING:
+            return
+        process.signal(found.spec.stop_signal or "SIGTERM")
+        await asyncio.wait((process.ended,), timeout=grace)
+        process.signal("SIGKILL")
+        await asyncio.wait((process.ended,))
+
+    async def remove(self, container: str) -> None:
+        """Remove."""
+        self._machine.check("remove")
+        try:
+            found = self._machine.container(container)
+        except ContainerNotFound:
+            return
+        if found.process is not None:
+            found.process.signal("SIGKILL")
+            await asyncio.wait((found.process.ended,))
+        if self._machine.containers.pop(found.info.id, None) is not None:
+            self._machine.publish(found, "removed")
+
+    async def update(self, container: str, limits: ResourceLimits) -> None:
+        """Change the limits that it was made with."""
+        self._machine.check("update")
+        found = self._machine.container(container)
+        if found.info.phase is not ContainerPhase.RUNNING:
+            raise ContainerRuntimeError(f"container {container} is not running")
+        changes = {name: value for name in LIMITS if (value := getattr(limits, name)) is not None}
+        found.spec = replace(found.spec, limits=replace(found.spec.limits, **changes))
+        if found.process is not None and limits.memory is not None:
+            found.process.context = replace(found.process.context, memory=limits.memory)
+
+    async def list(self) -> Sequence[ContainerInfo]:
+        """Return the containers with a pod's label."""
+        self._machine.check("list")
+        return [c.info for c in self._machine.containers.values() if POD_UID_LABEL in c.info.labels]
+
+    async def inspect(self, container: str) -> ContainerInfo:
+        """Return one by id or name."""
+        self._machine.check("inspect")
+        return self._machine.container(container).info
+
+    async def events(self) -> AsyncIterator[ContainerEvent]:
+        """Yield events."""
+        self._machine.check("events")
+        queue = self._machine.subscribe()
+        try:
+            while (event := await queue.get()) is not None:
+                yield event
+        finally:
+            self._machine.unsubscribe(queue)
+        raise RuntimeUnavailable("the event stream broke")
+
+    async def stats(self) -> Sequence[ContainerStats]:
+        """Return simulated statistics that grow with time."""
+        self._machine.check("stats")
+        now = self._machine.now()
+        return [
+            ContainerStats(
+                id=c.info.id,
+                cpu_ns=int((now - c.info.started_at) * 10_000_000),
+                memory_bytes=c.working_set + (1 << 20),
+                working_set_bytes=c.working_set,
+                pids=1,
+            )
+            for c in self._machine.containers.values()
+            if c.info.phase is ContainerPhase.RUNNING
+        ]
+
+    async def writable_layer_sizes(self) -> Mapping[str, int]:
+        """Return the configured sizes."""
+        self._machine.check("writable_layer_sizes")
+        return {c.info.id: c.layer for c in self._machine.containers.values()}
+
+    async def remove_unused_volumes(self) -> None:
+        """Nothing: these containers have no disk."""
+        self._machine.check("remove_unused_volumes")
+
+    def _replace_unstarted(self, name: str) -> None:
+        try:
+            other = self._machine.container(name)
+        except ContainerNotFound:
+            return
+        if other.info.phase is not ContainerPhase.CREATED:
+            raise InvalidContainerSpec(f"the container name {name} is in use by {other.info.id}")
+        del self._machine.containers[other.info.id]
+
+
+class FakeSessions:
+    """Exec and attach sessions of a `FakeMachine`."""
+
+    def __init__(self, machine: FakeMachine) -> None:
+        self._machine = machine
+
+    async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> FakeSession:
+        """Run a further process."""
+        self._machine.check("exec")
+        found = self._running(container)
+        image = self._machine.image(found.info.image_id).info
+        process = FakeProcess(tuple(command), process_context(found.spec, image), tty=tty, stdin=stdin)
+        session = FakeSession(process, stdin=stdin, owner=True)
+        process.start(lambda started: run(started, self._machine.programs))
+        if found.process is not None:
+            found.process.ended.add_done_callback(lambda _: process.signal("SIGKILL"))
+        return session
+
+    async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
+        """Run a command to its end."""
+        return await exec_in_session(self, container, command)
+
+    async def attach(self, container: str, *, stdin: bool, tty: bool) -> FakeSession:  # noqa: ARG002 - the container's own
+        """Join the container's streams."""
+        self._machine.check("attach")
+        found = self._running(container)
+        if found.process is None:
+            raise ContainerRuntimeError(f"container {container} has no process")
+        return FakeSession(found.process, stdin=stdin, owner=False, close_stdin=found.spec.stdin_once)
+
+    async def reopen_log(self, container: str) -> None:
+        """Open the log anew."""
+        self._machine.check("reopen_log")
+        found = self._running(container)
+        if found.log is not None:
+            found.log.reopen()
+
+    def _running(self, container: str) -> FakeContainer:
+        found = self._machine.container(container)
+        if found.info.phase is not ContainerPhase.RUNNING:
+            raise ContainerRuntimeError(f"container {container} is not running")
+        return found
+
+
+class FakeImages:
+    """Images of a `FakeMachine`."""
+
+    def __init__(self, machine: FakeMachine) -> None:
+        self._machine = machine
+
+    async def inspect(self, image: str) -> ImageInfo:
+        """Return one by id or name."""
+        self._machine.check("inspect_image")
+        return self._machine.image(image).info
+
+    async def pull(
+        self, image: str, credentials: RegistryCredentials | None = None, *, max_bytes: int | None = None
+    ) -> str:
+        """Pull, unless it was made to fail."""
+        self._machine.check("pull")
+        self._machine.pulls.append(image)
+        for broken in (image, image.partition("/")[0]):
+            if broken in self._machine.pull_errors:
+                kind = RegistryUnavailable if broken in self._machine.away else ImagePullError
+                raise kind(f"{image}: {self._machine.pull_errors[broken]}")
+        if self._machine.private.get(image, credentials) != credentials:
+            raise ImagePullError(f"{image}: unauthorized")
+        if max_bytes is not None and self._machine.download_bytes.get(image, 0) > max_bytes:
+            raise PullTooLarge(image)
+        return self._machine.add_image(image)
+
+    async def list(self) -> Sequence[ImageInfo]:
+        """Return all."""
+        self._machine.check("list_images")
+        return [image.info for image in self._machine.images.values()]
+
+    async def remove(self, image: str) -> None:
+        """Remove; one in use is refused."""
+        self._machine.check("remove_image")
+        try:
+            found = self._machine.image(image)
+        except ImageNotFound:
+            return
+        if any(c.info.image_id == found.info.id for c in self._machine.containers.values()):
+            raise ContainerRuntimeError(f"image {image} is in use by a container")
+        del self._machine.images[found.info.id]
+
+    async def remove_partial_downloads(self) -> None:
+        """Do nothing: a simulated pull is one step."""
+
+    async def untag(self, name: str) -> None:
+        """Remove a name and keep the image."""
+        self._machine.check("remove_image")
+        self._machine.untag(name)
+
+    async def load(self, archive: Path) -> Sequence[str]:
+        """Load the names and IDs of an archive's images. The layers are ignored."""
+        self._machine.check("load")
+        try:
+            images = await asyncio.to_thread(read_images, archive)
+        except (OSError, ValueError) as error:
+            raise ContainerRuntimeError(str(error)) from error
+        ids = {parse_reference(name).exact: image.id for image in images for name in image.names}
+        for name, image_id in ids.items():
+            self._machine.tag(image_id, name)
+        return tuple(ids)
+
+
+class FakeRuntime:
+    """The port over a machine; several may share one, as agents before and after a restart do."""
+
+    def __init__(self, machine: FakeMachine | None = None) -> None:
+        self.machine = machine or FakeMachine()
+        self.containers = FakeContainers(self.machine)
+        self.sessions = FakeSessions(self.machine)
+        self.images = FakeImages(self.machine)
+
+    async def info(self) -> RuntimeInfo:
+        """Return name and version."""
+        self.machine.check("info")
+        return RuntimeInfo("fake", "1.0", 2)
+
+    async def close(self) -> None:
+        """Do nothing; containers run on."""
+
+
+def open_runtime(_url: str) -> FakeRuntime:
+    """Open `fake://`: a machine of its own."""
+    return FakeRuntime()
