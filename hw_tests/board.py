@@ -115,5 +115,7 @@ class Board:
 
     def clock_error(self) -> float:
         """Return by how many seconds its clock is at least ahead of ours (negative: behind)."""
-        before, its, after = time.time(), float(self.run("date +%s.%N")), time.time()
+        before = time.time()
+        its = float(self.run("date +%s.%N"))
+        after = time.time()
         return its - min(max(its, before), after)

@@ -117,7 +117,8 @@ def board(request, options):
 @pytest.fixture(scope="session")
 def node(board, options):
     """The board's Node, found by its boot id: names and machine ids may be those of another board."""
-    cluster, boot_id = Cluster(options.kubeconfig, options.patience), board.read(BOOT_ID)
+    cluster = Cluster(options.kubeconfig, options.patience)
+    boot_id = board.read(BOOT_ID)
     nodes = cluster.get("nodes")
     for each in nodes.get("items", ()):
         if each.get("status", {}).get("nodeInfo", {}).get("bootID") == boot_id:

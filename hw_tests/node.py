@@ -107,7 +107,8 @@ class Node:
 
     def start_web(self) -> None:
         """Start a web server on a port of the board, and wait for its answer."""
-        ports, limits = [{"containerPort": PORT, "hostPort": PORT}], {"memory": str(MEMORY_LIMIT)}
+        ports = [{"containerPort": PORT, "hostPort": PORT}]
+        limits = {"memory": str(MEMORY_LIMIT)}
         self.create_pod("web", WEB, restart="Always", ports=ports, resources={"limits": limits})
         eventually(lambda: self.ask_web("boot"), "the pod answers", seconds=self.cluster.patience, pause=0.1)
 

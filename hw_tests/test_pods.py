@@ -30,7 +30,8 @@ def test_pod_throughput(pods, web, note):
         connection.request("GET", "/zeros")
         with connection.getresponse() as response:
             assert response.status == 200
-            start, size = time.monotonic(), 0
+            start = time.monotonic()
+            size = 0
             while time.monotonic() - start < 3 and (piece := response.read(1 << 16)):
                 size += len(piece)
     note(f"{size * 8e-6 / (time.monotonic() - start):.0f} Mbit/s")
@@ -46,9 +47,11 @@ def test_device(board, pods, kind, note):
         pytest.skip(f"the board has no {DEVICES[kind]}")
     resource = f"edgekube.io/{kind.lower()}"
     if pods.status()["allocatable"].get(resource, "0") != "0":
-        way, fields = f"as {resource}", {"resources": {"limits": {resource: "1"}}}
+        way = f"as {resource}"
+        fields = {"resources": {"limits": {resource: "1"}}}
     else:
-        way, fields = "privileged", {"securityContext": {"privileged": True}}
+        way = "privileged"
+        fields = {"securityContext": {"privileged": True}}
     script = f"for each in {DEVICES[kind]}; do test -c $each && true <> $each && echo opened $each; done"
     log = pods.run_pod(kind.lower(), script, **fields)
     note(f"{way}: {log}")

@@ -28,7 +28,8 @@ class Restart:
 
 def expendable_boot(board):
     """Return the boot id of a board whose kernel is neither this computer's nor a container's host's."""
-    boot_id, own = board.read(BOOT_ID), Path(BOOT_ID)
+    boot_id = board.read(BOOT_ID)
+    own = Path(BOOT_ID)
     if (own.exists() and own.read_text().strip() == boot_id) or board.attempt(
         "systemd-detect-virt -c"
     ).stdout != "none\n":
@@ -55,7 +56,8 @@ def take_down(board, options):
 @pytest.fixture(scope="session")
 def restart(board, pods, web, options):
     old = board.read(BOOT_ID) if options.power_off else expendable_boot(board)
-    cause, start = take_down(board, options), time.monotonic()
+    cause = take_down(board, options)
+    start = time.monotonic()
 
     def seconds_until(check, what):
         eventually(check, what, seconds=options.patience, pause=1)
@@ -66,7 +68,8 @@ def restart(board, pods, web, options):
             seconds_until, lambda: pods.ask_web("boot") not in {"", old}, "the pod answers"
         )
         new = board.await_boot_after(old)
-        ssh, clock_error = time.monotonic() - start, board.clock_error()
+        ssh = time.monotonic() - start
+        clock_error = board.clock_error()
         ready = seconds_until(lambda: pods.is_ready(new), "the node is Ready")
         return Restart(cause, ssh, ready, answer.result(), clock_error)
 

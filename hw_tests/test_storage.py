@@ -41,7 +41,8 @@ def test_medium(board, disk, note):
 
 def test_flash_writes(board, disk, options, note):
     """Flash bytes a day."""
-    seconds, counter = options.sample_seconds, f"cat /sys/block/{disk}/stat"
+    seconds = options.sample_seconds
+    counter = f"cat /sys/block/{disk}/stat"
     first, last, uptime = board.run(
         f"sync; {counter}; sleep {seconds}; sync; {counter}; cat /proc/uptime", seconds=seconds
     ).splitlines()
@@ -74,7 +75,8 @@ def test_heavy_writes(board, note):
     """Heavy writes do not trip the watchdog."""
     if board.read("/sys/class/watchdog/watchdog0/state") != "active":
         pytest.skip("no watchdog is armed")
-    boot_id, seconds = board.read(BOOT_ID), int(board.read("/sys/class/watchdog/watchdog0/timeout")) + 5
+    boot_id = board.read(BOOT_ID)
+    seconds = int(board.read("/sys/class/watchdog/watchdog0/timeout")) + 5
     loop = "while dd if=/dev/zero of=$file bs=4M count=16 conv=fsync,notrunc status=none; do :; done"
     done = board.attempt(f'{SCRATCH}; timeout {seconds} sh -c "{loop}"', seconds=seconds)
     note(f"{seconds} s")

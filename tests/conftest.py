@@ -78,7 +78,8 @@ class Counting:
     """A transport that notes what was written through it."""
 
     def __init__(self, transport, writes=None):
-        self.transport, self.writes = transport, [] if writes is None else writes
+        self.transport = transport
+        self.writes = [] if writes is None else writes
 
     async def do(self, call):
         if call.verb in WRITES:

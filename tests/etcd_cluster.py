@@ -33,11 +33,15 @@ class EtcdCluster:
         everybody = ",".join(f"{address}={peer_url(address, PORT)}" for address in addresses)
         self.members = [
             EtcdOptions(
-                name=address, address=address, port=PORT, directory=folder / address, tls=self.tls,
+                name=address,
+                address=address,
+                port=PORT,
+                directory=folder / address,
+                tls=self.tls,
                 flags=(f"--initial-cluster={everybody}", *flags),
             )
             for address in addresses
-        ]  # fmt: skip
+        ]
         self.processes = {}
         self._prefixes = itertools.count()
 

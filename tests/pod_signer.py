@@ -31,11 +31,9 @@ def verdict(kind):
 
 def issued(stub, hours=2):
     """Return the status with a certificate for a request's key, to be refreshed at half of its life."""
-    begin, life, name = (
-        datetime.now(UTC).replace(microsecond=0),
-        timedelta(hours=hours),
-        x509.Name.from_rfc4514_string("CN=pod"),
-    )
+    begin = datetime.now(UTC).replace(microsecond=0)
+    life = timedelta(hours=hours)
+    name = x509.Name.from_rfc4514_string("CN=pod")
     builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).serial_number(1)
     builder = (
         builder.public_key(pod_pki.requested_key(stub)).not_valid_before(begin).not_valid_after(begin + life)

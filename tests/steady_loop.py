@@ -26,7 +26,8 @@ class SteadyLoop(asyncio.SelectorEventLoop):
         self._seconds = self._turn_began = time.monotonic()
         self._older_threads = set(threading.enumerate())
         selector = selectors.DefaultSelector()
-        self._select, selector.select = selector.select, self._wait
+        self._select = selector.select
+        selector.select = self._wait
         super().__init__(selector)
 
     def time(self):
@@ -45,7 +46,8 @@ class SteadyLoop(asyncio.SelectorEventLoop):
         if self.looptime_on:
             self._join_daemon_threads()
             return self._select(timeout)
-        before, began = self.time(), time.monotonic()
+        before = self.time()
+        began = time.monotonic()
         ready = self._select(timeout)
         self._turn_began = time.monotonic()
         self._seconds = before + min(self._turn_began - began, math.inf if timeout is None else timeout)

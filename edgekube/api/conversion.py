@@ -12,10 +12,14 @@ import msgspec
 from edgekube.lib.json_types import JsonObject
 
 _EVENT_FIELDS = {
-    "involvedObject": "regarding", "message": "note", "reportingComponent": "reportingController",
-    "source": "deprecatedSource", "count": "deprecatedCount", "firstTimestamp": "deprecatedFirstTimestamp",
+    "involvedObject": "regarding",
+    "message": "note",
+    "reportingComponent": "reportingController",
+    "source": "deprecatedSource",
+    "count": "deprecatedCount",
+    "firstTimestamp": "deprecatedFirstTimestamp",
     "lastTimestamp": "deprecatedLastTimestamp",
-}  # fmt: skip
+}
 """core/v1 → events.k8s.io/v1 (pkg/apis/events/v1/conversion.go)."""
 METRICS, BEHAVIOR, CONDITIONS, CURRENT = (
     f"autoscaling.alpha.kubernetes.io/{name}"
@@ -39,7 +43,8 @@ def _core_event(tree: JsonObject) -> JsonObject:
 
 def _autoscaler_v1(tree: JsonObject) -> JsonObject:
     """Return an autoscaling/v2 autoscaler as v1 shows it (pkg/apis/autoscaling/v1/conversion.go)."""
-    spec, status = dict(tree.get("spec") or {}), dict(tree.get("status") or {})
+    spec = dict(tree.get("spec") or {})
+    status = dict(tree.get("status") or {})
     metadata = dict(tree.get("metadata") or {})
     notes = dict(metadata.get("annotations") or {})
     others = []
@@ -56,7 +61,12 @@ def _autoscaler_v1(tree: JsonObject) -> JsonObject:
             status["currentCPUUtilizationPercentage"] = used
         else:
             current.append(metric)
-    kept = {METRICS: others, BEHAVIOR: spec.pop("behavior", None), CONDITIONS: status.pop("conditions", None), CURRENT: current}  # fmt: skip
+    kept = {
+        METRICS: others,
+        BEHAVIOR: spec.pop("behavior", None),
+        CONDITIONS: status.pop("conditions", None),
+        CURRENT: current,
+    }
     notes.update({name: msgspec.json.encode(value).decode() for name, value in kept.items() if value})
     if notes:
         metadata["annotations"] = notes
@@ -71,7 +81,8 @@ def _cpu_share(metric: JsonObject) -> int | None:
 
 
 def _autoscaler_v2(tree: JsonObject) -> JsonObject:
-    spec, status = dict(tree.get("spec") or {}), dict(tree.get("status") or {})
+    spec = dict(tree.get("spec") or {})
+    status = dict(tree.get("status") or {})
     metadata = dict(tree.get("metadata") or {})
     notes = dict(metadata.get("annotations") or {})
     kept = {name: _kept(notes.pop(name, "")) for name in (METRICS, BEHAVIOR, CONDITIONS, CURRENT)}

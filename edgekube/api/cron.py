@@ -24,9 +24,14 @@ MINUTE = 60.0
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 MACROS = {
-    "@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *", "@monthly": "0 0 1 * *", "@weekly": "0 0 * * 0",
-    "@daily": "0 0 * * *", "@midnight": "0 0 * * *", "@hourly": "0 * * * *",
-}  # fmt: skip
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
 STARS = frozenset({"*", "?", "*/1", "?/1"})
 _ZONE = re.compile(r"[A-Za-z0-9_+-]{1,32}(?:/[A-Za-z0-9_+-]{1,32}){0,2}")
 
@@ -44,9 +49,12 @@ class _Field:
 
 
 _FIELDS = (
-    _Field("minute", 0, 59), _Field("hour", 0, 23), _Field("day of month", 1, 31), _Field("month", 1, 12, ("", *MONTHS)),
+    _Field("minute", 0, 59),
+    _Field("hour", 0, 23),
+    _Field("day of month", 1, 31),
+    _Field("month", 1, 12, ("", *MONTHS)),
     _Field("day of week", 0, 6, WEEKDAYS),
-)  # fmt: skip
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +71,8 @@ class Fields:
 
     def on_day(self, day: datetime) -> bool:
         """Whether the schedule matches a day: by both day fields, or by either when neither is `*`."""
-        monthly, weekly = day.day in self.days, day.isoweekday() % 7 in self.weekdays
+        monthly = day.day in self.days
+        weekly = day.isoweekday() % 7 in self.weekdays
         return monthly and weekly if self.any_day or self.any_weekday else monthly or weekly
 
 
@@ -99,7 +108,8 @@ def parse(text: str, zone: str = "", *, local: tzinfo = UTC) -> Schedule:
     text = text.strip()
     if text.startswith(("TZ=", "CRON_TZ=")):
         named, _, text = text.partition(" ")
-        where, text = _zone(named.partition("=")[2]), text.strip()
+        where = _zone(named.partition("=")[2])
+        text = text.strip()
     if text.startswith("@every "):
         return Schedule(None, where, _duration(text.removeprefix("@every ").strip()))
     if text.startswith("@"):
@@ -142,7 +152,8 @@ def _values(text: str, field: _Field) -> frozenset[int]:
 def _range(text: str, field: _Field) -> Sequence[int]:
     span, slash, step_text = text.partition("/")
     if span in {"*", "?"}:
-        low, high = field.low, field.high
+        low = field.low
+        high = field.high
     else:
         first, dash, last = span.partition("-")
         low = _number(first, field)
@@ -199,7 +210,8 @@ _backward = _Direction(
 
 def _search(fields: Fields, zone: tzinfo, start: float, direction: _Direction) -> float | None:
     """Step over whole months, days and hours that do not fit until a minute does."""
-    now, limit = start, SEARCH_YEARS * 366 * 86400.0
+    now = start
+    limit = SEARCH_YEARS * 366 * 86400.0
     while abs(now - start) <= limit:
         local = datetime.fromtimestamp(now, zone)
         if local.month not in fields.months:

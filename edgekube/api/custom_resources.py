@@ -17,9 +17,15 @@ from edgekube.lib.json_types import JsonObject
 
 Rules = Callable[[JsonObject, JsonObject | None, FieldErrors], None]
 """Checks an object, and its old form if there is one, by the CEL rules of its schema."""
-BLOCKING_REASONS = frozenset({
-    "FieldValueRequired", "FieldValueNotSupported", "FieldValueTooLong", "FieldValueTooMany", "FieldValueTypeInvalid",
-})  # fmt: skip
+BLOCKING_REASONS = frozenset(
+    {
+        "FieldValueRequired",
+        "FieldValueNotSupported",
+        "FieldValueTooLong",
+        "FieldValueTooMany",
+        "FieldValueTypeInvalid",
+    }
+)
 """Reasons after which rules would only fail."""
 UNCHECKED = (
     "some validation rules were not checked because the object was invalid; correct the existing errors to complete "
@@ -77,7 +83,8 @@ class CustomKind:
 
     def check(self, tree: JsonObject, old: JsonObject | None = None, *, subresource: str = "") -> list[Cause]:
         """Return what is wrong with an object; a status is written too often to run rules for warnings only."""
-        errors, spared = FieldErrors(), FieldErrors()
+        errors = FieldErrors()
+        spared = FieldErrors()
         errors.spared = None if subresource else spared
         structural.validate(tree, self.schema, "", errors, old=NEW if old is None else old)
         if self.rules is not None:

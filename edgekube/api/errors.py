@@ -41,7 +41,10 @@ class StatusError(EdgekubeError):
     ) -> None:
         super().__init__(message)
         self.message = message
-        self.group, self.kind, self.name, self.uid = group, kind, name, uid
+        self.group = group
+        self.kind = kind
+        self.name = name
+        self.uid = uid
         self.causes = tuple(causes)
         self.retry_after = retry_after
 
@@ -75,107 +78,136 @@ class StatusError(EdgekubeError):
 class BadRequest(StatusError):
     """The request is malformed (400)."""
 
-    code, reason = 400, "BadRequest"
+    code = 400
+    reason = "BadRequest"
 
 
 class Unauthorized(StatusError):
     """The credentials are missing or invalid (401)."""
 
-    code, reason = 401, "Unauthorized"
+    code = 401
+    reason = "Unauthorized"
 
 
 class Forbidden(StatusError):
     """The user lacks the permission, or admission rejects the request (403)."""
 
-    code, reason = 403, "Forbidden"
+    code = 403
+    reason = "Forbidden"
 
 
 class NotFound(StatusError):
     """The object or resource does not exist (404)."""
 
-    code, reason = 404, "NotFound"
+    code = 404
+    reason = "NotFound"
 
 
 class MethodNotAllowed(StatusError):
     """The resource does not support the verb (405)."""
 
-    code, reason = 405, "MethodNotAllowed"
+    code = 405
+    reason = "MethodNotAllowed"
 
 
 class NotAcceptable(StatusError):
     """None of the accepted media types is available (406)."""
 
-    code, reason = 406, "NotAcceptable"
+    code = 406
+    reason = "NotAcceptable"
 
 
 class AlreadyExists(StatusError):
     """An object of this name exists (409)."""
 
-    code, reason = 409, "AlreadyExists"
+    code = 409
+    reason = "AlreadyExists"
 
 
 class Conflict(StatusError):
     """The object has changed, or a precondition failed (409)."""
 
-    code, reason = 409, "Conflict"
+    code = 409
+    reason = "Conflict"
 
 
 class Expired(StatusError):
     """The resource version is compacted; list again (410)."""
 
-    code, reason = 410, "Expired"
+    code = 410
+    reason = "Expired"
 
 
 class RequestEntityTooLarge(StatusError):
     """The request's body exceeds the limit (413)."""
 
-    code, reason = 413, "RequestEntityTooLarge"
+    code = 413
+    reason = "RequestEntityTooLarge"
 
 
 class UnsupportedMediaType(StatusError):
     """The body's content type is not supported (415)."""
 
-    code, reason = 415, "UnsupportedMediaType"
+    code = 415
+    reason = "UnsupportedMediaType"
 
 
 class Invalid(StatusError):
     """The object fails validation; `causes` name the fields (422)."""
 
-    code, reason = 422, "Invalid"
+    code = 422
+    reason = "Invalid"
 
 
 class TooManyRequests(StatusError):
     """Retry after `retry_after` seconds (429)."""
 
-    code, reason = 429, "TooManyRequests"
+    code = 429
+    reason = "TooManyRequests"
 
 
 class InternalError(StatusError):
     """The server failed (500)."""
 
-    code, reason = 500, "InternalError"
+    code = 500
+    reason = "InternalError"
 
 
 class ServiceUnavailable(StatusError):
     """A component the request needs is not available, such as the node's agent (503)."""
 
-    code, reason = 503, "ServiceUnavailable"
+    code = 503
+    reason = "ServiceUnavailable"
 
 
 class Timeout(StatusError):
     """The request did not complete in time (504)."""
 
-    code, reason = 504, "Timeout"
+    code = 504
+    reason = "Timeout"
 
 
 BY_REASON: dict[str, type[StatusError]] = {
     cls.reason: cls
     for cls in (
-        BadRequest, Unauthorized, Forbidden, NotFound, MethodNotAllowed, NotAcceptable, AlreadyExists, Conflict,
-        Expired, RequestEntityTooLarge, UnsupportedMediaType, Invalid, TooManyRequests, InternalError,
-        ServiceUnavailable, Timeout,
+        BadRequest,
+        Unauthorized,
+        Forbidden,
+        NotFound,
+        MethodNotAllowed,
+        NotAcceptable,
+        AlreadyExists,
+        Conflict,
+        Expired,
+        RequestEntityTooLarge,
+        UnsupportedMediaType,
+        Invalid,
+        TooManyRequests,
+        InternalError,
+        ServiceUnavailable,
+        Timeout,
     )
-}  # fmt: skip
+}
 
 
 def from_tree(status: dict[str, Any]) -> StatusError:

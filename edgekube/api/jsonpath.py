@@ -26,9 +26,13 @@ _TOKEN = re.compile(
 )
 _FILTER = re.compile(r"@(?P<path>\S*?)\s*(?:(?P<op>==|!=|<=|>=|<|>)\s*(?P<value>'[^']*'|\"[^\"]*\"|[^\s]+))?")
 _COMPARE: Mapping[str, Callable[[Any, Any], bool]] = {
-    "==": lambda a, b: a == b, "!=": lambda a, b: a != b, "<": lambda a, b: a < b, ">": lambda a, b: a > b,
-    "<=": lambda a, b: a <= b, ">=": lambda a, b: a >= b,
-}  # fmt: skip
+    "==": lambda a, b: a == b,
+    "!=": lambda a, b: a != b,
+    "<": lambda a, b: a < b,
+    ">": lambda a, b: a > b,
+    "<=": lambda a, b: a <= b,
+    ">=": lambda a, b: a >= b,
+}
 
 
 class JsonPathError(EdgekubeError, ValueError):
@@ -132,7 +136,8 @@ def _filter(condition: str, text: str) -> Step:
     if match is None:
         raise JsonPathError(f"unrecognized filter in {text!r}: {condition}")
     path = parse(match["path"])
-    compare, wanted = _COMPARE.get(match["op"] or ""), _literal(match["value"] or "")
+    compare = _COMPARE.get(match["op"] or "")
+    wanted = _literal(match["value"] or "")
 
     def step(node: Any) -> Iterator[Any]:
         for item in _every(node):

@@ -47,37 +47,52 @@ def _explained(text: str, pattern: str, *examples: str) -> str:
 _LABEL_ERROR = _explained(
     "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', "
     "and must start and end with an alphanumeric character",
-    _LABEL_FMT, "my-name", "123-abc",
-)  # fmt: skip
+    _LABEL_FMT,
+    "my-name",
+    "123-abc",
+)
 _SUBDOMAIN_ERROR = _explained(
     "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', "
     "and must start and end with an alphanumeric character",
-    _SUBDOMAIN_FMT, "example.com",
-)  # fmt: skip
+    _SUBDOMAIN_FMT,
+    "example.com",
+)
 _WILDCARD_ERROR = _explained(
     "a wildcard DNS-1123 subdomain must start with '*.', followed by a valid DNS subdomain, which must consist of "
     "lower case alphanumeric characters, '-' or '.' and end with an alphanumeric character",
-    _WILDCARD_FMT, "*.example.com",
-)  # fmt: skip
+    _WILDCARD_FMT,
+    "*.example.com",
+)
 _PATH_ERROR = f"(regex used for validation is '{_PATH_FMT}')"
 _LABEL_1035_ERROR = _explained(
     "a DNS-1035 label must consist of lower case alphanumeric characters or '-', "
     "start with an alphabetic character, and end with an alphanumeric character",
-    _LABEL_1035_FMT, "my-name", "abc-123",
-)  # fmt: skip
+    _LABEL_1035_FMT,
+    "my-name",
+    "abc-123",
+)
 _QUALIFIED_ERROR = _explained(
     "must consist of alphanumeric characters, '-', '_' or '.', and must start and end with an alphanumeric character",
-    _QUALIFIED_FMT, "MyName", "my.name", "123-abc",
-)  # fmt: skip
+    _QUALIFIED_FMT,
+    "MyName",
+    "my.name",
+    "123-abc",
+)
 _VALUE_ERROR = _explained(
     "a valid label must be an empty string or consist of alphanumeric characters, '-', '_' or '.', "
     "and must start and end with an alphanumeric character",
-    _VALUE_FMT, "MyValue", "my_value", "12345",
-)  # fmt: skip
+    _VALUE_FMT,
+    "MyValue",
+    "my_value",
+    "12345",
+)
 _KEY_ERROR = _explained(
     "a valid config key must consist of alphanumeric characters, '-', '_' or '.'",
-    _KEY_FMT, "key.name", "KEY_NAME", "key-name",
-)  # fmt: skip
+    _KEY_FMT,
+    "key.name",
+    "KEY_NAME",
+    "key-name",
+)
 _PERCENT_ERROR = _explained(
     "a valid percent string must be a numeric string followed by an ending '%'", _PERCENT_FMT, "1%", "93%"
 )

@@ -17,8 +17,10 @@ from edgekube.api.types import meta_v1
 LABEL_NAME = re.compile(r"([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9]")
 LABEL_VALUE = re.compile(r"(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?")
 SUBDOMAIN = re.compile(r"[a-z0-9]([-a-z0-9]*[a-z0-9])?(\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*")
-NAME_LENGTH, PREFIX_LENGTH = 63, 253
-MAX_REQUIREMENTS, MAX_COMMAS = 256, 4096
+NAME_LENGTH = 63
+PREFIX_LENGTH = 253
+MAX_REQUIREMENTS = 256
+MAX_COMMAS = 4096
 """Of a selector in a query, which is tried on every object of a list and on every event of a watch."""
 
 NAME_RULE = (
@@ -302,7 +304,8 @@ def parse_fields(text: str) -> FieldMatcher:
 
 def _split(text: str) -> Iterator[str]:
     """Split at commas that no backslash precedes."""
-    start, escaped = 0, False
+    start = 0
+    escaped = False
     for index, char in enumerate(text):
         if escaped:
             escaped = False

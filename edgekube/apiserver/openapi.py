@@ -42,11 +42,13 @@ class OpenApiHandler:
         workers: WorkerThreads,
         others: Callable[[], Sequence[OpenApiDocument]] = tuple,
     ) -> None:
-        self._schemas, self._workers = schemas, workers
+        self._schemas = schemas
+        self._workers = workers
         self._others = others
         """What extension servers say of their kinds."""
         self._rows = rows
-        self._version, self._schema_of = version, schema_of
+        self._version = version
+        self._schema_of = schema_of
         self._documents: dict[tuple[str, str], bytes] = {}
         self._building = asyncio.Lock()
 
@@ -91,7 +93,8 @@ class OpenApiHandler:
                     V2_PATH, partial(self._build_older, others, protobuf=bool(wanted))
                 )
         # The other name has a sign that media types may not have.
-        kind, body = GNOSTIC[0] if wanted else JSON, self._documents[key]
+        kind = GNOSTIC[0] if wanted else JSON
+        body = self._documents[key]
         if "gzip" in request.headers.get("accept-encoding", ""):
             return Response(body=body, content_type=kind, headers=[*headers, ("Content-Encoding", "gzip")])
         return Response(
@@ -111,7 +114,8 @@ class OpenApiHandler:
 
     async def _document(self, request: Request, row: AnyResource) -> Response:
         path = openapi.group_path(row.group, row.version)
-        for_ever, digest = request.query.get("hash") == self._digest(""), self._digest(path)
+        for_ever = request.query.get("hash") == self._digest("")
+        digest = self._digest(path)
         if request.headers.get("if-none-match") == f'"{digest}"':
             return await _sent(request, b"", digest, for_ever=for_ever)
         return await _sent(request, await self._compressed(row, path), digest, for_ever=for_ever)

@@ -26,7 +26,8 @@ from edgekube.store.peers import PeerConnection, PeerMethods
 from edgekube.store.replicated import ReplicatedStore
 
 READS = frozenset({"get", "list", "watch"})
-DEFINITION_TRIES, DEFINITION_SECONDS = 20, 0.05
+DEFINITION_TRIES = 20
+DEFINITION_SECONDS = 0.05
 """How long a custom resource that another server serves already is waited for."""
 
 

@@ -188,13 +188,20 @@ class ApiServer:
             middleware=middleware(self.services, self.caches) if middleware else None,
         )
         upstreams = UpstreamRouter(
-            self.handler, self._aggregation, self._dialer,
-            gateway=gateway, summaries=summaries, front_proxy=config.front_proxy,
-        )  # fmt: skip
+            self.handler,
+            self._aggregation,
+            self._dialer,
+            gateway=gateway,
+            summaries=summaries,
+            front_proxy=config.front_proxy,
+        )
         self.http = HttpServer(
-            self.handler, self.services.authentication, extra={} if extra_routes is None else extra_routes,
-            stream=upstreams.serve, metrics=self.metrics,
-        )  # fmt: skip
+            self.handler,
+            self.services.authentication,
+            extra={} if extra_routes is None else extra_routes,
+            stream=upstreams.serve,
+            metrics=self.metrics,
+        )
 
     def local(self, user: User) -> ApiTransport:
         """Return a transport that calls the handler directly as `user`."""
@@ -252,7 +259,8 @@ class ApiServer:
             await self.http.close()
 
     def _services(self, schemas: Schemas) -> ApiServices:
-        config, storage = self.config, self._storage
+        config = self.config
+        storage = self._storage
         codec = Codec(schemas)
         tokens = (
             ServiceAccountTokens(config.account_tokens, storage, utcnow) if config.account_tokens else None
@@ -271,9 +279,17 @@ class ApiServer:
             (BuiltInAuthorizer(config.trusted), NodeAuthorizer(self.caches), rbac, *config.authorizers)
         )
         admission = admission_chain(
-            storage, self.caches, scheme=self.scheme, codec=codec, authorization=authorization, rbac=rbac,
-            addresses=self._addresses, webhooks=self._webhooks, meter=self._admission_metrics, external_ips=config.external_ips,
-        )  # fmt: skip
+            storage,
+            self.caches,
+            scheme=self.scheme,
+            codec=codec,
+            authorization=authorization,
+            rbac=rbac,
+            addresses=self._addresses,
+            webhooks=self._webhooks,
+            meter=self._admission_metrics,
+            external_ips=config.external_ips,
+        )
         return ApiServices(
             scheme=self.scheme,
             codec=codec,
@@ -341,9 +357,12 @@ class ApiServer:
         yield from self.handler.filters.dispatcher.collect()
         attempts = self.services.authorization.attempts
         yield MetricFamily(
-            "authorization_attempts_total", "counter", "Authorized requests by result.", ("result",),
+            "authorization_attempts_total",
+            "counter",
+            "Authorized requests by result.",
+            ("result",),
             [Sample((result,), number) for result, number in attempts.items()],
-        )  # fmt: skip
+        )
         yield from self.caches.collect_metrics(self.scheme)
 
     def _collect_metrics(self) -> Iterable[MetricFamily]:

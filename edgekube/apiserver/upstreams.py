@@ -20,11 +20,20 @@ class UpstreamRouter:
     """Finds the proxy that serves a request; each is imported with its first request."""
 
     def __init__(
-        self, handler: ApiHandler, aggregation: ApiServiceController, dialer: ServiceDialer, *, gateway: StreamGateway | None,
-        summaries: SummarySource, front_proxy: FrontProxy | None,
-    ) -> None:  # fmt: skip
-        self._handler, self._aggregation, self._dialer = handler, aggregation, dialer
-        self._summaries, self._front_proxy = summaries, front_proxy
+        self,
+        handler: ApiHandler,
+        aggregation: ApiServiceController,
+        dialer: ServiceDialer,
+        *,
+        gateway: StreamGateway | None,
+        summaries: SummarySource,
+        front_proxy: FrontProxy | None,
+    ) -> None:
+        self._handler = handler
+        self._aggregation = aggregation
+        self._dialer = dialer
+        self._summaries = summaries
+        self._front_proxy = front_proxy
         self._streaming = PodStreamHandler(handler, gateway)
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:

@@ -10,9 +10,20 @@ from pathlib import Path
 
 MOUNT_POINTS = ("boot/firmware", "boot")
 MODEL_FILTERS = (
-    "pi2", "pi3", "pi3 pi3+", "pi3 cm3", "pi3 pi3+ cm3+", "pi0 pi0w pi02",
-    "pi4", "pi4 pi400", "pi4 cm4", "pi4 cm4s", "pi5", "pi5 pi500", "pi5 cm5",
-)  # fmt: skip
+    "pi2",
+    "pi3",
+    "pi3 pi3+",
+    "pi3 cm3",
+    "pi3 pi3+ cm3+",
+    "pi0 pi0w pi02",
+    "pi4",
+    "pi4 pi400",
+    "pi4 cm4",
+    "pi4 cm4s",
+    "pi5",
+    "pi5 pi500",
+    "pi5 cm5",
+)
 """For each model that can be a node, the filters that it passes."""
 INCLUDE_DEPTH = 3
 
@@ -54,7 +65,8 @@ def settings_of(lines: Collection[str], passed: Collection[str]) -> dict[str, st
 
 def os_file(folder: Path, settings: Mapping[str, str], name: str) -> Path:
     """Return where a kernel, initramfs or command line is loaded from. A prefix without a kernel is ignored."""
-    prefix, kernel = settings.get("os_prefix", "").lstrip("/"), settings.get("kernel") or "kernel*.img"
+    prefix = settings.get("os_prefix", "").lstrip("/")
+    kernel = settings.get("kernel") or "kernel*.img"
     if name.startswith("/") or not (kernel.startswith("/") or any(folder.glob(prefix + kernel))):
         prefix = ""
     return folder / (prefix + name.lstrip("/"))

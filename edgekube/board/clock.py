@@ -33,9 +33,12 @@ class _Timex(ctypes.Structure):
     """The beginning of struct timex (adjtimex(2)), and room for the rest."""
 
     _fields_ = (
-        ("modes", ctypes.c_uint), ("offset", ctypes.c_long), ("freq", ctypes.c_long), ("maxerror", ctypes.c_long),
+        ("modes", ctypes.c_uint),
+        ("offset", ctypes.c_long),
+        ("freq", ctypes.c_long),
+        ("maxerror", ctypes.c_long),
         ("rest", ctypes.c_long * 32),
-    )  # fmt: skip
+    )
 
 
 class LinuxClock:

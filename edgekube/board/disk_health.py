@@ -16,8 +16,12 @@ SD_FULL_WRITES = 300
 """SD cards do not report wear. Assumed: cells that last 1,000 erasures, and three of them for what is written once."""
 EMMC_RESERVE_USED = {2: 80, 3: 90}
 """Percent of the spare blocks, by PRE_EOL_INFO (JESD84-B51, 7.4.23)."""
-NVME_IOCTL_ADMIN_CMD, NVME_GET_LOG_PAGE, NVME_SMART_LOG, SMART_BYTES = 0xC0484E41, 2, 2, 512
-NVME_SPARE_LOW, NVME_DEGRADED_OR_READONLY = 0x1, 0xC
+NVME_IOCTL_ADMIN_CMD = 0xC0484E41
+NVME_GET_LOG_PAGE = 2
+NVME_SMART_LOG = 2
+SMART_BYTES = 512
+NVME_SPARE_LOW = 0x1
+NVME_DEGRADED_OR_READONLY = 0xC
 """Bits of Critical Warning (NVM Express Base Specification, "SMART / Health Information")."""
 SLOW_SYNC_SECONDS = 0.5
 
@@ -80,7 +84,8 @@ def refuses_writes(folder: Path) -> bool:
 
 def read_wear(files: SystemFiles, filesystem: Filesystem) -> DiskWear:
     """Return the wear of a file system's disk."""
-    disk, partition = filesystem.disk, filesystem.partition
+    disk = filesystem.disk
+    partition = filesystem.partition
     if disk is None or partition is None:
         return DiskWear()
     if disk.name.startswith("nvme"):
@@ -114,9 +119,11 @@ def parse_smart(page: bytes) -> DiskWear:
     """Read an NVMe SMART log."""
     warning, used, units, errors = struct.unpack_from("<B4xB42xQ104xI", page)
     return DiskWear(
-        max(used, 100 if warning & NVME_SPARE_LOW else 0), written_bytes=min(units * 512_000, 1 << 62),
-        media_errors=errors, is_failing=bool(warning & NVME_DEGRADED_OR_READONLY),
-    )  # fmt: skip
+        max(used, 100 if warning & NVME_SPARE_LOW else 0),
+        written_bytes=min(units * 512_000, 1 << 62),
+        media_errors=errors,
+        is_failing=bool(warning & NVME_DEGRADED_OR_READONLY),
+    )
 
 
 def measure_sync(file: Path) -> float | None:

@@ -25,7 +25,9 @@ from edgekube.board.system_files import SystemFiles, read, read_number
 SINCE_BOOT_SHIFT = 16
 """The Pi firmware's word repeats its bits there, for "has occurred"."""
 WEAR_SECONDS = 3600.0
-FIRST_SYNC_SECONDS, SYNC_SECONDS, SLOW_SYNC_AGAIN_SECONDS = 300.0, 3600.0, 600.0
+FIRST_SYNC_SECONDS = 300.0
+SYNC_SECONDS = 3600.0
+SLOW_SYNC_AGAIN_SECONDS = 600.0
 """When the disk's sync time is measured: each time is a write, and after a start the disk is busy."""
 WIRELESS = re.compile(r"^ *\S+: +\w+ +\d+\.? +(-\d\d)\b", re.MULTILINE)
 """The signal level in /proc/net/wireless; an interface without a network has -256 or 0."""
@@ -59,7 +61,8 @@ class HealthSensors:
     """Reads the machine below `files`; `data_dir` is the agent's, as that machine names it."""
 
     def __init__(self, files: SystemFiles, data_dir: Path) -> None:
-        self._files, self._data_dir = files, data_dir
+        self._files = files
+        self._data_dir = data_dir
         self._log = KernelLog(files.path("/dev/kmsg"))
         self._last = HealthSample()
         self._wear_due = 0.0
@@ -67,8 +70,10 @@ class HealthSensors:
 
     def read(self) -> HealthSample:
         """Return the readings; those that cost the disk something are renewed rarely."""
-        files, logged = self._files, self._log.read()
-        uptime, word = float(files.text("/proc/uptime").partition(" ")[0] or 0), throttled_word(files)
+        files = self._files
+        logged = self._log.read()
+        uptime = float(files.text("/proc/uptime").partition(" ")[0] or 0)
+        word = throttled_word(files)
         data = filesystem_of(files, self._data_dir)
         both = {each.partition: each for each in (filesystem_of(files, Path("/")), data)}
         wear = self._last.wear

@@ -16,7 +16,8 @@ RECORD = re.compile(
 Documentation/ABI/testing/dev-kmsg. Priorities above 7 are of user space, and names that a pod chooses
 are never a message's beginning. Only reads, writes and flushes: many USB adapters fail every discard.
 """
-RECORD_BYTES, MAX_RECORDS = 8192, 20_000
+RECORD_BYTES = 8192
+MAX_RECORDS = 20_000
 
 
 class Occurrences(NamedTuple):
@@ -30,7 +31,8 @@ class KernelLog:
     """Follows /dev/kmsg from the oldest record that the kernel still has."""
 
     def __init__(self, device: Path) -> None:
-        self._device, self._descriptor = device, -1
+        self._device = device
+        self._descriptor = -1
         self._found: dict[str, Occurrences] = {}
 
     def read(self) -> dict[str, Occurrences]:

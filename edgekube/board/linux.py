@@ -49,7 +49,8 @@ class LinuxBoard:
         now: Callable[[], float] = time.time,
     ) -> None:
         self._files = SystemFiles(root)
-        self._disk, self._images = disk or root, images
+        self._disk = disk or root
+        self._images = images
         self._not_before = not_before
         self._server = server
         self._process = process

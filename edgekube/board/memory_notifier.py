@@ -21,7 +21,8 @@ PSI_TRIGGERS = (b"some 50000 500000\0", b"some 150000 2000000\0")
 
 async def wait_for_memory_growth(files: SystemFiles, size: int) -> None:
     """Return when `size` more bytes are in use than now, or tasks stall for want of memory."""
-    loop, signalled = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    signalled = asyncio.Event()
     with ExitStack() as cleanup:
         for subscribe in (_usage_threshold, _pressure_trigger):
             with suppress(OSError, ValueError):

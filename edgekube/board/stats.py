@@ -32,7 +32,8 @@ def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | Non
     """Return what can run out; `disk` is a path on the file system to report, `images` one on theirs, `now` epoch seconds."""
     with _procfs(files):
         memory = psutil.virtual_memory()
-    space, image_space = os.statvfs(disk), _other(images, disk)
+    space = os.statvfs(disk)
+    image_space = _other(images, disk)
     return BoardStats(
         time=now,
         cpu_ns=0,
@@ -57,8 +58,10 @@ def read_stats(files: SystemFiles, *, disk: Path, now: float, images: Path | Non
 def with_sensors(stats: BoardStats, files: SystemFiles, *, disk: Path) -> BoardStats:
     """Return `stats` with the counters of CPU, network and disk, and with temperature and voltage."""
     with _procfs(files):
-        cpu_ns, counters = _cpu_ns(), psutil.net_io_counters(pernic=True, nowrap=False)
-    outward, routed = _outward(files, counters.keys()), _default_interfaces(files) & counters.keys()
+        cpu_ns = _cpu_ns()
+        counters = psutil.net_io_counters(pernic=True, nowrap=False)
+    outward = _outward(files, counters.keys())
+    routed = _default_interfaces(files) & counters.keys()
     load = [float(word) for word in files.text("/proc/loadavg").split()[:3]] or [0.0, 0.0, 0.0]
     word = throttled_word(files)
     return replace(
@@ -103,7 +106,8 @@ def _number(files: SystemFiles, name: str) -> int:
 @contextmanager
 def _procfs(files: SystemFiles) -> Iterator[None]:
     """Have psutil read this machine's /proc; on the running one, that changes nothing."""
-    before, psutil.PROCFS_PATH = psutil.PROCFS_PATH, str(files.path("/proc"))
+    before = psutil.PROCFS_PATH
+    psutil.PROCFS_PATH = str(files.path("/proc"))
     try:
         yield
     finally:

@@ -40,7 +40,8 @@ CONNECTIONS_PER_MACHINE = 1024
 """To the broker; boards behind one router count as one machine."""
 CALM = 30.0
 """Seconds the broker must live for the back-off to start afresh."""
-MAX_LOG_BYTES, LOG_CHECK_SECONDS = 1 << 20, 60.0
+MAX_LOG_BYTES = 1 << 20
+LOG_CHECK_SECONDS = 60.0
 START_TIMEOUT = 15.0
 RELOAD_SECONDS = 3.0
 """For which mosquitto may be reading its files; it forgets a SIGHUP that comes meanwhile."""
@@ -212,7 +213,8 @@ class Broker:
             write_atomic(folder / "revoked.crl", pki.revocation_list(authority, numbers))
             # Last, here as on the disk: who could not write all of it has to try again.
             write_atomic(self._file, json.dumps([dict(boards), revoked]).encode())
-            self._boards, self._removed = dict(boards), set(revoked)
+            self._boards = dict(boards)
+            self._removed = set(revoked)
         return removed
 
     def set_servers(self, addresses: Sequence[str]) -> None:
@@ -298,9 +300,15 @@ class Broker:
     async def _spawn(self, path: Path) -> Process:
         try:
             return await asyncio.create_subprocess_exec(
-                self._options.program, "-c", str(path), stdin=DEVNULL, stdout=DEVNULL, stderr=None,
-                preexec_fn=die_with_parent(os.getpid()), start_new_session=True,
-            )  # fmt: skip
+                self._options.program,
+                "-c",
+                str(path),
+                stdin=DEVNULL,
+                stdout=DEVNULL,
+                stderr=None,
+                preexec_fn=die_with_parent(os.getpid()),
+                start_new_session=True,
+            )
         except FileNotFoundError as error:
             message = f"{self._options.program} is not installed. Run: {install_command('mosquitto')}"
             raise BrokerFailed(message) from error

@@ -11,7 +11,9 @@ MACHINE = "Machines"
 FLEET = "Cluster"
 OTHER = "Other"
 BUILT_IN = "kubectl commands that have a built-in version for machines without kubectl"
-API, KUBECONFIG, NOTHING = "api", "kubeconfig", ""
+API = "api"
+KUBECONFIG = "kubeconfig"
+NOTHING = ""
 """What a verb needs: a connection to an API server, a kubeconfig, neither."""
 
 
@@ -30,19 +32,96 @@ class Command(NamedTuple):
 
 
 COMMANDS = (
-    Command(MACHINE, "up", "start a cluster on this machine and wait until it is ready", "machine.up", needs=NOTHING, linux=True),
-    Command(MACHINE, "down", "stop the cluster on this machine; its data stays", "machine.down", needs=NOTHING, linux=True),
-    Command(MACHINE, "status", "check the nodes, the workloads and this machine, and explain how to fix each problem", "status", needs=NOTHING),
-    Command(MACHINE, "install", "run server, agent or both as services that start at every boot", "machine.install", needs=NOTHING, linux=True),
-    Command(MACHINE, "uninstall", "remove pods, services, settings and data from this machine", "machine.uninstall", needs=NOTHING, linux=True),
-    Command(MACHINE, "doctor", "check this machine or all nodes, and fix their boot settings", "machine.doctor"),
-    Command(MACHINE, "bundle", "collect packages and images for boards without a network", "machine.bundle", needs=NOTHING),
-    Command(MACHINE, "service", "run an installed service in the foreground, as its unit does", "machine.service", needs=NOTHING, linux=True),
-    Command(MACHINE, "server", "run the control plane in the foreground", "machine.server", needs=NOTHING, linux=True),
+    Command(
+        MACHINE,
+        "up",
+        "start a cluster on this machine and wait until it is ready",
+        "machine.up",
+        needs=NOTHING,
+        linux=True,
+    ),
+    Command(
+        MACHINE,
+        "down",
+        "stop the cluster on this machine; its data stays",
+        "machine.down",
+        needs=NOTHING,
+        linux=True,
+    ),
+    Command(
+        MACHINE,
+        "status",
+        "check the nodes, the workloads and this machine, and explain how to fix each problem",
+        "status",
+        needs=NOTHING,
+    ),
+    Command(
+        MACHINE,
+        "install",
+        "run server, agent or both as services that start at every boot",
+        "machine.install",
+        needs=NOTHING,
+        linux=True,
+    ),
+    Command(
+        MACHINE,
+        "uninstall",
+        "remove pods, services, settings and data from this machine",
+        "machine.uninstall",
+        needs=NOTHING,
+        linux=True,
+    ),
+    Command(
+        MACHINE, "doctor", "check this machine or all nodes, and fix their boot settings", "machine.doctor"
+    ),
+    Command(
+        MACHINE,
+        "bundle",
+        "collect packages and images for boards without a network",
+        "machine.bundle",
+        needs=NOTHING,
+    ),
+    Command(
+        MACHINE,
+        "service",
+        "run an installed service in the foreground, as its unit does",
+        "machine.service",
+        needs=NOTHING,
+        linux=True,
+    ),
+    Command(
+        MACHINE,
+        "server",
+        "run the control plane in the foreground",
+        "machine.server",
+        needs=NOTHING,
+        linux=True,
+    ),
     Command(MACHINE, "agent", "run a node in the foreground", "machine.agent", needs=NOTHING, linux=True),
-    Command(MACHINE, "ingress", "run the ingress controller in the foreground, with HAProxy", "machine.ingress", needs=KUBECONFIG, linux=True),
-    Command(MACHINE, "image", "import, list and remove the container images of this machine's node", "machine.image", needs=NOTHING, linux=True),
-    Command(MACHINE, "lab", "run a test cluster of several machines in network namespaces", "machine.lab", needs=NOTHING, linux=True),
+    Command(
+        MACHINE,
+        "ingress",
+        "run the ingress controller in the foreground, with HAProxy",
+        "machine.ingress",
+        needs=KUBECONFIG,
+        linux=True,
+    ),
+    Command(
+        MACHINE,
+        "image",
+        "import, list and remove the container images of this machine's node",
+        "machine.image",
+        needs=NOTHING,
+        linux=True,
+    ),
+    Command(
+        MACHINE,
+        "lab",
+        "run a test cluster of several machines in network namespaces",
+        "machine.lab",
+        needs=NOTHING,
+        linux=True,
+    ),
     Command(BUILT_IN, "get", "display one or many resources", "kube.get"),
     Command(BUILT_IN, "apply", "create or update resources from manifests", "kube.apply"),
     Command(BUILT_IN, "delete", "delete resources by file, name or selector", "kube.delete"),
@@ -52,19 +131,46 @@ COMMANDS = (
     Command(BUILT_IN, "uncordon", "mark a node as schedulable", "kube.drain", "add_cordon", "run_uncordon"),
     Command(BUILT_IN, "drain", "evict the pods of a node in preparation for maintenance", "kube.drain"),
     Command(BUILT_IN, "version", "print the versions of edgekube and the server", "kube.version"),
-    Command(FLEET, "top", "show the load, temperature and budgets of boards with 'top boards'", "cluster.top"),
-    Command(FLEET, "dashboard", "open the web page that says whether everything is all right", "cluster.dashboard"),
-    Command(FLEET, "mqtt", "publish the state of boards to Home Assistant and other MQTT dashboards", "cluster.mqtt"),
-    Command(FLEET, "kubeconfig", "print this machine's admin kubeconfig, or merge it into yours", "cluster.kubeconfig", needs=NOTHING),
+    Command(
+        FLEET, "top", "show the load, temperature and budgets of boards with 'top boards'", "cluster.top"
+    ),
+    Command(
+        FLEET, "dashboard", "open the web page that says whether everything is all right", "cluster.dashboard"
+    ),
+    Command(
+        FLEET,
+        "mqtt",
+        "publish the state of boards to Home Assistant and other MQTT dashboards",
+        "cluster.mqtt",
+    ),
+    Command(
+        FLEET,
+        "kubeconfig",
+        "print this machine's admin kubeconfig, or merge it into yours",
+        "cluster.kubeconfig",
+        needs=NOTHING,
+    ),
     Command(FLEET, "board", "list, approve, remove, prepare and check boards", "board", needs=NOTHING),
     Command(FLEET, "token", "create, list and delete join tokens for nodes", "cluster.token"),
     Command(FLEET, "snapshot", "save the cluster's state to a file, or restore it", "machine.snapshot"),
     Command(FLEET, "etcd", "list the members of a cluster of several servers, or remove one", "cluster.etcd"),
-    Command(FLEET, "store", "move a stopped server's state between the embedded store and etcd", "machine.store", needs=NOTHING, linux=True),
-    Command(FLEET, "secrets-encrypt", "show or replace the key that Secrets are encrypted with on the server's disk", "cluster.secrets_encrypt"),
+    Command(
+        FLEET,
+        "store",
+        "move a stopped server's state between the embedded store and etcd",
+        "machine.store",
+        needs=NOTHING,
+        linux=True,
+    ),
+    Command(
+        FLEET,
+        "secrets-encrypt",
+        "show or replace the key that Secrets are encrypted with on the server's disk",
+        "cluster.secrets_encrypt",
+    ),
     Command(OTHER, "completion", "print the completion script for a shell", "completion", needs=NOTHING),
     Command(OTHER, "help", "show help for a command", "", needs=NOTHING),
-)  # fmt: skip
+)
 BY_NAME = {command.name: command for command in COMMANDS}
 
 

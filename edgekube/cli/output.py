@@ -44,14 +44,31 @@ def print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     sys.stdout.write((coloured_table if coloured else plain_table)(header, rows))
 
 
-GREEN, YELLOW, RED, FAINT, BOLD = "32", "33", "31", "2", "1"
+GREEN = "32"
+YELLOW = "33"
+RED = "31"
+FAINT = "2"
+BOLD = "1"
 """SGR parameters (ECMA-48)."""
 COLOURS = {
-    "Running": GREEN, "Ready": GREEN, "Active": GREEN, "Bound": GREEN, "Completed": FAINT, "Succeeded": FAINT,
-    "Pending": YELLOW, "ContainerCreating": YELLOW, "Terminating": YELLOW, "NotReady": RED, "Failed": RED,
-    "Warning": YELLOW, "Error": RED, "CrashLoopBackOff": RED, "ImagePullBackOff": RED, "ErrImagePull": RED,
+    "Running": GREEN,
+    "Ready": GREEN,
+    "Active": GREEN,
+    "Bound": GREEN,
+    "Completed": FAINT,
+    "Succeeded": FAINT,
+    "Pending": YELLOW,
+    "ContainerCreating": YELLOW,
+    "Terminating": YELLOW,
+    "NotReady": RED,
+    "Failed": RED,
+    "Warning": YELLOW,
+    "Error": RED,
+    "CrashLoopBackOff": RED,
+    "ImagePullBackOff": RED,
+    "ErrImagePull": RED,
     "OOMKilled": RED,
-}  # fmt: skip
+}
 
 
 def widths_of(lines: Sequence[Sequence[str]]) -> list[int]:

@@ -102,7 +102,8 @@ class Parser(argparse.ArgumentParser):
             # argparse would read them as options all the same, when it takes names among options.
             if option := next((word for word in command if word.startswith("-")), ""):
                 self.error(f"{option!r} is no name")
-            words, command = [*words, *command], []
+            words = [*words, *command]
+            command = []
         simple = not any(isinstance(action, argparse._SubParsersAction) for action in self._actions)  # noqa: SLF001
         parse = self.parse_known_intermixed_args if simple else self.parse_known_args
         options, unknown = parse(words)
@@ -150,9 +151,11 @@ def split_command(words: Sequence[str]) -> tuple[list[str], list[str]]:
 def add_kubeconfig_options(parser: argparse.ArgumentParser) -> None:
     """Declare how to find a kubeconfig and what to take of it."""
     parser.add_argument(
-        "--kubeconfig", default="", metavar="FILE",
+        "--kubeconfig",
+        default="",
+        metavar="FILE",
         help="the kubeconfig to use; default: $KUBECONFIG, ~/.kube/config, the cluster on this machine",
-    )  # fmt: skip
+    )
     parser.add_argument("--context", default="", metavar="NAME", help="the kubeconfig's context to use")
 
 
@@ -167,9 +170,13 @@ def add_api_options(parser: argparse.ArgumentParser, *, namespace_default: str =
     group.add_argument("--token", default="", help="a bearer token instead of the user's credentials")
     group.add_argument("--as", dest="impersonate", default="", metavar="USER", help="the user to impersonate")
     group.add_argument(
-        "--as-group", dest="impersonate_groups", action="append", default=[], metavar="GROUP",
+        "--as-group",
+        dest="impersonate_groups",
+        action="append",
+        default=[],
+        metavar="GROUP",
         help="a group to impersonate; may be repeated",
-    )  # fmt: skip
+    )
     group.add_argument(
         "--insecure-skip-tls-verify", action="store_true", help="do not check the server's certificate"
     )

@@ -7,7 +7,8 @@ from edgekube.client.rest import RestClient
 from edgekube.lib.errors import EdgekubeError
 
 ACCEPT = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json"
-CORE, GROUPS = "/api", "/apis"
+CORE = "/api"
+GROUPS = "/apis"
 
 
 class UnknownResource(EdgekubeError):
@@ -120,11 +121,17 @@ def resources_of(group: dict[str, Any]) -> Iterator[ApiResource]:
     for version in group["versions"]:
         for entry in version.get("resources", ()):
             yield ApiResource(
-                group=name, version=version["version"], kind=entry["responseKind"]["kind"], plural=entry["resource"],
-                namespaced=entry["scope"] == "Namespaced", singular=entry.get("singularResource", ""),
-                short_names=tuple(entry.get("shortNames", ())), categories=tuple(entry.get("categories", ())),
-                verbs=tuple(entry["verbs"]), preferred=entry["resource"] not in seen,
-            )  # fmt: skip
+                group=name,
+                version=version["version"],
+                kind=entry["responseKind"]["kind"],
+                plural=entry["resource"],
+                namespaced=entry["scope"] == "Namespaced",
+                singular=entry.get("singularResource", ""),
+                short_names=tuple(entry.get("shortNames", ())),
+                categories=tuple(entry.get("categories", ())),
+                verbs=tuple(entry["verbs"]),
+                preferred=entry["resource"] not in seen,
+            )
             seen.add(entry["resource"])
 
 

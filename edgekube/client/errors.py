@@ -20,7 +20,7 @@ from edgekube.api.errors import (
     Unauthorized,
     UnsupportedMediaType,
     from_tree,
-)  # fmt: skip
+)
 from edgekube.lib.errors import EdgekubeError
 
 
@@ -35,10 +35,22 @@ class KubeconfigError(EdgekubeError):
 BY_CODE: dict[int, type[StatusError]] = {
     cls.code: cls
     for cls in (
-        BadRequest, Unauthorized, Forbidden, NotFound, MethodNotAllowed, NotAcceptable, Conflict, Expired,
-        RequestEntityTooLarge, UnsupportedMediaType, Invalid, TooManyRequests, ServiceUnavailable, Timeout,
+        BadRequest,
+        Unauthorized,
+        Forbidden,
+        NotFound,
+        MethodNotAllowed,
+        NotAcceptable,
+        Conflict,
+        Expired,
+        RequestEntityTooLarge,
+        UnsupportedMediaType,
+        Invalid,
+        TooManyRequests,
+        ServiceUnavailable,
+        Timeout,
     )
-}  # fmt: skip
+}
 
 
 def error_of(code: int, body: bytes) -> StatusError:

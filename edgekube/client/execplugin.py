@@ -29,9 +29,13 @@ def run_plugin(plugin: Mapping[str, Any], cluster: Mapping[str, Any], *, folder:
     try:
         # The user's own kubeconfig names the program: running it is what they ask for.
         done = subprocess.run(  # noqa: S603
-            [command, *(plugin.get("args") or ())], env={**os.environ, **named, "KUBERNETES_EXEC_INFO": info},
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, timeout=TIMEOUT_SECONDS, check=True,
-        )  # fmt: skip
+            [command, *(plugin.get("args") or ())],
+            env={**os.environ, **named, "KUBERNETES_EXEC_INFO": info},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            timeout=TIMEOUT_SECONDS,
+            check=True,
+        )
         status = json.loads(done.stdout)["status"]
     except (OSError, subprocess.SubprocessError) as error:
         hint = plugin.get("installHint") or ""

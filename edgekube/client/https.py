@@ -14,9 +14,15 @@ from edgekube.client.errors import error_of
 from edgekube.client.kubeconfig import ClientConfig
 
 METHODS = {
-    "get": "GET", "list": "GET", "watch": "GET", "create": "POST", "update": "PUT", "patch": "PATCH",
-    "delete": "DELETE", "deletecollection": "DELETE",
-}  # fmt: skip
+    "get": "GET",
+    "list": "GET",
+    "watch": "GET",
+    "create": "POST",
+    "update": "PUT",
+    "patch": "PATCH",
+    "delete": "DELETE",
+    "deletecollection": "DELETE",
+}
 CONNECT = 10.0
 """Seconds to connect."""
 TOTAL = 60.0
@@ -69,8 +75,15 @@ class HttpsTransport:
         )
 
     async def raw(
-        self, method: str, path: str, query: Any = None, body: bytes = b"", *, accept: str = "", content_type: str = "application/json"
-    ) -> bytes:  # fmt: skip
+        self,
+        method: str,
+        path: str,
+        query: Any = None,
+        body: bytes = b"",
+        *,
+        accept: str = "",
+        content_type: str = "application/json",
+    ) -> bytes:
         """Do any request below the server's URL; raises StatusError or Unreachable."""
         headers = {"Content-Type": content_type} if body else {}
         if accept:

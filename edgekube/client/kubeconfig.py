@@ -246,9 +246,11 @@ def merge_into(
         same = ("server", "certificate-authority-data")
         return any(field in cluster and taken[candidate].get(field) == cluster[field] for field in same)
 
-    chosen, number = name, 2
+    chosen = name
+    number = 2
     while not is_free(chosen):
-        chosen, number = f"{name}-{number}", number + 1
+        chosen = f"{name}-{number}"
+        number = number + 1
     user = f"{chosen}-admin"
     entries: dict[str, dict[str, Any]] = {
         "clusters": {"name": chosen, "cluster": cluster},

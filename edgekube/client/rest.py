@@ -75,9 +75,16 @@ class RestClient:
         return json.loads(self.request(method, path, query, body=data, content_type=content_type) or b"null")
 
     def request(
-        self, method: str, path: str, query: Query = (), *, body: bytes = b"", accept: str = JSON, content_type: str = JSON,
+        self,
+        method: str,
+        path: str,
+        query: Query = (),
+        *,
+        body: bytes = b"",
+        accept: str = JSON,
+        content_type: str = JSON,
         limit: int | None = None,
-    ) -> bytes:  # fmt: skip
+    ) -> bytes:
         """Return the body of the successful answer, cut off after `limit` bytes."""
         headers = {"Accept": accept} | ({"Content-Type": content_type} if body else {})
         answer = self._answer(method, path, query, body=body, headers=headers)

@@ -77,14 +77,24 @@ class Client:
         return _decode(await self.transport.do(call), resource.type)
 
     async def list(
-        self, resource: Resource[T], *, namespace: str = "", labels: str = "", fields: str = "", limit: int = 0,
-        continue_: str = "", resource_version: str = "",
-    ) -> ObjectList[T]:  # fmt: skip
+        self,
+        resource: Resource[T],
+        *,
+        namespace: str = "",
+        labels: str = "",
+        fields: str = "",
+        limit: int = 0,
+        continue_: str = "",
+        resource_version: str = "",
+    ) -> ObjectList[T]:
         """Return the objects a label and a field selector choose, in `namespace` or in all ("")."""
         query = _options(
-            labelSelector=labels, fieldSelector=fields, limit=limit, resourceVersion=resource_version,
+            labelSelector=labels,
+            fieldSelector=fields,
+            limit=limit,
+            resourceVersion=resource_version,
             **{"continue": continue_},
-        )  # fmt: skip
+        )
         body = await self.transport.do(
             ApiRequest(verb="list", resource=resource, namespace=namespace, query=query)
         )
@@ -103,9 +113,14 @@ class Client:
         """Create and return as stored; `name` is needed only with a subresource (e.g. binding)."""
         space = namespace or _meta(obj).namespace
         call = ApiRequest(
-            verb="create", resource=resource, namespace=space, name=name, subresource=subresource,
-            query=self._write, body=msgspec.json.encode(obj),
-        )  # fmt: skip
+            verb="create",
+            resource=resource,
+            namespace=space,
+            name=name,
+            subresource=subresource,
+            query=self._write,
+            body=msgspec.json.encode(obj),
+        )
         return _decode(await self.transport.do(call), resource.type)
 
     async def post(self, resource: Resource[Any], key: Key, subresource: str, body: object) -> bytes:
@@ -116,18 +131,28 @@ class Client:
         objects whose stored form nobody needs (`key` without a name, `subresource` "").
         """
         call = ApiRequest(
-            verb="create", resource=resource, namespace=key.namespace, name=key.name, subresource=subresource,
-            query=self._write, body=msgspec.json.encode(body),
-        )  # fmt: skip
+            verb="create",
+            resource=resource,
+            namespace=key.namespace,
+            name=key.name,
+            subresource=subresource,
+            query=self._write,
+            body=msgspec.json.encode(body),
+        )
         return await self.transport.do(call)
 
     async def update(self, resource: Resource[T], obj: T, *, subresource: str = "") -> T:
         """Replace; raises Conflict when the object carries an old resourceVersion."""
         meta = _meta(obj)
         call = ApiRequest(
-            verb="update", resource=resource, namespace=meta.namespace, name=meta.name, subresource=subresource,
-            query=self._write, body=msgspec.json.encode(obj),
-        )  # fmt: skip
+            verb="update",
+            resource=resource,
+            namespace=meta.namespace,
+            name=meta.name,
+            subresource=subresource,
+            query=self._write,
+            body=msgspec.json.encode(obj),
+        )
         return _decode(await self.transport.do(call), resource.type)
 
     async def patch(
@@ -141,15 +166,27 @@ class Client:
     ) -> T:
         """Patch with `patch` (a JSON tree) of media type `kind`."""
         call = ApiRequest(
-            verb="patch", resource=resource, namespace=key.namespace, name=key.name, subresource=subresource,
-            query=self._write, body=msgspec.json.encode(patch), content_type=kind,
-        )  # fmt: skip
+            verb="patch",
+            resource=resource,
+            namespace=key.namespace,
+            name=key.name,
+            subresource=subresource,
+            query=self._write,
+            body=msgspec.json.encode(patch),
+            content_type=kind,
+        )
         return _decode(await self.transport.do(call), resource.type)
 
     async def delete(
-        self, resource: Resource[T], key: Key, *, grace: int | None = None, propagation: str = "", uid: str = "",
+        self,
+        resource: Resource[T],
+        key: Key,
+        *,
+        grace: int | None = None,
+        propagation: str = "",
+        uid: str = "",
         resource_version: str = "",
-    ) -> T | None:  # fmt: skip
+    ) -> T | None:
         """
         Delete; `uid` and `resource_version` are preconditions, `propagation` is Background, Foreground or Orphan.
 
@@ -177,9 +214,14 @@ class Client:
         return _decode(answer, resource.type)
 
     async def delete_collection(
-        self, resource: Resource[Any], *, namespace: str = "", labels: str = "", fields: str = "",
+        self,
+        resource: Resource[Any],
+        *,
+        namespace: str = "",
+        labels: str = "",
+        fields: str = "",
         propagation: str = "",
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Delete all objects the selectors choose, in `namespace`; `propagation` as for `delete`."""
         query = _options(labelSelector=labels, fieldSelector=fields, propagationPolicy=propagation)
         await self.transport.do(
@@ -187,9 +229,15 @@ class Client:
         )
 
     async def watch(
-        self, resource: Resource[T], *, namespace: str = "", since: str = "", labels: str = "", fields: str = "",
+        self,
+        resource: Resource[T],
+        *,
+        namespace: str = "",
+        since: str = "",
+        labels: str = "",
+        fields: str = "",
         options: Mapping[str, str] | None = None,
-    ) -> AsyncIterator[WatchEvent[T]]:  # fmt: skip
+    ) -> AsyncIterator[WatchEvent[T]]:
         """Yield changes after resource version `since`, with bookmarks; raises Expired to ask for a new list."""
         query = {
             "watch": "true",

@@ -28,7 +28,12 @@ from wsproto.utilities import RemoteProtocolError
 from edgekube.client.errors import Unreachable, error_of
 from edgekube.client.rest import PIECE_BYTES, Query, RestClient
 
-STDIN, STDOUT, STDERR, ERROR, RESIZE, CLOSE = 0, 1, 2, 3, 4, 255
+STDIN = 0
+STDOUT = 1
+STDERR = 2
+ERROR = 3
+RESIZE = 4
+CLOSE = 255
 PROTOCOLS = ("v5.channel.k8s.io", "v4.channel.k8s.io")
 QUEUED_PIECES = 4
 """Pieces of standard input that may wait for the connection."""
@@ -86,18 +91,22 @@ class CommandStream:
                 if isinstance(event, BytesMessage):
                     self._half += event.data
                     if event.message_finished and self._half:
-                        message, self._half = bytes(self._half), bytearray()
+                        message = bytes(self._half)
+                        self._half = bytearray()
                         yield message[0], message[1:]
             if not self._exchange():
                 return
 
     def _upgrade(self, path: str, query: Query) -> None:
         request = Request(
-            host=self._client.authority, target=self._client.target(path, query), subprotocols=list(PROTOCOLS),
+            host=self._client.authority,
+            target=self._client.target(path, query),
+            subprotocols=list(PROTOCOLS),
             extra_headers=[(name.encode(), value.encode()) for name, value in self._client.config.headers()],
-        )  # fmt: skip
+        )
         self._out += self._protocol.send(request)
-        refused, body = 0, b""
+        refused = 0
+        body = b""
         while True:
             while self._received:
                 event = self._received.popleft()

@@ -32,7 +32,8 @@ from edgekube.cloud.base import (
     Port,
 )
 
-POOL, ZONE = "pool.", "zone."
+POOL = "pool."
+ZONE = "zone."
 POOL_ANNOTATION = "edgekube.io/address-pool"
 """Of a Service: the pool to take an address of."""
 SHARING_ANNOTATION = "edgekube.io/address-sharing-key"
@@ -282,9 +283,11 @@ class EdgeCloud:
             key = balancer.annotations.get(SHARING_ANNOTATION, "")
             mine = AddressAssignment(balancer.name, balancer.current_ips, balancer.ports, key)
             clashes = (
-                other for other in self._holdings.values()
-                if set(other.addresses) & set(mine.addresses) and (other.ports & mine.ports or (self._config.pools and other.sharing_key != key))
-            )  # fmt: skip
+                other
+                for other in self._holdings.values()
+                if set(other.addresses) & set(mine.addresses)
+                and (other.ports & mine.ports or (self._config.pools and other.sharing_key != key))
+            )
             if next(clashes, None) is None:
                 self._holdings[balancer.uid] = mine
 

@@ -20,7 +20,8 @@ KUBELET_DEFAULTS: Mapping[str, Any] = {
     "system_pods": ("kube-dns", "metrics-server"),
 }
 """Where a real node's KubeletConfig differs from that of one which keeps to its own folders."""
-_NAME, _DNS_LABEL = r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?", r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
+_NAME = r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
+_DNS_LABEL = r"[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,9 +13,14 @@ FILE = "options.json"
 FIXED = {"node_name": "--node-name", "families": "--ip-families", "network": "--network"}
 """Options that the cluster's nodes and Services were made with."""
 PER_START = {
-    "run_dir": "--run-dir", "port": "--port", "sandbox": "--sandbox", "ingress": "--ingress", "agent_flags": "--agent-flag",
-    "offline": "--offline", "publish_address": "--publish-address",
-}  # fmt: skip
+    "run_dir": "--run-dir",
+    "port": "--port",
+    "sandbox": "--sandbox",
+    "ingress": "--ingress",
+    "agent_flags": "--agent-flag",
+    "offline": "--offline",
+    "publish_address": "--publish-address",
+}
 """Options that the next start can change."""
 
 
@@ -60,7 +65,8 @@ def load_options(data_dir: Path) -> SavedOptions:
 def check_options(wanted: UpOptions, saved: SavedOptions, *, is_running: bool) -> None:
     """Raise OptionRefused for the first option of `wanted` that an existing cluster would not get."""
     for field, option in FIXED.items():
-        given, kept = getattr(wanted, field), getattr(saved, field)
+        given = getattr(wanted, field)
+        kept = getattr(saved, field)
         if given != kept:
             raise OptionRefused(
                 f"{option} {given}: fixed when the cluster was made, as {kept}; for another cluster choose another --data-dir"
@@ -68,7 +74,8 @@ def check_options(wanted: UpOptions, saved: SavedOptions, *, is_running: bool) -
     if not is_running:
         return
     for field, option in PER_START.items():
-        given, kept = getattr(wanted, field), getattr(saved, field)
+        given = getattr(wanted, field)
+        kept = getattr(saved, field)
         # Who says nothing of the ingress controller or of flags leaves them as they are.
         if field in {"ingress", "agent_flags"} and given == getattr(UpOptions(), field):
             continue

@@ -41,7 +41,8 @@ REFILL_SECONDS = 300.0
 COMBINED = "(combined from similar events): "
 MAX_MESSAGE_LENGTH = 1024
 """Characters of a message."""
-NORMAL, WARNING = "Normal", "Warning"
+NORMAL = "Normal"
+WARNING = "Warning"
 
 
 class EventToRecord(msgspec.Struct, frozen=True):
@@ -89,7 +90,8 @@ class EventBroadcaster:
     name = "events"
 
     def __init__(self, client: Client, clock: Clock) -> None:
-        self._client, self._clock = client, clock
+        self._client = client
+        self._clock = clock
         self._pending: OrderedDict[EventKey, int] = OrderedDict()
         self._known: OrderedDict[EventKey, _WrittenEvent] = OrderedDict()
         self._similar: OrderedDict[EventKey, tuple[float, set[str]]] = OrderedDict()
@@ -168,10 +170,12 @@ class EventBroadcaster:
         _trim(self._known)
 
     def _aggregate(self, event: EventKey) -> EventKey:
-        now, group = self._clock(), replace(event, message="")
+        now = self._clock()
+        group = replace(event, message="")
         since, messages = self._similar.get(group, (now, set()))
         if now - since > WINDOW_SECONDS:
-            since, messages = now, set()
+            since = now
+            messages = set()
         self._similar[group] = (since, messages)
         self._similar.move_to_end(group)
         _trim(self._similar)
@@ -191,7 +195,8 @@ class EventRecorder:
     """Records events of one component."""
 
     def __init__(self, sink: EventBroadcaster, component: str) -> None:
-        self._sink, self._component = sink, component
+        self._sink = sink
+        self._component = component
 
     def record(self, about: InvolvedObject, event: EventToRecord) -> None:
         """Record a planned event."""

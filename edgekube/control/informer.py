@@ -43,13 +43,19 @@ class Informer(ObjectCache[T], Generic[T]):
     """Cache of one resource, optionally narrowed by selectors, kept up to date by `run`; `jitter` returns 0…1."""
 
     def __init__(
-        self, client: Client, resource: Resource[T], *, labels: str = "", fields: str = "",
+        self,
+        client: Client,
+        resource: Resource[T],
+        *,
+        labels: str = "",
+        fields: str = "",
         jitter: Callable[[], float] = random.random,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__()
         self.resource = resource
         self._client = client
-        self._labels, self._fields = labels, fields
+        self._labels = labels
+        self._fields = fields
         self._jitter = jitter
         self._backoff = Backoff[str](first=0.1, limit=30.0)
         self._seen = 0

@@ -43,19 +43,30 @@ class QueueMetrics:
         self.work_duration.observe(now - self.taken.pop(key, now))
 
 
-VALUES: Sequence[tuple[str, Literal["counter", "gauge"], str, Callable[[int, QueueMetrics, float], float]]] = (
+VALUES: Sequence[
+    tuple[str, Literal["counter", "gauge"], str, Callable[[int, QueueMetrics, float], float]]
+] = (
     ("adds_total", "counter", "Keys added.", lambda _depth, queue, _now: queue.adds),
-    ("retries_total", "counter", "Keys added again after a delay.", lambda _depth, queue, _now: queue.retries),
+    (
+        "retries_total",
+        "counter",
+        "Keys added again after a delay.",
+        lambda _depth, queue, _now: queue.retries,
+    ),
     ("depth", "gauge", "Keys that wait.", lambda depth, _queue, _now: depth),
     (
-        "unfinished_work_seconds", "gauge", "Seconds of work on keys that are not done.",
+        "unfinished_work_seconds",
+        "gauge",
+        "Seconds of work on keys that are not done.",
         lambda _depth, queue, now: sum(now - one for one in queue.taken.values()),
     ),
     (
-        "longest_running_processor_seconds", "gauge", "Seconds of work on the oldest key that is not done.",
+        "longest_running_processor_seconds",
+        "gauge",
+        "Seconds of work on the oldest key that is not done.",
         lambda _depth, queue, now: max((now - one for one in queue.taken.values()), default=0),
     ),
-)  # fmt: skip
+)
 
 
 def collect_metrics(queues: Iterable[tuple[str, int, QueueMetrics]], now: float) -> Iterator[MetricFamily]:
@@ -65,10 +76,16 @@ def collect_metrics(queues: Iterable[tuple[str, int, QueueMetrics]], now: float)
         samples = [Sample((name,), value(depth, queue, now)) for name, depth, queue in every]
         yield MetricFamily(f"workqueue_{metric}", kind, text, ("name",), samples)
     yield MetricFamily(
-        "workqueue_queue_duration_seconds", "histogram", "How long keys wait.", ("name",),
+        "workqueue_queue_duration_seconds",
+        "histogram",
+        "How long keys wait.",
+        ("name",),
         [Sample((name,), queue.queue_duration.copy()) for name, _, queue in every],
-    )  # fmt: skip
+    )
     yield MetricFamily(
-        "workqueue_work_duration_seconds", "histogram", "How long keys are worked on.", ("name",),
+        "workqueue_work_duration_seconds",
+        "histogram",
+        "How long keys are worked on.",
+        ("name",),
         [Sample((name,), queue.work_duration.copy()) for name, _, queue in every],
-    )  # fmt: skip
+    )

@@ -26,7 +26,9 @@ K = TypeVar("K", bound=Hashable)
 K_contra = TypeVar("K_contra", bound=Hashable, contravariant=True)
 T = TypeVar("T", bound=Object)
 
-MAX_PROMPT_OBJECTS, GATHER_SECONDS_PER_OBJECT, MAX_GATHER_SECONDS = 100, 0.001, 1.0
+MAX_PROMPT_OBJECTS = 100
+GATHER_SECONDS_PER_OBJECT = 0.001
+MAX_GATHER_SECONDS = 1.0
 """So a key takes about 1 % of a core for a thousand objects, however fast they change."""
 
 

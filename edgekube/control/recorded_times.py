@@ -28,7 +28,8 @@ class RecordedTimes:
     """Places times that were written while we run on the clock as it is now; `tick` are monotonic seconds."""
 
     def __init__(self, clock: Clock, tick: Clock) -> None:
-        self._clock, self._tick = clock, tick
+        self._clock = clock
+        self._tick = tick
         now = tick()
         self._eras = [_Era(now, now, clock() - now)]
         self._first_seen: dict[float, float] = {}
@@ -71,8 +72,10 @@ class RecordedTimes:
         return self._current().offset
 
     def _current(self) -> _Era:
-        now, last = self._tick(), self._eras[-1]
-        offset, seen = self._clock() - now, last.end
+        now = self._tick()
+        last = self._eras[-1]
+        offset = self._clock() - now
+        seen = last.end
         last.end = now
         if abs(offset - last.offset) <= STEP_SECONDS:
             last.offset = offset

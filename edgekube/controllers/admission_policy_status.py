@@ -47,7 +47,8 @@ def matched_resources(spec: JsonObject, scheme: Scheme) -> list[AnyResource]:
     """Return the resources that matchConstraints names; rules with a wildcard are ignored."""
     found: dict[tuple[str, str, str], AnyResource] = {}
     for rule in spec.get("matchConstraints", {}).get("resourceRules", ()):
-        groups, versions = rule.get("apiGroups", ()), rule.get("apiVersions", ())
+        groups = rule.get("apiGroups", ())
+        versions = rule.get("apiVersions", ())
         if any("*" in name for name in (*groups, *versions)):
             continue
         plurals = [name for name in rule.get("resources", ()) if not {"*", "/"} & set(name)]

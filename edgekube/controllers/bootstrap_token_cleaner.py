@@ -8,7 +8,8 @@ from edgekube.control.reconcile import Controller
 from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 
-NAMESPACE, TYPE = "kube-system", "bootstrap.kubernetes.io/token"
+NAMESPACE = "kube-system"
+TYPE = "bootstrap.kubernetes.io/token"
 
 
 def expiration_time(secret: core_v1.Secret) -> float | None:

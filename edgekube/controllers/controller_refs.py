@@ -92,9 +92,13 @@ def owner_or_adopter_keys(
 def controller_reference(owner: InvolvedObject) -> meta_v1.OwnerReference:
     """Return an owner reference that makes `owner` the controller (metav1.NewControllerRef)."""
     return meta_v1.OwnerReference(
-        api_version=owner.api_version, kind=owner.kind, name=owner.metadata.name, uid=owner.metadata.uid,
-        controller=True, block_owner_deletion=True,
-    )  # fmt: skip
+        api_version=owner.api_version,
+        kind=owner.kind,
+        name=owner.metadata.name,
+        uid=owner.metadata.uid,
+        controller=True,
+        block_owner_deletion=True,
+    )
 
 
 def plan_ownership(

@@ -34,7 +34,8 @@ def ephemeral_volumes_of(pod: core_v1.Pod) -> Iterable[core_v1.Volume]:
 
 def plan(pod: core_v1.Pod, claims: dict[str, core_v1.PersistentVolumeClaim]) -> Plan:
     """Plan the claims of a pod; `claims` are the existing ones by name."""
-    create, foreign = [], []
+    create = []
+    foreign = []
     for volume in ephemeral_volumes_of(pod):
         name = f"{pod.metadata.name}-{volume.name}"
         existing = claims.get(name)
@@ -53,11 +54,14 @@ def _claim(pod: core_v1.Pod, volume: core_v1.Volume, name: str) -> core_v1.Persi
     meta = template.metadata or meta_v1.ObjectMeta()
     return core_v1.PersistentVolumeClaim(
         metadata=meta_v1.ObjectMeta(
-            name=name, namespace=pod.metadata.namespace, labels=meta.labels, annotations=meta.annotations,
+            name=name,
+            namespace=pod.metadata.namespace,
+            labels=meta.labels,
+            annotations=meta.annotations,
             owner_references=(controller_reference(pod),),
         ),
         spec=template.spec,
-    )  # fmt: skip
+    )
 
 
 class EphemeralVolumeReconciler:

@@ -55,7 +55,9 @@ class ManifestDeployer:
     """Follows one folder."""
 
     def __init__(self, folder: Path, client: Client, *, scheme: Scheme, events: EventBroadcaster) -> None:
-        self._folder, self._client, self._scheme = folder, client, scheme
+        self._folder = folder
+        self._client = client
+        self._scheme = scheme
         self._events = events.recorder("deploy")
         self._seen: dict[str, object] | None = None
         self._due: dict[str, float] = {}
@@ -71,7 +73,8 @@ class ManifestDeployer:
 
     async def look(self, now: float) -> None:
         """Apply what has changed and then stayed as it is for one look: a file may be half written."""
-        before, self._seen = self._seen, await asyncio.to_thread(self._files)
+        before = self._seen
+        self._seen = await asyncio.to_thread(self._files)
         changed = {name: now for name, mark in self._seen.items() if (before or {}).get(name) != mark}
         self._due = {name: at for name, at in self._due.items() if name in self._seen} | changed
         if changed and before is not None:
@@ -106,7 +109,8 @@ class ManifestDeployer:
         try:
             documents = await asyncio.to_thread(_read, self._folder / name)
         except (OSError, yaml.YamlError, msgspec.ValidationError) as error:
-            documents, failures = [], [" ".join(str(error).split())]
+            documents = []
+            failures = [" ".join(str(error).split())]
         for head, tree in documents:
             try:
                 objects.add(await self._apply(head, tree, file=name))
@@ -123,7 +127,8 @@ class ManifestDeployer:
         return objects
 
     async def _apply(self, head: _Head, tree: dict[str, Any], *, file: str) -> _Ref:
-        row, meta = self._scheme.by_kind(head.api_version, head.kind), head.metadata
+        row = self._scheme.by_kind(head.api_version, head.kind)
+        meta = head.metadata
         if row is None:
             raise NotFound(f"no such kind in {head.api_version}{HINTS.get(head.kind, '')}")
         if not meta.name:
@@ -131,9 +136,13 @@ class ManifestDeployer:
         ref = _Ref(row.group, row.kind, (meta.namespace or "default") if row.namespaced else "", meta.name)
         tree["metadata"]["annotations"] = {**meta.annotations, OWNER: file}
         await self._ask(
-            "patch", ref, row=row, query={"fieldManager": "deploy", "force": "true"}, body=msgspec.json.encode(tree),
+            "patch",
+            ref,
+            row=row,
+            query={"fieldManager": "deploy", "force": "true"},
+            body=msgspec.json.encode(tree),
             content_type="application/apply-patch+yaml",
-        )  # fmt: skip
+        )
         return ref
 
     async def _prune(self, name: str, objects: set[_Ref]) -> None:

@@ -71,17 +71,28 @@ def _deletion_conditions(remaining: RemainingContent) -> Iterator[tuple[str, str
     )
     good = "All content successfully deleted, may be waiting on finalization"
     rows = (
-        ("NamespaceDeletionContentFailure", "; ".join(remaining.errors), "ContentDeletionFailed", "ContentDeleted", good),
         (
-            "NamespaceContentRemaining", content and f"Some resources are remaining: {content}",
-            "SomeResourcesRemain", "ContentRemoved", "All content successfully removed",
+            "NamespaceDeletionContentFailure",
+            "; ".join(remaining.errors),
+            "ContentDeletionFailed",
+            "ContentDeleted",
+            good,
+        ),
+        (
+            "NamespaceContentRemaining",
+            content and f"Some resources are remaining: {content}",
+            "SomeResourcesRemain",
+            "ContentRemoved",
+            "All content successfully removed",
         ),
         (
             "NamespaceFinalizersRemaining",
             holds and f"Some content in the namespace has finalizers remaining: {holds}",
-            "SomeFinalizersRemain", "ContentHasNoFinalizers", "All content-preserving finalizers finished",
+            "SomeFinalizersRemain",
+            "ContentHasNoFinalizers",
+            "All content-preserving finalizers finished",
         ),
-    )  # fmt: skip
+    )
     for kind, trouble, bad_reason, good_reason, fine in rows:
         yield (kind, "True", bad_reason, trouble) if trouble else (kind, "False", good_reason, fine)
 
@@ -93,7 +104,8 @@ class NamespaceReconciler:
         self.namespaces = context.informers.of(core.NAMESPACES)
         self._writer = ObjectWriter(context.client, self.namespaces)
         self._client: Client = context.client
-        self._scheme, self._clock = context.options.scheme, context.clock
+        self._scheme = context.options.scheme
+        self._clock = context.clock
 
     async def reconcile(self, key: Key) -> float | None:
         """Delete the content of one terminating namespace."""

@@ -41,12 +41,14 @@ async def create_in_batches(
     Ends early when `owners` no longer has the owner alive: nodes would start the rest only to stop it.
     Raises ExceptionGroup with what `create` raised.
     """
-    start, size = 0, 1
+    start = 0
+    size = 1
     while start < len(items) and _is_alive(owner, owners):
         async with asyncio.TaskGroup() as group:
             for item in items[start : start + size]:
                 group.create_task(create(item))
-        start, size = start + size, size * 2
+        start = start + size
+        size = size * 2
 
 
 def _is_alive(owner: Object, owners: Lister[Object]) -> bool:

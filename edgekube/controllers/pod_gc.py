@@ -45,7 +45,10 @@ def plan(
     out_of_service: Collection[str] = (),
 ) -> Plan:
     """Plan the deletions; `missing` has the time since which a node has not existed."""
-    orphans, lost, surplus, waits = [], [], [], []
+    orphans = []
+    lost = []
+    surplus = []
+    waits = []
     ended = []
     for pod in pods:
         name = pod.spec.node_name
@@ -84,7 +87,8 @@ class PodGcReconciler:
         self.nodes = context.informers.of(core.NODES)
         self._client = context.client
         self._writer = ObjectWriter(context.client, self.pods)
-        self._clock, self._tick = context.clock, context.tick
+        self._clock = context.clock
+        self._tick = context.tick
         self._keep = context.options.terminated_pod_gc_threshold
         self._missing: dict[str, float] = {}
 

@@ -17,7 +17,8 @@ from edgekube.control.writer import ObjectWriter
 from edgekube.controllers.context import ControllerContext
 
 TYPE = "kubernetes.io/service-account-token"
-NAME, UID = "kubernetes.io/service-account.name", "kubernetes.io/service-account.uid"
+NAME = "kubernetes.io/service-account.name"
+UID = "kubernetes.io/service-account.uid"
 LIFETIME_SECONDS = 1 << 32
 """Lifetime requested for tokens: the longest possible."""
 

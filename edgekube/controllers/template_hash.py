@@ -7,7 +7,9 @@ from edgekube.api.types import core_v1, meta_v1
 HASH_LABEL = "pod-template-hash"
 _ALPHABET = "bcdfghjklmnpqrstvwxz2456789"
 """Without vowels, so that no hash is a word."""
-_OFFSET, _PRIME, _MASK = 0x811C9DC5, 0x01000193, 0xFFFFFFFF
+_OFFSET = 0x811C9DC5
+_PRIME = 0x01000193
+_MASK = 0xFFFFFFFF
 
 
 def fnv1a(data: bytes) -> int:

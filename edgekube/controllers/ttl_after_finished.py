@@ -28,7 +28,8 @@ class TtlAfterFinishedReconciler:
     def __init__(self, context: ControllerContext) -> None:
         self.jobs = context.informers.of(batch.JOBS)
         self._writer = ObjectWriter(context.client, self.jobs)
-        self._clock, self._times = context.clock, context.recorded_times()
+        self._clock = context.clock
+        self._times = context.recorded_times()
 
     async def reconcile(self, key: Key) -> float | None:
         """Delete the Job and its pods if its TTL has expired."""

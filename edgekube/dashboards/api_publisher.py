@@ -41,10 +41,17 @@ class ApiPublisher(Generic[T]):
     """Writes changes at once, but those that `can_wait` in turn, within WATCH_BYTES_PER_SECOND."""
 
     def __init__(
-        self, cache: ObjectCache[T], sink: ObjectSink, *, name: str, can_wait: Callable[[T, T], bool] = lambda _old, _new: False
-    ) -> None:  # fmt: skip
+        self,
+        cache: ObjectCache[T],
+        sink: ObjectSink,
+        *,
+        name: str,
+        can_wait: Callable[[T, T], bool] = lambda _old, _new: False,
+    ) -> None:
         self.name = name
-        self._cache, self._sink, self._can_wait = cache, sink, can_wait
+        self._cache = cache
+        self._sink = sink
+        self._can_wait = can_wait
         self._urgent: Controller[Key] = Controller(name, self)
         self._waiting = WorkQueue[Key]()
         cache.subscribe(self._changed)

@@ -38,8 +38,10 @@ class BoardController:
         self.samples: dict[str, StatsSample] = {}
         self._clock = clock
         self._summaries: dict[str, bytes] = {}
-        self._nodes, self._pods = informers.of(NODES), informers.of(PODS)
-        self._pods_on, self._nodes_at = informers.index(PODS, node_of), informers.index(NODES, _place_of)
+        self._nodes = informers.of(NODES)
+        self._pods = informers.of(PODS)
+        self._pods_on = informers.index(PODS, node_of)
+        self._nodes_at = informers.index(NODES, _place_of)
         self._planned: set[str] = set()
         """Boards that lack nothing but newer figures."""
         self._cut_off: set[str] = set()
@@ -76,7 +78,9 @@ class BoardController:
         return None
 
     def _update(self, key: Key) -> None:
-        name, node, before = key.name, self._nodes.get(key), self.boards.get(key)
+        name = key.name
+        node = self._nodes.get(key)
+        before = self.boards.get(key)
         summary = self._summaries.pop(name, None)
         if before is not None and (node is None or node.metadata.uid != before.metadata.uid):
             self.samples.pop(name, None)

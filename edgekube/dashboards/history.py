@@ -14,7 +14,8 @@ from edgekube.lib.clock import Clock, format_time
 from edgekube.lib.formats.decoding import decode_msgpack
 from edgekube.transport.wire import PastUsage
 
-STEP_SECONDS, STEPS = 300, 288
+STEP_SECONDS = 300
+STEPS = 288
 FIGURES = tuple(
     field for field in msgspec.structs.fields(BoardUsage) if not field.name.endswith(("time", "bytes"))
 )
@@ -22,7 +23,8 @@ ROW = struct.Struct(f"{len(FIGURES)}e")
 """Half-precision numbers; NaN: not known."""
 UNKNOWN_ROW = ROW.pack(*[math.nan] * len(FIGURES))
 MAX_PAST_BYTES = 32 * STEPS
-SCALE, MAX_HALF = 64, 65504
+SCALE = 64
+MAX_HALF = 65504
 """Values are kept divided by SCALE, so that kbit/s of a fast link fit; whole numbers up to 2,048 stay exact."""
 
 
@@ -32,7 +34,8 @@ class UsageHistory:
     name = "board-history"
 
     def __init__(self, boards: Lister[Board], *, clock: Clock = time.time) -> None:
-        self._boards, self._clock = boards, clock
+        self._boards = boards
+        self._clock = clock
         self._rows: dict[str, bytes] = {}
         """By uid, oldest first."""
         self._sampled_at = 0.0
@@ -73,17 +76,24 @@ class UsageHistory:
         board = self._boards.get(Key("", name))
         if board is None:
             return None
-        rows, now = list(ROW.iter_unpack(self._with_newest(board))), self._clock()
+        rows = list(ROW.iter_unpack(self._with_newest(board)))
+        now = self._clock()
         sampled = now - (asyncio.get_running_loop().time() - self._sampled_at)
         times = [*(int(sampled) - back * STEP_SECONDS for back in reversed(range(len(rows) - 1))), int(now)]
         series = {
             field.encode_name: [None if math.isnan(value) else round(value * SCALE) for value in values]
             for field, values in zip(FIGURES, zip(*rows, strict=True), strict=True)
         }
-        return msgspec.json.encode({
-            "kind": "BoardHistory", "apiVersion": BOARDS.api_version, "metadata": {"name": name},
-            "since": format_time(times[0]), "times": times, "series": series,
-        })  # fmt: skip
+        return msgspec.json.encode(
+            {
+                "kind": "BoardHistory",
+                "apiVersion": BOARDS.api_version,
+                "metadata": {"name": name},
+                "since": format_time(times[0]),
+                "times": times,
+                "series": series,
+            }
+        )
 
     def _with_newest(self, board: Board) -> bytes:
         return self._rows.get(board.metadata.uid, b"") + _row(board.usage if board.is_online else None)

@@ -13,7 +13,8 @@ from edgekube.control.index import Index
 from edgekube.control.object_cache import Lister, ObjectCache
 from edgekube.lib.clock import Clock, format_time
 
-MAX_INTERRUPTIONS, MAX_PER_BOARD = 1000, 50
+MAX_INTERRUPTIONS = 1000
+MAX_PER_BOARD = 50
 """The second keeps a board that flaps, or lies, from pushing out those of others."""
 SILENCE = ""
 """Stands for all problems of a silent board: what the server takes it for may change while it lasts."""
@@ -39,11 +40,13 @@ class InterruptionLog:
         self.interruptions: ObjectCache[Interruption] = ObjectCache(synced=boards.synced)
         self._of_board = Index(self.interruptions, lambda each: (each.board,))
         self._ongoing: dict[tuple[str, str], Key] = {}
-        self._clock, self._numbers = clock, count(1)
+        self._clock = clock
+        self._numbers = count(1)
         boards.subscribe(self._changed)
 
     def _changed(self, old: Board | None, new: Board | None) -> None:
-        before, after = _problems(old), _problems(new)
+        before = _problems(old)
+        after = _problems(new)
         if old is not None:
             for kind in before.keys() - after.keys():
                 self._end(old, new, kind=kind)
@@ -88,8 +91,15 @@ class InterruptionLog:
             name=f"{next(self._numbers):06}", uid=str(uuid.uuid4()), creation_timestamp=start
         )
         self.interruptions.set(
-            Interruption(metadata=meta, board=board.metadata.name, place=board.place, type=problem.type, summary=problem.summary, start=start)
-        )  # fmt: skip
+            Interruption(
+                metadata=meta,
+                board=board.metadata.name,
+                place=board.place,
+                type=problem.type,
+                summary=problem.summary,
+                start=start,
+            )
+        )
         return Key("", meta.name)
 
     def _end(self, old: Board, new: Board | None, *, kind: str) -> None:

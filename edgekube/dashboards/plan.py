@@ -38,14 +38,21 @@ SILENCE = {
 
 
 def plan_board(
-    node: core_v1.Node, pods: Iterable[core_v1.Pod], *, sample: StatsSample | None, before: Board | None, cut_off: bool
-) -> Board:  # fmt: skip
+    node: core_v1.Node,
+    pods: Iterable[core_v1.Pod],
+    *,
+    sample: StatsSample | None,
+    before: Board | None,
+    cut_off: bool,
+) -> Board:
     """Return a node's Board; `cut_off` is what `is_cut_off` says of its place."""
-    meta, info = node.metadata, node.status.node_info
+    meta = node.metadata
+    info = node.status.node_info
     status, since = status_of(node)
     if status == "Offline" and before is not None and before.status == "Stopped":
         # Its Lease has expired since, which is no news.
-        status, since = before.status, before.since
+        status = before.status
+        since = before.since
     problems = sorted(_problems(node, status, since=since, cut_off=cut_off), key=_rank)[:MAX_PROBLEMS]
     cpus, memory = (_capacity(node, name) for name in ("cpu", "memory"))
     active = [pod for pod in pods if pod.status.phase not in TERMINAL_PHASES]
@@ -53,16 +60,31 @@ def plan_board(
     running = [pod for pod in active if status in SILENCE or not pod.metadata.deletion_timestamp]
     budgets = read_budgets(meta.annotations)
     return Board(
-        metadata=meta_v1.ObjectMeta(name=meta.name, uid=meta.uid, creation_timestamp=meta.creation_timestamp, labels=meta.labels),
-        status=status, since=since, health=problems[0].severity if problems else "Healthy",
-        unschedulable=bool(node.spec.unschedulable), place=meta.labels.get(PLACE, ""), model=_model(node),
-        serial=printable(meta.annotations.get(SERIAL_ANNOTATION, "")), firmware=printable(meta.annotations.get(FIRMWARE_ANNOTATION, "")),
-        address=printable(next((each.address for each in node.status.addresses if each.type == "InternalIP"), "")),
-        version=printable(info.kubelet_version if info else ""), kernel=printable(info.kernel_version if info else ""),
-        boot_id=printable(info.boot_id if info else ""), memory_bytes=memory, pods=len(active), workloads=_workloads(running),
-        data_budget_bytes=budgets.data, flash_budget_bytes=budgets.flash,
-        usage=usage_of(sample, cpus=cpus, memory=memory) if sample else None, problems=tuple(problems),
-    )  # fmt: skip
+        metadata=meta_v1.ObjectMeta(
+            name=meta.name, uid=meta.uid, creation_timestamp=meta.creation_timestamp, labels=meta.labels
+        ),
+        status=status,
+        since=since,
+        health=problems[0].severity if problems else "Healthy",
+        unschedulable=bool(node.spec.unschedulable),
+        place=meta.labels.get(PLACE, ""),
+        model=_model(node),
+        serial=printable(meta.annotations.get(SERIAL_ANNOTATION, "")),
+        firmware=printable(meta.annotations.get(FIRMWARE_ANNOTATION, "")),
+        address=printable(
+            next((each.address for each in node.status.addresses if each.type == "InternalIP"), "")
+        ),
+        version=printable(info.kubelet_version if info else ""),
+        kernel=printable(info.kernel_version if info else ""),
+        boot_id=printable(info.boot_id if info else ""),
+        memory_bytes=memory,
+        pods=len(active),
+        workloads=_workloads(running),
+        data_budget_bytes=budgets.data,
+        flash_budget_bytes=budgets.flash,
+        usage=usage_of(sample, cpus=cpus, memory=memory) if sample else None,
+        problems=tuple(problems),
+    )
 
 
 def with_usage(board: Board, node: core_v1.Node, *, sample: StatsSample) -> Board:
@@ -170,7 +192,8 @@ def _unready(pod: core_v1.Pod) -> tuple[str, str, str] | None:
 
 
 def _reason(container: core_v1.ContainerStatus) -> str:
-    state, last = container.state, container.last_state
+    state = container.state
+    last = container.last_state
     if container.ready or state is None:
         return ""
     reason = state.waiting.reason if state.waiting else ""

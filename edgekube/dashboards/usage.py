@@ -70,9 +70,11 @@ class StatsSample:
 
 def read_sample(summary: bytes, before: StatsSample | None, *, time: float, monotonic: float) -> StatsSample:
     """Decode a summary; raises MalformedData."""
-    stats, rate = decode_json(summary, _Summary).node, None
+    stats = decode_json(summary, _Summary).node
+    rate = None
     if before is not None and monotonic > before.monotonic:
-        old, new = before.stats.network, stats.network
+        old = before.stats.network
+        new = stats.network
         moved = new.rx_bytes + new.tx_bytes - old.rx_bytes - old.tx_bytes
         rate = moved * 8 / 1000 / (monotonic - before.monotonic) if moved >= 0 else None
     return StatsSample(stats, time, monotonic, rate)
@@ -80,7 +82,8 @@ def read_sample(summary: bytes, before: StatsSample | None, *, time: float, mono
 
 def usage_of(sample: StatsSample, *, cpus: float, memory: float) -> BoardUsage:
     """Return the figures of a board with that many processors and bytes of memory."""
-    stats, sensors = sample.stats, sample.stats.board
+    stats = sample.stats
+    sensors = sample.stats.board
     return BoardUsage(
         time=format_time(sample.time),
         cpu_percent=_percent(stats.cpu.usage_nano_cores / 1e9, cpus),

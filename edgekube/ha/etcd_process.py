@@ -21,7 +21,8 @@ from edgekube.store.etcd.client import TIMEOUT_SECONDS, EtcdClient, TlsFiles
 log = logging.getLogger(__name__)
 
 KEPT_LINES = 3
-CALM_SECONDS, RESTART_SECONDS = 30.0, 5.0
+CALM_SECONDS = 30.0
+RESTART_SECONDS = 5.0
 """A member that soon exits again, as on a full disk, stays away for longer than a lease: its server must not lead."""
 WAL_BYTES = 64_000_000
 """What etcd reserves for its log after each start; without it, it runs just long enough to renew a lease."""
@@ -69,37 +70,51 @@ def find_program() -> str:
 
 def command(options: EtcdOptions) -> list[str]:
     """Return etcd's command line; raises EtcdFailed."""
-    clients, peers = (
-        f"https://{url_host(options.address)}:{options.port}",
-        peer_url(options.address, options.port),
-    )
+    clients = f"https://{url_host(options.address)}:{options.port}"
+    peers = peer_url(options.address, options.port)
     tls = {
-        "client-cert-auth": "true", "trusted-ca-file": options.tls.authority,
-        "cert-file": options.tls.certificate, "key-file": options.tls.key,
-    }  # fmt: skip
+        "client-cert-auth": "true",
+        "trusted-ca-file": options.tls.authority,
+        "cert-file": options.tls.certificate,
+        "key-file": options.tls.key,
+    }
     settings = {
-        "name": options.name, "data-dir": options.directory,
-        "listen-client-urls": clients, "advertise-client-urls": clients,
-        "listen-peer-urls": peers, "initial-advertise-peer-urls": peers,
+        "name": options.name,
+        "data-dir": options.directory,
+        "listen-client-urls": clients,
+        "advertise-client-urls": clients,
+        "listen-peer-urls": peers,
+        "initial-advertise-peer-urls": peers,
         "initial-cluster": options.initial_cluster or f"{options.name}={peers}",
         "initial-cluster-state": "existing" if options.initial_cluster else "new",
-        **tls, **{f"peer-{name}": value for name, value in tls.items()},
+        **tls,
+        **{f"peer-{name}": value for name, value in tls.items()},
         # A member that returns from a partition must not force an election on the others.
         "pre-vote": "true",
         # Raft's log stays in memory until a snapshot: the default of 100,000 entries is too much for a board.
-        "snapshot-count": 5000, "max-wals": 2, "max-snapshots": 2, "max-request-bytes": 4 << 20,
-        "enable-grpc-gateway": "false", "logger": "zap", "log-level": "warn",
-    }  # fmt: skip
+        "snapshot-count": 5000,
+        "max-wals": 2,
+        "max-snapshots": 2,
+        "max-request-bytes": 4 << 20,
+        "enable-grpc-gateway": "false",
+        "logger": "zap",
+        "log-level": "warn",
+    }
     return [find_program(), *(f"--{name}={value}" for name, value in settings.items()), *options.flags]
 
 
 async def run_once(options: EtcdOptions) -> NoReturn:
     """Run etcd until cancelled; raises MemberRemoved, or EtcdFailed with its last words, when it exits."""
     process = await asyncio.create_subprocess_exec(
-        *command(options), stdin=DEVNULL, stdout=DEVNULL, stderr=PIPE, limit=8 << 20,
+        *command(options),
+        stdin=DEVNULL,
+        stdout=DEVNULL,
+        stderr=PIPE,
+        limit=8 << 20,
         env={} if platform.machine() == "x86_64" else {"ETCD_UNSUPPORTED_ARCH": goarch()},
-        preexec_fn=die_with_parent(os.getpid()), start_new_session=True,
-    )  # fmt: skip
+        preexec_fn=die_with_parent(os.getpid()),
+        start_new_session=True,
+    )
     assert process.stderr is not None
     last: deque[str] = deque(maxlen=KEPT_LINES)
     try:

@@ -27,12 +27,23 @@ from edgekube.store.peers import ask_peer
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-RETRY_SECONDS, ASK_SECONDS, JOIN_SECONDS = 1.0, 2.0, 30.0
+RETRY_SECONDS = 1.0
+ASK_SECONDS = 2.0
+JOIN_SECONDS = 30.0
 MAX_ANSWER_BYTES = 16 << 20
 SHARED_FILES = (
-    *(f"tls/{name}-ca.{part}" for name in ("server", "client", "broker", "front-proxy", "peer") for part in ("key", "crt")),
-    "tls/service-account.key", "admin-token", "node-token", "snapshot.key", "encryption-config.json", "mosquitto/boards.json",
-)  # fmt: skip
+    *(
+        f"tls/{name}-ca.{part}"
+        for name in ("server", "client", "broker", "front-proxy", "peer")
+        for part in ("key", "crt")
+    ),
+    "tls/service-account.key",
+    "admin-token",
+    "node-token",
+    "snapshot.key",
+    "encryption-config.json",
+    "mosquitto/boards.json",
+)
 """What a new server gets of the data directory; the last file names the boards that were removed."""
 
 
@@ -55,10 +66,14 @@ class ServerJoinAnswer(msgspec.Struct, frozen=True):
 
 async def join(options: ServerOptions, before: MemberState | None) -> MemberState:
     """Ask until a server has made this one a member, and save what it sent; raises MembershipError."""
-    paths, said = ServerPaths(options.data_dir), ""
+    paths = ServerPaths(options.data_dir)
+    said = ""
     request = ServerJoinRequest(
-        name=before.name if before else own_name(options), address=options.advertise, settings=settings_of(options), is_external=bool(options.store)
-    )  # fmt: skip
+        name=before.name if before else own_name(options),
+        address=options.advertise,
+        settings=settings_of(options),
+        is_external=bool(options.store),
+    )
     while True:
         try:
             answer = await (
@@ -116,8 +131,13 @@ async def _ask_peers(paths: ServerPaths, state: MemberState, request: ServerJoin
     for address in [address for address, generation in generations.items() if generation == newest]:
         try:
             return await ask_peer(
-                (address, state.peer_port), peer_tls(paths).context(), method="join", argument=request, returns=ServerJoinAnswer, seconds=JOIN_SECONDS
-            )  # fmt: skip
+                (address, state.peer_port),
+                peer_tls(paths).context(),
+                method="join",
+                argument=request,
+                returns=ServerJoinAnswer,
+                seconds=JOIN_SECONDS,
+            )
         except StoreUnavailable as error:
             failure = error
     raise failure

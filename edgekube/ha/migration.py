@@ -165,7 +165,8 @@ def _export(paths: ServerPaths, state: MemberState) -> None:
 
 def _private_member(name: str, folder: Path) -> EtcdOptions:
     """Return a member on the loopback with a CA of its own, so that no other server can hear it."""
-    address, now = f"127.{'.'.join(str(1 + secrets.randbelow(254)) for _ in range(3))}", datetime.now(UTC)
+    address = f"127.{'.'.join(str(1 + secrets.randbelow(254)) for _ in range(3))}"
+    now = datetime.now(UTC)
     tls = TlsFiles(authority=folder / "ca.crt", certificate=folder / "peer.crt", key=folder / "peer.key")
     authority = pki.new_authority("export-ca", now)
     tls.authority.write_bytes(authority.certificate)

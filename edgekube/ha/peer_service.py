@@ -27,7 +27,8 @@ class PeerService:
     """Calls other servers, and serves calls from clients that have a server's certificate."""
 
     def __init__(self, options: ServerOptions) -> None:
-        self._options, self._tls = options, peer_tls(ServerPaths(options.data_dir))
+        self._options = options
+        self._tls = peer_tls(ServerPaths(options.data_dir))
         self._limits = ConnectionLimits(MAX_HANDSHAKES)
 
     async def connect(self, server: ServerIdentity) -> PeerConnection:
@@ -48,7 +49,8 @@ class PeerService:
 
     async def run(self, methods: PeerMethods) -> None:
         """Serve `methods` until canceled. Raises OSError if the port is in use."""
-        loop, options = asyncio.get_running_loop(), self._options
+        loop = asyncio.get_running_loop()
+        options = self._options
         (listener,) = listening_sockets(
             replace(options, bind=(options.advertise,), port=options.peer_port, listen_fd=-1)
         )
@@ -75,7 +77,8 @@ class PeerService:
     async def _serve(
         self, accepted: socket.socket, host: str, *, context: ssl.SSLContext, methods: PeerMethods
     ) -> None:
-        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+        loop = asyncio.get_running_loop()
+        reader = asyncio.StreamReader()
         try:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             transport, protocol = await loop.connect_accepted_socket(

@@ -32,13 +32,17 @@ class Roster:
     def __init__(
         self, options: ServerOptions, store: EtcdStore, *, election: Election, generation: int
     ) -> None:
-        self._options, self._store, self._client = options, store, store.client
-        self._election, self._generation = election, generation
+        self._options = options
+        self._store = store
+        self._client = store.client
+        self._election = election
+        self._generation = generation
         self._changing = asyncio.Lock()
 
     async def admit(self, request: ServerJoinRequest) -> ServerJoinAnswer:
         """Make a server a member, in the place of a dead one with its name or address."""
-        options, new = self._options, ServerIdentity(request.name, request.address)
+        options = self._options
+        new = ServerIdentity(request.name, request.address)
         _check_request(request, options)
         async with self._changing:
             await self._store.revision()
@@ -57,10 +61,16 @@ class Roster:
             await self._election.remember(new)
         log.info("server %s at %s joins", new.name, new.address)
         state = MemberState(
-            phase=Phase.JOINING, name=new.name, address=new.address, generation=self._generation, initial_cluster=initial_cluster,
-            settings=settings_of(options), peer_port=options.peer_port, is_external=request.is_external,
+            phase=Phase.JOINING,
+            name=new.name,
+            address=new.address,
+            generation=self._generation,
+            initial_cluster=initial_cluster,
+            settings=settings_of(options),
+            peer_port=options.peer_port,
+            is_external=request.is_external,
             peers=tuple(each.address for each in self._election.known if each != new),
-        )  # fmt: skip
+        )
         return ServerJoinAnswer(
             state, {name: (options.data_dir / name).read_bytes() for name in SHARED_FILES}
         )
@@ -92,8 +102,10 @@ class Roster:
         return list(await asyncio.gather(*map(self._describe, everybody)))
 
     async def _describe(self, member: Member) -> dict[str, Any]:
-        election, status = self._election, await members.probe(self._client, member)
-        problem, clock = status.error if status else "its etcd does not answer", ""
+        election = self._election
+        status = await members.probe(self._client, member)
+        problem = status.error if status else "its etcd does not answer"
+        clock = ""
         if not problem and not self._options.store:
             health = await health_of(self._options, member.address)
             if member.address not in {each.address for each in election.alive} or not health.is_ready:
@@ -101,11 +113,18 @@ class Roster:
             # It leaves the member healthy: nobody knows which of the two clocks is wrong.
             clock = health.clock_problem(time.time(), election.identity.name)
         return {
-            "name": member.name, "address": member.address, "id": f"{member.id:x}", "voter": not member.is_learner,
-            "healthy": not problem, "problem": "; ".join(filter(None, (problem, clock))),
-            "leader": not problem and election.leader is not None and election.leader.address == member.address,
-            "version": status.version if status else "", "dbSize": status.size_bytes if status else 0,
-        }  # fmt: skip
+            "name": member.name,
+            "address": member.address,
+            "id": f"{member.id:x}",
+            "voter": not member.is_learner,
+            "healthy": not problem,
+            "problem": "; ".join(filter(None, (problem, clock))),
+            "leader": not problem
+            and election.leader is not None
+            and election.leader.address == member.address,
+            "version": status.version if status else "",
+            "dbSize": status.size_bytes if status else 0,
+        }
 
     async def run(self) -> None:
         """As the leader: promote learners and place Raft's leader, until cancelled."""

@@ -36,7 +36,8 @@ class ServerTokens:
     """Makes and checks server tokens; `authority` is the CA of API servers."""
 
     def __init__(self, client: Client, authority: pki.KeyPair) -> None:
-        self._client, self._authority = client, authority
+        self._client = client
+        self._authority = authority
 
     async def create(self, request: ServerTokenRequest) -> str:
         """Return a new token; raises StatusError."""

@@ -25,7 +25,9 @@ class SharedSecretsEncryption(SecretsEncryption):
         self, store: ReplicatedStore, paths: ServerPaths, *, election: Election, peers: PeerService
     ) -> None:
         super().__init__(store, paths.encryption_config, kept=kept_file(paths))
-        self._replicated, self._election, self._peers = store, election, peers
+        self._replicated = store
+        self._election = election
+        self._peers = peers
         self._setting = asyncio.Lock()
 
     @property
@@ -46,7 +48,9 @@ class SharedSecretsEncryption(SecretsEncryption):
         if isinstance(leader, PeerConnection):
             return await leader.call("rotate-keys", None, returns=int)
         async with self._rotating:
-            servers, old, new = self._election.known, dict(self.keys), new_key()
+            servers = self._election.known
+            old = dict(self.keys)
+            new = new_key()
             if away := [each.name for each in servers if each not in self._election.alive]:
                 raise StoreUnavailable(
                     f"a new key needs all servers; start {', '.join(away)}, or: edgekube etcd leave NAME"

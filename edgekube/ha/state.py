@@ -145,11 +145,15 @@ def etcd_options(options: ServerOptions, state: MemberState) -> EtcdOptions:
     """Return the settings of the server's etcd member."""
     paths = ServerPaths(options.data_dir)
     return EtcdOptions(
-        name=state.name, address=state.address, port=options.etcd_port, directory=paths.etcd, tls=peer_tls(paths),
+        name=state.name,
+        address=state.address,
+        port=options.etcd_port,
+        directory=paths.etcd,
+        tls=peer_tls(paths),
         initial_cluster=state.initial_cluster,
         # etcd derives its cluster's id from this: members from before a reset are turned away.
         flags=(f"--initial-cluster-token={options.cluster}-{state.generation}",),
-    )  # fmt: skip
+    )
 
 
 def has_etcd_data(paths: ServerPaths) -> bool:

@@ -12,9 +12,16 @@ log = logging.getLogger(__name__)
 NodeClients = Callable[[str], Client]
 """Returns a client that acts as `system:node:<name>`."""
 REFUSALS = (
-    BadRequest, Forbidden, Invalid, RequestEntityTooLarge,
-    LookupError, TypeError, ValueError, AttributeError, RecursionError,
-)  # fmt: skip
+    BadRequest,
+    Forbidden,
+    Invalid,
+    RequestEntityTooLarge,
+    LookupError,
+    TypeError,
+    ValueError,
+    AttributeError,
+    RecursionError,
+)
 """Errors that the same write would get again, since the API refuses it or it is not of its shape: it is not repeated."""
 
 

@@ -13,9 +13,13 @@ from edgekube.api.helpers.trust_bundles import TRUST_BUNDLES_PATH, bundle_projec
 from edgekube.api.resource import AnyResource
 from edgekube.api.types import core_v1
 
-CONFIG_MAPS, SECRETS, PODS = "v1/configmaps", "v1/secrets", "v1/pods"
-CLAIMS, VOLUMES = "v1/persistentvolumeclaims", "v1/persistentvolumes"
-POLICIES, NAMESPACES = "networking.k8s.io/v1/networkpolicies", "v1/namespaces"
+CONFIG_MAPS = "v1/configmaps"
+SECRETS = "v1/secrets"
+PODS = "v1/pods"
+CLAIMS = "v1/persistentvolumeclaims"
+VOLUMES = "v1/persistentvolumes"
+POLICIES = "networking.k8s.io/v1/networkpolicies"
+NAMESPACES = "v1/namespaces"
 ATTACHMENTS = "storage.k8s.io/v1/volumeattachments"
 SLICES = "discovery.k8s.io/v1/endpointslices"
 

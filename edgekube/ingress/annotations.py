@@ -19,7 +19,8 @@ DOMAINS = frozenset(
         TRAEFIK,
     }
 )
-MAX_SECONDS, MAX_RANGES = 24 * 86400, 50
+MAX_SECONDS = 24 * 86400
+MAX_RANGES = 50
 """HAProxy counts milliseconds in 31 bits, and reads 64 words of a line."""
 
 
@@ -123,9 +124,12 @@ def read_annotations(annotations: Mapping[str, str]) -> IngressAnnotations:
         "true" in {values.get("ssl-redirect"), values.get("force-ssl-redirect")} or entries == "websecure"
     )
     return IngressAnnotations(
-        BackendSettings(**fields), redirect, tls="websecure" in entries or values.get("router.tls") == "true", closed=bool(closing),
+        BackendSettings(**fields),
+        redirect,
+        tls="websecure" in entries or values.get("router.tls") == "true",
+        closed=bool(closing),
         problems=tuple(f"{key}: {why}; {outcome[key in closing]}" for key, why in wrong.items()),
-    )  # fmt: skip
+    )
 
 
 def for_port(

@@ -71,7 +71,8 @@ def _shake_hands(server: ssl.SSLContext, certificate: bytes) -> None:
     client.check_hostname = False
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     client.load_verify_locations(cadata=certificate.decode("ascii", "replace"))
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    up = ssl.MemoryBIO()
+    down = ssl.MemoryBIO()
     ends = [client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)]
     while ends:
         for end in tuple(ends):

@@ -45,7 +45,8 @@ GATHER = 0.5
 """Seconds between two configurations: a reload costs the proxy a process."""
 CERTIFICATE_CHECK_SECONDS = 12 * 3600.0
 """How often certificates are looked at again that did not change: they end."""
-RESOLVE_SECONDS, RETRY_SECONDS = 30.0, 10.0
+RESOLVE_SECONDS = 30.0
+RETRY_SECONDS = 10.0
 """Between two lookups of externalNames; until a proxy that failed is tried again."""
 _KEY = "everything"
 
@@ -86,9 +87,17 @@ class IngressController:
     """Follow the cluster; `addresses` are published in the Ingresses' status."""
 
     def __init__(
-        self, client: Client, informers: Informers, proxy: Proxy, *, addresses: Addresses, clock: Clock,
-        resolve: Resolve | None = None, default_certificate: bytes = b"", cluster_cidrs: Iterable[str] = (),
-    ) -> None:  # fmt: skip
+        self,
+        client: Client,
+        informers: Informers,
+        proxy: Proxy,
+        *,
+        addresses: Addresses,
+        clock: Clock,
+        resolve: Resolve | None = None,
+        default_certificate: bytes = b"",
+        cluster_cidrs: Iterable[str] = (),
+    ) -> None:
         self._default_certificate = default_certificate
         self._external_names = ExternalNames(client, resolve, cluster_cidrs=cluster_cidrs)
         self.ingresses = informers.of(networking.INGRESSES)
@@ -97,7 +106,8 @@ class IngressController:
         self.slices = informers.of(discovery.ENDPOINT_SLICES)
         self.secrets = informers.of(core.SECRETS, fields="type=kubernetes.io/tls")
         self._slices_of = Index(self.slices, service_keys)
-        self._client, self._proxy = client, proxy
+        self._client = client
+        self._proxy = proxy
         self._sink = EventBroadcaster(client, clock)
         self._events = self._sink.recorder("edgekube-ingress")
         self._table: RoutingTable | None = None
@@ -153,10 +163,12 @@ class IngressController:
     def _world(self) -> IngressInputs:
         services = {key_of(item): item for item in self.services}
         return IngressInputs(
-            ingresses=tuple(self.ingresses), classes=tuple(self.classes), services=services,
+            ingresses=tuple(self.ingresses),
+            classes=tuple(self.classes),
+            services=services,
             slices={key: self._slices_of.of(key) for key in services},
             secrets={key_of(item): item for item in self.secrets},
-        )  # fmt: skip
+        )
 
     def _complain(self, complaints: Iterable[IngressProblem]) -> None:
         now = frozenset(complaints)
@@ -171,10 +183,15 @@ class IngressStatus:
     """Publishes the addresses in the status of each Ingress that is for this controller."""
 
     def __init__(
-        self, client: Client, ingresses: Informer[networking_v1.Ingress], classes: Informer[networking_v1.IngressClass],
+        self,
+        client: Client,
+        ingresses: Informer[networking_v1.Ingress],
+        classes: Informer[networking_v1.IngressClass],
         addresses: Addresses,
-    ) -> None:  # fmt: skip
-        self._ingresses, self._classes, self._addresses = ingresses, classes, addresses
+    ) -> None:
+        self._ingresses = ingresses
+        self._classes = classes
+        self._addresses = addresses
         self._client = client
         self._writer = ObjectWriter(client, ingresses)
 
@@ -188,7 +205,8 @@ class IngressStatus:
         ):
             return
         shown = ingress.status.load_balancer.ingress if ingress.status.load_balancer else ()
-        listed, own = {item.ip for item in shown}, set(self._addresses())
+        listed = {item.ip for item in shown}
+        own = set(self._addresses())
         if own <= listed:
             return
         # Other nodes may serve it, too: to remove their addresses would have them write again, for ever.
@@ -210,7 +228,8 @@ class _CheckedCertificates:
     async def problems(self, world: IngressInputs) -> dict[Key, CertificateProblem]:
         """Return the problems by Secret."""
         period = int(self._clock() // CERTIFICATE_CHECK_SECONDS)
-        known, found = self._known, {}
+        known = self._known
+        found = {}
         self._known = {}
         for key in _certificates_of(world):
             mark = (*certificate_parts(world.secrets[key]), period)

@@ -31,7 +31,8 @@ class ExternalNames:
     def __init__(self, client: Client, resolve: Resolve | None, *, cluster_cidrs: Iterable[str] = ()) -> None:
         self._cluster_ranges = [ip_network(cidr.strip(), strict=False) for cidr in cluster_cidrs]
         self._asked_at: dict[str, float] = {}
-        self._client, self._resolve = client, resolve
+        self._client = client
+        self._resolve = resolve
         self._known: dict[str, str] = {}
         self._pod_ranges: list[IPv4Network | IPv6Network] = []
         self._listed_at = -math.inf

@@ -7,7 +7,8 @@ from urllib.parse import unquote_to_bytes
 
 from edgekube.ingress.plan import Route, RoutingTable, VirtualHost
 
-_SLASHES, _PARAMETERS = r"regsub('[/\\\\]+',/,g)", "regsub(';[^/]*',,g)"
+_SLASHES = r"regsub('[/\\\\]+',/,g)"
+_PARAMETERS = "regsub(';[^/]*',,g)"
 READINGS = (
     "url_dec",
     f"{_PARAMETERS},url_dec",
@@ -73,7 +74,8 @@ def spelling_rules(table: RoutingTable, site: VirtualHost, *, number: int) -> It
         yield f'  http-request set-var(req.path) "path,{reading},concat(/),{_SLASHES},lower" {here}'
         yield f"{deny} {{ var(req.path) -m sub /./ /../ }}"
         for route in restricted:
-            form, method = _normal_form(route), "str" if route.exact else "beg"
+            form = _normal_form(route)
+            method = "str" if route.exact else "beg"
             others = " ".join(twins[route.exact, form][:MAX_TWINS])
             yield f"{deny} {others} {{ var(req.path),hex -m {method} {form} }}"
 

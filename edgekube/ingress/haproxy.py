@@ -13,10 +13,21 @@ from edgekube.ingress.guards import path_condition, share_rules, share_tables, s
 from edgekube.ingress.plan import ANY, RoutingTable, VirtualHost
 
 CLIENT_ADDRESS_HEADERS = (
-    "Forwarded", "X-Real-IP", "X-Client-IP", "Client-IP", "True-Client-IP", "CF-Connecting-IP", "Fastly-Client-IP",
-    "X-Cluster-Client-IP", "X-Original-Forwarded-For", "X-Original-Host", "X-Original-URL", "X-Rewrite-URL",
-    "X-Envoy-External-Address", "Proxy",
-)  # fmt: skip
+    "Forwarded",
+    "X-Real-IP",
+    "X-Client-IP",
+    "Client-IP",
+    "True-Client-IP",
+    "CF-Connecting-IP",
+    "Fastly-Client-IP",
+    "X-Cluster-Client-IP",
+    "X-Original-Forwarded-For",
+    "X-Original-Host",
+    "X-Original-URL",
+    "X-Rewrite-URL",
+    "X-Envoy-External-Address",
+    "Proxy",
+)
 """Headers besides X-Forwarded-* by which proxies tell who asks, for what (RFC 7239; httpoxy for the last)."""
 _FORGED_HEADERS = "|".join(("X-Forwarded-.*", *CLIENT_ADDRESS_HEADERS)).lower().replace("-", "[^a-z0-9]")
 """CGI, PHP and WSGI do not tell X_Real_IP from X-Real-IP."""
@@ -77,7 +88,8 @@ def server_commands(old: RoutingTable, new: RoutingTable, *, draining: Collectio
         or replace(old, backends=new.backends, problems=new.problems) != new
     ):
         return None
-    had, has = servers_of(old), servers_of(new)
+    had = servers_of(old)
+    has = servers_of(new)
     return [
         *(f"add server {name} {has[name]}" for name in has if name not in had and name not in draining),
         *(f"enable server {name}" for name in has if name not in had),

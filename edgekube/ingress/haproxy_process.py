@@ -49,8 +49,13 @@ class HaProxy:
         await self._configured.wait()
         while True:
             self._process = await asyncio.create_subprocess_exec(
-                PROGRAM, "-W", "-f", str(self._options.directory / CONFIG), stdin=DEVNULL, preexec_fn=die_with_parent(os.getpid()),
-            )  # fmt: skip
+                PROGRAM,
+                "-W",
+                "-f",
+                str(self._options.directory / CONFIG),
+                stdin=DEVNULL,
+                preexec_fn=die_with_parent(os.getpid()),
+            )
             try:
                 code = await self._process.wait()
             finally:
@@ -77,7 +82,8 @@ class HaProxy:
         """Write the configuration and have it taken up; raises IngressFailed, and goes on with the old one."""
         if replace(table, problems=()) != self._checked and (error := await self.check(table)):
             raise IngressFailed(error)
-        before, self._served = self._served, None
+        before = self._served
+        self._served = None
         self._options = replace(self._options, generation=self._options.generation + 1)
         await asyncio.to_thread(_write, table, self._options)
         if before is None or not await self._change_servers(before, table):

@@ -21,7 +21,8 @@ K3S_CLASS = "traefik"
 ANY = ""
 """The site of hosts nobody named."""
 _PATH = re.compile(r"/[A-Za-z0-9._~!$&()*+,;=:@%/-]{0,1023}")
-_EXACT, _PREFIX = 0, 1
+_EXACT = 0
+_PREFIX = 1
 LONGEST_NAME = 200
 
 
@@ -202,7 +203,9 @@ class _Maker:
             return "nowhere"
         if self._asked.closed:
             return "nowhere"
-        namespace, service, port = ingress.metadata.namespace, desired.service.name, desired.service.port
+        namespace = ingress.metadata.namespace
+        service = desired.service.name
+        port = desired.service.port
         name = f"{namespace}_{service}_{port.name or port.number}"
         if self._asked.backend != BackendSettings():
             name += f"_{ingress.metadata.name}"
@@ -236,7 +239,8 @@ class _Maker:
             return ()
         self._settings[backend] = for_port(self._asked.backend, service, port=ports[0])
         if external:
-            address, target = self._world.external_names.get(external), ports[0].target_port
+            address = self._world.external_names.get(external)
+            target = ports[0].target_port
             if address is None:
                 self._complain(
                     ingress, "BadBackend", f"Service {key}: {external} has no address outside the cluster"

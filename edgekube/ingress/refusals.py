@@ -28,7 +28,8 @@ class RefusedIngresses:
 
     async def table(self, world: IngressInputs) -> RoutingTable:
         """Return the table of all that the proxy takes; of two that it takes only apart, the older one's."""
-        before, items = self._refused, {key_of(item): item for item in ingresses_to_serve(world)}
+        before = self._refused
+        items = {key_of(item): item for item in ingresses_to_serve(world)}
         self._refused = {
             key: known
             for key, known in before.items()
@@ -57,8 +58,9 @@ class RefusedIngresses:
         if len(more) == 1:
             message = f"not served, since HAProxy refuses it: {error[-500:]}"
             self._refused[key_of(more[0])] = (
-                _alone(world, more[0]), IngressProblem(key_of(more[0]), "Refused", message)
-            )  # fmt: skip
+                _alone(world, more[0]),
+                IngressProblem(key_of(more[0]), "Refused", message),
+            )
             return before
         half = len(more) // 2
         return await self._taken(world, await self._taken(world, before, more[:half]), more[half:])

@@ -88,9 +88,13 @@ def _processes(podman: Path | None, cgroup: str) -> Iterator[int]:
 async def _clear_network(paths: AgentPaths, facts: ClusterFacts) -> None:
     # Which part of the cluster's addresses was this node's does not matter any more.
     addressing = NodeNetworkConfig(
-        pod_cidr=facts.cluster_cidr, cluster_cidr=facts.cluster_cidr, service_cidr=facts.service_cidr,
-        pod_cidr6=facts.cluster_cidr6, cluster_cidr6=facts.cluster_cidr6, service_cidr6=facts.service_cidr6,
-    )  # fmt: skip
+        pod_cidr=facts.cluster_cidr,
+        cluster_cidr=facts.cluster_cidr,
+        service_cidr=facts.service_cidr,
+        pod_cidr6=facts.cluster_cidr6,
+        cluster_cidr6=facts.cluster_cidr6,
+        service_cidr6=facts.service_cidr6,
+    )
     await LinuxPodNetwork(addressing, paths.network).clear()
     for rules in (
         NftablesServiceRules(ClusterCidrs(service_cidr=facts.service_cidr, cluster_cidr=facts.cluster_cidr)),

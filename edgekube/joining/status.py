@@ -22,7 +22,8 @@ class JoinStatus:
     """Writes the status when it changes; `root` is the machine's, for screen and boot partition (None: neither)."""
 
     def __init__(self, paths: AgentPaths, root: Path | None) -> None:
-        self._paths, self._root = paths, root
+        self._paths = paths
+        self._root = root
         self._shown = ""
         # Strangers on the LAN have a say in the text, and must not wear the card out with it.
         self._writes = TokenBucket(1 / 120, 30)

@@ -152,7 +152,8 @@ def apply(api: Api, collection: str, manifest: dict[str, Any]) -> None:
 
 def wait(api: Api, say: Say) -> None:
     """Wait until both replicas are ready."""
-    deadline, said = time.monotonic() + READY, -1
+    deadline = time.monotonic() + READY
+    said = -1
     while time.monotonic() < deadline:
         ready = (
             api.json("GET", f"/apis/apps/v1/namespaces/default/deployments/{NAME}")

@@ -146,11 +146,28 @@ class Lab:
         master = self.places[name].address
         with listen(self.options.port, is_shared=self.options.masters > 1) as listener:
             server: tuple[str, ...] = (
-                *self.programs.get(name, PROGRAM), "server", "--data-dir", str(self.paths_of(name).root), "--cluster", self.options.name,
-                "--listen-fd", str(listener.fileno()), "--advertise", master, "--external-port", str(self.options.port),
-                "--bind", "127.0.0.1", "--bind", master, "--network", self.options.network,
-                *family_flags(self.options.families), *self._member_flags(name), *self.options.server_flags,
-            )  # fmt: skip
+                *self.programs.get(name, PROGRAM),
+                "server",
+                "--data-dir",
+                str(self.paths_of(name).root),
+                "--cluster",
+                self.options.name,
+                "--listen-fd",
+                str(listener.fileno()),
+                "--advertise",
+                master,
+                "--external-port",
+                str(self.options.port),
+                "--bind",
+                "127.0.0.1",
+                "--bind",
+                master,
+                "--network",
+                self.options.network,
+                *family_flags(self.options.families),
+                *self._member_flags(name),
+                *self.options.server_flags,
+            )
             if self.options.publish_address:
                 # A server of the lab is not a node and cannot reach pods, so the first node serves Ingresses.
                 server += (f"--published-address={self.options.publish_address}", "--no-ingress")
@@ -165,10 +182,24 @@ class Lab:
             self._place_images(folder / "agent" / "images")
         master = self.masters[self.names.index(node) % len(self.masters) if self.options.cells else 0]
         agent: tuple[str, ...] = (
-            *self.programs.get(node, PROGRAM), "agent", "--data-dir", str(folder / "agent"), "--server", f"https://{url_host(self.places[master].address)}:6443",
-            "--await-token-file", "--token-file", str(self.server_paths.node_token), "--node-name", node, "--node-interface", NODE_INTERFACE,
-            "--cgroup-root", self._machines.cgroup(node), *SHARED_DISK, *self.options.agent_flags,
-        )  # fmt: skip
+            *self.programs.get(node, PROGRAM),
+            "agent",
+            "--data-dir",
+            str(folder / "agent"),
+            "--server",
+            f"https://{url_host(self.places[master].address)}:6443",
+            "--await-token-file",
+            "--token-file",
+            str(self.server_paths.node_token),
+            "--node-name",
+            node,
+            "--node-interface",
+            NODE_INTERFACE,
+            "--cgroup-root",
+            self._machines.cgroup(node),
+            *SHARED_DISK,
+            *self.options.agent_flags,
+        )
         if self.options.online:
             agent += (host_network.AGENT_FLAG,)
         children = [("agent", agent)]
@@ -282,7 +313,8 @@ class Lab:
     def _member_flags(self, master: str) -> tuple[str, ...]:
         if self.options.masters == 1:
             return ()
-        address, token = virtual_ip(self.options), self._machines.folder("master") / SERVER_TOKEN
+        address = virtual_ip(self.options)
+        token = self._machines.folder("master") / SERVER_TOKEN
         if master == "master" and (self.server_paths.member.exists() or not token.exists()):
             return "--cluster-init", "--virtual-ip", address, *(("--cells",) if self.options.cells else ())
         return "--server", f"https://{url_host(address)}:6443", "--token-file", str(token)

@@ -87,16 +87,33 @@ def apply_losses(switch: int, losses: Mapping[str, float]) -> None:
 
 def start_relay(switch: int, cable: LinkPair, milliseconds: float) -> int:
     """Let a process delay what the cable carries; returns its pid."""
-    near, far = _near(cable.port), _far(cable.port)
+    near = _near(cable.port)
+    far = _far(cable.port)
     batch(switch, [f"link add {near} type veth peer name {far}", f"link set {near} up"])
     command = [
-        "nsenter", "-t", str(switch), "-n", "-p", "--",
-        sys.executable, "-I", "-S", str(relay.__file__), cable.port, near, f"{milliseconds:g}",
-    ]  # fmt: skip
+        "nsenter",
+        "-t",
+        str(switch),
+        "-n",
+        "-p",
+        "--",
+        sys.executable,
+        "-I",
+        "-S",
+        str(relay.__file__),
+        cable.port,
+        near,
+        f"{milliseconds:g}",
+    ]
     with tempfile.TemporaryFile() as said:
         launcher = subprocess.Popen(  # noqa: S603 - our own program
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=said, start_new_session=True, cwd="/"
-        )  # fmt: skip
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=said,
+            start_new_session=True,
+            cwd="/",
+        )
         pid = sandbox.first_child(launcher)
         output = launcher.stdout
         ready = output is not None and output.readline().startswith(b"ready")

@@ -67,7 +67,9 @@ class Machines:
     def cut_power(self, name: str) -> None:
         """End a machine at once; harmless when it does not run."""
         with self.file.edit(name) as state:
-            handle, state.handle, state.plugged = state.handle, None, False
+            handle = state.handle
+            state.handle = None
+            state.plugged = False
         if handle is not None:
             sandbox.kill(handle)
 

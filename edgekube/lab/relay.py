@@ -14,7 +14,9 @@ import time
 from collections import deque
 
 ETH_P_ALL = 3
-SOL_PACKET, PACKET_VNET_HDR, PACKET_IGNORE_OUTGOING = 263, 15, 23
+SOL_PACKET = 263
+PACKET_VNET_HDR = 15
+PACKET_IGNORE_OUTGOING = 23
 LARGEST = 1 << 17
 MOST = 20_000
 """Frames on their way in one direction; more are lost, as in any queue."""

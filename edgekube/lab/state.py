@@ -51,19 +51,43 @@ class LabState(msgspec.Struct):
     def options(self, directory: Path) -> LabOptions:
         """Return the options again."""
         return LabOptions(
-            directory=directory, name=self.name, nodes=self.nodes, masters=self.masters, cells=self.cells, lans=self.lans, port=self.port,
-            sites=self.sites, network=self.network, families=self.families, images=tuple(Path(image) for image in self.images),
-            server_flags=self.server_flags, agent_flags=self.agent_flags, online=self.online, publish_address=self.publish_address,
-        )  # fmt: skip
+            directory=directory,
+            name=self.name,
+            nodes=self.nodes,
+            masters=self.masters,
+            cells=self.cells,
+            lans=self.lans,
+            port=self.port,
+            sites=self.sites,
+            network=self.network,
+            families=self.families,
+            images=tuple(Path(image) for image in self.images),
+            server_flags=self.server_flags,
+            agent_flags=self.agent_flags,
+            online=self.online,
+            publish_address=self.publish_address,
+        )
 
 
 def fresh(options: LabOptions, names: list[str]) -> LabState:
     """Return the state of a lab of which nothing runs yet."""
     return LabState(
-        name=options.name, nodes=options.nodes, masters=options.masters, cells=options.cells, lans=options.lans, port=options.port, network=options.network,
-        sites=options.sites, families=options.families, images=[str(image) for image in options.images], machines={name: MachineState() for name in names},
-        server_flags=options.server_flags, agent_flags=options.agent_flags, online=options.online, publish_address=options.publish_address,
-    )  # fmt: skip
+        name=options.name,
+        nodes=options.nodes,
+        masters=options.masters,
+        cells=options.cells,
+        lans=options.lans,
+        port=options.port,
+        network=options.network,
+        sites=options.sites,
+        families=options.families,
+        images=[str(image) for image in options.images],
+        machines={name: MachineState() for name in names},
+        server_flags=options.server_flags,
+        agent_flags=options.agent_flags,
+        online=options.online,
+        publish_address=options.publish_address,
+    )
 
 
 class StateFile:

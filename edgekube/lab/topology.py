@@ -10,12 +10,18 @@ NETWORKS = tuple(f"10.{50 + number}.0" for number in range(4))
 """The LANs' first three octets."""
 NETWORKS6 = tuple(f"fd00:50:{number}" for number in range(4))
 """The same of IPv6: the first three groups."""
-SITE_NETWORK, SITE_NETWORK6 = "192.168.1", "fd00:168:1"
+SITE_NETWORK = "192.168.1"
+SITE_NETWORK6 = "fd00:168:1"
 """Of every site behind NAT."""
-FIRST_NAT, MOST_SITES = 201, 8
-ROUTER_HOST, FIRST_NODE, CLIENT_HOST = 1, 10, 250
-FIRST_MASTER, VIRTUAL_HOST = 2, 9
-MOST_NODES, MOST_MASTERS = 100, 5
+FIRST_NAT = 201
+MOST_SITES = 8
+ROUTER_HOST = 1
+FIRST_NODE = 10
+CLIENT_HOST = 250
+FIRST_MASTER = 2
+VIRTUAL_HOST = 9
+MOST_NODES = 100
+MOST_MASTERS = 5
 NODE_INTERFACE = "eth0"
 
 
@@ -169,9 +175,11 @@ def _nat(site: int, options: LabOptions) -> LabMachine:
 
 
 def _node(number: int, options: LabOptions) -> LabMachine:
-    lan, host = number % options.lans, number
+    lan = number % options.lans
+    host = number
     if options.sites:
-        lan, host = options.lans + number % options.sites, number // options.sites
+        lan = options.lans + number % options.sites
+        host = number // options.sites
     return _host(f"node{number + 1}", Role.NODE, lan, FIRST_NODE + host, options)
 
 

@@ -36,7 +36,8 @@ class Histogram:
     def copy(self) -> "Histogram":
         """Return the histogram as it is now."""
         copy = Histogram(self.bounds)
-        copy.counts, copy.total = self.counts.copy(), self.total
+        copy.counts = self.counts.copy()
+        copy.total = self.total
         return copy
 
 
@@ -84,7 +85,8 @@ def exposition(families: Iterable[MetricFamily], *, process: bool = False) -> by
 def _metric(family: MetricFamily) -> "Metric":
     from prometheus_client.core import HistogramMetricFamily, Metric  # noqa: PLC0415
 
-    name, labels = family.name, family.labels
+    name = family.name
+    labels = family.labels
     if family.type == "histogram":
         histograms = HistogramMetricFamily(name, family.help, labels=labels)
         for values, value, _ in family.samples:

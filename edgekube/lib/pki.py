@@ -33,10 +33,13 @@ LEAF_LIFETIME = timedelta(days=365)
 USER_UID = ObjectIdentifier("1.3.6.1.4.1.57683.2")
 """Attribute of a subject: the UID of the Kubernetes user that a client certificate stands for."""
 EXTENDED_USAGES = {
-    "client auth": ExtendedKeyUsageOID.CLIENT_AUTH, "server auth": ExtendedKeyUsageOID.SERVER_AUTH,
-    "code signing": ExtendedKeyUsageOID.CODE_SIGNING, "email protection": ExtendedKeyUsageOID.EMAIL_PROTECTION,
-    "timestamping": ExtendedKeyUsageOID.TIME_STAMPING, "ocsp signing": ExtendedKeyUsageOID.OCSP_SIGNING,
-}  # fmt: skip
+    "client auth": ExtendedKeyUsageOID.CLIENT_AUTH,
+    "server auth": ExtendedKeyUsageOID.SERVER_AUTH,
+    "code signing": ExtendedKeyUsageOID.CODE_SIGNING,
+    "email protection": ExtendedKeyUsageOID.EMAIL_PROTECTION,
+    "timestamping": ExtendedKeyUsageOID.TIME_STAMPING,
+    "ocsp signing": ExtendedKeyUsageOID.OCSP_SIGNING,
+}
 KEY_USAGES = {"digital signature": "digital_signature", "key encipherment": "key_encipherment"}
 """Usages of the certificates API by the bits of the key usage extension."""
 
@@ -210,12 +213,16 @@ def parse_request(text: str) -> CertificateRequestInfo | None:
         return None
     uids, serials = (_attributes(csr.subject, oid) for oid in (USER_UID, NameOID.SERIAL_NUMBER))
     return CertificateRequestInfo(
-        name=next(iter(_attributes(csr.subject, NameOID.COMMON_NAME)), ""), uid=next(iter(uids), ""),
-        serial=next(iter(serials), ""), key=_key_digest(csr) if csr.is_signature_valid else "",
+        name=next(iter(_attributes(csr.subject, NameOID.COMMON_NAME)), ""),
+        uid=next(iter(uids), ""),
+        serial=next(iter(serials), ""),
+        key=_key_digest(csr) if csr.is_signature_valid else "",
         organizations=_attributes(csr.subject, NameOID.ORGANIZATION_NAME),
-        dns=_values(names, x509.DNSName), addresses=_values(names, x509.IPAddress),
-        emails=_values(names, x509.RFC822Name), uris=_values(names, x509.UniformResourceIdentifier),
-    )  # fmt: skip
+        dns=_values(names, x509.DNSName),
+        addresses=_values(names, x509.IPAddress),
+        emails=_values(names, x509.RFC822Name),
+        uris=_values(names, x509.UniformResourceIdentifier),
+    )
 
 
 def sign_as_requested(
@@ -223,7 +230,8 @@ def sign_as_requested(
 ) -> bytes:
     """Return the PEM certificate that a base64 PEM request asks for: its subject, names and key, for `usages`."""
     csr = _load_request(base64.b64decode(text))
-    issuer, chosen = x509.load_pem_x509_certificate(authority.certificate), frozenset(usages)
+    issuer = x509.load_pem_x509_certificate(authority.certificate)
+    chosen = frozenset(usages)
     lifetime = min(timedelta(seconds=seconds), issuer.not_valid_after_utc - now)
     builder = _builder(csr.subject, issuer.subject, csr.public_key(), now - REQUEST_BACKDATE, now + lifetime)
     bits = [flag for usage, flag in KEY_USAGES.items() if usage in chosen]
@@ -293,9 +301,12 @@ def fingerprint(certificate: bytes) -> str:
 
 
 def _sign(
-    authority: KeyPair, subject: Subject, public: ec.EllipticCurvePublicKey, now: datetime,
+    authority: KeyPair,
+    subject: Subject,
+    public: ec.EllipticCurvePublicKey,
+    now: datetime,
     serial_number: int | None = None,
-) -> bytes:  # fmt: skip
+) -> bytes:
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     usage = ExtendedKeyUsageOID.SERVER_AUTH if subject.hosts else ExtendedKeyUsageOID.CLIENT_AUTH
     # It begins with its CA: signed under a clock that is ahead, it is good when the clock is right again.
@@ -324,9 +335,14 @@ def _signed(builder: x509.CertificateBuilder, authority: KeyPair, names: Sequenc
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, public: CertificatePublicKeyTypes, begin: datetime, end: datetime,
-    *, serial_number: int | None = None,
-) -> x509.CertificateBuilder:  # fmt: skip
+    subject: x509.Name,
+    issuer: x509.Name,
+    public: CertificatePublicKeyTypes,
+    begin: datetime,
+    end: datetime,
+    *,
+    serial_number: int | None = None,
+) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -340,9 +356,16 @@ def _builder(
 
 def _key_usage(*bits: str) -> x509.KeyUsage:
     names = (
-        "digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement",
-        "key_cert_sign", "crl_sign", "encipher_only", "decipher_only",
-    )  # fmt: skip
+        "digital_signature",
+        "content_commitment",
+        "key_encipherment",
+        "data_encipherment",
+        "key_agreement",
+        "key_cert_sign",
+        "crl_sign",
+        "encipher_only",
+        "decipher_only",
+    )
     return x509.KeyUsage(**{name: name in bits for name in names})
 
 

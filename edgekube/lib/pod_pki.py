@@ -79,11 +79,14 @@ def new_request(key_type: str) -> tuple[str, str]:
     """Return a new private key (PEM, PKCS#8), and an empty request that it has signed (DER in base64)."""
     key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | ed25519.Ed25519PrivateKey
     if key_type == "ED25519":
-        key, digest = ed25519.Ed25519PrivateKey.generate(), None
+        key = ed25519.Ed25519PrivateKey.generate()
+        digest = None
     elif key_type in CURVES:
-        key, digest = ec.generate_private_key(CURVES[key_type]), hashes.SHA256()
+        key = ec.generate_private_key(CURVES[key_type])
+        digest = hashes.SHA256()
     else:
-        key, digest = rsa.generate_private_key(65537, RSA_BITS[key_type]), hashes.SHA256()
+        key = rsa.generate_private_key(65537, RSA_BITS[key_type])
+        digest = hashes.SHA256()
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, digest)
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return private.decode(), base64.b64encode(request.public_bytes(Encoding.DER)).decode()

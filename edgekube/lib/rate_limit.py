@@ -72,7 +72,8 @@ class SourceRateLimit:
     """A bucket for each source in front of one for all, so that no single source uses up the whole."""
 
     def __init__(self, *, each: TokenBucket, total: TokenBucket) -> None:
-        self._sources, self._total = SourceBuckets(each), total
+        self._sources = SourceBuckets(each)
+        self._total = total
 
     def take(self, source: str, now: float) -> bool:
         """Count an event of `source` if it is allowed, and tell whether it is."""

@@ -11,7 +11,8 @@ from typing import TypeVar
 T = TypeVar("T")
 THREADS = 2
 """One interpreter runs them all: more would only take more of the loop's time, and more memory."""
-SWITCH_SECONDS, DEFAULT_SWITCH_SECONDS = 0.0002, 0.005
+SWITCH_SECONDS = 0.0002
+DEFAULT_SWITCH_SECONDS = 0.005
 """How long the loop waits for the interpreter after each system call (sys.setswitchinterval): with work, and without."""
 
 

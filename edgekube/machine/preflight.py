@@ -49,8 +49,10 @@ def refuse(failures: Sequence[PreflightFailure]) -> None:
 
 def run_checks(inputs: CheckInputs, depth: Depth, *, remember: bool = True) -> Sequence[PreflightFailure]:
     """Run the checks; `remember` an advised reboot, so that the next boot can tell that it did not help."""
-    files, note = inputs.files, inputs.files.path(REBOOT_NOTE)
-    boot, advised = files.text(BOOT_ID), files.text(REBOOT_NOTE)
+    files = inputs.files
+    note = inputs.files.path(REBOOT_NOTE)
+    boot = files.text(BOOT_ID)
+    advised = files.text(REBOOT_NOTE)
     failures = preflight_failures(inputs, depth)
     waits = any(failure.reason in {REBOOT_PENDING, NOT_APPLIED} for failure in failures)
     with contextlib.suppress(OSError):
@@ -65,18 +67,24 @@ def failures_of(
     settings: Settings, depth: Depth = Depth.MACHINE, *, remember: bool = True
 ) -> Sequence[PreflightFailure]:
     """Run the checks for what the settings say; a machine without any is checked as a future node."""
-    values, member = settings.values, installation.member(settings)
+    values = settings.values
+    member = installation.member(settings)
     ports = {"port": API_PORT, "broker-port": BROKER_PORT} if SERVER in settings.services else {}
     brokers = [urlsplit(url) for url in member.facts.brokers] if member and settings.role == AGENT else []
     addresses = [(url.hostname or "", url.port or BROKER_PORT) for url in brokers]
     if addresses and (host := urlsplit(str(values.get("server", ""))).hostname):
         addresses.insert(0, (host, addresses[0][1]))
     inputs = replace(
-        LinuxBoard().check_inputs(), server=bool({SERVER, SANDBOX} & set(settings.services)), agent=settings.role != SERVER,
-        data_dir=str(settings.data_dir.resolve()), brokers=tuple(dict.fromkeys(addresses)),
-        ports={key: int(text) for key, port in ports.items() if (text := str(values.get(key, port))).isdecimal()},
+        LinuxBoard().check_inputs(),
+        server=bool({SERVER, SANDBOX} & set(settings.services)),
+        agent=settings.role != SERVER,
+        data_dir=str(settings.data_dir.resolve()),
+        brokers=tuple(dict.fromkeys(addresses)),
+        ports={
+            key: int(text) for key, port in ports.items() if (text := str(values.get(key, port))).isdecimal()
+        },
         certificates=_certificate_dates(settings) if depth >= Depth.CLUSTER else {},
-    )  # fmt: skip
+    )
     return run_checks(inputs, depth, remember=remember)
 
 

@@ -214,9 +214,18 @@ def _folders(tree: Path) -> Iterable[Path]:
 def _unshare() -> list[str]:
     # --propagation private: no mount made inside is seen outside.
     return [
-        "unshare", "--mount", "--net", "--pid", "--uts", "--ipc", "--fork", "--kill-child=KILL", "--mount-proc",
-        "--propagation", "private",
-    ]  # fmt: skip
+        "unshare",
+        "--mount",
+        "--net",
+        "--pid",
+        "--uts",
+        "--ipc",
+        "--fork",
+        "--kill-child=KILL",
+        "--mount-proc",
+        "--propagation",
+        "private",
+    ]
 
 
 def _supervisors(logs: Path) -> Iterable[int]:

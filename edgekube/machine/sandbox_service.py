@@ -18,7 +18,8 @@ from edgekube.provision.service_notify import ServiceNotifier
 
 def run(options: UpOptions) -> int:
     """Run the sandbox until SIGTERM; it counts as alive while its API server is. Raises UpError."""
-    notifier, stopping = ServiceNotifier.from_environment(), threading.Event()
+    notifier = ServiceNotifier.from_environment()
+    stopping = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopping.set())
     saved = saved_options.load_options(options.data_dir)
     options = replace(options, ingress=saved.ingress, agent_flags=saved.agent_flags)

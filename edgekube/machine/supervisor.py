@@ -66,7 +66,8 @@ class Child:
         """Plan the next start: soon, later if it keeps dying young."""
         young = now - self.started < YOUNG
         self.delay = min(self.delay * 2, MAX_RESTART_SECONDS) if young else FIRST_DELAY
-        self.crashes, self.code = self.crashes + 1 if young else 1, code
+        self.crashes = self.crashes + 1 if young else 1
+        self.code = code
         self.due = now + self.delay
         self.process = None
 

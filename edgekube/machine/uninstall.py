@@ -25,7 +25,8 @@ PURGED = ".purged"
 """The package's postrm script creates this file in the data directory when it deletes the settings."""
 DATA = (SERVER, AGENT, "logs", PURGED, saved_options.FILE, Path(REBOOT_NOTE).name)
 """What is ours in the data directory: it may be a disk with other things on it."""
-NAMESPACES, PODMAN = Path("/run/netns"), Path("/var/lib/containers")
+NAMESPACES = Path("/run/netns")
+PODMAN = Path("/var/lib/containers")
 SHORT_NAME_LOCK = Path("/var/cache/containers/short-name-aliases.conf.lock")
 """podman creates this file when it looks up an image name that has no registry."""
 SHARED_FOLDERS = (

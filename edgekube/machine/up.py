@@ -32,7 +32,8 @@ from edgekube.machine import host_network, own_node, sandbox
 
 Say = Callable[[str], None]
 REQUEST_TIMEOUT_SECONDS = 10.0
-POLL, MAX_POLL = 0.1, 5.0
+POLL = 0.1
+MAX_POLL = 5.0
 """Seconds between two looks while waiting."""
 
 
@@ -131,16 +132,42 @@ def machine_of(options: UpOptions, listen_fd: int) -> sandbox.Machine:
     is_online = options.sandbox and not options.offline
     is_published = options.sandbox and bool(options.publish_address)
     server = [
-        *program, "server", "--data-dir", str(options.data_dir / "server"), "--cluster", options.name,
-        "--listen-fd", str(listen_fd), "--advertise", addresses[0], "--external-port", str(options.port),
+        *program,
+        "server",
+        "--data-dir",
+        str(options.data_dir / "server"),
+        "--cluster",
+        options.name,
+        "--listen-fd",
+        str(listen_fd),
+        "--advertise",
+        addresses[0],
+        "--external-port",
+        str(options.port),
         *(["--bind", "127.0.0.1", "--bind", addresses[0]] if options.sandbox else []),
-        *family_flags(options.families), "--network", options.network, *(() if options.ingress else ("--no-ingress",)),
-    ]  # fmt: skip
+        *family_flags(options.families),
+        "--network",
+        options.network,
+        *(() if options.ingress else ("--no-ingress",)),
+    ]
     agent = [
-        *program, "agent", "--data-dir", str(options.data_dir / "agent"), "--server", "https://127.0.0.1:6443",
-        "--await-token-file", "--token-file", str(token), "--node-name", options.node_name, *(["--node-ip", addresses[0]] if options.sandbox else []),
-        "--cgroup-root", cgroup_of(options), *(SHARED_DISK if options.sandbox else ()), *options.agent_flags,
-    ]  # fmt: skip
+        *program,
+        "agent",
+        "--data-dir",
+        str(options.data_dir / "agent"),
+        "--server",
+        "https://127.0.0.1:6443",
+        "--await-token-file",
+        "--token-file",
+        str(token),
+        "--node-name",
+        options.node_name,
+        *(["--node-ip", addresses[0]] if options.sandbox else []),
+        "--cgroup-root",
+        cgroup_of(options),
+        *(SHARED_DISK if options.sandbox else ()),
+        *options.agent_flags,
+    ]
     if is_online:
         agent.append(host_network.AGENT_FLAG)
     host_children = []

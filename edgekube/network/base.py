@@ -67,9 +67,14 @@ class PodNetwork(Protocol):
         ...
 
     async def attach(
-        self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
+        self,
+        uid: str,
+        hostname: str,
+        *,
+        sysctls: Mapping[str, str],
+        bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
-    ) -> Attachment:  # fmt: skip
+    ) -> Attachment:
         """
         Give the pod a namespace, an address of the node's CIDR and a route; returns the same when it has them.
 
@@ -161,7 +166,8 @@ class Transport(Enum):
     SCTP = 132
 
 
-ANY_IPV4, ANY_IPV6 = "0.0.0.0", "::"
+ANY_IPV4 = "0.0.0.0"
+ANY_IPV6 = "::"
 ANY_ADDRESSES = frozenset({ANY_IPV4, ANY_IPV6})
 
 

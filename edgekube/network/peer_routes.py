@@ -85,9 +85,14 @@ class RoutePlan:
 
 
 def plan_routes(
-    peers: Mapping[str, Peer], lans: Sequence[LanAddress], *, mode: RoutingMode, own: str = "", pod_cidr: str = "",
+    peers: Mapping[str, Peer],
+    lans: Sequence[LanAddress],
+    *,
+    mode: RoutingMode,
+    own: str = "",
+    pod_cidr: str = "",
     pod_cidr6: str = "",
-) -> RoutePlan:  # fmt: skip
+) -> RoutePlan:
     """
     Choose a way for every peer (by node name).
 

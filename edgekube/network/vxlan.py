@@ -20,7 +20,8 @@ PORT = 8472
 """UDP; Linux's default, and not 4789, which Docker's overlay networks take."""
 
 _AF_BRIDGE = 7
-_PERMANENT, _SELF = 0x80, 0x02
+_PERMANENT = 0x80
+_SELF = 0x02
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +66,18 @@ async def add_device(kernel: Rtnetlink, mac: bytes, mtu: int, *, ipv6: bool = Fa
     # The unspecified one tells the family.
     family = {"vxlan_local6": local or "::"} if ipv6 else {"vxlan_local": local} if local else {}
     await kernel.request(
-        "add vxlan device", "link", "add", ifname=DEVICE, kind="vxlan", address=mac.hex(":"), mtu=mtu,
-        vxlan_id=VNI, vxlan_learning=0, vxlan_port=PORT, **family,
-    )  # fmt: skip
+        "add vxlan device",
+        "link",
+        "add",
+        ifname=DEVICE,
+        kind="vxlan",
+        address=mac.hex(":"),
+        mtu=mtu,
+        vxlan_id=VNI,
+        vxlan_learning=0,
+        vxlan_port=PORT,
+        **family,
+    )
 
 
 async def neighbours(kernel: Rtnetlink, index: int) -> dict[str, bytes]:
@@ -88,16 +98,29 @@ async def forwarding_entries(kernel: Rtnetlink, index: int) -> dict[bytes, str]:
 async def put_neighbour(kernel: Rtnetlink, index: int, address: str, mac: bytes) -> None:
     """Set the MAC of an address."""
     await kernel.request(
-        f"add neighbour {address}", "neigh", "replace", ifindex=index, dst=address, lladdr=mac.hex(":"), state=_PERMANENT
-    )  # fmt: skip
+        f"add neighbour {address}",
+        "neigh",
+        "replace",
+        ifindex=index,
+        dst=address,
+        lladdr=mac.hex(":"),
+        state=_PERMANENT,
+    )
 
 
 async def put_forwarding_entry(kernel: Rtnetlink, index: int, mac: bytes, remote: str) -> None:
     """Set the node that a MAC is at."""
     await kernel.request(
-        f"add forwarding entry to {remote}", "neigh", "replace", family=_AF_BRIDGE, ifindex=index, dst=remote,
-        lladdr=mac.hex(":"), state=_PERMANENT, flags=_SELF,
-    )  # fmt: skip
+        f"add forwarding entry to {remote}",
+        "neigh",
+        "replace",
+        family=_AF_BRIDGE,
+        ifindex=index,
+        dst=remote,
+        lladdr=mac.hex(":"),
+        state=_PERMANENT,
+        flags=_SELF,
+    )
 
 
 async def remove_neighbour(kernel: Rtnetlink, index: int, address: str) -> None:
@@ -111,8 +134,14 @@ async def remove_forwarding_entry(kernel: Rtnetlink, index: int, mac: bytes) -> 
     name = mac.hex(":")
     with ignoring(errno.ENOENT):
         await kernel.request(
-            f"delete forwarding entry {name}", "neigh", "del", family=_AF_BRIDGE, ifindex=index, lladdr=name, flags=_SELF
-        )  # fmt: skip
+            f"delete forwarding entry {name}",
+            "neigh",
+            "del",
+            family=_AF_BRIDGE,
+            ifindex=index,
+            lladdr=name,
+            flags=_SELF,
+        )
 
 
 async def _entries(kernel: Rtnetlink, family: int, index: int) -> list[Message]:

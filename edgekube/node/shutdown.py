@@ -31,7 +31,8 @@ from edgekube.node.pod.worker import PodWorker
 
 log = logging.getLogger(__name__)
 
-TERMINATED, MESSAGE = "Terminated", "Pod was terminated in response to imminent node shutdown."
+TERMINATED = "Terminated"
+MESSAGE = "Pod was terminated in response to imminent node shutdown."
 REFUSED = TerminationReason(
     reason="NodeShutdown", message="Pod was rejected: Pod was rejected as the node is shutting down."
 )

@@ -49,8 +49,9 @@ from edgekube.transport.base import (
 SUCCESS: dict[str, object] = {"metadata": {}, "status": "Success"}
 BLOCK = 32 * 1024
 PULL_FAILURES = {
-    "ErrImagePull": "image can't be pulled", "ImagePullBackOff": "trying and failing to pull image",
-}  # fmt: skip
+    "ErrImagePull": "image can't be pulled",
+    "ImagePullBackOff": "trying and failing to pull image",
+}
 """What `kubectl logs` says of containers that wait for their image, by the reason in their status."""
 LOG_READERS = 2
 """Logs that are read from disk at the same moment; others wait for their turn, a block each."""

@@ -45,7 +45,9 @@ class TimeSync:
 
     def __init__(self, clock: SystemClock, link: NodeLink, *, file: Path, marker: Path | None = None) -> None:
         self._marker = marker
-        self._clock, self._link, self._file = clock, link, file
+        self._clock = clock
+        self._link = link
+        self._file = file
         try:
             self._known = int(file.read_text())
         except (OSError, ValueError):

@@ -155,7 +155,8 @@ def policy_directions(policy: networking_v1.NetworkPolicy) -> tuple[bool, bool]:
 
 def peer_queries(policy: networking_v1.NetworkPolicy) -> dict[str, PeerQuery]:
     """Return the queries a policy needs resolved, by name."""
-    spec, namespace = policy.spec, policy.metadata.namespace
+    spec = policy.spec
+    namespace = policy.metadata.namespace
     ingress, egress = policy_directions(policy)
     found: list[PeerQuery] = []
     for incoming in spec.ingress if ingress else ():

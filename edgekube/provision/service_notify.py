@@ -29,7 +29,8 @@ class ServiceNotifier:
     @classmethod
     def from_environment(cls) -> Self:
         """Take systemd's variables out of the environment: podman and mosquitto would use them, too."""
-        address, timeout = os.environ.pop("NOTIFY_SOCKET", ""), os.environ.pop("WATCHDOG_USEC", "60000000")
+        address = os.environ.pop("NOTIFY_SOCKET", "")
+        timeout = os.environ.pop("WATCHDOG_USEC", "60000000")
         os.environ.pop("WATCHDOG_PID", None)
         if address:
             # The watchdog's SIGABRT then leaves in the journal where each thread hung.
@@ -71,7 +72,8 @@ class ServiceNotifier:
     async def watch(self, service: "asyncio.Task[None]", is_started: Callable[[], bool]) -> None:
         """Await `service`; meanwhile report it started, and alive for as long as event loop and worker threads respond."""
         loop = asyncio.get_running_loop()
-        deadline, started = loop.time() + STARTUP_SECONDS, False
+        deadline = loop.time() + STARTUP_SECONDS
+        started = False
         while self.address and not service.done():
             started = await asyncio.to_thread((lambda: True) if started else is_started)
             ready = started or loop.time() > deadline

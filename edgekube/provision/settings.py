@@ -14,7 +14,10 @@ FOLDER = Path("/etc/edgekube")
 CONFIG_FILE = FOLDER / "config.yaml"
 TOKEN_FILE = FOLDER / "token"
 DATA_DIR = Path("/var/lib/edgekube")
-SERVER, AGENT, BOTH, SANDBOX = "server", "agent", "both", "sandbox"
+SERVER = "server"
+AGENT = "agent"
+BOTH = "both"
+SANDBOX = "sandbox"
 ROLES = {SERVER: (SERVER,), AGENT: (AGENT,), BOTH: (SERVER, AGENT), SANDBOX: (SANDBOX,)}
 """Role → its services, in the order of their start."""
 OF_K3S = {

@@ -35,12 +35,16 @@ def unit_states(names: Sequence[str]) -> dict[str, UnitState]:
     rows = [dict(line.partition("=")[::2] for line in block.splitlines()) for block in blocks]
     return {
         row["Id"]: UnitState(
-            loaded=row["LoadState"] == "loaded", active=row["ActiveState"], sub=row["SubState"],
-            restarts=int(row.get("NRestarts", 0)), needs_reload=row["NeedDaemonReload"] == "yes",
-            status=row.get("StatusText", ""), since=int(row["ActiveEnterTimestampMonotonic"]) / 1e6,
+            loaded=row["LoadState"] == "loaded",
+            active=row["ActiveState"],
+            sub=row["SubState"],
+            restarts=int(row.get("NRestarts", 0)),
+            needs_reload=row["NeedDaemonReload"] == "yes",
+            status=row.get("StatusText", ""),
+            since=int(row["ActiveEnterTimestampMonotonic"]) / 1e6,
         )
         for row in rows
-    }  # fmt: skip
+    }
 
 
 def log_tail(unit: str, *, lines: int = 8) -> str:

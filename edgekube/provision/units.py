@@ -131,9 +131,11 @@ def render(settings: Settings, program: Sequence[str]) -> dict[str, str]:
     if (store := str(settings.values.get("store", ""))).startswith("sqlite:"):
         writable.append(str(Path("/", store.removeprefix("sqlite:").lstrip("/")).parent))
     fields = {
-        "program": _quoted(program), "data_dir": _quoted([str(settings.data_dir)]), "writable": _quoted(writable),
+        "program": _quoted(program),
+        "data_dir": _quoted([str(settings.data_dir)]),
+        "writable": _quoted(writable),
         "optional": _quoted([f"-{path}" for path in writable]),
-    }  # fmt: skip
+    }
     texts = {SLICE: _SLICE}
     if AGENT in settings.services:
         texts[unit_name(PODS)] = _PODS.format(**fields)

@@ -44,7 +44,8 @@ class Cgroups:
 
     def processes(self, path: str) -> tuple[int, ...]:
         """Return the pids in the cgroup and below; none when it is gone."""
-        folders, pids = [self.folder("memory", path)], list[int]()
+        folders = [self.folder("memory", path)]
+        pids = list[int]()
         for folder in folders:
             with contextlib.suppress(OSError), os.scandir(folder) as entries:
                 folders += [Path(entry) for entry in entries if entry.is_dir()][

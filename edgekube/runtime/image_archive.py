@@ -102,7 +102,8 @@ def _tar(tree: Mapping[str, ArchiveEntry]) -> bytes:
             info = tarfile.TarInfo(path)
             info.mode = entry.mode
             if entry.link:
-                info.type, info.linkname = tarfile.SYMTYPE, entry.link
+                info.type = tarfile.SYMTYPE
+                info.linkname = entry.link
                 tar.addfile(info)
             elif entry.data is None:
                 info.type = tarfile.DIRTYPE

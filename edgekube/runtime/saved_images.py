@@ -26,8 +26,10 @@ MANIFEST_LIMIT = 4 << 20
 """Bytes of a manifest; registries allow no more either."""
 ZSTD = b"\x28\xb5\x2f\xfd"
 UNPACKERS: Mapping[bytes, Callable[[Path], BufferedIOBase]] = {
-    b"\x1f\x8b": gzip.GzipFile, b"BZh": bz2.BZ2File, b"\xfd7zXZ\0": lzma.LZMAFile,
-}  # fmt: skip
+    b"\x1f\x8b": gzip.GzipFile,
+    b"BZh": bz2.BZ2File,
+    b"\xfd7zXZ\0": lzma.LZMAFile,
+}
 """How to open files that begin like this."""
 NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 """Annotations with an image's name, the fullest first."""

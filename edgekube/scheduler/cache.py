@@ -105,7 +105,8 @@ class SchedulerCache:
 
     def _seen(self, pod: core_v1.Pod, name: str) -> None:
         """Count a pod on its node; a newer form of one that is there changes its sums only if it must."""
-        uid, node = pod.metadata.uid, self._nodes.get(name)
+        uid = pod.metadata.uid
+        node = self._nodes.get(name)
         known = node.pods.get(uid) if node is not None else None
         if node is None or known is None:
             self._put(pod_info(pod), name)

@@ -31,7 +31,9 @@ class EventHandlers:
         queue: SchedulingQueue,
         ours: Callable[[core_v1.Pod], bool],
     ) -> None:
-        self._cache, self._queue, self._ours = cache, queue, ours
+        self._cache = cache
+        self._queue = queue
+        self._ours = ours
         self.storage_changed = asyncio.Event()
         """Set when a claim or pod changed, for those who wait for volumes."""
         self._readers = (

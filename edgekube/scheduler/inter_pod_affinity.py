@@ -46,9 +46,7 @@ def inter_pod_affinity_score(pod: PodInfo, snapshot: Snapshot) -> Callable[[Node
     terms = list(_preferences(pod))
     if not terms:
         return None
-    sums = [
-        (term.topology_key, weight, _domains(term, pod, snapshot)) for weight, term in terms
-    ]  # fmt: skip
+    sums = [(term.topology_key, weight, _domains(term, pod, snapshot)) for weight, term in terms]
 
     def score(node: NodeInfo) -> float:
         return sum(weight * domains[node.labels[key]] for key, weight, domains in sums if key in node.labels)

@@ -9,10 +9,16 @@ from edgekube.scheduler.queue import SchedulingQueue
 def collect_metrics(queue: SchedulingQueue) -> Iterator[MetricFamily]:
     """Yield the numbers of pending pods and of attempts to schedule them."""
     yield MetricFamily(
-        "scheduler_pending_pods", "gauge", "Pods that wait, by queue.", ("queue",),
+        "scheduler_pending_pods",
+        "gauge",
+        "Pods that wait, by queue.",
+        ("queue",),
         [Sample((name,), depth) for name, depth in queue.depths().items()],
-    )  # fmt: skip
+    )
     yield MetricFamily(
-        "scheduler_schedule_attempts_total", "counter", "Attempts to schedule pods, by result.", ("profile", "result"),
+        "scheduler_schedule_attempts_total",
+        "counter",
+        "Attempts to schedule pods, by result.",
+        ("profile", "result"),
         [Sample(labels, number) for labels, number in sorted(queue.attempts.items())],
-    )  # fmt: skip
+    )

@@ -22,7 +22,8 @@ from edgekube.scheduler.pod_resize import effective_spec
 Resources = Mapping[str, int]
 Port = tuple[str, str, int]
 """Host address ("" or 0.0.0.0: all), protocol, port."""
-DEFAULT_CPU, DEFAULT_MEMORY = 100, 200 * 1024**2
+DEFAULT_CPU = 100
+DEFAULT_MEMORY = 200 * 1024**2
 """Requests that scores assume for a container without any (kube-scheduler's figures)."""
 _EVERYWHERE = ("", "0.0.0.0", "::")
 
@@ -181,11 +182,11 @@ class NodeInfo:
     def update(self, node: core_v1.Node) -> None:
         """Take a newer version of the node."""
         self.version += 1
-        self.node, self.name, self.labels = node, node.metadata.name, node.metadata.labels
+        self.node = node
+        self.name = node.metadata.name
+        self.labels = node.metadata.labels
         self.allocatable = parse_quantities(node.status.allocatable or node.status.capacity)
-        self.images = {
-            name: image.size_bytes or 0 for image in node.status.images for name in image.names
-        }  # fmt: skip
+        self.images = {name: image.size_bytes or 0 for image in node.status.images for name in image.names}
 
     def add(self, pod: PodInfo) -> None:
         """Add a pod."""

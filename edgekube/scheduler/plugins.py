@@ -82,24 +82,58 @@ _PODS = frozenset(
 )
 
 FILTERS: tuple[FilterPlugin, ...] = (
-    FilterPlugin("NodeUnschedulable", filters.node_unschedulable, _ADDED | {ClusterEvent.NODE_TAINTS}, cacheable=True),
-    FilterPlugin("NodeName", filters.node_name, _ADDED, cacheable=True),
-    FilterPlugin("TaintToleration", filters.taint_toleration, _ADDED | {ClusterEvent.NODE_TAINTS}, cacheable=True),
-    FilterPlugin("NodeAffinity", filters.node_affinity, _ADDED | {ClusterEvent.NODE_LABELS}, cacheable=True),
-    FilterPlugin("MemoryCgroup", filters.memory_cgroup, _ADDED | {ClusterEvent.NODE_RESOURCES}, cacheable=True),
-    FilterPlugin("NodeDeclaredFeatures", filters.declared_features, _ADDED | {ClusterEvent.NODE_RESOURCES}),
-    FilterPlugin("NodePorts", filters.node_ports, _ADDED | {ClusterEvent.POD_GONE}, unresolvable=False, cacheable=True),
     FilterPlugin(
-        "NodeResourcesFit", filters.resources_fit, _ADDED | {ClusterEvent.POD_GONE, ClusterEvent.NODE_RESOURCES}, unresolvable=False,
+        "NodeUnschedulable", filters.node_unschedulable, _ADDED | {ClusterEvent.NODE_TAINTS}, cacheable=True
+    ),
+    FilterPlugin("NodeName", filters.node_name, _ADDED, cacheable=True),
+    FilterPlugin(
+        "TaintToleration", filters.taint_toleration, _ADDED | {ClusterEvent.NODE_TAINTS}, cacheable=True
+    ),
+    FilterPlugin("NodeAffinity", filters.node_affinity, _ADDED | {ClusterEvent.NODE_LABELS}, cacheable=True),
+    FilterPlugin(
+        "MemoryCgroup", filters.memory_cgroup, _ADDED | {ClusterEvent.NODE_RESOURCES}, cacheable=True
+    ),
+    FilterPlugin("NodeDeclaredFeatures", filters.declared_features, _ADDED | {ClusterEvent.NODE_RESOURCES}),
+    FilterPlugin(
+        "NodePorts", filters.node_ports, _ADDED | {ClusterEvent.POD_GONE}, unresolvable=False, cacheable=True
+    ),
+    FilterPlugin(
+        "NodeResourcesFit",
+        filters.resources_fit,
+        _ADDED | {ClusterEvent.POD_GONE, ClusterEvent.NODE_RESOURCES},
+        unresolvable=False,
         cacheable=True,
     ),
-    FilterPlugin("VolumeRestrictions", volume_filters.volume_restrictions, _ADDED | {ClusterEvent.POD_GONE}, unresolvable=False),
-    FilterPlugin("VolumeBinding", volume_filters.volume_binding, _ADDED | {ClusterEvent.NODE_LABELS, ClusterEvent.STORAGE}),
-    FilterPlugin("VolumeZone", volume_filters.volume_zone, _ADDED | {ClusterEvent.NODE_LABELS, ClusterEvent.STORAGE}),
-    FilterPlugin("PodTopologySpread", pod_topology_spread.topology_spread, _PODS | {ClusterEvent.NODE_TAINTS}, unresolvable=False, cluster_wide=True),
-    FilterPlugin("InterPodAffinity", inter_pod_affinity.inter_pod_affinity, _PODS, unresolvable=False, cluster_wide=True),
+    FilterPlugin(
+        "VolumeRestrictions",
+        volume_filters.volume_restrictions,
+        _ADDED | {ClusterEvent.POD_GONE},
+        unresolvable=False,
+    ),
+    FilterPlugin(
+        "VolumeBinding",
+        volume_filters.volume_binding,
+        _ADDED | {ClusterEvent.NODE_LABELS, ClusterEvent.STORAGE},
+    ),
+    FilterPlugin(
+        "VolumeZone", volume_filters.volume_zone, _ADDED | {ClusterEvent.NODE_LABELS, ClusterEvent.STORAGE}
+    ),
+    FilterPlugin(
+        "PodTopologySpread",
+        pod_topology_spread.topology_spread,
+        _PODS | {ClusterEvent.NODE_TAINTS},
+        unresolvable=False,
+        cluster_wide=True,
+    ),
+    FilterPlugin(
+        "InterPodAffinity",
+        inter_pod_affinity.inter_pod_affinity,
+        _PODS,
+        unresolvable=False,
+        cluster_wide=True,
+    ),
     FilterPlugin("DynamicResources", dynamic_resources, _ADDED | {ClusterEvent.DEVICES}, unresolvable=False),
-)  # fmt: skip
+)
 
 SCORES: tuple[ScorePlugin, ...] = (
     ScorePlugin("LeastAllocated", scores.least_allocated, 1, cacheable=True),

@@ -11,7 +11,8 @@ from edgekube.scheduler.node_info import NodeInfo, PodInfo, Snapshot
 from edgekube.scheduler.plugins import Plugins
 from edgekube.scheduler.schedule_pod import NodeFilters, Unschedulable, run_filters, run_pre_filters
 
-MIN_CANDIDATES, CANDIDATE_SHARE = 100, 10
+MIN_CANDIDATES = 100
+CANDIDATE_SHARE = 10
 """The search ends after this many nodes, or after this share (1/n) of a larger cluster."""
 MAX_MATCHES = 3_000_000
 """It also ends after so many tries of a term on a pod: affinity and spreading look at all pods for each victim."""
@@ -40,11 +41,16 @@ def has_terminating_victims(pod: PodInfo, snapshot: Snapshot) -> bool:
 
 
 def find_preemption(
-    pod: PodInfo, snapshot: Snapshot, plugins: Plugins, *, candidates: Sequence[NodeInfo],
+    pod: PodInfo,
+    snapshot: Snapshot,
+    plugins: Plugins,
+    *,
+    candidates: Sequence[NodeInfo],
     budgets: Iterable[policy_v1.PodDisruptionBudget] = (),
-) -> Preemption | None:  # fmt: skip
+) -> Preemption | None:
     """Return the least disruptive preemption that lets `pod` run on one of `candidates`; None when nothing helps."""
-    budgets, found = tuple(budgets), []
+    budgets = tuple(budgets)
+    found = []
     limit = max(MIN_CANDIDATES, len(snapshot.nodes) // CANDIDATE_SHARE)
     checks = run_pre_filters(pod, snapshot, plugins)
     if isinstance(checks, Unschedulable):

@@ -35,7 +35,10 @@ class Preemptor:
         clock: Clock,
         events: EventRecorder,
     ) -> None:
-        self._client, self._cache, self._clock, self._events = client, cache, clock, events
+        self._client = client
+        self._cache = cache
+        self._clock = clock
+        self._events = events
         self._budgets: Iterable[policy_v1.PodDisruptionBudget] = informers.of(policy.POD_DISRUPTION_BUDGETS)
 
     def find_preemption(

@@ -55,7 +55,8 @@ class SchedulingQueue:
 
     def depths(self) -> Mapping[str, int]:
         """Return the number of pods by queue, under kube-scheduler's names."""
-        active, sleeping = len(self._ready) + len(self._working), sum(map(len, self._sleeping.values()))
+        active = len(self._ready) + len(self._working)
+        sleeping = sum(map(len, self._sleeping.values()))
         return {"active": active, "backoff": len(self) - active - sleeping, "unschedulable": sleeping}
 
     def __len__(self) -> int:

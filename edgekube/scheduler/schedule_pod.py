@@ -78,11 +78,21 @@ class _FeasibleNodes:
 
 
 def _find_feasible_nodes(
-    pod: PodInfo, snapshot: Snapshot, checks: NodeFilters, evaluator: NodeEvaluator, *, rest: NodeFilters, start: int
-) -> _FeasibleNodes:  # fmt: skip
+    pod: PodInfo,
+    snapshot: Snapshot,
+    checks: NodeFilters,
+    evaluator: NodeEvaluator,
+    *,
+    rest: NodeFilters,
+    start: int,
+) -> _FeasibleNodes:
     """Evaluate nodes until enough are feasible; `rest` are the filters that are not cached."""
-    found, nodes, total = _FeasibleNodes(), snapshot.nodes, len(snapshot.nodes)
-    feasible, enough, nominated = found.feasible, _num_feasible_nodes_to_find(total, pod), snapshot.nominated
+    found = _FeasibleNodes()
+    nodes = snapshot.nodes
+    total = len(snapshot.nodes)
+    feasible = found.feasible
+    enough = _num_feasible_nodes_to_find(total, pod)
+    nominated = snapshot.nominated
     known = evaluator.evaluations
     for number in range(start, start + total):
         node = nodes[number % total]
@@ -195,15 +205,18 @@ def _select_host(
 
 def _add_scores(totals: list[float], measures: Sequence[float], row: ScorePlugin) -> None:
     """Normalise one plug-in's scores and add them to the totals."""
-    low, high = min(measures), max(measures)
+    low = min(measures)
+    high = max(measures)
     if row.normalise is ScoreNormalization.NONE:
-        low, scale = 0.0, row.weight
+        low = 0.0
+        scale = row.weight
     elif low == high:
         return
     else:
         scale = row.weight * MAX_NODE_SCORE / (high - low)
         if row.normalise is ScoreNormalization.LOW:
-            low, scale = high, -scale
+            low = high
+            scale = -scale
     for number, measure in enumerate(measures):
         totals[number] += (measure - low) * scale
 

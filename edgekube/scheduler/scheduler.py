@@ -48,10 +48,15 @@ class Scheduler:
     name = "scheduler"
 
     def __init__(
-        self, client: Client, informers: Informers, clock: Clock = time.time, *,
+        self,
+        client: Client,
+        informers: Informers,
+        clock: Clock = time.time,
+        *,
         profiles: Mapping[str, Plugins] | None = None,
-    ) -> None:  # fmt: skip
-        self._client, self._clock = client, clock
+    ) -> None:
+        self._client = client
+        self._clock = clock
         self._profiles = profiles or {DEFAULT_SCHEDULER: installed_plugins()}
         self.queue = SchedulingQueue(self._profiles.values())
         self.cache = SchedulerCache()
@@ -183,9 +188,13 @@ class Scheduler:
             if known is not None and known.status == "False":
                 since = known.last_transition_time
             told = {
-                "type": "PodScheduled", "status": "False", "reason": desired[1], "message": message,
-                "lastTransitionTime": since, "observedGeneration": generation,
-            }  # fmt: skip
+                "type": "PodScheduled",
+                "status": "False",
+                "reason": desired[1],
+                "message": message,
+                "lastTransitionTime": since,
+                "observedGeneration": generation,
+            }
             status |= {"conditions": [told], "observedGeneration": generation}
         if nominated and nominated != pod.pod.status.nominated_node_name:
             status["nominatedNodeName"] = nominated

@@ -16,13 +16,24 @@ NodeScore = Callable[[NodeInfo], float]
 PreScore = Callable[[PodInfo, Snapshot], NodeScore | None]
 MAX_NODE_SCORE = 100.0
 _MIB = 1024**2
-_SMALL, _LARGE = 23 * _MIB, 1000 * _MIB
+_SMALL = 23 * _MIB
+_LARGE = 1000 * _MIB
 """Bytes of images below and above which more makes no difference (kube-scheduler's figures)."""
 
-CONDITION_PENALTIES: Mapping[str, float] = MappingProxyType({
-    "UnderVoltage": 60.0, "Throttled": 40.0, "HighTemperature": 30.0, "MemoryPressure": 60.0, "DiskPressure": 60.0,
-    "PIDPressure": 60.0, "FlashWorn": 50.0, "DiskErrors": 80.0, "SlowDisk": 20.0, "WeakWifi": 20.0,
-})  # fmt: skip
+CONDITION_PENALTIES: Mapping[str, float] = MappingProxyType(
+    {
+        "UnderVoltage": 60.0,
+        "Throttled": 40.0,
+        "HighTemperature": 30.0,
+        "MemoryPressure": 60.0,
+        "DiskPressure": 60.0,
+        "PIDPressure": 60.0,
+        "FlashWorn": 50.0,
+        "DiskErrors": 80.0,
+        "SlowDisk": 20.0,
+        "WeakWifi": 20.0,
+    }
+)
 """Points that a true node condition takes off the score."""
 
 
@@ -84,7 +95,8 @@ def image_locality(pod: PodInfo, snapshot: Snapshot) -> NodeScore | None:
     spread = {name: count / total for name in names if (count := snapshot.images.get(name))}
     if not spread:
         return None
-    floor, ceiling = _SMALL, _LARGE * max(len(names), 1)
+    floor = _SMALL
+    ceiling = _LARGE * max(len(names), 1)
 
     def measure(node: NodeInfo) -> float:
         size = sum(node.images.get(name, 0) * share for name, share in spread.items())

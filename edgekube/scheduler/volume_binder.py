@@ -31,7 +31,10 @@ class VolumeBinder:
     def __init__(
         self, client: Client, cache: SchedulerCache, queue: SchedulingQueue, storage_changed: asyncio.Event
     ) -> None:
-        self._client, self._cache, self._queue, self._storage_changed = client, cache, queue, storage_changed
+        self._client = client
+        self._cache = cache
+        self._queue = queue
+        self._storage_changed = storage_changed
 
     async def bind(self, pod: PodInfo, wanted: VolumeBindings, node: str) -> None:
         """Bind the claims and return when all are bound; raises VolumeBindingError."""
@@ -68,9 +71,10 @@ class VolumeBinder:
             return
         marks = {**volume.metadata.annotations, rules.BOUND_BY_CONTROLLER: "yes"}
         reserved = msgspec.structs.replace(
-            volume, metadata=msgspec.structs.replace(volume.metadata, annotations=marks),
+            volume,
+            metadata=msgspec.structs.replace(volume.metadata, annotations=marks),
             spec=msgspec.structs.replace(volume.spec, claim_ref=rules.claim_reference(claim)),
-        )  # fmt: skip
+        )
         self._cache.volumes[volume.metadata.name] = await self._client.update(
             core.PERSISTENT_VOLUMES, reserved
         )
@@ -79,8 +83,9 @@ class VolumeBinder:
         if claim.metadata.annotations.get(rules.SELECTED_NODE) == node:
             return
         patch = metadata_patch(
-            claim.metadata.uid, annotations={rules.SELECTED_NODE: node},
+            claim.metadata.uid,
+            annotations={rules.SELECTED_NODE: node},
             resourceVersion=claim.metadata.resource_version,
-        )  # fmt: skip
+        )
         key = key_of(claim)
         self._cache.claims[key] = await self._client.patch(core.PERSISTENT_VOLUME_CLAIMS, key, patch)

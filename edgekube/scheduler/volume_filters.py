@@ -17,9 +17,11 @@ MISSING = ("node(s) unavailable due to one or more pvc(s) bound to non-existent 
 EXCLUSIVE = "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode"
 ZONE = ("node(s) had no available volume zone",)
 ZONES = (
-    "topology.kubernetes.io/zone", "topology.kubernetes.io/region", "failure-domain.beta.kubernetes.io/zone",
+    "topology.kubernetes.io/zone",
+    "topology.kubernetes.io/region",
+    "failure-domain.beta.kubernetes.io/zone",
     "failure-domain.beta.kubernetes.io/region",
-)  # fmt: skip
+)
 Claims = tuple[rules.Claim, ...]
 
 
@@ -149,7 +151,9 @@ def _claims(pod: PodInfo, storage: Storage) -> Claims | PreFilterRejected:
         if claim.metadata.deletion_timestamp:
             return PreFilterRejected(f'persistentvolumeclaim "{key.name}" is being deleted')
         if claim.status is not None and claim.status.phase == "Lost":
-            return PreFilterRejected(f'persistentvolumeclaim "{key.name}" bound to non-existent persistentvolume "{claim.spec.volume_name}"')  # fmt: skip
+            return PreFilterRejected(
+                f'persistentvolumeclaim "{key.name}" bound to non-existent persistentvolume "{claim.spec.volume_name}"'
+            )
         if ephemeral and not rules.is_made_for(claim, pod.pod):
             return PreFilterRejected(f"PVC {key} was not created for pod {pod.key} (pod is not owner)")
         found.append(claim)

@@ -30,8 +30,10 @@ class CertificateRenewal:
     def __init__(
         self, options: ServerOptions, paths: ServerPaths, context: ssl.SSLContext, reload: Callable[[], None]
     ) -> None:
-        self.options, self._paths = options, paths
-        self._context, self._reload = context, reload
+        self.options = options
+        self._paths = paths
+        self._context = context
+        self._reload = reload
         self._is_unfinished = False
 
     async def run(self) -> None:

@@ -22,10 +22,12 @@ from edgekube.security.join_tokens import InvalidToken, JoinToken
 log = logging.getLogger(__name__)
 
 ADMIN = pki.Subject(name="kubernetes-admin", organizations=("system:masters",))
-HUB, HUB_DOWN = pki.Subject(name="hub"), pki.Subject(name="hub-down")
+HUB = pki.Subject(name="hub")
+HUB_DOWN = pki.Subject(name="hub-down")
 FRONT_PROXY = pki.Subject(name="front-proxy-client")
 CA_BEGIN = datetime.fromtimestamp(EARLIEST_CLOCK, UTC)
-MAX_BEHIND, MAX_AHEAD = timedelta(days=1), timedelta(days=180)
+MAX_BEHIND = timedelta(days=1)
+MAX_AHEAD = timedelta(days=180)
 """How far the clock may be from when the server's data were last written."""
 TOUCH_AFTER = timedelta(days=30)
 
@@ -88,11 +90,18 @@ def renew(options: ServerOptions, paths: ServerPaths, now: datetime) -> bool:
     else:
         _touch_idle_data(paths, now)
     leaves = (
-        ("apiserver", authorities.server, api), ("broker", authorities.broker, broker), ("hub", authorities.broker, HUB),
+        ("apiserver", authorities.server, api),
+        ("broker", authorities.broker, broker),
+        ("hub", authorities.broker, HUB),
         ("hub-down", authorities.broker, HUB_DOWN),
-        ("admin", authorities.client, ADMIN), ("front-proxy-client", authorities.front_proxy, FRONT_PROXY),
-        *(_replica_leaves(options, _authority(tls, "peer-ca", now), broker=authorities.broker) if options.is_replicated else ()),
-    )  # fmt: skip
+        ("admin", authorities.client, ADMIN),
+        ("front-proxy-client", authorities.front_proxy, FRONT_PROXY),
+        *(
+            _replica_leaves(options, _authority(tls, "peer-ca", now), broker=authorities.broker)
+            if options.is_replicated
+            else ()
+        ),
+    )
     made = [_leaf(tls, stem, signer, subject, now=None if doubt else now) for stem, signer, subject in leaves]
     access = kubeconfig.ClientConfig(
         server=f"https://{url_host(options.external)}:{options.external_port}",
@@ -155,13 +164,16 @@ def _data_files(paths: ServerPaths) -> list[Path]:
 def _authorities(tls: Path, now: datetime) -> Authorities:
     """Load the CAs, made at need."""
     return Authorities(
-        server=_authority(tls, "server-ca", now), client=_authority(tls, "client-ca", now),
-        broker=_authority(tls, "broker-ca", now), front_proxy=_authority(tls, "front-proxy-ca", now),
-    )  # fmt: skip
+        server=_authority(tls, "server-ca", now),
+        client=_authority(tls, "client-ca", now),
+        broker=_authority(tls, "broker-ca", now),
+        front_proxy=_authority(tls, "front-proxy-ca", now),
+    )
 
 
 def _authority(tls: Path, stem: str, now: datetime) -> pki.KeyPair:
-    certificate, key = tls / f"{stem}.crt", tls / f"{stem}.key"
+    certificate = tls / f"{stem}.crt"
+    key = tls / f"{stem}.key"
     try:
         return pki.KeyPair.load(certificate, key)
     except FileNotFoundError:
@@ -179,7 +191,8 @@ def _leaf(
 
     `now` None: the time is not known, so how much is left does not matter.
     """
-    certificate, key = tls / f"{stem}.crt", tls / f"{stem}.key"
+    certificate = tls / f"{stem}.crt"
+    key = tls / f"{stem}.key"
     if certificate.exists() and key.exists():
         old = certificate.read_bytes()
         fresh = now is None or pki.not_after(old) - now > pki.LEAF_LIFETIME / 2

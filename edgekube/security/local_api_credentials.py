@@ -7,7 +7,8 @@ from pathlib import Path
 from edgekube.lib import pki
 from edgekube.lib.filesystem.files import write_atomic
 
-BEGIN, END = datetime(1970, 1, 1, tzinfo=UTC), datetime(2200, 1, 1, tzinfo=UTC)
+BEGIN = datetime(1970, 1, 1, tzinfo=UTC)
+END = datetime(2200, 1, 1, tzinfo=UTC)
 
 
 def create_credentials(file: Path) -> None:

@@ -32,7 +32,10 @@ class Revocations(Generic[T]):
     def __init__(
         self, file: Path, resource: Resource[T], *, credential: Callable[[T], str], fields: str = ""
     ) -> None:
-        self._file, self._resource, self._credential, self._fields = file, resource, credential, fields
+        self._file = file
+        self._resource = resource
+        self._credential = credential
+        self._fields = fields
         self._named = file.with_suffix(".next")
         self._present: dict[str, str] = {}
         self._revoked: dict[str, str] = {}
@@ -75,7 +78,8 @@ class Revocations(Generic[T]):
         revoked = {uid: name for uid, name in known.items() if uid not in present and name not in granted}
         if revoked != self._revoked:
             write_atomic(self._file, json.dumps(revoked).encode())
-        self._present, self._revoked = present, revoked
+        self._present = present
+        self._revoked = revoked
 
     def _credentials(self, objects: Iterable[T]) -> dict[str, str]:
         live = (obj for obj in objects if not obj.metadata.deletion_timestamp)

@@ -90,7 +90,8 @@ class SecretsEncryption:
 
     def __init__(self, store: Store, config: Path, *, kept: Path) -> None:
         """`kept`: the state before the last restore, which is erased with the keys of its time."""
-        self._config, self._kept = config, kept
+        self._config = config
+        self._kept = kept
         self._rotating = asyncio.Lock()
         if not config.exists():
             write_atomic(config, configuration_of(new_key()))
@@ -136,7 +137,8 @@ class SecretsEncryption:
 
     async def _use(self, keys: Keys) -> None:
         await asyncio.to_thread(write_erasing, self._config, configuration_of(keys))
-        self._keys, self.store.cipher = keys, ValueCipher(keys)
+        self._keys = keys
+        self.store.cipher = ValueCipher(keys)
 
     async def _erase_kept(self) -> None:
         if self._kept.exists():

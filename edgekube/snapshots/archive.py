@@ -60,7 +60,8 @@ class Snapshots:
     """Serves snapshots of one store to administrators; one at a time."""
 
     def __init__(self, encryption: SecretsEncryption, key: Path) -> None:
-        self._encryption, self._key = encryption, load_key(key)
+        self._encryption = encryption
+        self._key = load_key(key)
         self._root = key.parent
         self._lock = asyncio.Lock()
 

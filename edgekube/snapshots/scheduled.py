@@ -36,7 +36,9 @@ class ScheduledSnapshots:
     """Keeps the newest `retention` of what `take` returns in `folder`."""
 
     def __init__(self, take: Callable[[], Awaitable[bytes]], folder: Path, *, retention: int) -> None:
-        self._take, self._folder, self._retention = take, folder, retention
+        self._take = take
+        self._folder = folder
+        self._retention = retention
 
     async def run(self, schedule: str) -> None:
         """Take snapshots until cancelled; one that was due while the server was off is made up for."""

@@ -70,7 +70,8 @@ class EncryptedStore:
     """A store whose values under `prefixes` (each ends in a slash) are encrypted below it."""
 
     def __init__(self, store: Store, cipher: ValueCipher, prefixes: Sequence[str]) -> None:
-        self._store, self._prefixes = store, tuple(prefixes)
+        self._store = store
+        self._prefixes = tuple(prefixes)
         self.cipher = cipher
         """May be replaced at any time: by one that knows the old keys, too."""
         self.outdated = True
@@ -136,7 +137,9 @@ class EncryptedStore:
         return total
 
     async def _reencrypt(self, prefix: str) -> int:
-        count, after, more = 0, "", True
+        count = 0
+        after = ""
+        more = True
         while more:
             page = await self._store.list(prefix, limit=PAGE_SIZE, after=after)
             for record in page.records:
@@ -147,7 +150,8 @@ class EncryptedStore:
                         await self._store.put(record.key, value, expected=record.revision)
                     except RevisionMismatch:
                         continue  # Somebody wrote it meanwhile.
-            after, more = page.records[-1].key if page.records else "", page.more
+            after = page.records[-1].key if page.records else ""
+            more = page.more
         return count
 
     def _concerns(self, prefix: str) -> bool:

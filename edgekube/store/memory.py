@@ -77,7 +77,8 @@ class MemoryStore:
 
     def apply(self, event: StoreEvent) -> None:
         """Make a change that was decided already, here or in the store of which this is a copy."""
-        record, key = event.record, event.record.key
+        record = event.record
+        key = event.record.key
         previous = self._records.get(key)
         if event.deleted:
             del self._records[key], self._keys[bisect_left(self._keys, key)]

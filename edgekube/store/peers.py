@@ -41,7 +41,8 @@ class PeerConnection:
     """One end of a connection; it works while `run` runs."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self._ids = itertools.count(1)
         self._calls: dict[int, asyncio.Future[_Frame]] = {}
 

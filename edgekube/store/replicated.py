@@ -24,7 +24,8 @@ from edgekube.store.volatile import VolatileKeys, VolatilePrimary, VolatileWrite
 
 LEADER_SECONDS = 8.0
 """How long a call waits for a leader and its answer: longer than a takeover."""
-PING_SECONDS, SILENCE_SECONDS = 1.0, 5.0
+PING_SECONDS = 1.0
+SILENCE_SECONDS = 5.0
 RETRY_SECONDS = 0.05
 
 
@@ -36,7 +37,8 @@ class ReplicatedStore:
     """
 
     def __init__(self, durable: EtcdStore, keys: VolatileKeys) -> None:
-        self.durable, self._keys = durable, keys
+        self.durable = durable
+        self._keys = keys
         self.changed = Signal()
         self._memory = MemoryStore()
         self._leader: VolatilePrimary | PeerConnection | None = None

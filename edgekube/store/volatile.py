@@ -54,7 +54,9 @@ class VolatilePrimary:
     """Orders the writes of one term in `memory`; everything raises StoreUnavailable when the term may be over."""
 
     def __init__(self, memory: MemoryStore, durable: EtcdStore, *, term: Term) -> None:
-        self._memory, self._durable, self.term = memory, durable, term
+        self._memory = memory
+        self._durable = durable
+        self.term = term
         self._followers: dict[str, PeerConnection] = {}
         self._stored: set[str] = set()
         """Keys that etcd may have."""
@@ -97,7 +99,8 @@ class VolatilePrimary:
 
     async def write(self, write: VolatileWrite) -> WriteAnswer:
         """Write if the key's revision is the expected one."""
-        key, value = write.key, write.value
+        key = write.key
+        value = write.value
         async with self._turns.setdefault(key, asyncio.Lock()):
             self.check()
             current = await self._memory.get(key)

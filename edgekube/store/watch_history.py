@@ -39,7 +39,8 @@ class WatchHistory:
     def __init__(self, revision: int, *, changes: int = MAX_EVENTS, size: int = MAX_BYTES) -> None:
         self.revision = revision
         self.compacted_revision = revision
-        self._limit, self._size = changes, size
+        self._limit = changes
+        self._size = size
         self._history: deque[StoreEvent] = deque()
         self._bytes = 0
         self._watchers: dict[str, set[_Watcher]] = {}

@@ -50,9 +50,14 @@ class MemoryPodNetwork:
         return self._pods[uid]
 
     async def attach(
-        self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
+        self,
+        uid: str,
+        hostname: str,
+        *,
+        sysctls: Mapping[str, str],
+        bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
-    ) -> Attachment:  # fmt: skip
+    ) -> Attachment:
         """Give the pod an address."""
         del hostname
         await self.reserve(uid)
@@ -181,7 +186,8 @@ class MemoryServiceRules:
 
         KeyError: there is no such frontend. TimeoutError: the packets are dropped.
         """
-        rule, address = self.rules[frontend], ip_address(client)
+        rule = self.rules[frontend]
+        address = ip_address(client)
         if rule.watched:
             self._connecting(frontend)
         if rule.source_ranges and not any(address in ip_network(cidr) for cidr in rule.source_ranges):

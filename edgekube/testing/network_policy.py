@@ -19,7 +19,8 @@ class MemoryPolicyRules:
     async def replace(self, desired: DesiredPolicies) -> None:
         """Make `desired` all there is."""
         self._check(desired)
-        self.desired, self._intact = desired, True
+        self.desired = desired
+        self._intact = True
         self.transactions += 1
 
     async def change(self, desired: DesiredPolicies) -> None:
@@ -38,7 +39,8 @@ class MemoryPolicyRules:
 
     def flush(self) -> None:
         """Do as another program that flushes all rules."""
-        self.desired, self._intact = DesiredPolicies(), False
+        self.desired = DesiredPolicies()
+        self._intact = False
 
     def close(self) -> None:
         """Nothing to let go."""

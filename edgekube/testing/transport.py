@@ -96,7 +96,8 @@ class MemoryTransport:
     """A Transport over a MemoryBroker."""
 
     def __init__(self, broker: MemoryBroker, *, client_id: str, will: Message | None = None) -> None:
-        self.client_id, self.will = client_id, will
+        self.client_id = client_id
+        self.will = will
         self._broker = broker
         self._filters: list[tuple[str, Callable[[Message], None]]] = []
         self._state_handlers: list[Callable[[ConnectionState], None]] = []

@@ -91,7 +91,8 @@ STDIN, STDOUT, STDERR, ERROR, RESIZE = range(5)
 NODE_LOGS = "nodelogs"
 NODE_CHECKS = "nodechecks"
 NODE_CONFIG = "nodeconfig"
-NODE_OBJECTS, RESTART = "nodeobjects", "restart"
+NODE_OBJECTS = "nodeobjects"
+RESTART = "restart"
 """Kinds of streams that only the board's local API may open."""
 
 

@@ -51,11 +51,13 @@ class BrokerWatch:
 
 
 async def _compare(own: Address, others: Sequence[Address]) -> Address:
-    now, pause = asyncio.get_running_loop().time, PATIENCE_SECONDS
+    now = asyncio.get_running_loop().time
+    pause = PATIENCE_SECONDS
     while True:
         await asyncio.sleep(pause)
         pause *= 2
-        began, own_answer = now(), asyncio.create_task(_knock(own))
+        began = now()
+        own_answer = asyncio.create_task(_knock(own))
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(KNOCK_SECONDS):

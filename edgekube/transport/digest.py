@@ -9,7 +9,8 @@ import zlib
 from collections.abc import Mapping
 from hashlib import blake2b
 
-BUCKETS, CHECKSUM_BYTES = 256, 6
+BUCKETS = 256
+CHECKSUM_BYTES = 6
 MAX_NAMED = 200
 """Up to so many such objects are named one by one: no more bytes, and only what differs comes back."""
 OWN_MARK = "@"
@@ -29,7 +30,8 @@ def checksum_of(key: str, version: str) -> int:
 
 def shorten(digest: Mapping[str, str]) -> tuple[dict[str, str], bytes]:
     """Return the objects to name, and the checksums of the others."""
-    named, sums = {}, [0] * BUCKETS
+    named = {}
+    sums = [0] * BUCKETS
     for key, version in digest.items():
         if (bucket := bucket_of(key)) is None:
             named[key] = version

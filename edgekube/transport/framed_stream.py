@@ -64,9 +64,12 @@ class FramedStream:
 
     def __init__(self, topic: str, send: Send, on_finished: Callable[[], None]) -> None:
         self.accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._topic, self._send, self._on_finished = topic, send, on_finished
+        self._topic = topic
+        self._send = send
+        self._on_finished = on_finished
         self._out = self._in = 0
-        self._credit, self._uncredited = WINDOW_BYTES, 0
+        self._credit = WINDOW_BYTES
+        self._uncredited = 0
         self._inbox: deque[tuple[int, bytes]] = deque()
         self._inbox_bytes = 0
         """What the inbox's frames cost."""
@@ -107,7 +110,8 @@ class FramedStream:
         self._inbox_bytes -= cost
         self._uncredited += cost
         if self._uncredited >= WINDOW_BYTES // 2 and self._end_reason is None:
-            owed, self._uncredited = self._uncredited, 0
+            owed = self._uncredited
+            self._uncredited = 0
             await self.send_frame(FrameType.CREDIT, owed)
         return channel, data
 

@@ -32,7 +32,7 @@ from edgekube.transport.base import (
     Message,
     QoS,
     TransportError,
-)  # fmt: skip
+)
 from edgekube.transport.broker_watch import Address, BrokerWatch
 from edgekube.transport.delivery import MessageDelivery
 from edgekube.transport.mqtt_client import MAX_PACKET_BYTES, MqttClient
@@ -51,7 +51,8 @@ NO_DELAY = (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 TIMEOUT_SECONDS = 10.0
 STABLE_SECONDS = 30.0
 """Seconds a connection must last for the back-off to start afresh."""
-METERED_KEEP_ALIVE_SECONDS, METERED_SILENCE_SECONDS = 74, 110
+METERED_KEEP_ALIVE_SECONDS = 74
+METERED_SILENCE_SECONDS = 110
 """The broker misses such a client after one and a half of the first: within two minutes."""
 DEFAULT_PORTS = {"mqtts": 8883, "mqtt": 1883}
 
@@ -175,7 +176,8 @@ class MqttTransport:
             made: set[str] = set()
             await self._subscribe(client, made)
             _raise_if_cancelled()
-            self._client, self.last_error = client, ""
+            self._client = client
+            self.last_error = ""
             self._notify_state(ConnectionState.CONNECTED)
             keeper = asyncio.create_task(self._subscribe_new_filters(client, made), name="mqtt-filters")
             try:
@@ -227,14 +229,23 @@ class MqttTransport:
         keep_alive = METERED_KEEP_ALIVE_SECONDS if self._is_metered else self.keep_alive_seconds
         silence = METERED_SILENCE_SECONDS if self._is_metered else self._options.silence_seconds
         client = MqttClient(
-            host, port, identifier=self._options.client_id, protocol=aiomqtt.ProtocolVersion(MQTTv5),
-            clean_start=MQTT_CLEAN_START_FIRST_ONLY, properties=properties, keepalive=keep_alive,
-            username=self._options.username or None, password=self._options.password or None,
+            host,
+            port,
+            identifier=self._options.client_id,
+            protocol=aiomqtt.ProtocolVersion(MQTTv5),
+            clean_start=MQTT_CLEAN_START_FIRST_ONLY,
+            properties=properties,
+            keepalive=keep_alive,
+            username=self._options.username or None,
+            password=self._options.password or None,
             will=aiomqtt.Will(will.topic, will.payload, 1, will.retain) if will else None,
-            tls_context=self._tls() if scheme == "mqtts" else None, timeout=TIMEOUT_SECONDS, queue_type=Inbox,
-            max_inflight_messages=MAX_IN_FLIGHT, max_concurrent_outgoing_calls=MAX_PENDING_PUBLISHES,
+            tls_context=self._tls() if scheme == "mqtts" else None,
+            timeout=TIMEOUT_SECONDS,
+            queue_type=Inbox,
+            max_inflight_messages=MAX_IN_FLIGHT,
+            max_concurrent_outgoing_calls=MAX_PENDING_PUBLISHES,
             socket_options=(NO_DELAY, *tcp_keepalive.socket_options(silence)),
-        )  # fmt: skip
+        )
         client.pending_calls_threshold = MAX_PENDING_PUBLISHES
         return client
 
@@ -278,7 +289,8 @@ class MqttTransport:
 
     def _dispatch(self, incoming: aiomqtt.Message) -> None:
         self._watch.note_heard()
-        topic, payload = incoming.topic.value, incoming.payload
+        topic = incoming.topic.value
+        payload = incoming.payload
         message = Message(topic, payload if isinstance(payload, bytes) else b"", retain=incoming.retain)
         for topic_filter, handlers in tuple(self._filters.items()):
             if matches(topic_filter, topic):

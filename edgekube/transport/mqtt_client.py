@@ -24,8 +24,10 @@ More than our broker takes from anybody (`max_packet_size`).
 
 mosquitto 2.0.11 counts a message that it drops for its size as in flight for ever: after a hundred we would hear nothing.
 """
-_MAX_CONTROL_BYTES, _MAX_UNSENT_PACKETS = 4096, 20_000
-_QOS_BITS, _EXACTLY_ONCE = 0b110, 0b100
+_MAX_CONTROL_BYTES = 4096
+_MAX_UNSENT_PACKETS = 20_000
+_QOS_BITS = 0b110
+_EXACTLY_ONCE = 0b100
 READ_SECONDS = 0.005
 """CPU time for which messages are read in one turn."""
 _CORKED_PACKETS = 3
@@ -36,7 +38,8 @@ class _PropertylessClient(PahoClient):
     """Reads what has arrived, and drops the properties of messages unread; nothing here uses them."""
 
     def loop_read(self, max_packets: int = 1) -> MQTTErrorCode:  # noqa: ARG002 - paho ignores it, too
-        until, result = time.thread_time() + READ_SECONDS, MQTTErrorCode.MQTT_ERR_SUCCESS
+        until = time.thread_time() + READ_SECONDS
+        result = MQTTErrorCode.MQTT_ERR_SUCCESS
         while (
             result == MQTTErrorCode.MQTT_ERR_SUCCESS and self._sock is not None and time.thread_time() < until
         ):

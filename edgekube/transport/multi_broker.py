@@ -41,7 +41,9 @@ class MultiBrokerTransport:
         is_entitled: Callable[[], bool] = lambda: True,
     ) -> None:
         self.routes = {} if routes is None else routes
-        self._connect, self._topics, self._is_entitled = connect, topics, is_entitled
+        self._connect = connect
+        self._topics = topics
+        self._is_entitled = is_entitled
         self._wanted: dict[str, bool] = {}
         self._changed = Signal()
         self._links: dict[str, tuple[Transport, asyncio.Task[None]]] = {}
@@ -71,11 +73,13 @@ class MultiBrokerTransport:
                     before = self._wanted
                     await self._changed.until_changed(lambda: self._wanted, before)
             finally:
-                self._links, self._connected = {}, {}
+                self._links = {}
+                self._connected = {}
 
     async def publish(self, message: Message, *, qos: QoS = QoS.AT_LEAST_ONCE) -> None:
         """Send; returns when the first broker has it, so that a dead one holds up nothing. Raises Disconnected."""
-        route, links = self.routes.get(node_of(message.topic)), list(self._connected.values())
+        route = self.routes.get(node_of(message.topic))
+        links = list(self._connected.values())
         # A new stream is opened everywhere: the node may have moved since the last one.
         if route and route.broker in self._connected and _folder(message) in route.folders:
             links = [self._connected[route.broker]]

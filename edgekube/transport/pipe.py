@@ -16,7 +16,8 @@ class PipeTransport:
     """A Transport for streams, without a broker; it connects once only."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self._filters: list[tuple[str, Callable[[Message], None]]] = []
         self._state_handlers: list[Callable[[ConnectionState], None]] = []
 

@@ -95,12 +95,14 @@ class SequenceReceiver:
             while len(self._former) > MAX_FORMER_EPOCHS:
                 del self._former[next(iter(self._former))]
         self._former.pop(envelope.epoch, None)
-        self.epoch, self.seq = envelope.epoch, envelope.seq
+        self.epoch = envelope.epoch
+        self.seq = envelope.seq
         return ReceiveResult.NEW_EPOCH
 
     def reset(self) -> None:
         """Take whatever comes next as the start: a resync is under way."""
-        self.epoch, self.seq = "", 0
+        self.epoch = ""
+        self.seq = 0
         self._former.clear()
 
 

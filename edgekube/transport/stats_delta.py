@@ -13,7 +13,9 @@ import msgspec
 from edgekube.lib.formats.decoding import MalformedData, decode_msgpack, inflate
 from edgekube.transport.wire import StatsDelta
 
-MAX_VALUES, MAX_VALUE_BYTES, MAX_SUMMARY_BYTES = 8192, 40, 256 << 10
+MAX_VALUES = 8192
+MAX_VALUE_BYTES = 40
+MAX_SUMMARY_BYTES = 256 << 10
 """Larger summaries travel whole: a small message must not cost the hub much."""
 _VALUE = re.compile(rb'":(-?\d[\d.e+-]{0,30}|"\d{4}-\d\d-\d\dT[\d:.]{8,18}Z")')
 _INTEGER = re.compile(rb"0|-?[1-9]\d{0,17}")
@@ -21,7 +23,8 @@ _INTEGER = re.compile(rb"0|-?[1-9]\d{0,17}")
 
 def encode_delta(before: bytes, summary: bytes) -> StatsDelta | None:
     """Return what makes `summary` of `before`; None when they differ in more than numbers and times."""
-    old, new = _VALUE.split(before, MAX_VALUES), _VALUE.split(summary, MAX_VALUES)
+    old = _VALUE.split(before, MAX_VALUES)
+    new = _VALUE.split(summary, MAX_VALUES)
     if len(before) > MAX_SUMMARY_BYTES or old[::2] != new[::2]:
         return None
     changes = [

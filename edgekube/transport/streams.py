@@ -18,7 +18,7 @@ from edgekube.transport.base import (
     StreamHandler,
     StreamRequest,
     Transport,
-)  # fmt: skip
+)
 from edgekube.transport.framed_stream import Frame, FramedStream, FrameType, decode_frame, encode_reset
 from edgekube.transport.topics import Topics, node_of, stream_of
 
@@ -29,7 +29,8 @@ HANDLER_GRACE_SECONDS = 5.0
 """Seconds a handler has to return after the other side ended the stream; then it is cancelled."""
 MAX_RESETS = 256
 """Unknown streams whose peers are being told at once; others are told at their next frame."""
-MAX_STREAMS, MAX_NAMESPACE_STREAMS = 256, 192
+MAX_STREAMS = 256
+MAX_NAMESPACE_STREAMS = 192
 """Streams a node serves at once, and to the pods of one namespace."""
 
 
@@ -98,9 +99,14 @@ class NodeStreamGateway(_StreamMultiplexer):
     """The master's side: a StreamGateway. `present` tells whether a node has a connection."""
 
     def __init__(
-        self, transport: Transport, topics: Topics, *, is_connected: Callable[[str], bool] | None = None,
-        open_timeout: float = OPEN_TIMEOUT_SECONDS, prefix: str = "",
-    ) -> None:  # fmt: skip
+        self,
+        transport: Transport,
+        topics: Topics,
+        *,
+        is_connected: Callable[[str], bool] | None = None,
+        open_timeout: float = OPEN_TIMEOUT_SECONDS,
+        prefix: str = "",
+    ) -> None:
         super().__init__(transport)
         self._topics = topics
         self._is_connected = is_connected or (lambda _node: True)
@@ -144,7 +150,9 @@ class NodeStreamGateway(_StreamMultiplexer):
         self._abort_streams("the node went away", node=node)
 
     def _handle_message(self, message: Message) -> None:
-        node, stream, frame = node_of(message.topic), stream_of(message.topic), decode_frame(message)
+        node = node_of(message.topic)
+        stream = stream_of(message.topic)
+        frame = decode_frame(message)
         line = self._streams.get((node, stream))
         if frame is None:
             return
@@ -160,7 +168,9 @@ class StreamServer(_StreamMultiplexer):
     def __init__(self, transport: Transport, topics: Topics, node: str, handler: StreamHandler) -> None:
         super().__init__(transport)
         self._namespaces: dict[FramedStream, str] = {}
-        self._topics, self._node, self._handler = topics, node, handler
+        self._topics = topics
+        self._node = node
+        self._handler = handler
         transport.subscribe(topics.stream_to_node(node, "+"), self._handle_message)
         transport.subscribe(
             topics.hub_will,
@@ -168,7 +178,8 @@ class StreamServer(_StreamMultiplexer):
         )
 
     def _handle_message(self, message: Message) -> None:
-        stream, frame = stream_of(message.topic), decode_frame(message)
+        stream = stream_of(message.topic)
+        frame = decode_frame(message)
         line = self._streams.get((self._node, stream))
         topic = self._topics.stream_from_node(self._node, stream)
         if frame is None:

@@ -52,7 +52,8 @@ def stream_of(topic: str) -> str:
 
 def matches(topic_filter: str, topic: str) -> bool:
     """Tell whether `topic_filter`, which may hold `+` and a last `#`, covers `topic`."""
-    wanted, levels = topic_filter.split("/"), topic.split("/")
+    wanted = topic_filter.split("/")
+    levels = topic.split("/")
     if topic.startswith("$") and wanted[0] in {"+", "#"}:
         return False
     for number, part in enumerate(wanted):

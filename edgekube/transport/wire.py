@@ -12,7 +12,8 @@ from typing import Annotated
 import msgspec
 
 VERSION = 1
-MAX_USED_SERVICES, MAX_BUNDLED = 1024, 64
+MAX_USED_SERVICES = 1024
+MAX_BUNDLED = 64
 _Label = Annotated[str, msgspec.Meta(max_length=63)]
 
 

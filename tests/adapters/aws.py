@@ -7,12 +7,14 @@ from moto.moto_api._internal.models import moto_api_backend
 from moto.server import ThreadedMotoServer
 from werkzeug import Response
 
-REGION, ZONE = "eu-west-1", "eu-west-1b"
+REGION = "eu-west-1"
+ZONE = "eu-west-1b"
 
 
 class Aws:
     def __init__(self, port, folder):
-        self.endpoint, self.credentials = f"http://127.0.0.1:{port}", folder / "aws.json"
+        self.endpoint = f"http://127.0.0.1:{port}"
+        self.credentials = folder / "aws.json"
         self.credentials.write_text('{"key": "AKIATEST", "secret": "test"}')
         self.url = f"libcloud://ec2?region={REGION}&credentials={self.credentials}&endpoint={self.endpoint}"
         session = boto3.Session("AKIATEST", "test", region_name=REGION)
@@ -25,9 +27,14 @@ class Aws:
 
     def launch(self, name, address):
         return self.ec2.run_instances(
-            ImageId="ami-12c6146b", MinCount=1, MaxCount=1, InstanceType="t4g.small", SubnetId=self._subnet, PrivateIpAddress=address,
+            ImageId="ami-12c6146b",
+            MinCount=1,
+            MaxCount=1,
+            InstanceType="t4g.small",
+            SubnetId=self._subnet,
+            PrivateIpAddress=address,
             TagSpecifications=[{"ResourceType": "instance", "Tags": [{"Key": "Name", "Value": name}]}],
-        )["Instances"][0]  # fmt: skip
+        )["Instances"][0]
 
     def balancers(self):
         return self.elb.describe_load_balancers()["LoadBalancerDescriptions"]

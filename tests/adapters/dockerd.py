@@ -17,10 +17,23 @@ def command(root: Path, cgroup: str) -> list[str]:
     (root / "daemon.json").write_text(f'{{"deprecated-key-path": "{root}/key.json"}}' if _is_20() else "{}")
     private = 'for d in /run/containerd /run/docker /opt/containerd; do mkdir -p $d; mountpoint -q $d || mount -t tmpfs test $d; done; exec "$@"'
     return [
-        "env", f"PATH={PROGRAMS}/sbin:{PROGRAMS}/bin:{os.environ['PATH']}", "sh", "-ec", private, "-",
-        "dockerd", f"--config-file={root}/daemon.json", f"--data-root={root}/docker", "--pidfile=", f"--host=unix://{root}/docker.sock",
-        "--iptables=false", "--bridge=none", "--live-restore", "--exec-opt=native.cgroupdriver=cgroupfs", f"--cgroup-parent={cgroup}",
-    ]  # fmt: skip
+        "env",
+        f"PATH={PROGRAMS}/sbin:{PROGRAMS}/bin:{os.environ['PATH']}",
+        "sh",
+        "-ec",
+        private,
+        "-",
+        "dockerd",
+        f"--config-file={root}/daemon.json",
+        f"--data-root={root}/docker",
+        "--pidfile=",
+        f"--host=unix://{root}/docker.sock",
+        "--iptables=false",
+        "--bridge=none",
+        "--live-restore",
+        "--exec-opt=native.cgroupdriver=cgroupfs",
+        f"--cgroup-parent={cgroup}",
+    ]
 
 
 def _is_20() -> bool:

@@ -88,7 +88,8 @@ async def test_capabilities_are_dropped_and_added(world: World, added):
 
 
 async def test_an_image_is_pulled_by_tag_and_by_digest(world: World, machine, tmp_path):
-    name, images = "127.0.0.1:5000/pulled:1", world.runtime.images
+    name = "127.0.0.1:5000/pulled:1"
+    images = world.runtime.images
     (tmp_path / "registry.yml").write_text(
         "{version: 0.1, storage: {inmemory: {}}, http: {addr: '127.0.0.1:5000'}}"
     )

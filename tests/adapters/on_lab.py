@@ -63,10 +63,8 @@ def tools(tmp_path):
     (tmp_path / "aws.json").write_text('{"key": "AKIATEST", "secret": "test"}')
     cloud = f"libcloud://ec2?region={REGION}&credentials={tmp_path}/aws.json&endpoint=http://127.0.0.1:{PORT}"
     with tempfile.TemporaryDirectory() as root:
-        daemon, runtime = (
-            shlex.join(dockerd.command(Path(root), "/")),
-            f"docker://{root}/docker.sock?data-root={root}",
-        )
+        daemon = shlex.join(dockerd.command(Path(root), "/"))
+        runtime = f"docker://{root}/docker.sock?data-root={root}"
         programs = {
             "master": ("sh", "-c", f"exec \"$@\" --cloud '{cloud}'", "-", *PROGRAM),
             "node1": (

@@ -31,7 +31,8 @@ async def test_only_a_machine_that_was_in_this_cloud_is_ever_gone(aws):
     def look(node, url=aws.url):
         return open_cloud(url).instances.instance(node)
 
-    machine, node = aws.launch("vm", "10.50.0.7"), CloudNode(name="vm", addresses=("10.50.0.7",))
+    machine = aws.launch("vm", "10.50.0.7")
+    node = CloudNode(name="vm", addresses=("10.50.0.7",))
     identity = f"libcloud://ec2/{REGION}/{machine['InstanceId']}"
     assert await look(node) == InstanceMetadata(
         zone=ZONE,
@@ -57,10 +58,19 @@ async def test_a_load_balancer_follows_its_service_across_restarts(aws):
         (found,) = aws.balancers()
         (group,) = aws.ec2.describe_security_groups(GroupIds=found["SecurityGroups"])["SecurityGroups"]
         return (
-            found["DNSName"], [each["InstanceId"] for each in found["Instances"]], found["HealthCheck"]["Target"],
-            [(each["Listener"]["LoadBalancerPort"], each["Listener"]["InstancePort"]) for each in found["ListenerDescriptions"]],
-            [(rule["FromPort"], each["CidrIp"]) for rule in group["IpPermissions"] for each in rule["IpRanges"]],
-        )  # fmt: skip
+            found["DNSName"],
+            [each["InstanceId"] for each in found["Instances"]],
+            found["HealthCheck"]["Target"],
+            [
+                (each["Listener"]["LoadBalancerPort"], each["Listener"]["InstancePort"])
+                for each in found["ListenerDescriptions"]
+            ],
+            [
+                (rule["FromPort"], each["CidrIp"])
+                for rule in group["IpPermissions"]
+                for each in rule["IpRanges"]
+            ],
+        )
 
     board = CloudNode(name="shop", addresses=("192.168.1.7",))
     for port, ranges in ((80, ()), (81, ("203.0.113.0/24",))):

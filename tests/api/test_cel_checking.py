@@ -17,12 +17,23 @@ def text(form):
 
 
 SCHEMA = of(
-    i=INTEGER, s=STRING, n=NUMBER, b=BOOLEAN, bytes=text("byte"), long=text("duration"), day=text("date"),
-    time=text("date-time"), list={"type": "array", "items": INTEGER}, map={"type": "object", "additionalProperties": INTEGER},
-    objs={"type": "array", "items": of(k=STRING, v=STRING, v2=STRING)}, one=of(f=STRING, **{"if": STRING, "a-b": STRING}),
-    either={"x-kubernetes-int-or-string": True}, pod={"type": "object", "x-kubernetes-embedded-resource": True},
-    free={"type": "object", "x-kubernetes-preserve-unknown-fields": True}, null={"type": "integer", "nullable": True},
-)  # fmt: skip
+    i=INTEGER,
+    s=STRING,
+    n=NUMBER,
+    b=BOOLEAN,
+    bytes=text("byte"),
+    long=text("duration"),
+    day=text("date"),
+    time=text("date-time"),
+    list={"type": "array", "items": INTEGER},
+    map={"type": "object", "additionalProperties": INTEGER},
+    objs={"type": "array", "items": of(k=STRING, v=STRING, v2=STRING)},
+    one=of(f=STRING, **{"if": STRING, "a-b": STRING}),
+    either={"x-kubernetes-int-or-string": True},
+    pod={"type": "object", "x-kubernetes-embedded-resource": True},
+    free={"type": "object", "x-kubernetes-preserve-unknown-fields": True},
+    null={"type": "integer", "nullable": True},
+)
 SCOPE = {"self": type_of_schema(SCHEMA, "self", root=True)}
 
 RIGHT = """
@@ -54,7 +65,7 @@ self.one != null && self.time != null && [self.s, 'a', self.i > 1 ? 'b' : 'c'].e
 !(has(self.one.f) && self.one.f in ['HTTP', "TLS"]) || -self.i < 0 && !!self.b // a comment
 quantity('10Mi').isLessThan(quantity('1Gi')) && url('https://a/b').getHost() == 'a' && ip('::1').family() == 6
 cel.bind(x, self.i, x > 1) && self.?s.optMap(y, y.size()).orValue(0) == 0
-"""  # fmt: skip
+"""
 RULES = [rule for rule in RIGHT.replace("\nl2", "\x00l2").strip().split("\n") if rule]
 
 
@@ -64,21 +75,44 @@ def test_nothing_is_said_against_what_is_right(rule):
     assert (kind.name, mistakes) == ("bool", "")
 
 
-@pytest.mark.parametrize(("rule", "column", "why"), [
-    ("self.x", 5, "undefined field 'x'"), ("has(self.one.z)", 4, "undefined field 'z'"),
-    ("self.i == 's'", 8, "found no matching overload for '_==_' applied to '(int, string)'"),
-    ("self.n == 1", 8, "found no matching overload for '_==_' applied to '(double, int)'"),
-    ("self.i == null", 8, "found no matching overload for '_==_' applied to '(int, null)'"),
-    ("self.one['f'] == 'a'", 9, "found no matching overload for '_[_]' applied to '(self.one, string)'"),
-    ("self.one == {'f': 'a'}", 10, "found no matching overload for '_==_' applied to '(self.one, map(string, string))'"),
-    ("self.objs.all(o, o.w == '')", 19, "undefined field 'w'"), ("self.i.f", 7, "type 'int' does not support field selection"),
-    ("has(self.metadata.namespace)", 4, "undefined field 'namespace'"), ("has(self.pod.spec)", 4, "undefined field 'spec'"),
-    ("self.free.x == 1", 10, "undefined field 'x'"), ("self.list == ['a']", 11, "found no matching overload for '_==_' applied to '(list(int), list(string))'"),
-    ("self.i.startsWith('a')", 18, "found no matching overload for 'startsWith' applied to 'int.(string)'"),
-    ("self.s + 1 == 'a1'", 8, "found no matching overload for '_+_' applied to '(string, int)'"),
-    ("self.i.all(x, true)", 5, "expression of type 'int' cannot be range of a comprehension (must be list, map, or dynamic)"),
-    ("other == 1", 1, "undeclared reference to 'other' (in container '')"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("rule", "column", "why"),
+    [
+        ("self.x", 5, "undefined field 'x'"),
+        ("has(self.one.z)", 4, "undefined field 'z'"),
+        ("self.i == 's'", 8, "found no matching overload for '_==_' applied to '(int, string)'"),
+        ("self.n == 1", 8, "found no matching overload for '_==_' applied to '(double, int)'"),
+        ("self.i == null", 8, "found no matching overload for '_==_' applied to '(int, null)'"),
+        ("self.one['f'] == 'a'", 9, "found no matching overload for '_[_]' applied to '(self.one, string)'"),
+        (
+            "self.one == {'f': 'a'}",
+            10,
+            "found no matching overload for '_==_' applied to '(self.one, map(string, string))'",
+        ),
+        ("self.objs.all(o, o.w == '')", 19, "undefined field 'w'"),
+        ("self.i.f", 7, "type 'int' does not support field selection"),
+        ("has(self.metadata.namespace)", 4, "undefined field 'namespace'"),
+        ("has(self.pod.spec)", 4, "undefined field 'spec'"),
+        ("self.free.x == 1", 10, "undefined field 'x'"),
+        (
+            "self.list == ['a']",
+            11,
+            "found no matching overload for '_==_' applied to '(list(int), list(string))'",
+        ),
+        (
+            "self.i.startsWith('a')",
+            18,
+            "found no matching overload for 'startsWith' applied to 'int.(string)'",
+        ),
+        ("self.s + 1 == 'a1'", 8, "found no matching overload for '_+_' applied to '(string, int)'"),
+        (
+            "self.i.all(x, true)",
+            5,
+            "expression of type 'int' cannot be range of a comprehension (must be list, map, or dynamic)",
+        ),
+        ("other == 1", 1, "undeclared reference to 'other' (in container '')"),
+    ],
+)
 def test_mistakes_are_told_as_kubernetes_tells_them(rule, column, why):
     _, mistakes = check(rule, SCOPE)
     assert mistakes == f"ERROR: <input>:1:{column}: {why}\n | {rule}\n | {'.' * (column - 1)}^"

@@ -14,22 +14,25 @@ def at(text, zone="UTC"):
     return datetime.fromisoformat(text).replace(tzinfo=ZoneInfo(zone)).timestamp()
 
 
-@pytest.mark.parametrize(("schedule", "zone", "after", "then"), [
-    ("0/15 * * * *", "UTC", "2026-07-09T14:59:59", "2026-07-09T15:00"),
-    ("20-35/15 * * * *", "UTC", "2026-07-09T14:45", "2026-07-09T15:20"),
-    ("@hourly", "UTC", "2026-07-09T14:00", "2026-07-09T15:00"),
-    ("@every 1h30m", "UTC", "2026-07-09T14:00", "2026-07-09T15:30"),
-    ("0 0 29 2 ?", "UTC", "2026-07-09T14:00", "2028-02-29T00:00"),
-    ("0 0 13 * fri", "UTC", "2026-07-09T14:00", "2026-07-10T00:00"),
-    ("0 0 */13 * fri", "UTC", "2026-07-11T14:00", "2026-07-14T00:00"),
-    ("0 0 * * MON-WED", "UTC", "2026-11-26T00:00", "2026-11-30T00:00"),
-    ("30 3 1 jan,JUL *", "UTC", "2026-01-01T03:30", "2026-07-01T03:30"),
-    ("0 6 * * *", "Asia/Kolkata", "2026-07-09T14:00", "2026-07-10T06:00"),
-    # The clocks leap from 02:00 to 03:00 on 29 March 2026: half past two does not come.
-    ("30 2 * * *", "Europe/Berlin", "2026-03-28T03:00", "2026-03-30T02:30"),
-    ("TZ=Europe/Berlin 0 9 * * *", "Europe/Berlin", "2026-07-09T10:00", "2026-07-10T09:00"),
-    ("0 0 * * *", "America/Havana", "2026-03-07T12:00", "2026-03-09T00:00"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("schedule", "zone", "after", "then"),
+    [
+        ("0/15 * * * *", "UTC", "2026-07-09T14:59:59", "2026-07-09T15:00"),
+        ("20-35/15 * * * *", "UTC", "2026-07-09T14:45", "2026-07-09T15:20"),
+        ("@hourly", "UTC", "2026-07-09T14:00", "2026-07-09T15:00"),
+        ("@every 1h30m", "UTC", "2026-07-09T14:00", "2026-07-09T15:30"),
+        ("0 0 29 2 ?", "UTC", "2026-07-09T14:00", "2028-02-29T00:00"),
+        ("0 0 13 * fri", "UTC", "2026-07-09T14:00", "2026-07-10T00:00"),
+        ("0 0 */13 * fri", "UTC", "2026-07-11T14:00", "2026-07-14T00:00"),
+        ("0 0 * * MON-WED", "UTC", "2026-11-26T00:00", "2026-11-30T00:00"),
+        ("30 3 1 jan,JUL *", "UTC", "2026-01-01T03:30", "2026-07-01T03:30"),
+        ("0 6 * * *", "Asia/Kolkata", "2026-07-09T14:00", "2026-07-10T06:00"),
+        # The clocks leap from 02:00 to 03:00 on 29 March 2026: half past two does not come.
+        ("30 2 * * *", "Europe/Berlin", "2026-03-28T03:00", "2026-03-30T02:30"),
+        ("TZ=Europe/Berlin 0 9 * * *", "Europe/Berlin", "2026-07-09T10:00", "2026-07-10T09:00"),
+        ("0 0 * * *", "America/Havana", "2026-03-07T12:00", "2026-03-09T00:00"),
+    ],
+)
 def test_the_next_time(schedule, zone, after, then):
     found = parse(schedule, zone).next(at(after, zone))
     assert datetime.fromtimestamp(found, UTC) == datetime.fromtimestamp(at(then, zone), UTC)
@@ -46,11 +49,31 @@ def test_a_day_that_never_comes():
     assert parse("0 0 30 2 *").latest(0.0, 1e9) is None
 
 
-@pytest.mark.parametrize("text", [
-    "", "* * * *", "* * * * * *", "60 * * * *", "* 24 * * *", "* * 0 * *", "* * * 13 *", "* * * * 7", "5-1 * * * *",
-    "*/0 * * * *", "a * * * *", "1,,2 * * * *", "@often", "@every", "@every 5", "@every x1h", "- * * * *", "+1 * * * *", "1 * * ٣ *",
-    pytest.param(f"@every {'9' * 400}s", id="endless digits"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "* * * *",
+        "* * * * * *",
+        "60 * * * *",
+        "* 24 * * *",
+        "* * 0 * *",
+        "* * * 13 *",
+        "* * * * 7",
+        "5-1 * * * *",
+        "*/0 * * * *",
+        "a * * * *",
+        "1,,2 * * * *",
+        "@often",
+        "@every",
+        "@every 5",
+        "@every x1h",
+        "- * * * *",
+        "+1 * * * *",
+        "1 * * ٣ *",
+        pytest.param(f"@every {'9' * 400}s", id="endless digits"),
+    ],
+)
 def test_what_is_no_schedule(text):
     with pytest.raises(CronError):
         parse(text)
@@ -76,13 +99,19 @@ def field(low, high):
     hours=st.integers(1, 60),
 )
 def test_next_and_latest_are_what_looking_at_every_minute_finds(words, zone, start, hours):
-    schedule, end = parse(" ".join(words), zone), start + hours * 3600
+    schedule = parse(" ".join(words), zone)
+    end = start + hours * 3600
     minutes = range((start // 60 + 1) * 60, end + 1, 60)
 
     def runs(instant):
         local = datetime.fromtimestamp(instant, ZoneInfo(zone))
         fields = schedule.fields
-        return local.minute in fields.minutes and local.hour in fields.hours and local.month in fields.months and fields.on_day(local)  # fmt: skip
+        return (
+            local.minute in fields.minutes
+            and local.hour in fields.hours
+            and local.month in fields.months
+            and fields.on_day(local)
+        )
 
     expected = [float(instant) for instant in minutes if runs(instant)]
     found = schedule.next(start)

@@ -107,8 +107,12 @@ def test_a_deployment_of_few_words():
     assert [p["protocol"] for p in web["ports"]] == ["TCP", "UDP"]
     assert web["livenessProbe"] == {
         "httpGet": {"port": "http", "path": "/", "scheme": "HTTP"},
-        "initialDelaySeconds": 3, "timeoutSeconds": 1, "periodSeconds": 10, "successThreshold": 1, "failureThreshold": 3,
-    }  # fmt: skip
+        "initialDelaySeconds": 3,
+        "timeoutSeconds": 1,
+        "periodSeconds": 10,
+        "successThreshold": 1,
+        "failureThreshold": 3,
+    }
     assert web["startupProbe"]["failureThreshold"] == 30
     assert web["lifecycle"]["preStop"]["httpGet"] == {"port": 80, "path": "/bye", "scheme": "HTTP"}
     assert web["env"][1]["valueFrom"]["fieldRef"]["apiVersion"] == "v1"
@@ -191,11 +195,16 @@ def test_slices_and_volumes():
 @pytest.mark.parametrize(
     ("image", "policy"),
     [
-        ("a", "Always"), ("a:latest", "Always"), ("a:1", "IfNotPresent"), ("host:5000/a", "Always"),
-        ("host:5000/a:1", "IfNotPresent"), ("a@sha256:0", "IfNotPresent"), ("a:latest@sha256:0", "IfNotPresent"),
+        ("a", "Always"),
+        ("a:latest", "Always"),
+        ("a:1", "IfNotPresent"),
+        ("host:5000/a", "Always"),
+        ("host:5000/a:1", "IfNotPresent"),
+        ("a@sha256:0", "IfNotPresent"),
+        ("a:latest@sha256:0", "IfNotPresent"),
         ("", "IfNotPresent"),
     ],
-)  # fmt: skip
+)
 def test_pull_policy(image, policy):
     assert default_pull_policy(image) == policy
 

@@ -11,12 +11,25 @@ TREE = {
 }
 
 
-@pytest.mark.parametrize(("path", "found"), [
-    (".spec.replicas", [3]), ("{.spec.replicas}", [3]), ("$.spec.replicas", [3]), (".spec['a.b']", [1]), (".spec.list[-1]", [3]),
-    (".spec.list[1:]", [2, 3]), (".spec.list[*]", [1, 2, 3]), ('.status.conditions[?(@.type=="Ready")].status', ["True"]),
-    ('.status.conditions[?(@.type != "Ready")].type', ["Other"]), (".status.conditions[*].type", ["Ready", "Other"]),
-    (".metadata.annotations.x\\.y/z", ["v"]), (".nothing.here", []), (".spec.list[9]", []), (".spec.list[?(@ > 1)]", [2, 3]),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("path", "found"),
+    [
+        (".spec.replicas", [3]),
+        ("{.spec.replicas}", [3]),
+        ("$.spec.replicas", [3]),
+        (".spec['a.b']", [1]),
+        (".spec.list[-1]", [3]),
+        (".spec.list[1:]", [2, 3]),
+        (".spec.list[*]", [1, 2, 3]),
+        ('.status.conditions[?(@.type=="Ready")].status', ["True"]),
+        ('.status.conditions[?(@.type != "Ready")].type', ["Other"]),
+        (".status.conditions[*].type", ["Ready", "Other"]),
+        (".metadata.annotations.x\\.y/z", ["v"]),
+        (".nothing.here", []),
+        (".spec.list[9]", []),
+        (".spec.list[?(@ > 1)]", [2, 3]),
+    ],
+)
 def test_what_it_finds(path, found):
     assert parse(path).find(TREE) == found
 

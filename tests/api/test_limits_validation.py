@@ -12,17 +12,37 @@ def causes(check, spec):
     return [(cause.field, cause.message) for cause in problems.causes]
 
 
-@pytest.mark.parametrize(("item", "field", "words"), [
-    ({"min": "2", "max": "1"}, "min[cpu]", 'Invalid value: "2": min value 2 is greater than max value 1'),
-    ({"min": "2", "defaultRequest": "1"}, "defaultRequest[cpu]",
-     'Invalid value: "1": min value 2 is greater than default request value 1'),
-    ({"min": "2", "default": "1"}, "default[cpu]", 'Invalid value: "2": min value 2 is greater than default value 1'),
-    ({"default": "2", "max": "1"}, "default[cpu]", 'Invalid value: "1": default value 2 is greater than max value 1'),
-    ({"defaultRequest": "2", "default": "1"}, "defaultRequest[cpu]",
-     'Invalid value: "2": default request value 2 is greater than default limit value 1'),
-    ({"min": "1", "max": "4", "maxLimitRequestRatio": "10"}, "maxLimitRequestRatio[cpu]",
-     'Invalid value: "10": ratio 10 is greater than max/min = 4.000000'),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("item", "field", "words"),
+    [
+        ({"min": "2", "max": "1"}, "min[cpu]", 'Invalid value: "2": min value 2 is greater than max value 1'),
+        (
+            {"min": "2", "defaultRequest": "1"},
+            "defaultRequest[cpu]",
+            'Invalid value: "1": min value 2 is greater than default request value 1',
+        ),
+        (
+            {"min": "2", "default": "1"},
+            "default[cpu]",
+            'Invalid value: "2": min value 2 is greater than default value 1',
+        ),
+        (
+            {"default": "2", "max": "1"},
+            "default[cpu]",
+            'Invalid value: "1": default value 2 is greater than max value 1',
+        ),
+        (
+            {"defaultRequest": "2", "default": "1"},
+            "defaultRequest[cpu]",
+            'Invalid value: "2": default request value 2 is greater than default limit value 1',
+        ),
+        (
+            {"min": "1", "max": "4", "maxLimitRequestRatio": "10"},
+            "maxLimitRequestRatio[cpu]",
+            'Invalid value: "10": ratio 10 is greater than max/min = 4.000000',
+        ),
+    ],
+)
 def test_bounds_that_no_container_could_keep(item, field, words):
     limits = [{"type": "Container", **{name: {"cpu": amount} for name, amount in item.items()}}]
     assert causes(limit_range, {"limits": limits}) == [(f"spec.limits[0].{field}", words)]
@@ -34,11 +54,17 @@ def test_a_limit_is_of_a_known_type_or_of_somebody_s():
     assert not causes(limit_range, {"limits": [{"type": "example.com/Foo"}]})
 
 
-@pytest.mark.parametrize(("name", "operator", "hard", "field"), [
-    ("BestEffort", "In", "pods", "operator"), ("Terminating", "DoesNotExist", "cpu", "operator"),
-    ("BestEffort", "Exists", "cpu", "scopeName"), ("PriorityClass", "In", "services", "scopeName"),
-    ("PriorityClass", "In", "cpu", ""), ("BestEffort", "Exists", "pods", ""),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("name", "operator", "hard", "field"),
+    [
+        ("BestEffort", "In", "pods", "operator"),
+        ("Terminating", "DoesNotExist", "cpu", "operator"),
+        ("BestEffort", "Exists", "cpu", "scopeName"),
+        ("PriorityClass", "In", "services", "scopeName"),
+        ("PriorityClass", "In", "cpu", ""),
+        ("BestEffort", "Exists", "pods", ""),
+    ],
+)
 def test_scopes_chosen_by_expressions(name, operator, hard, field):
     values = {"values": ["a"]} if operator == "In" else {}
     want = {"scopeName": name, "operator": operator, **values}

@@ -13,20 +13,39 @@ from edgekube.api.managed_fields.compare import compare, fields_of
 SCHEMA = {
     "type": "object",
     "properties": {
-        "spec": {"type": "object", "properties": {
-            "replicas": {"type": "integer"}, "image": {"type": "string"},
-            "labels": {"type": "object", "additionalProperties": {"type": "string"}},
-            "items": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"],
-                      "items": {"type": "object", "properties": {"name": {"type": "string"}, "a": {"type": "string"}, "b": {"type": "string"}}}},
-            "tags": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}},
-            "args": {"type": "array", "items": {"type": "string"}},
-            "nested": {"type": "object", "properties": {"x": {"type": "string"}, "y": {"type": "string"}}},
-            "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": True},
-        }},
+        "spec": {
+            "type": "object",
+            "properties": {
+                "replicas": {"type": "integer"},
+                "image": {"type": "string"},
+                "labels": {"type": "object", "additionalProperties": {"type": "string"}},
+                "items": {
+                    "type": "array",
+                    "x-kubernetes-list-type": "map",
+                    "x-kubernetes-list-map-keys": ["name"],
+                    "items": {
+                        "type": "object",
+                        "properties": {
+                            "name": {"type": "string"},
+                            "a": {"type": "string"},
+                            "b": {"type": "string"},
+                        },
+                    },
+                },
+                "tags": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}},
+                "args": {"type": "array", "items": {"type": "string"}},
+                "nested": {
+                    "type": "object",
+                    "properties": {"x": {"type": "string"}, "y": {"type": "string"}},
+                },
+                "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": True},
+            },
+        },
     },
-}  # fmt: skip
+}
 SHAPE = managed_fields.of_schema(SCHEMA)
-ME, YOU = Manager(managed_fields.APPLY, "me"), Manager(managed_fields.APPLY, "you")
+ME = Manager(managed_fields.APPLY, "me")
+YOU = Manager(managed_fields.APPLY, "you")
 EDITOR = Manager(managed_fields.UPDATE, "editor", "v1")
 TEXT = st.sampled_from(["p", "q", "r"])
 
@@ -36,12 +55,19 @@ def unique_items(keys):
     return st.lists(item, max_size=3, unique_by=lambda one: one["name"])
 
 
-SPEC = st.fixed_dictionaries({}, optional={
-    "replicas": st.integers(0, 2), "image": TEXT, "labels": st.dictionaries(TEXT, TEXT, min_size=1, max_size=3),
-    "items": unique_items(TEXT).filter(bool), "tags": st.lists(TEXT, unique=True, min_size=1), "args": st.lists(TEXT, min_size=1, max_size=2),
-    "nested": st.fixed_dictionaries({}, optional={"x": TEXT, "y": TEXT}).filter(bool),
-    "free": st.dictionaries(TEXT, TEXT, min_size=1, max_size=2),
-})  # fmt: skip
+SPEC = st.fixed_dictionaries(
+    {},
+    optional={
+        "replicas": st.integers(0, 2),
+        "image": TEXT,
+        "labels": st.dictionaries(TEXT, TEXT, min_size=1, max_size=3),
+        "items": unique_items(TEXT).filter(bool),
+        "tags": st.lists(TEXT, unique=True, min_size=1),
+        "args": st.lists(TEXT, min_size=1, max_size=2),
+        "nested": st.fixed_dictionaries({}, optional={"x": TEXT, "y": TEXT}).filter(bool),
+        "free": st.dictionaries(TEXT, TEXT, min_size=1, max_size=2),
+    },
+)
 OBJECT = SPEC.map(lambda spec: {"spec": spec} if spec else {})
 FIELDS = OBJECT.map(lambda tree: fields_of(tree, SHAPE))
 
@@ -52,7 +78,8 @@ def flat(fields):
 
 @given(FIELDS, FIELDS)
 def test_sets_are_sets(left, right):
-    a, b = flat(left), flat(right)
+    a = flat(left)
+    b = flat(right)
     assert flat(field_sets.union(left, right)) == a | b
     assert flat(field_sets.difference(left, right)) == a - b
     assert flat(field_sets.intersection(left, right)) == a & b
@@ -62,7 +89,8 @@ def test_sets_are_sets(left, right):
 def test_comparing_tells_what_differs(old, new):
     change = compare(old, new, SHAPE)
     assert bool(change) == (normal(old) != normal(new))
-    gone, here = flat(fields_of(old, SHAPE)), flat(fields_of(new, SHAPE))
+    gone = flat(fields_of(old, SHAPE))
+    here = flat(fields_of(new, SHAPE))
     assert flat(change.removed) >= gone - here
     assert flat(change.changed) >= here - gone
     assert not flat(change.removed) & here
@@ -103,7 +131,8 @@ def test_what_i_apply_no_longer_goes_unless_somebody_else_owns_it(first, second,
     tree, owners = apply({}, {}, first)
     tree, owners = apply(owners, tree, theirs, YOU)
     tree, owners = apply(owners, tree, second)
-    here, yours = flat(fields_of(tree, SHAPE)), flat(owners[YOU].fields) if YOU in owners else set()
+    here = flat(fields_of(tree, SHAPE))
+    yours = flat(owners[YOU].fields) if YOU in owners else set()
     assert here == flat(fields_of(second, SHAPE)) | yours
     assert flat(field_sets.union(*(owners[w].fields if w in owners else {} for w in (ME, YOU)))) == here
 
@@ -175,7 +204,8 @@ def test_an_object_from_before_anybody_kept_track():
 
 
 def test_only_so_many_updaters_are_remembered():
-    tree, owners = {"spec": {}}, {}
+    tree = {"spec": {}}
+    owners = {}
     for number in range(30):
         new = {"spec": {"labels": {**tree["spec"].get("labels", {}), f"l{number:02}": "x"}}}
         who = Manager(managed_fields.UPDATE, f"w{number:02}", "v1")
@@ -205,9 +235,16 @@ def test_paths_as_people_read_them():
     assert managed_fields.text(("f:tags", 'v:"x"')) == '.tags[="x"]'
 
 
-@pytest.mark.parametrize("spoil", [
-    {"fieldsV1": {"f:data": 5}}, {"fieldsV1": {"data": {}}}, {"apiVersion": ""}, {"fieldsType": "FieldsV2"}, {"operation": "Take"},
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        {"fieldsV1": {"f:data": 5}},
+        {"fieldsV1": {"data": {}}},
+        {"apiVersion": ""},
+        {"fieldsType": "FieldsV2"},
+        {"operation": "Take"},
+    ],
+)
 def test_entries_that_say_nothing(spoil):
     entry = {
         "manager": "m",

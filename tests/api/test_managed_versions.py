@@ -46,9 +46,15 @@ def apply(managers, live, wish, name, *, force=False, now="t"):
     async def run():
         shown = await FORMS[version].convert(live) if live else {}
         found = await versioned_entries.applied(
-            managers, shown, wish, forms=FORMS, who=managed_fields.manager(managed_fields.APPLY, name, version),
-            version=version, now=now, force=force,
-        )  # fmt: skip
+            managers,
+            shown,
+            wish,
+            forms=FORMS,
+            who=managed_fields.manager(managed_fields.APPLY, name, version),
+            version=version,
+            now=now,
+            force=force,
+        )
         return found.managers, await to_v1(found.tree)
 
     return asyncio.run(run())
@@ -126,7 +132,10 @@ STEPS = st.lists(st.tuples(st.sampled_from("ab"), SIZES, st.sampled_from(["v1", 
 @given(STEPS)
 def test_versions_that_say_the_same_lead_to_the_same(steps):
     """Objects and owners are what they would be if everybody used one version."""
-    managers, live, single, alone = {}, {}, {}, {}
+    managers = {}
+    live = {}
+    single = {}
+    alone = {}
     for name, sizes, version in steps:
         managers, live = apply(managers, live, config(version, **sizes), name, force=True)
         single, alone = apply(single, alone, config("v1", **sizes), name, force=True)

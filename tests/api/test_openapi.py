@@ -28,8 +28,11 @@ def test_paths_say_what_they_serve(apps):
     gvk = {"group": "apps", "version": "v1", "kind": "Deployment"}
     one = apps["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]
     assert {method: op["x-kubernetes-action"] for method, op in one.items() if method != "parameters"} == {
-        "get": "get", "put": "put", "patch": "patch", "delete": "delete",
-    }  # fmt: skip
+        "get": "get",
+        "put": "put",
+        "patch": "patch",
+        "delete": "delete",
+    }
     assert all(
         op["x-kubernetes-group-version-kind"] == gvk for method, op in one.items() if method != "parameters"
     )

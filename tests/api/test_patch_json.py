@@ -12,15 +12,35 @@ from edgekube.api.patch import json_patch, merge_patch
 # RFC 6902, appendix A, and corners of RFC 6901.
 APPLIES = [
     ({"foo": "bar"}, [{"op": "add", "path": "/baz", "value": "qux"}], {"baz": "qux", "foo": "bar"}),
-    ({"foo": ["bar", "baz"]}, [{"op": "add", "path": "/foo/1", "value": "qux"}], {"foo": ["bar", "qux", "baz"]}),
-    ({"foo": ["bar"]}, [{"op": "add", "path": "/foo/-", "value": ["abc", "def"]}], {"foo": ["bar", ["abc", "def"]]}),
+    (
+        {"foo": ["bar", "baz"]},
+        [{"op": "add", "path": "/foo/1", "value": "qux"}],
+        {"foo": ["bar", "qux", "baz"]},
+    ),
+    (
+        {"foo": ["bar"]},
+        [{"op": "add", "path": "/foo/-", "value": ["abc", "def"]}],
+        {"foo": ["bar", ["abc", "def"]]},
+    ),
     ({"foo": ["bar"]}, [{"op": "add", "path": "/foo/1", "value": 1}], {"foo": ["bar", 1]}),
     ({"foo": "bar"}, [{"op": "add", "path": "/foo", "value": None}], {"foo": None}),
-    ({"foo": "bar"}, [{"op": "add", "path": "/child", "value": {"grandchild": {}}}], {"foo": "bar", "child": {"grandchild": {}}}),
-    ({"foo": "bar"}, [{"op": "add", "path": "/baz", "value": "qux", "xyz": 123}], {"foo": "bar", "baz": "qux"}),
+    (
+        {"foo": "bar"},
+        [{"op": "add", "path": "/child", "value": {"grandchild": {}}}],
+        {"foo": "bar", "child": {"grandchild": {}}},
+    ),
+    (
+        {"foo": "bar"},
+        [{"op": "add", "path": "/baz", "value": "qux", "xyz": 123}],
+        {"foo": "bar", "baz": "qux"},
+    ),
     ({"baz": "qux", "foo": "bar"}, [{"op": "remove", "path": "/baz"}], {"foo": "bar"}),
     ({"foo": ["bar", "qux", "baz"]}, [{"op": "remove", "path": "/foo/1"}], {"foo": ["bar", "baz"]}),
-    ({"baz": "qux", "foo": "bar"}, [{"op": "replace", "path": "/baz", "value": "boo"}], {"baz": "boo", "foo": "bar"}),
+    (
+        {"baz": "qux", "foo": "bar"},
+        [{"op": "replace", "path": "/baz", "value": "boo"}],
+        {"baz": "boo", "foo": "bar"},
+    ),
     ({"foo": [1, 2]}, [{"op": "replace", "path": "/foo/1", "value": 3}], {"foo": [1, 3]}),
     ({"foo": 1}, [{"op": "replace", "path": "", "value": {"bar": 2}}], {"bar": 2}),
     (
@@ -28,23 +48,42 @@ APPLIES = [
         [{"op": "move", "from": "/foo/waldo", "path": "/qux/thud"}],
         {"foo": {"bar": "baz"}, "qux": {"corge": "grault", "thud": "fred"}},
     ),
-    ({"foo": ["all", "grass", "cows", "eat"]}, [{"op": "move", "from": "/foo/1", "path": "/foo/3"}], {"foo": ["all", "cows", "eat", "grass"]}),
+    (
+        {"foo": ["all", "grass", "cows", "eat"]},
+        [{"op": "move", "from": "/foo/1", "path": "/foo/3"}],
+        {"foo": ["all", "cows", "eat", "grass"]},
+    ),
     ({"foo": 1}, [{"op": "move", "from": "/foo", "path": "/foo"}], {"foo": 1}),
     ({"foo": {"a": 1}}, [{"op": "copy", "from": "/foo", "path": "/bar"}], {"foo": {"a": 1}, "bar": {"a": 1}}),
-    ({"baz": "qux", "foo": ["a", 2, "c"]}, [{"op": "test", "path": "/baz", "value": "qux"}, {"op": "test", "path": "/foo/1", "value": 2}], {"baz": "qux", "foo": ["a", 2, "c"]}),
-    ({"/": 9, "~1": 10}, [{"op": "test", "path": "/~01", "value": 10}, {"op": "test", "path": "/~1", "value": 9}], {"/": 9, "~1": 10}),
+    (
+        {"baz": "qux", "foo": ["a", 2, "c"]},
+        [{"op": "test", "path": "/baz", "value": "qux"}, {"op": "test", "path": "/foo/1", "value": 2}],
+        {"baz": "qux", "foo": ["a", 2, "c"]},
+    ),
+    (
+        {"/": 9, "~1": 10},
+        [{"op": "test", "path": "/~01", "value": 10}, {"op": "test", "path": "/~1", "value": 9}],
+        {"/": 9, "~1": 10},
+    ),
     ({"": 1}, [{"op": "test", "path": "/", "value": 1}], {"": 1}),
     ({"foo": 1}, [{"op": "test", "path": "/gone", "value": None}], {"foo": 1}),
     ({"foo": 1}, [{"op": "test", "path": "/foo", "value": 1.0}], {"foo": 1}),
     ({"foo": 1}, [], {"foo": 1}),
-    ({"labels": {"a": "b"}}, [{"op": "replace", "path": "/labels"}, {"op": "add", "path": "/x"}], {"labels": None, "x": None}),
+    (
+        {"labels": {"a": "b"}},
+        [{"op": "replace", "path": "/labels"}, {"op": "add", "path": "/x"}],
+        {"labels": None, "x": None},
+    ),
     # kubectl rollout undo
     (
         {"spec": {"template": {"a": 1}}, "metadata": {"annotations": {}}},
-        [{"op": "replace", "path": "/spec/template", "value": {"b": 2}}, {"op": "replace", "path": "/metadata/annotations", "value": {"x": "y"}}],
+        [
+            {"op": "replace", "path": "/spec/template", "value": {"b": 2}},
+            {"op": "replace", "path": "/metadata/annotations", "value": {"x": "y"}},
+        ],
         {"spec": {"template": {"b": 2}}, "metadata": {"annotations": {"x": "y"}}},
     ),
-]  # fmt: skip
+]
 
 DOES_NOT_APPLY = [
     ({"foo": "bar"}, {"op": "add", "path": "/baz/bat", "value": "qux"}, "missing path: /baz/bat"),
@@ -66,7 +105,7 @@ DOES_NOT_APPLY = [
     ({"a": 1}, {"op": ["add"], "path": "/a"}, "Unexpected kind"),
     ({"a": {"b": 1}}, {"op": "move", "from": "/a", "path": "/a/b"}, "cannot move into itself"),
     ({"a": 1}, {"op": "copy", "from": "/b", "path": "/c"}, "missing path: /b"),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("tree", "operations", "wanted"), APPLIES)
@@ -99,7 +138,8 @@ def test_too_many_operations():
 
 
 def test_results_share_nothing():
-    value, tree = {"x": [1]}, {"keep": {"y": [2]}}
+    value = {"x": [1]}
+    tree = {"keep": {"y": [2]}}
     result = json_patch(
         tree, [{"op": "add", "path": "/new", "value": value}, {"op": "copy", "from": "/new", "path": "/twin"}]
     )
@@ -178,10 +218,8 @@ def pointers(tree, path=""):
 def test_what_is_put_at_a_pointer_is_found_there(data, tree, value):
     path = data.draw(st.sampled_from(list(pointers(tree))))
     before = copy.deepcopy(tree)
-    replace, check = (
-        {"op": "replace", "path": path, "value": value},
-        {"op": "test", "path": path, "value": value},
-    )
+    replace = {"op": "replace", "path": path, "value": value}
+    check = {"op": "test", "path": path, "value": value}
     once = json_patch(tree, [replace, check])
     assert json_patch(once, [check]) == once
     assert tree == before

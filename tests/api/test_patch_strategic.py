@@ -53,7 +53,11 @@ TABLE = {
         {"metadata": {"labels": {"a": "3", "b": None, "c": "4"}, "annotations": None}},
         {"metadata": {"labels": {"a": "3", "c": "4"}}},
     ),
-    "a null for what is not there": ({"metadata": {}}, {"metadata": {"labels": {"a": None}}, "spec": None}, {"metadata": {"labels": {}}}),
+    "a null for what is not there": (
+        {"metadata": {}},
+        {"metadata": {"labels": {"a": None}}, "spec": None},
+        {"metadata": {"labels": {}}},
+    ),
     "containers merge by name": (
         pod(A, B),
         {"spec": {"containers": [{"name": "b", "image": "b:2"}]}},
@@ -61,7 +65,11 @@ TABLE = {
     ),
     "what is new comes first without an order": (pod(A), {"spec": {"containers": [B]}}, pod(B, A)),
     "an item goes": (pod(A, B), {"spec": {"containers": [{"$patch": "delete", "name": "a"}]}}, pod(B)),
-    "an item that is not there goes": (pod(A), {"spec": {"containers": [{"$patch": "delete", "name": "z"}]}}, pod(A)),
+    "an item that is not there goes": (
+        pod(A),
+        {"spec": {"containers": [{"$patch": "delete", "name": "z"}]}},
+        pod(A),
+    ),
     "a list is replaced": (pod(A, B), {"spec": {"containers": [C, {"$patch": "replace"}]}}, pod(C)),
     "a list is emptied": (pod(A, B), {"spec": {"containers": [{"$patch": "replace"}]}}, pod()),
     "a map is replaced": (
@@ -69,7 +77,11 @@ TABLE = {
         {"metadata": {"labels": {"$patch": "replace", "b": "2"}}},
         {"metadata": {"labels": {"b": "2"}}},
     ),
-    "a map is emptied": ({"metadata": {"labels": {"a": "1"}}}, {"metadata": {"labels": {"$patch": "delete"}}}, {"metadata": {"labels": {}}}),
+    "a map is emptied": (
+        {"metadata": {"labels": {"a": "1"}}},
+        {"metadata": {"labels": {"$patch": "delete"}}},
+        {"metadata": {"labels": {}}},
+    ),
     "a map merges on request": (
         {"metadata": {"labels": {"a": "1"}}},
         {"metadata": {"labels": {"$patch": "merge", "b": "2"}}},
@@ -90,12 +102,20 @@ TABLE = {
         {"metadata": {"$deleteFromPrimitiveList/finalizers": ["a", "c", "z"]}},
         {"metadata": {"finalizers": ["b"]}},
     ),
-    "plain values go from nowhere": ({"metadata": {}}, {"metadata": {"$deleteFromPrimitiveList/finalizers": ["a"]}}, {"metadata": {}}),
+    "plain values go from nowhere": (
+        {"metadata": {}},
+        {"metadata": {"$deleteFromPrimitiveList/finalizers": ["a"]}},
+        {"metadata": {}},
+    ),
     "plain values go, come and are ordered": (
         {"metadata": {"finalizers": ["a", "b", "server"]}},
-        {"metadata": {
-            "$deleteFromPrimitiveList/finalizers": ["a"], "$setElementOrder/finalizers": ["c", "b"], "finalizers": ["c"],
-        }},
+        {
+            "metadata": {
+                "$deleteFromPrimitiveList/finalizers": ["a"],
+                "$setElementOrder/finalizers": ["c", "b"],
+                "finalizers": ["c"],
+            }
+        },
         {"metadata": {"finalizers": ["c", "b", "server"]}},
     ),
     "owner references merge by uid": (
@@ -103,7 +123,11 @@ TABLE = {
         {"metadata": {"ownerReferences": [{"uid": "1", "controller": True}, {"uid": "2"}]}},
         {"metadata": {"ownerReferences": [{"uid": "1", "name": "a", "controller": True}, {"uid": "2"}]}},
     ),
-    "an order alone": (pod(A, B, C), {"spec": {"$setElementOrder/containers": [{"name": "c"}, {"name": "a"}, {"name": "b"}]}}, pod(C, A, B)),
+    "an order alone": (
+        pod(A, B, C),
+        {"spec": {"$setElementOrder/containers": [{"name": "c"}, {"name": "a"}, {"name": "b"}]}},
+        pod(C, A, B),
+    ),
     "what only the server has keeps its place": (
         pod(A, {"name": "injected"}, B),
         {"spec": {"$setElementOrder/containers": [{"name": "b"}, {"name": "a"}]}},
@@ -111,7 +135,12 @@ TABLE = {
     ),
     "what only the server has stays in front": (
         pod({"name": "injected"}, A, B),
-        {"spec": {"$setElementOrder/containers": [{"name": "a"}, {"name": "b"}, {"name": "c"}], "containers": [C]}},
+        {
+            "spec": {
+                "$setElementOrder/containers": [{"name": "a"}, {"name": "b"}, {"name": "c"}],
+                "containers": [C],
+            }
+        },
         pod({"name": "injected"}, A, B, C),
     ),
     "an order for a list that goes": (
@@ -127,10 +156,19 @@ TABLE = {
     ),
     "a volume's source changes": (
         pod(A, volumes=[{"name": "v", "emptyDir": {}}, {"name": "w"}]),
-        {"spec": {
-            "$setElementOrder/volumes": [{"name": "v"}, {"name": "w"}],
-            "volumes": [{"$retainKeys": ["name", "configMap"], "name": "v", "configMap": {"name": "c"}, "emptyDir": None}],
-        }},
+        {
+            "spec": {
+                "$setElementOrder/volumes": [{"name": "v"}, {"name": "w"}],
+                "volumes": [
+                    {
+                        "$retainKeys": ["name", "configMap"],
+                        "name": "v",
+                        "configMap": {"name": "c"},
+                        "emptyDir": None,
+                    }
+                ],
+            }
+        },
         pod(A, volumes=[{"name": "v", "configMap": {"name": "c"}}, {"name": "w"}]),
     ),
     "retained keys drop the others": (
@@ -140,30 +178,58 @@ TABLE = {
     ),
     "directives in what is new fall away": (
         {"metadata": {}},
-        {"spec": {
-            "$setElementOrder/containers": [{"name": "a"}, {"name": "gone"}],
-            "containers": [
-                {"name": "a", "env": [{"name": "X", "value": None}], "resources": {"$patch": "replace", "limits": {}}},
-                {"$patch": "delete", "name": "gone"},
-            ],
-            "$deleteFromPrimitiveList/x": ["y"],
-        }},
-        {"metadata": {}, "spec": {"containers": [{"name": "a", "env": [{"name": "X"}], "resources": {"limits": {}}}]}},
+        {
+            "spec": {
+                "$setElementOrder/containers": [{"name": "a"}, {"name": "gone"}],
+                "containers": [
+                    {
+                        "name": "a",
+                        "env": [{"name": "X", "value": None}],
+                        "resources": {"$patch": "replace", "limits": {}},
+                    },
+                    {"$patch": "delete", "name": "gone"},
+                ],
+                "$deleteFromPrimitiveList/x": ["y"],
+            }
+        },
+        {
+            "metadata": {},
+            "spec": {"containers": [{"name": "a", "env": [{"name": "X"}], "resources": {"limits": {}}}]},
+        },
     ),
     "new twins by merge key both stay": (
         pod({"name": "a"}),
-        {"spec": {"containers": [{"name": "a", "ports": [
-            {"containerPort": 53, "protocol": "TCP"}, {"containerPort": 53, "protocol": "UDP"},
-        ]}]}},
-        pod({"name": "a", "ports": [{"containerPort": 53, "protocol": "TCP"}, {"containerPort": 53, "protocol": "UDP"}]}),
+        {
+            "spec": {
+                "containers": [
+                    {
+                        "name": "a",
+                        "ports": [
+                            {"containerPort": 53, "protocol": "TCP"},
+                            {"containerPort": 53, "protocol": "UDP"},
+                        ],
+                    }
+                ]
+            }
+        },
+        pod(
+            {
+                "name": "a",
+                "ports": [{"containerPort": 53, "protocol": "TCP"}, {"containerPort": 53, "protocol": "UDP"}],
+            }
+        ),
     ),
-    "a value changes its type": ({"spec": {"hostname": "x"}}, {"spec": {"hostname": {"a": 1}}}, {"spec": {"hostname": {"a": 1}}}),
+    "a value changes its type": (
+        {"spec": {"hostname": "x"}},
+        {"spec": {"hostname": {"a": 1}}},
+        {"spec": {"hostname": {"a": 1}}},
+    ),
     "unknown fields merge or are replaced": (
         {"spec": {"odd": {"a": 1, "l": [1]}}},
         {"spec": {"odd": {"b": 2, "l": [2]}}},
         {"spec": {"odd": {"a": 1, "b": 2, "l": [2]}}},
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize(("tree", "patch", "wanted"), TABLE.values(), ids=TABLE)
@@ -175,25 +241,44 @@ REFUSED = {
     "not an object": (["x"], "is an object"),
     "an unknown directive": ({"metadata": {"$patch": "frobnicate"}}, "unknown patch type"),
     "a directive that is no word": ({"metadata": {"$patch": ["x"]}}, "unknown patch type"),
-    "an unknown directive in a list": ({"spec": {"containers": [{"$patch": "merge", "name": "a"}]}}, "unknown patch type"),
-    "an item without its key": ({"spec": {"containers": [{"image": "x"}]}}, "does not contain declared merge key: name"),
-    "a deletion without its key": ({"spec": {"containers": [{"$patch": "delete"}]}}, "does not contain declared merge key: name"),
+    "an unknown directive in a list": (
+        {"spec": {"containers": [{"$patch": "merge", "name": "a"}]}},
+        "unknown patch type",
+    ),
+    "an item without its key": (
+        {"spec": {"containers": [{"image": "x"}]}},
+        "does not contain declared merge key: name",
+    ),
+    "a deletion without its key": (
+        {"spec": {"containers": [{"$patch": "delete"}]}},
+        "does not contain declared merge key: name",
+    ),
     "plain values among objects": ({"spec": {"containers": ["a"]}}, "objects and plain values"),
     "lists in a list": ({"spec": {"containers": [["a"]]}}, "lists of lists"),
     "an order that is no list": ({"spec": {"$setElementOrder/containers": {}}}, "is not a list"),
     "an order that leaves an item out": (
-        {"spec": {"$setElementOrder/containers": [{"name": "b"}], "containers": [{"name": "a"}]}}, "doesn't match",
+        {"spec": {"$setElementOrder/containers": [{"name": "b"}], "containers": [{"name": "a"}]}},
+        "doesn't match",
     ),
     "an order that turns items round": (
-        {"spec": {
-            "$setElementOrder/containers": [{"name": "b"}, {"name": "a"}], "containers": [{"name": "a"}, {"name": "b"}],
-        }},
+        {
+            "spec": {
+                "$setElementOrder/containers": [{"name": "b"}, {"name": "a"}],
+                "containers": [{"name": "a"}, {"name": "b"}],
+            }
+        },
         "doesn't match",
     ),
     "retained keys that are no list": ({"spec": {"$retainKeys": "x"}}, "is not a list"),
-    "a key that is not retained": ({"spec": {"$retainKeys": ["a"], "b": 1}}, "b is set but not in $retainKeys"),
-    "a deletion that is no list": ({"metadata": {"$deleteFromPrimitiveList/finalizers": "a"}}, "is not a list"),
-}  # fmt: skip
+    "a key that is not retained": (
+        {"spec": {"$retainKeys": ["a"], "b": 1}},
+        "b is set but not in $retainKeys",
+    ),
+    "a deletion that is no list": (
+        {"metadata": {"$deleteFromPrimitiveList/finalizers": "a"}},
+        "is not a list",
+    ),
+}
 
 
 @pytest.mark.parametrize(("patch", "says"), REFUSED.values(), ids=REFUSED)
@@ -235,19 +320,23 @@ def test_apply_that_changes_an_image_and_the_environment():
         "metadata": {"annotations": {"last": "new"}},
         "spec": {
             "replicas": None,
-            "template": {"spec": {
-                "$setElementOrder/containers": [{"name": "web"}],
-                "containers": [{
-                    "$setElementOrder/env": [{"name": "C"}, {"name": "B"}],
-                    "$setElementOrder/ports": [{"containerPort": 80}],
-                    "env": [{"name": "C", "value": "3"}, {"$patch": "delete", "name": "A"}],
-                    "image": "web:2",
-                    "name": "web",
-                    "ports": [{"$patch": "delete", "containerPort": 443}],
-                }],
-            }},
+            "template": {
+                "spec": {
+                    "$setElementOrder/containers": [{"name": "web"}],
+                    "containers": [
+                        {
+                            "$setElementOrder/env": [{"name": "C"}, {"name": "B"}],
+                            "$setElementOrder/ports": [{"containerPort": 80}],
+                            "env": [{"name": "C", "value": "3"}, {"$patch": "delete", "name": "A"}],
+                            "image": "web:2",
+                            "name": "web",
+                            "ports": [{"$patch": "delete", "containerPort": 443}],
+                        }
+                    ],
+                }
+            },
         },
-    }  # fmt: skip
+    }
     result = patched(deployment(WEB), patch, of=DEPLOYMENT)
     (container,) = result["spec"]["template"]["spec"]["containers"]
     assert container == {
@@ -263,10 +352,16 @@ def test_apply_that_changes_an_image_and_the_environment():
 
 def test_apply_that_adds_and_removes_containers():
     side = {"name": "side", "image": "side:1"}
-    patch = {"spec": {"template": {"spec": {
-        "$setElementOrder/containers": [{"name": "side"}, {"name": "web"}],
-        "containers": [side, {"$patch": "delete", "name": "old"}],
-    }}}}  # fmt: skip
+    patch = {
+        "spec": {
+            "template": {
+                "spec": {
+                    "$setElementOrder/containers": [{"name": "side"}, {"name": "web"}],
+                    "containers": [side, {"$patch": "delete", "name": "old"}],
+                }
+            }
+        }
+    }
     result = patched(deployment(WEB, {"name": "old"}), patch, of=DEPLOYMENT)
     assert result["spec"]["template"]["spec"]["containers"] == [side, WEB]
 
@@ -284,11 +379,18 @@ def test_apply_that_changes_the_strategy():
 def test_set_image_and_rollout_restart():
     result = patched(
         deployment(WEB),
-        {"spec": {"template": {"spec": {
-            "$setElementOrder/containers": [{"name": "web"}], "containers": [{"image": "web:3", "name": "web"}],
-        }}}},
+        {
+            "spec": {
+                "template": {
+                    "spec": {
+                        "$setElementOrder/containers": [{"name": "web"}],
+                        "containers": [{"image": "web:3", "name": "web"}],
+                    }
+                }
+            }
+        },
         of=DEPLOYMENT,
-    )  # fmt: skip
+    )
     assert result["spec"]["template"]["spec"]["containers"] == [{**WEB, "image": "web:3"}]
     restart = {
         "spec": {"template": {"metadata": {"annotations": {"kubectl.kubernetes.io/restartedAt": "now"}}}}
@@ -308,11 +410,13 @@ def test_apply_to_a_service():
             "clusterIP": "10.0.0.1",
         }
     }
-    patch = {"spec": {
-        "$setElementOrder/ports": [{"port": 80}, {"port": 443}],
-        "ports": [{"port": 80, "targetPort": 8080}, {"port": 443}],
-        "selector": {"app": None, "new": "b"},
-    }}  # fmt: skip
+    patch = {
+        "spec": {
+            "$setElementOrder/ports": [{"port": 80}, {"port": 443}],
+            "ports": [{"port": 80, "targetPort": 8080}, {"port": 443}],
+            "selector": {"app": None, "new": "b"},
+        }
+    }
     assert patched(service, patch, of=("v1", "Service")) == {
         "spec": {
             "ports": [{"port": 80, "targetPort": 8080, "protocol": "TCP"}, {"port": 443}],
@@ -331,10 +435,12 @@ def test_node_conditions_merge_by_type():
             ]
         }
     }
-    patch = {"status": {
-        "$setElementOrder/conditions": [{"type": "Ready"}, {"type": "Disk"}],
-        "conditions": [{"type": "Ready", "status": "Unknown"}],
-    }}  # fmt: skip
+    patch = {
+        "status": {
+            "$setElementOrder/conditions": [{"type": "Ready"}, {"type": "Disk"}],
+            "conditions": [{"type": "Ready", "status": "Unknown"}],
+        }
+    }
     assert patched(node, patch, of=("v1", "Node"))["status"]["conditions"] == [
         {"type": "Ready", "status": "Unknown", "reason": "r"},
         {"type": "Disk", "status": "False"},

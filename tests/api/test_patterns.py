@@ -40,11 +40,20 @@ def test_nor_in_cel(expression, pattern):
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-@pytest.mark.parametrize(("text", "pattern", "found"), [
-    ("abc 123", "[0-9]+", ["123"]), ("1 22 333", r"\d+", ["1", "22", "333"]), ("none", "[0-9]", []),
-    ("aXbX", "(?i)x", ["X", "X"]), ("foobar", "foo|foobar", ["foo"]), ("äöü", ".", ["ä", "ö", "ü"]),
-    ("٣", r"\d", []), ("a.b", r"\.", ["."]), ("abab", "(ab)+?", ["ab", "ab"]),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("text", "pattern", "found"),
+    [
+        ("abc 123", "[0-9]+", ["123"]),
+        ("1 22 333", r"\d+", ["1", "22", "333"]),
+        ("none", "[0-9]", []),
+        ("aXbX", "(?i)x", ["X", "X"]),
+        ("foobar", "foo|foobar", ["foo"]),
+        ("äöü", ".", ["ä", "ö", "ü"]),
+        ("٣", r"\d", []),
+        ("a.b", r"\.", ["."]),
+        ("abab", "(ab)+?", ["ab", "ab"]),
+    ],
+)
 def test_what_is_found(engine, text, pattern, found):
     assert list(engine(text, pattern)) == found
 
@@ -71,7 +80,8 @@ def test_both_engines_agree(pattern, text):
 
 
 def test_the_library_is_loaded_only_when_something_is_sought(monkeypatch):
-    real, asked = builtins.__import__, []
+    real = builtins.__import__
+    asked = []
     monkeypatch.delitem(sys.modules, "re2", raising=False)
 
     def note(name, *more, **others):
@@ -94,10 +104,20 @@ def test_boards_without_it_do_as_well(monkeypatch):
     regex_find._compiled.cache_clear()
 
 
-@pytest.mark.parametrize(("pattern", "expected"), [
-    ("abc", 3), ("a{3}", 3), ("(ab){3}c", 10), ("((a{10}){10}){10}", 1110), (r"[a-z]{2,5}\d", 6), ("a{2,}", 2), ("[)(]{4}", 4),
-    ("(", 0), ("a)b", 3),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [
+        ("abc", 3),
+        ("a{3}", 3),
+        ("(ab){3}c", 10),
+        ("((a{10}){10}){10}", 1110),
+        (r"[a-z]{2,5}\d", 6),
+        ("a{2,}", 2),
+        ("[)(]{4}", 4),
+        ("(", 0),
+        ("a)b", 3),
+    ],
+)
 def test_how_long_a_pattern_is_written_out(pattern, expected):
     assert pattern_size(pattern) == expected
 

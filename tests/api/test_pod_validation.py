@@ -27,47 +27,98 @@ def exists(key):
     return {"key": key, "operator": "Exists"}
 
 
-@pytest.mark.parametrize(("spec", "field"), [
-    ({"securityContext": {"sysctls": [{"name": "foo-", "value": "1"}]}}, "spec.securityContext.sysctls[0].name"),
-    ({"securityContext": {"sysctls": [{"name": "bar..", "value": "1"}]}}, "spec.securityContext.sysctls[0].name"),
-    ({"securityContext": {"appArmorProfile": {"type": "Localhost"}}}, "spec.securityContext.appArmorProfile.localhostProfile"),
-    ({"securityContext": {"supplementalGroupsPolicy": "Some"}}, "spec.securityContext.supplementalGroupsPolicy"),
-    ({"schedulingGates": [{"name": "a b"}]}, "spec.schedulingGates[0]"),
-    ({"hostUsers": False, "hostIPC": True}, "spec.hostIPC"),
-    ({"schedulingGates": [{"name": "a"}], "nodeName": "n"}, "spec.nodeName"),
-    ({"readinessGates": [{"conditionType": "a b"}]}, "spec.readinessGates[0].conditionType"),
-    ({"hostAliases": [{"ip": "1.2.3.4", "hostnames": ["A"]}]}, "spec.hostAliases[0].hostnames[0]"),
-    ({"dnsConfig": {"nameservers": ["1.1.1.1"] * 4}}, "spec.dnsConfig.nameservers"),
-    ({"dnsConfig": {"searches": ["a_b.c."] * 33}}, "spec.dnsConfig.searches"),
-    ({"dnsConfig": {"searches": ["-a"]}}, "spec.dnsConfig.searches[0]"),
-    ({"dnsConfig": {"options": [{"value": "1"}]}}, "spec.dnsConfig.options[0]"),
-    ({"os": {"name": "plan9"}}, "spec.os.name"),
-    ({"preemptionPolicy": "Always"}, "spec.preemptionPolicy"),
-    ({"topologySpreadConstraints": [{**SPREAD, "minDomains": 2}]}, "spec.topologySpreadConstraints[0].minDomains"),
-    ({"topologySpreadConstraints": [{**SPREAD, "nodeTaintsPolicy": "Maybe"}]},
-     "spec.topologySpreadConstraints[0].nodeTaintsPolicy"),
-    ({"topologySpreadConstraints": [{**SPREAD, "matchLabelKeys": ["a"]}]},
-     "spec.topologySpreadConstraints[0].matchLabelKeys"),
-    ({"affinity": {"nodeAffinity": {REQUIRED: {"nodeSelectorTerms": [
-        {"matchFields": [{"key": "spec.x", "operator": "In", "values": ["a"]}]}]}}}},
-     f"spec.affinity.nodeAffinity.{REQUIRED}.nodeSelectorTerms[0].matchFields[0].key"),
-    ({"ephemeralContainers": [{"name": "e", "image": "x:1", "targetContainerName": "z"}]},
-     "spec.ephemeralContainers[0].targetContainerName"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("spec", "field"),
+    [
+        (
+            {"securityContext": {"sysctls": [{"name": "foo-", "value": "1"}]}},
+            "spec.securityContext.sysctls[0].name",
+        ),
+        (
+            {"securityContext": {"sysctls": [{"name": "bar..", "value": "1"}]}},
+            "spec.securityContext.sysctls[0].name",
+        ),
+        (
+            {"securityContext": {"appArmorProfile": {"type": "Localhost"}}},
+            "spec.securityContext.appArmorProfile.localhostProfile",
+        ),
+        (
+            {"securityContext": {"supplementalGroupsPolicy": "Some"}},
+            "spec.securityContext.supplementalGroupsPolicy",
+        ),
+        ({"schedulingGates": [{"name": "a b"}]}, "spec.schedulingGates[0]"),
+        ({"hostUsers": False, "hostIPC": True}, "spec.hostIPC"),
+        ({"schedulingGates": [{"name": "a"}], "nodeName": "n"}, "spec.nodeName"),
+        ({"readinessGates": [{"conditionType": "a b"}]}, "spec.readinessGates[0].conditionType"),
+        ({"hostAliases": [{"ip": "1.2.3.4", "hostnames": ["A"]}]}, "spec.hostAliases[0].hostnames[0]"),
+        ({"dnsConfig": {"nameservers": ["1.1.1.1"] * 4}}, "spec.dnsConfig.nameservers"),
+        ({"dnsConfig": {"searches": ["a_b.c."] * 33}}, "spec.dnsConfig.searches"),
+        ({"dnsConfig": {"searches": ["-a"]}}, "spec.dnsConfig.searches[0]"),
+        ({"dnsConfig": {"options": [{"value": "1"}]}}, "spec.dnsConfig.options[0]"),
+        ({"os": {"name": "plan9"}}, "spec.os.name"),
+        ({"preemptionPolicy": "Always"}, "spec.preemptionPolicy"),
+        (
+            {"topologySpreadConstraints": [{**SPREAD, "minDomains": 2}]},
+            "spec.topologySpreadConstraints[0].minDomains",
+        ),
+        (
+            {"topologySpreadConstraints": [{**SPREAD, "nodeTaintsPolicy": "Maybe"}]},
+            "spec.topologySpreadConstraints[0].nodeTaintsPolicy",
+        ),
+        (
+            {"topologySpreadConstraints": [{**SPREAD, "matchLabelKeys": ["a"]}]},
+            "spec.topologySpreadConstraints[0].matchLabelKeys",
+        ),
+        (
+            {
+                "affinity": {
+                    "nodeAffinity": {
+                        REQUIRED: {
+                            "nodeSelectorTerms": [
+                                {"matchFields": [{"key": "spec.x", "operator": "In", "values": ["a"]}]}
+                            ]
+                        }
+                    }
+                }
+            },
+            f"spec.affinity.nodeAffinity.{REQUIRED}.nodeSelectorTerms[0].matchFields[0].key",
+        ),
+        (
+            {"ephemeralContainers": [{"name": "e", "image": "x:1", "targetContainerName": "z"}]},
+            "spec.ephemeralContainers[0].targetContainerName",
+        ),
+    ],
+)
 def test_a_pod_is_refused(spec, field):
     assert field in [cause.field for cause in validation.create(PODS, pod(**spec))]
 
 
-@pytest.mark.parametrize(("container", "field"), [
-    ({"resizePolicy": [{"resourceName": "disk", "restartPolicy": "NotRequired"}]}, f"{C}.resizePolicy[0].resourceName"),
-    ({"volumeDevices": [{"name": "none", "devicePath": "/dev/x"}]}, f"{C}.volumeDevices[0].name"),
-    ({"resources": {"limits": {"hugepages-2Mi": "2Mi"}}}, f"{C}.resources"),
-    ({"envFrom": [{"prefix": "=", "configMapRef": {"name": "a"}}]}, f"{C}.envFrom[0].prefix"),
-    ({"securityContext": {"procMount": "All"}}, f"{C}.securityContext.procMount"),
-    ({"securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"add": ["CAP_SYS_ADMIN"]}}}, f"{C}.securityContext"),
-    ({"volumeMounts": [{"name": "v", "mountPath": "/v", "recursiveReadOnly": "Enabled"}]},
-     f"{C}.volumeMounts[0].recursiveReadOnly"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("container", "field"),
+    [
+        (
+            {"resizePolicy": [{"resourceName": "disk", "restartPolicy": "NotRequired"}]},
+            f"{C}.resizePolicy[0].resourceName",
+        ),
+        ({"volumeDevices": [{"name": "none", "devicePath": "/dev/x"}]}, f"{C}.volumeDevices[0].name"),
+        ({"resources": {"limits": {"hugepages-2Mi": "2Mi"}}}, f"{C}.resources"),
+        ({"envFrom": [{"prefix": "=", "configMapRef": {"name": "a"}}]}, f"{C}.envFrom[0].prefix"),
+        ({"securityContext": {"procMount": "All"}}, f"{C}.securityContext.procMount"),
+        (
+            {
+                "securityContext": {
+                    "allowPrivilegeEscalation": False,
+                    "capabilities": {"add": ["CAP_SYS_ADMIN"]},
+                }
+            },
+            f"{C}.securityContext",
+        ),
+        (
+            {"volumeMounts": [{"name": "v", "mountPath": "/v", "recursiveReadOnly": "Enabled"}]},
+            f"{C}.volumeMounts[0].recursiveReadOnly",
+        ),
+    ],
+)
 def test_a_container_is_refused(container, field):
     tree = pod(container, volumes=[{"name": "v"}])
     assert field in [cause.field for cause in validation.create(PODS, tree)]
@@ -76,25 +127,34 @@ def test_a_container_is_refused(container, field):
 def test_what_is_fine():
     tree = pod(
         {"resizePolicy": [{"resourceName": "cpu", "restartPolicy": "NotRequired"}]},
-        securityContext={"sysctls": [{"name": "kernel.shm_rmid_forced", "value": "1"}, {"name": "net/ipv4/x", "value": "1"}]},
+        securityContext={
+            "sysctls": [
+                {"name": "kernel.shm_rmid_forced", "value": "1"},
+                {"name": "net/ipv4/x", "value": "1"},
+            ]
+        },
         dnsConfig={"searches": [".", "_sip._tcp.a.", "b.c"], "options": [{"name": "ndots"}]},
         topologySpreadConstraints=[{**SPREAD, "whenUnsatisfiable": "DoNotSchedule", "minDomains": 2}],
-        os={"name": "linux"}, preemptionPolicy="Never",
-    )  # fmt: skip
+        os={"name": "linux"},
+        preemptionPolicy="Never",
+    )
     assert validation.create(PODS, tree) == []
 
 
-@pytest.mark.parametrize(("change", "fine"), [
-    ({"nodeSelector": {"a": "1", "b": "2"}}, True),
-    ({"nodeSelector": {"a": "2"}}, False),
-    ({"nodeSelector": {}}, False),
-    ({"affinity": terms(exists("a"), exists("b"))}, True),
-    ({"affinity": terms(exists("b"))}, False),
-    ({"affinity": {}}, False),
-    ({"schedulingGates": []}, True),
-    ({"schedulingGates": [{"name": "g"}, {"name": "h"}]}, False),
-    ({"hostname": "other"}, False),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("change", "fine"),
+    [
+        ({"nodeSelector": {"a": "1", "b": "2"}}, True),
+        ({"nodeSelector": {"a": "2"}}, False),
+        ({"nodeSelector": {}}, False),
+        ({"affinity": terms(exists("a"), exists("b"))}, True),
+        ({"affinity": terms(exists("b"))}, False),
+        ({"affinity": {}}, False),
+        ({"schedulingGates": []}, True),
+        ({"schedulingGates": [{"name": "g"}, {"name": "h"}]}, False),
+        ({"hostname": "other"}, False),
+    ],
+)
 def test_a_waiting_pod_may_only_get_choosier(change, fine):
     old = pod(schedulingGates=[{"name": "g"}], nodeSelector={"a": "1"}, affinity=terms(exists("a")))
     new = copy.deepcopy(old)
@@ -126,11 +186,17 @@ def test_a_mirror_is_of_a_node():
     assert validation.create(PODS, one) == []
 
 
-@pytest.mark.parametrize(("key", "profile", "why"), [
-    ("c", "runtime/default", ""), ("c", "localhost/mine", ""), ("i", "unconfined", ""), ("c", "", ""),
-    ("other", "unconfined", 'Invalid value: "other": container not found'),
-    ("c", "mine", 'Invalid value: "mine": invalid AppArmor profile name: "mine"'),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("key", "profile", "why"),
+    [
+        ("c", "runtime/default", ""),
+        ("c", "localhost/mine", ""),
+        ("i", "unconfined", ""),
+        ("c", "", ""),
+        ("other", "unconfined", 'Invalid value: "other": container not found'),
+        ("c", "mine", 'Invalid value: "mine": invalid AppArmor profile name: "mine"'),
+    ],
+)
 def test_apparmor_annotations_name_containers_and_profiles(key, profile, why):
     annotation = f"container.apparmor.security.beta.kubernetes.io/{key}"
     tree = pod(initContainers=[{"name": "i", "image": "x:1"}])

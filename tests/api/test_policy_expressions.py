@@ -8,24 +8,62 @@ from edgekube.api.validation.extensions.policy_expressions import check
 VARIABLES = [{"name": "a", "expression": "object.data"}, {"name": "b", "expression": "variables.a.x"}]
 
 
-@pytest.mark.parametrize(("spec", "field", "words"), [
-    ({"validations": [{"expression": "variables.b == 1 && 'variables.c' != ''"}]}, "", ""),
-    ({"validations": [{"expression": "variables.c == 1"}]}, "validations[0].expression", "undefined field 'c'"),
-    ({"variables": VARIABLES[::-1]}, "variables[0].expression", "undefined field 'a'"),
-    ({"validations": [{"expression": "params.x == 1"}]}, "validations[0].expression", "undeclared reference to 'params'"),
-    ({"validations": [{"expression": "params.x == 1"}], "paramKind": {}}, "", ""),
-    ({"validations": [{"expression": "1"}]}, "validations[0].expression", "must evaluate to bool"),
-    ({"validations": [{"expression": "true", "messageExpression": "1"}]}, "validations[0].messageExpression",
-     "must evaluate to string"),
-    ({"auditAnnotations": [{"valueExpression": "null"}]}, "", ""),
-    ({"auditAnnotations": [{"valueExpression": "true"}]}, "auditAnnotations[0].valueExpression",
-     "must evaluate to one of [string null_type] but got bool"),
-    ({"validations": [{"expression": "object.spec.paused"}]}, "validations[0].expression", "must evaluate to bool but got dyn"),
-    ({"validations": [{"expression": "request.user.username == 'a'"}]}, "validations[0].expression", "undefined field 'user'"),
-    ({"validations": [{"expression": "request.userInfo.groups.exists(g, g == 'a') && namespaceObject.metadata.labels.x == 'a'"}]}, "", ""),
-    ({"mutations": [{"jsonPatch": {"expression": "[variables.z]"}}]}, "mutations[0].jsonPatch.expression",
-     "undefined field 'z'"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("spec", "field", "words"),
+    [
+        ({"validations": [{"expression": "variables.b == 1 && 'variables.c' != ''"}]}, "", ""),
+        (
+            {"validations": [{"expression": "variables.c == 1"}]},
+            "validations[0].expression",
+            "undefined field 'c'",
+        ),
+        ({"variables": VARIABLES[::-1]}, "variables[0].expression", "undefined field 'a'"),
+        (
+            {"validations": [{"expression": "params.x == 1"}]},
+            "validations[0].expression",
+            "undeclared reference to 'params'",
+        ),
+        ({"validations": [{"expression": "params.x == 1"}], "paramKind": {}}, "", ""),
+        ({"validations": [{"expression": "1"}]}, "validations[0].expression", "must evaluate to bool"),
+        (
+            {"validations": [{"expression": "true", "messageExpression": "1"}]},
+            "validations[0].messageExpression",
+            "must evaluate to string",
+        ),
+        ({"auditAnnotations": [{"valueExpression": "null"}]}, "", ""),
+        (
+            {"auditAnnotations": [{"valueExpression": "true"}]},
+            "auditAnnotations[0].valueExpression",
+            "must evaluate to one of [string null_type] but got bool",
+        ),
+        (
+            {"validations": [{"expression": "object.spec.paused"}]},
+            "validations[0].expression",
+            "must evaluate to bool but got dyn",
+        ),
+        (
+            {"validations": [{"expression": "request.user.username == 'a'"}]},
+            "validations[0].expression",
+            "undefined field 'user'",
+        ),
+        (
+            {
+                "validations": [
+                    {
+                        "expression": "request.userInfo.groups.exists(g, g == 'a') && namespaceObject.metadata.labels.x == 'a'"
+                    }
+                ]
+            },
+            "",
+            "",
+        ),
+        (
+            {"mutations": [{"jsonPatch": {"expression": "[variables.z]"}}]},
+            "mutations[0].jsonPatch.expression",
+            "undefined field 'z'",
+        ),
+    ],
+)
 def test_what_a_policy_does_not_have(spec, field, words):
     errors = FieldErrors()
     check({"variables": VARIABLES, **spec}, errors)

@@ -44,44 +44,71 @@ def body(api_version: str, kind: str, raw: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("sent", "tree"),
     [
-        (DEPLOYMENT, {
-            "kind": "Deployment", "apiVersion": "apps/v1",
-            "metadata": {"name": "web", "labels": {"app": "web"}},
-            "spec": {
-                "replicas": 2,
-                "selector": {"matchLabels": {"app": "web"}},
-                "template": {
-                    "metadata": {"labels": {"app": "web"}},
-                    "spec": {"containers": [
-                        {"name": "web", "image": "localhost/web:1", "ports": [{"containerPort": 80}], "resources": {}},
-                    ]},
+        (
+            DEPLOYMENT,
+            {
+                "kind": "Deployment",
+                "apiVersion": "apps/v1",
+                "metadata": {"name": "web", "labels": {"app": "web"}},
+                "spec": {
+                    "replicas": 2,
+                    "selector": {"matchLabels": {"app": "web"}},
+                    "template": {
+                        "metadata": {"labels": {"app": "web"}},
+                        "spec": {
+                            "containers": [
+                                {
+                                    "name": "web",
+                                    "image": "localhost/web:1",
+                                    "ports": [{"containerPort": 80}],
+                                    "resources": {},
+                                },
+                            ]
+                        },
+                    },
+                    "strategy": {},
                 },
-                "strategy": {},
+                "status": {},
             },
-            "status": {},
-        }),
-        (SERVICE, {
-            "kind": "Service", "apiVersion": "v1",
-            "metadata": {"name": "web", "labels": {"app": "web"}},
-            "spec": {
-                "ports": [{"name": "80-8080", "protocol": "TCP", "port": 80, "targetPort": 8080}],
-                "selector": {"app": "web"},
-                "type": "ClusterIP",
+        ),
+        (
+            SERVICE,
+            {
+                "kind": "Service",
+                "apiVersion": "v1",
+                "metadata": {"name": "web", "labels": {"app": "web"}},
+                "spec": {
+                    "ports": [{"name": "80-8080", "protocol": "TCP", "port": 80, "targetPort": 8080}],
+                    "selector": {"app": "web"},
+                    "type": "ClusterIP",
+                },
+                "status": {"loadBalancer": {}},
             },
-            "status": {"loadBalancer": {}},
-        }),
+        ),
         (SECRET, {"kind": "Secret", "apiVersion": "v1", "metadata": {"name": "s"}, "data": {"a": "aGk="}}),
-        (TOKEN, {
-            "kind": "TokenRequest", "apiVersion": "authentication.k8s.io/v1", "metadata": {},
-            "spec": {"expirationSeconds": 3600}, "status": {},
-        }),
-        (BUDGET, {
-            "kind": "PodDisruptionBudget", "apiVersion": "policy/v1", "metadata": {"name": "p"},
-            "spec": {"minAvailable": "50%", "selector": {"matchLabels": {"a": "b"}}}, "status": None,
-        }),
+        (
+            TOKEN,
+            {
+                "kind": "TokenRequest",
+                "apiVersion": "authentication.k8s.io/v1",
+                "metadata": {},
+                "spec": {"expirationSeconds": 3600},
+                "status": {},
+            },
+        ),
+        (
+            BUDGET,
+            {
+                "kind": "PodDisruptionBudget",
+                "apiVersion": "policy/v1",
+                "metadata": {"name": "p"},
+                "spec": {"minAvailable": "50%", "selector": {"matchLabels": {"a": "b"}}},
+                "status": None,
+            },
+        ),
     ],
     ids=["Deployment", "Service", "Secret", "TokenRequest", "PodDisruptionBudget"],
-)  # fmt: skip
+)
 def test_what_kubectl_sends(table, sent, tree):
     decoded = decode(b64decode(sent), table=table)
     if tree.get("status", ...) is None:  # counts a client sends as zeros
@@ -265,10 +292,17 @@ def test_what_kube_apiserver_encoded_in_both_ways(table):
         assert decode(encode(tree, table=table), table=table) == tree
 
 
-@pytest.mark.parametrize(("way", "raw"), [
-    ((), write_number(15, 1) * 100), ((1,), write_bytes(11, b"") * 100), ((1, 8), write_number(1, 1) * 100),
-    ((2, 14, 4), bytes(100)), ((1, 17, 7, 1), json.dumps([0] * 100).encode()),
-], ids=["unknown", "one key", "time", "packed", "json"])  # fmt: skip
+@pytest.mark.parametrize(
+    ("way", "raw"),
+    [
+        ((), write_number(15, 1) * 100),
+        ((1,), write_bytes(11, b"") * 100),
+        ((1, 8), write_number(1, 1) * 100),
+        ((2, 14, 4), bytes(100)),
+        ((1, 17, 7, 1), json.dumps([0] * 100).encode()),
+    ],
+    ids=["unknown", "one key", "time", "packed", "json"],
+)
 def test_fields_are_counted_while_they_are_read(table, way, raw):
     for number in reversed(way):
         raw = write_bytes(number, raw)

@@ -61,11 +61,13 @@ def test_init_containers_and_sidecars(init, plain, total):
     """A tuple is a sidecar: it runs beside all that comes after it."""
     spec = {
         "initContainers": [
-            container(f"i{n}", cpu=one[0], restart="Always") if isinstance(one, tuple) else container(f"i{n}", cpu=one)
+            container(f"i{n}", cpu=one[0], restart="Always")
+            if isinstance(one, tuple)
+            else container(f"i{n}", cpu=one)
             for n, one in enumerate(init)
         ],
         "containers": [container(f"c{n}", cpu=one) for n, one in enumerate(plain)],
-    }  # fmt: skip
+    }
     assert of_pod(spec, "requests") == {"cpu": Decimal(total)}
 
 

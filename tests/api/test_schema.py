@@ -85,9 +85,13 @@ def test_nulls_are_dropped_and_quantities_canonical(schemas):
 def test_zero_values_that_say_nothing_go(schemas):
     """Go leaves them out when it encodes, so two clients of one object would differ."""
     tree = deployment(
-        args=[], tty=False, securityContext={}, env=[{"name": "A", "value": ""}], ports=[{"containerPort": 80, "hostPort": 0}],
+        args=[],
+        tty=False,
+        securityContext={},
+        env=[{"name": "A", "value": ""}],
+        ports=[{"containerPort": 80, "hostPort": 0}],
         livenessProbe={"grpc": {"port": 1, "service": ""}, "periodSeconds": 0},
-    )  # fmt: skip
+    )
     tree["spec"] |= {"replicas": 0, "paused": False, "minReadySeconds": 0}
     tree["metadata"] |= {"annotations": {}, "namespace": "", "labels": {"a": ""}}
     tree["spec"]["template"]["spec"] |= {
@@ -97,9 +101,13 @@ def test_zero_values_that_say_nothing_go(schemas):
     }
     result = schemas.normalise(DEPLOYMENT, tree)
     assert container_of(result) == {
-        "name": "web", "image": "localhost/web:1", "securityContext": {}, "env": [{"name": "A"}],
-        "ports": [{"containerPort": 80}], "livenessProbe": {"grpc": {"port": 1, "service": ""}},
-    }  # fmt: skip
+        "name": "web",
+        "image": "localhost/web:1",
+        "securityContext": {},
+        "env": [{"name": "A"}],
+        "ports": [{"containerPort": 80}],
+        "livenessProbe": {"grpc": {"port": 1, "service": ""}},
+    }
     assert result.tree["metadata"] == {"name": "web", "labels": {"a": ""}}
     assert result.tree["spec"].keys() == {"replicas", "selector", "template"}
     pod = result.tree["spec"]["template"]["spec"]
@@ -128,30 +136,71 @@ def test_unknown_fields_are_named_and_removed(schemas):
 @pytest.mark.parametrize(
     ("path", "value", "field", "message"),
     [
-        (("spec", "replicas"), "2", "spec.replicas",
-         "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type int32"),
-        (("spec", "replicas"), True, "spec.replicas",
-         "json: cannot unmarshal bool into Go struct field DeploymentSpec.spec.replicas of type int32"),
-        (("spec", "replicas"), 2**31, "spec.replicas",
-         "json: cannot unmarshal number 2147483648 into Go struct field DeploymentSpec.spec.replicas of type int32"),
-        (("spec", "replicas"), 1.5, "spec.replicas",
-         "json: cannot unmarshal number 1.5 into Go struct field DeploymentSpec.spec.replicas of type int32"),
-        (("metadata", "labels", "app"), 1, "metadata.labels[app]",
-         "json: cannot unmarshal number into Go struct field ObjectMeta.metadata.labels of type string"),
-        (("spec", "template", "spec", "containers"), {}, "spec.template.spec.containers",
-         "json: cannot unmarshal object into Go struct field PodSpec.spec.template.spec.containers of type []v1.Container"),
-        (("spec", "template", "spec", "containers", 0), "x", "spec.template.spec.containers[0]",
-         "json: cannot unmarshal string into Go struct field Container.spec.template.spec.containers of type v1.Container"),
-        (("spec", "template", "spec", "containers", 0, "ports"), [{"containerPort": "80"}],
-         "spec.template.spec.containers[0].ports[0].containerPort",
-         ("json: cannot unmarshal string into Go struct field "
-          "ContainerPort.spec.template.spec.containers.ports.containerPort of type int32")),
-        (("spec", "template", "spec", "containers", 0, "resources"), {"limits": {"cpu": "1x"}},
-         "spec.template.spec.containers[0].resources.limits[cpu]", "unable to parse quantity's suffix"),
-        (("metadata", "creationTimestamp"), "yesterday", "metadata.creationTimestamp",
-         'parsing time "yesterday" as "2006-01-02T15:04:05Z07:00": cannot parse "yesterday"'),
+        (
+            ("spec", "replicas"),
+            "2",
+            "spec.replicas",
+            "json: cannot unmarshal string into Go struct field DeploymentSpec.spec.replicas of type int32",
+        ),
+        (
+            ("spec", "replicas"),
+            True,
+            "spec.replicas",
+            "json: cannot unmarshal bool into Go struct field DeploymentSpec.spec.replicas of type int32",
+        ),
+        (
+            ("spec", "replicas"),
+            2**31,
+            "spec.replicas",
+            "json: cannot unmarshal number 2147483648 into Go struct field DeploymentSpec.spec.replicas of type int32",
+        ),
+        (
+            ("spec", "replicas"),
+            1.5,
+            "spec.replicas",
+            "json: cannot unmarshal number 1.5 into Go struct field DeploymentSpec.spec.replicas of type int32",
+        ),
+        (
+            ("metadata", "labels", "app"),
+            1,
+            "metadata.labels[app]",
+            "json: cannot unmarshal number into Go struct field ObjectMeta.metadata.labels of type string",
+        ),
+        (
+            ("spec", "template", "spec", "containers"),
+            {},
+            "spec.template.spec.containers",
+            "json: cannot unmarshal object into Go struct field PodSpec.spec.template.spec.containers of type []v1.Container",
+        ),
+        (
+            ("spec", "template", "spec", "containers", 0),
+            "x",
+            "spec.template.spec.containers[0]",
+            "json: cannot unmarshal string into Go struct field Container.spec.template.spec.containers of type v1.Container",
+        ),
+        (
+            ("spec", "template", "spec", "containers", 0, "ports"),
+            [{"containerPort": "80"}],
+            "spec.template.spec.containers[0].ports[0].containerPort",
+            (
+                "json: cannot unmarshal string into Go struct field "
+                "ContainerPort.spec.template.spec.containers.ports.containerPort of type int32"
+            ),
+        ),
+        (
+            ("spec", "template", "spec", "containers", 0, "resources"),
+            {"limits": {"cpu": "1x"}},
+            "spec.template.spec.containers[0].resources.limits[cpu]",
+            "unable to parse quantity's suffix",
+        ),
+        (
+            ("metadata", "creationTimestamp"),
+            "yesterday",
+            "metadata.creationTimestamp",
+            'parsing time "yesterday" as "2006-01-02T15:04:05Z07:00": cannot parse "yesterday"',
+        ),
     ],
-)  # fmt: skip
+)
 def test_values_of_a_wrong_type_are_malformed(schemas, path, value, field, message):
     tree = deployment()
     at = tree

@@ -108,14 +108,26 @@ NAMES = st.from_regex(r"[A-Za-z0-9]([-A-Za-z0-9_.]{0,8}[A-Za-z0-9])?", fullmatch
 KEYS = st.one_of(NAMES, st.builds("{}/{}".format, st.sampled_from(["example.com", "a.b-c"]), NAMES))
 VALUES = st.one_of(st.just(""), NAMES)
 REQUIREMENTS = st.one_of(
-    st.builds(lambda key, operator, value: Requirement(key, operator, (value,)), KEYS, st.sampled_from(["=", "!="]), VALUES),
+    st.builds(
+        lambda key, operator, value: Requirement(key, operator, (value,)),
+        KEYS,
+        st.sampled_from(["=", "!="]),
+        VALUES,
+    ),
     st.builds(
         lambda key, operator, values: Requirement(key, operator, tuple(sorted(values))),
-        KEYS, st.sampled_from(["in", "notin"]), st.sets(VALUES, min_size=1, max_size=4),
+        KEYS,
+        st.sampled_from(["in", "notin"]),
+        st.sets(VALUES, min_size=1, max_size=4),
     ),
     st.builds(Requirement, KEYS, st.sampled_from(["exists", "!"])),
-    st.builds(lambda key, operator, value: Requirement(key, operator, (str(value),)), KEYS, st.sampled_from("<>"), st.integers(0, 10**12)),
-)  # fmt: skip
+    st.builds(
+        lambda key, operator, value: Requirement(key, operator, (str(value),)),
+        KEYS,
+        st.sampled_from("<>"),
+        st.integers(0, 10**12),
+    ),
+)
 
 
 @given(st.lists(REQUIREMENTS, max_size=4), st.dictionaries(KEYS, VALUES, max_size=4))

@@ -52,49 +52,92 @@ def test_what_a_service_may_say(spec):
 @pytest.mark.parametrize(
     ("spec", "field", "message"),
     [
-        ({"trafficDistribution": "Near"}, "spec.trafficDistribution",
-         'Unsupported value: "Near": supported values: "PreferClose", "PreferSameZone", "PreferSameNode"'),
-        ({"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 0}}},
-         "spec.sessionAffinityConfig.clientIP.timeoutSeconds",
-         "Invalid value: 0: must be greater than 0 and less than 86400"),
-        ({"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 86401}}},
-         "spec.sessionAffinityConfig.clientIP.timeoutSeconds",
-         "Invalid value: 86401: must be greater than 0 and less than 86400"),
-        ({"sessionAffinity": "Both"}, "spec.sessionAffinity",
-         'Unsupported value: "Both": supported values: "ClientIP", "None"'),
-        ({"internalTrafficPolicy": "Near"}, "spec.internalTrafficPolicy",
-         'Unsupported value: "Near": supported values: "Cluster", "Local"'),
-        (BALANCER | {"externalTrafficPolicy": "Near"}, "spec.externalTrafficPolicy",
-         'Unsupported value: "Near": supported values: "Cluster", "Local"'),
-        ({"externalTrafficPolicy": "Local"}, "spec.externalTrafficPolicy",
-         'Invalid value: "Local": may only be set for externally-accessible services'),
-        (BALANCER | {"loadBalancerSourceRanges": ["192.0.2.1"]}, "spec.LoadBalancerSourceRanges[0]",
-         'Invalid value: "192.0.2.1": must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)'),
+        (
+            {"trafficDistribution": "Near"},
+            "spec.trafficDistribution",
+            'Unsupported value: "Near": supported values: "PreferClose", "PreferSameZone", "PreferSameNode"',
+        ),
+        (
+            {"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 0}}},
+            "spec.sessionAffinityConfig.clientIP.timeoutSeconds",
+            "Invalid value: 0: must be greater than 0 and less than 86400",
+        ),
+        (
+            {"sessionAffinity": "ClientIP", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 86401}}},
+            "spec.sessionAffinityConfig.clientIP.timeoutSeconds",
+            "Invalid value: 86401: must be greater than 0 and less than 86400",
+        ),
+        (
+            {"sessionAffinity": "Both"},
+            "spec.sessionAffinity",
+            'Unsupported value: "Both": supported values: "ClientIP", "None"',
+        ),
+        (
+            {"internalTrafficPolicy": "Near"},
+            "spec.internalTrafficPolicy",
+            'Unsupported value: "Near": supported values: "Cluster", "Local"',
+        ),
+        (
+            BALANCER | {"externalTrafficPolicy": "Near"},
+            "spec.externalTrafficPolicy",
+            'Unsupported value: "Near": supported values: "Cluster", "Local"',
+        ),
+        (
+            {"externalTrafficPolicy": "Local"},
+            "spec.externalTrafficPolicy",
+            'Invalid value: "Local": may only be set for externally-accessible services',
+        ),
+        (
+            BALANCER | {"loadBalancerSourceRanges": ["192.0.2.1"]},
+            "spec.LoadBalancerSourceRanges[0]",
+            'Invalid value: "192.0.2.1": must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)',
+        ),
         ({"loadBalancerSourceRanges": ["192.0.2.0/24"]}, "spec.LoadBalancerSourceRanges", ONLY_BALANCERS),
         ({"loadBalancerClass": "a/b"}, "spec.loadBalancerClass", ONLY_BALANCERS),
         ({"allocateLoadBalancerNodePorts": True}, "spec.allocateLoadBalancerNodePorts", ONLY_BALANCERS),
-        (BALANCER | {"healthCheckNodePort": 31000}, "spec.healthCheckNodePort",
-         "Invalid value: 31000: may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'"),
-        (BALANCER | {"ports": [{"port": 10250}]}, "spec.ports[0].port",
-         "Invalid value: 10250: may not expose port 10250 externally since it is used by kubelet"),
+        (
+            BALANCER | {"healthCheckNodePort": 31000},
+            "spec.healthCheckNodePort",
+            "Invalid value: 31000: may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'",
+        ),
+        (
+            BALANCER | {"ports": [{"port": 10250}]},
+            "spec.ports[0].port",
+            "Invalid value: 10250: may not expose port 10250 externally since it is used by kubelet",
+        ),
         ({"externalIPs": ["127.0.0.1"]}, "spec.externalIPs[0]", f'Invalid value: "127.0.0.1": {LOOPBACK}'),
-        ({"externalIPs": ["0.0.0.0"]}, "spec.externalIPs[0]",
-         'Invalid value: "0.0.0.0": may not be unspecified (0.0.0.0)'),
+        (
+            {"externalIPs": ["0.0.0.0"]},
+            "spec.externalIPs[0]",
+            'Invalid value: "0.0.0.0": may not be unspecified (0.0.0.0)',
+        ),
         (ALIAS | {"clusterIP": "10.0.0.1"}, "spec.clusterIPs", ALIAS_LACKS),
         (ALIAS | {"ipFamilies": ["IPv4"]}, "spec.ipFamilies", ALIAS_LACKS),
         (ALIAS | {"ipFamilyPolicy": "SingleStack"}, "spec.ipFamilyPolicy", ALIAS_LACKS),
         (ALIAS | {"externalName": "a_b"}, "spec.externalName", None),
         (ALIAS | {"externalName": ""}, "spec.externalName", "Required value"),
-        ({"ipFamilies": ["IPv5"]}, "spec.ipFamilies[0]",
-         'Unsupported value: "IPv5": supported values: "IPv4", "IPv6"'),
-        ({"ipFamilies": ["IPv4", "IPv4"], "ipFamilyPolicy": "PreferDualStack"}, "spec.ipFamilies[1]",
-         'Duplicate value: "IPv4"'),
-        ({"clusterIP": "fd00::1", "ipFamilies": ["IPv4"]}, "spec.clusterIPs[0]",
-         'Invalid value: "fd00::1": expected an IPv4 value as indicated by `ipFamilies[0]`'),
-        ({"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.2"]}, "spec.clusterIPs",
-         'Invalid value: ["10.0.0.2"]: first value must match `clusterIP`'),
+        (
+            {"ipFamilies": ["IPv5"]},
+            "spec.ipFamilies[0]",
+            'Unsupported value: "IPv5": supported values: "IPv4", "IPv6"',
+        ),
+        (
+            {"ipFamilies": ["IPv4", "IPv4"], "ipFamilyPolicy": "PreferDualStack"},
+            "spec.ipFamilies[1]",
+            'Duplicate value: "IPv4"',
+        ),
+        (
+            {"clusterIP": "fd00::1", "ipFamilies": ["IPv4"]},
+            "spec.clusterIPs[0]",
+            'Invalid value: "fd00::1": expected an IPv4 value as indicated by `ipFamilies[0]`',
+        ),
+        (
+            {"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.2"]},
+            "spec.clusterIPs",
+            'Invalid value: ["10.0.0.2"]: first value must match `clusterIP`',
+        ),
     ],
-)  # fmt: skip
+)
 def test_what_a_service_may_not_say(spec, field, message):
     found = causes(validation.create(SERVICES, filled(spec)))
     assert [where for where, _ in found] == [field]
@@ -114,37 +157,61 @@ def test_source_ranges_may_be_an_annotation():
 
 HAS = {"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"]}
 TWO = {
-    "clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1", "fd00::1"],
-    "ipFamilies": ["IPv4", "IPv6"], "ipFamilyPolicy": "PreferDualStack",
-}  # fmt: skip
+    "clusterIP": "10.0.0.1",
+    "clusterIPs": ["10.0.0.1", "fd00::1"],
+    "ipFamilies": ["IPv4", "IPv6"],
+    "ipFamilyPolicy": "PreferDualStack",
+}
 
 
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
-        (HAS, HAS | {"clusterIP": "10.0.0.2", "clusterIPs": ["10.0.0.2"]},
-         [("spec.clusterIPs[0]", 'Invalid value: ["10.0.0.2"]: may not change once set')]),
-        (HAS, {"clusterIP": "None", "clusterIPs": ["None"]},
-         [("spec.clusterIPs[0]", 'Invalid value: ["None"]: may not change once set')]),
-        (HAS | {"ipFamilies": ["IPv4"]}, HAS | {"ipFamilies": []},
-         [("spec.ipFamilies[0]", "Invalid value: []: may not change once set")]),
-        (TWO, TWO | {"clusterIPs": ["10.0.0.1", "fd00::2"]},
-         [("spec.clusterIPs[1]", 'Invalid value: ["10.0.0.1","fd00::2"]: may not change once set')]),
+        (
+            HAS,
+            HAS | {"clusterIP": "10.0.0.2", "clusterIPs": ["10.0.0.2"]},
+            [("spec.clusterIPs[0]", 'Invalid value: ["10.0.0.2"]: may not change once set')],
+        ),
+        (
+            HAS,
+            {"clusterIP": "None", "clusterIPs": ["None"]},
+            [("spec.clusterIPs[0]", 'Invalid value: ["None"]: may not change once set')],
+        ),
+        (
+            HAS | {"ipFamilies": ["IPv4"]},
+            HAS | {"ipFamilies": []},
+            [("spec.ipFamilies[0]", "Invalid value: []: may not change once set")],
+        ),
+        (
+            TWO,
+            TWO | {"clusterIPs": ["10.0.0.1", "fd00::2"]},
+            [("spec.clusterIPs[1]", 'Invalid value: ["10.0.0.1","fd00::2"]: may not change once set')],
+        ),
         (TWO, HAS | {"ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"}, []),
-        (HAS | {"ipFamilies": ["IPv4"]}, {"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ipFamilies": ["IPv6"]},
-         [("spec.ipFamilies[0]", 'Invalid value: ["IPv6"]: may not change once set')]),
+        (
+            HAS | {"ipFamilies": ["IPv4"]},
+            {"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ipFamilies": ["IPv6"]},
+            [("spec.ipFamilies[0]", 'Invalid value: ["IPv6"]: may not change once set')],
+        ),
         (HAS, ALIAS, []),
         (ALIAS, HAS, []),
-        (HAS | BALANCER | {"loadBalancerClass": "x.io/a"}, HAS | BALANCER | {"loadBalancerClass": "x.io/b"},
-         [("spec.loadBalancerClass", 'Invalid value: "x.io/b": may not change once set')]),
-        (HAS | BALANCER, HAS | BALANCER | {"loadBalancerClass": "x.io/b"},
-         [("spec.loadBalancerClass", 'Invalid value: "x.io/b": may not change once set')]),
+        (
+            HAS | BALANCER | {"loadBalancerClass": "x.io/a"},
+            HAS | BALANCER | {"loadBalancerClass": "x.io/b"},
+            [("spec.loadBalancerClass", 'Invalid value: "x.io/b": may not change once set')],
+        ),
+        (
+            HAS | BALANCER,
+            HAS | BALANCER | {"loadBalancerClass": "x.io/b"},
+            [("spec.loadBalancerClass", 'Invalid value: "x.io/b": may not change once set')],
+        ),
         (HAS, HAS | BALANCER | {"loadBalancerClass": "x.io/b"}, []),
     ],
-)  # fmt: skip
+)
 def test_what_of_a_service_may_change(old, new, expected):
     mine = {"uid": "u", "resourceVersion": "1"}
-    before, after = filled(old, **mine), filled(new, **mine)
+    before = filled(old, **mine)
+    after = filled(new, **mine)
     assert causes(validation.update(SERVICES, after, before)) == expected
 
 

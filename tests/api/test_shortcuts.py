@@ -19,7 +19,8 @@ def test_only_real_times_pass():
 
 
 def test_protobuf_reuses_no_encoding_of_a_value_that_has_changed():
-    table, data = protobuf.FieldTable.load(), {}
+    table = protobuf.FieldTable.load()
+    data = {}
     for data["key"] in "aab":
         body = protobuf.encode({"apiVersion": "v1", "kind": "ConfigMap", "data": data}, table=table)
         assert protobuf.decode(body, table=table)["data"] == data

@@ -15,15 +15,26 @@ scalars = st.one_of(
     st.none(), st.booleans(), st.integers(-3, 3), st.floats(-2, 2), st.text("ab\n", max_size=3)
 )
 values = st.recursive(
-    scalars, lambda v: st.one_of(st.lists(v, max_size=3), st.dictionaries(names, v, max_size=4)), max_leaves=12
-)  # fmt: skip
+    scalars,
+    lambda v: st.one_of(st.lists(v, max_size=3), st.dictionaries(names, v, max_size=4)),
+    max_leaves=12,
+)
 leaf = st.one_of(
-    st.fixed_dictionaries({"type": st.just("string")}, optional={"default": st.text("ab", max_size=2), "nullable": st.booleans(), "maxLength": st.integers(0, 3)}),
-    st.fixed_dictionaries({"type": st.just("integer")}, optional={"default": st.integers(-3, 3), "minimum": st.integers(-2, 0)}),
+    st.fixed_dictionaries(
+        {"type": st.just("string")},
+        optional={
+            "default": st.text("ab", max_size=2),
+            "nullable": st.booleans(),
+            "maxLength": st.integers(0, 3),
+        },
+    ),
+    st.fixed_dictionaries(
+        {"type": st.just("integer")}, optional={"default": st.integers(-3, 3), "minimum": st.integers(-2, 0)}
+    ),
     st.just({"x-kubernetes-int-or-string": True}),
     st.just({"type": "object", "x-kubernetes-preserve-unknown-fields": True}),
     st.just({"type": "object", "x-kubernetes-embedded-resource": True}),
-)  # fmt: skip
+)
 
 
 def struct(inner):
@@ -36,11 +47,17 @@ def struct(inner):
     return st.fixed_dictionaries({"type": st.just("object"), "properties": fields}, optional=more)
 
 
-schemas = st.recursive(leaf, lambda s: st.one_of(
-    struct(s), st.builds(lambda i: {"type": "array", "items": i}, s),
-    st.builds(lambda i: {"type": "object", "additionalProperties": i}, s),
-), max_leaves=8)  # fmt: skip
-roots, trees = struct(schemas), st.dictionaries(names, values, max_size=5)
+schemas = st.recursive(
+    leaf,
+    lambda s: st.one_of(
+        struct(s),
+        st.builds(lambda i: {"type": "array", "items": i}, s),
+        st.builds(lambda i: {"type": "object", "additionalProperties": i}, s),
+    ),
+    max_leaves=8,
+)
+roots = struct(schemas)
+trees = st.dictionaries(names, values, max_size=5)
 
 
 def verdict(value, schema):
@@ -75,11 +92,23 @@ def test_what_is_pruned_was_never_judged(tree, schema):
     assert len(verdict(tree, schema)) == before
 
 
-@pytest.mark.parametrize(("pattern", "text", "fits"), [
-    ("^a$", "a\n", False), ("^[[:alpha:]]+$", "a", True), ("x(?i)a", "xA", True), (r"^\pL$", "é", True), (r"^\d$", "٣", False),
-    (r"^[\d_]+$", "1_2", True), (r"^\D+$", "ab", True), (r"\w", "é", False), (r"^\s$", " ", True), ("b", "abc", True), (r"^\.$", ".", True),
-    (r"a\z", "a", True),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("pattern", "text", "fits"),
+    [
+        ("^a$", "a\n", False),
+        ("^[[:alpha:]]+$", "a", True),
+        ("x(?i)a", "xA", True),
+        (r"^\pL$", "é", True),
+        (r"^\d$", "٣", False),
+        (r"^[\d_]+$", "1_2", True),
+        (r"^\D+$", "ab", True),
+        (r"\w", "é", False),
+        (r"^\s$", " ", True),
+        ("b", "abc", True),
+        (r"^\.$", ".", True),
+        (r"a\z", "a", True),
+    ],
+)
 def test_patterns_are_read_as_re2_reads_them(pattern, text, fits):
     assert matches(text, pattern) == fits
 

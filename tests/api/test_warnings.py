@@ -26,42 +26,71 @@ spec: {{containers: [{{name: c, image: x{}}}]{}}}
 """
 IN_POD = [
     ("", ""),
-    (", env: [{name: A, value: a}, {name: A, value: b}]",
-     'spec.containers[0].env[1]: hides previous definition of "A", which may be dropped when using apply'),
+    (
+        ", env: [{name: A, value: a}, {name: A, value: b}]",
+        'spec.containers[0].env[1]: hides previous definition of "A", which may be dropped when using apply',
+    ),
     (", env: [{name: A, value: a}, {name: A, value: '$(A)b'}]", ""),
-    (", ports: [{containerPort: 80}, {containerPort: 80, protocol: TCP}]",
-     "spec.containers[0].ports[1]: duplicate port definition with spec.containers[0].ports[0]"),
-    (", ports: [{containerPort: 80, hostPort: 1}, {containerPort: 80}]",
-     "spec.containers[0].ports[1]: overlapping port definition with spec.containers[0].ports[0]"),
-    (", ports: [{containerPort: 80, hostPort: 1}, {containerPort: 80, hostPort: 1, hostIP: 10.0.0.1}]",
-     "spec.containers[0].ports[1]: dangerously ambiguous port definition with spec.containers[0].ports[0]"),
+    (
+        ", ports: [{containerPort: 80}, {containerPort: 80, protocol: TCP}]",
+        "spec.containers[0].ports[1]: duplicate port definition with spec.containers[0].ports[0]",
+    ),
+    (
+        ", ports: [{containerPort: 80, hostPort: 1}, {containerPort: 80}]",
+        "spec.containers[0].ports[1]: overlapping port definition with spec.containers[0].ports[0]",
+    ),
+    (
+        ", ports: [{containerPort: 80, hostPort: 1}, {containerPort: 80, hostPort: 1, hostIP: 10.0.0.1}]",
+        "spec.containers[0].ports[1]: dangerously ambiguous port definition with spec.containers[0].ports[0]",
+    ),
     (", ports: [{containerPort: 80}, {containerPort: 80, protocol: UDP}]", ""),
-    (", resources: {limits: {memory: 100m, cpu: 100m}}",
-     'spec.containers[0].resources.limits[memory]: fractional byte value "100m" is invalid, must be an integer'),
+    (
+        ", resources: {limits: {memory: 100m, cpu: 100m}}",
+        'spec.containers[0].resources.limits[memory]: fractional byte value "100m" is invalid, must be an integer',
+    ),
     (", resources: {limits: {memory: 1.5Gi}}", ""),
-]  # fmt: skip
+]
 BESIDE = [
-    ("nodeSelector: {beta.kubernetes.io/os: linux}",
-     'spec.nodeSelector[beta.kubernetes.io/os]: deprecated since v1.14; use "kubernetes.io/os" instead'),
+    (
+        "nodeSelector: {beta.kubernetes.io/os: linux}",
+        'spec.nodeSelector[beta.kubernetes.io/os]: deprecated since v1.14; use "kubernetes.io/os" instead',
+    ),
     ("hostAliases: [{ip: 10.0.0.1}, {ip: 10.0.0.1}]", 'spec.hostAliases[1].ip: duplicate ip "10.0.0.1"'),
-    ("terminationGracePeriodSeconds: -1",
-     "spec.terminationGracePeriodSeconds: must be >= 0; negative values are invalid and will be treated as 1"),
+    (
+        "terminationGracePeriodSeconds: -1",
+        "spec.terminationGracePeriodSeconds: must be >= 0; negative values are invalid and will be treated as 1",
+    ),
     ("imagePullSecrets: [{}]", 'spec.imagePullSecrets[0].name: invalid empty name ""'),
-    ("topologySpreadConstraints: [{topologyKey: a}]",
-     "spec.topologySpreadConstraints[0].labelSelector: a null labelSelector results in matching no pod"),
-    ("dnsConfig: {nameservers: ['FD00::1']}",
-     'spec.dnsConfig.nameservers[0]: IPv6 address "FD00::1" should be in RFC 5952 canonical format ("fd00::1")'),
-    ("volumes: [{name: v, glusterfs: {}}]", "spec.volumes[0].glusterfs: deprecated in v1.25, non-functional in v1.26+"),
-    ("volumes: [{name: v, configMap: {name: m, items: [{path: a/}, {path: a/b}, {path: ab}]}}]",
-     'volume "v" (ConfigMap "m"): overlapping paths: "a/b" with "a"'),
-    ("volumes: [{name: v, projected: {sources: [{secret: {name: s, items: [{path: t}]}}, {serviceAccountToken: {path: t}}]}}]",
-     'volume "v" (Projected): overlapping paths: "t" (ServiceAccountToken) with "t" (Secret "s")'),
-]  # fmt: skip
+    (
+        "topologySpreadConstraints: [{topologyKey: a}]",
+        "spec.topologySpreadConstraints[0].labelSelector: a null labelSelector results in matching no pod",
+    ),
+    (
+        "dnsConfig: {nameservers: ['FD00::1']}",
+        'spec.dnsConfig.nameservers[0]: IPv6 address "FD00::1" should be in RFC 5952 canonical format ("fd00::1")',
+    ),
+    (
+        "volumes: [{name: v, glusterfs: {}}]",
+        "spec.volumes[0].glusterfs: deprecated in v1.25, non-functional in v1.26+",
+    ),
+    (
+        "volumes: [{name: v, configMap: {name: m, items: [{path: a/}, {path: a/b}, {path: ab}]}}]",
+        'volume "v" (ConfigMap "m"): overlapping paths: "a/b" with "a"',
+    ),
+    (
+        "volumes: [{name: v, projected: {sources: [{secret: {name: s, items: [{path: t}]}}, {serviceAccountToken: {path: t}}]}}]",
+        'volume "v" (Projected): overlapping paths: "t" (ServiceAccountToken) with "t" (Secret "s")',
+    ),
+]
 
 
-@pytest.mark.parametrize(("more", "beside", "expected"), [
-    *((more, "", expected) for more, expected in IN_POD), *(("", f", {beside}", expected) for beside, expected in BESIDE),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("more", "beside", "expected"),
+    [
+        *((more, "", expected) for more, expected in IN_POD),
+        *(("", f", {beside}", expected) for beside, expected in BESIDE),
+    ],
+)
 def test_pods(more, beside, expected):
     assert told(POD.format(more, beside)) == ([expected] if expected else [])
 
@@ -82,20 +111,35 @@ def test_templates_say_where_they_are():
     ]
 
 
-@pytest.mark.parametrize(("text", "expected"), [
-    ("{apiVersion: v1, kind: Service, spec: {clusterIP: None, clusterIPs: [None], sessionAffinity: ClientIP}}",
-     "spec.SessionAffinity is ignored for headless services"),
-    ("{apiVersion: v1, kind: Service, spec: {clusterIP: 'fd00::0:1', clusterIPs: ['fd00::0:1']}}",
-     'spec.clusterIPs[0]: IPv6 address "fd00::0:1" should be in RFC 5952 canonical format ("fd00::1")'),
-    ("{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {annotations: {kubernetes.io/ingress.class: a}}}",
-     "annotation \"kubernetes.io/ingress.class\" is deprecated, please use 'spec.ingressClassName' instead"),
-    ("{apiVersion: v1, kind: PersistentVolumeClaim, spec: {resources: {requests: {storage: 1500m}}}}",
-     'spec.resources.requests[storage]: fractional byte value "1500m" is invalid, must be an integer'),
-    ("{apiVersion: apps/v1, kind: StatefulSet, spec: {template: {}, revisionHistoryLimit: -1}}",
-     "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended"),
-    ("{apiVersion: v1, kind: Node, spec: {externalID: x}}",
-     "spec.externalID: this field is deprecated, and is unused by Kubernetes"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        (
+            "{apiVersion: v1, kind: Service, spec: {clusterIP: None, clusterIPs: [None], sessionAffinity: ClientIP}}",
+            "spec.SessionAffinity is ignored for headless services",
+        ),
+        (
+            "{apiVersion: v1, kind: Service, spec: {clusterIP: 'fd00::0:1', clusterIPs: ['fd00::0:1']}}",
+            'spec.clusterIPs[0]: IPv6 address "fd00::0:1" should be in RFC 5952 canonical format ("fd00::1")',
+        ),
+        (
+            "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {annotations: {kubernetes.io/ingress.class: a}}}",
+            "annotation \"kubernetes.io/ingress.class\" is deprecated, please use 'spec.ingressClassName' instead",
+        ),
+        (
+            "{apiVersion: v1, kind: PersistentVolumeClaim, spec: {resources: {requests: {storage: 1500m}}}}",
+            'spec.resources.requests[storage]: fractional byte value "1500m" is invalid, must be an integer',
+        ),
+        (
+            "{apiVersion: apps/v1, kind: StatefulSet, spec: {template: {}, revisionHistoryLimit: -1}}",
+            "spec.revisionHistoryLimit: a negative value retains all historical revisions; a value >= 0 is recommended",
+        ),
+        (
+            "{apiVersion: v1, kind: Node, spec: {externalID: x}}",
+            "spec.externalID: this field is deprecated, and is unused by Kubernetes",
+        ),
+    ],
+)
 def test_other_kinds(text, expected):
     assert told(text) == [expected]
 
@@ -113,17 +157,27 @@ def test_updates_are_told_of_a_changed_spec_only():
     ]
 
 
-@pytest.mark.parametrize(("rule", "text", "expected"), [
-    (names.ip_address, "10.0.0.1", []), (names.ip_address, "FD00::0:1", []),
-    (names.ip_address, "010.0.0.1", ["must not have leading 0s"]),
-    (names.ip_address, "::ffff:10.0.0.1", ["must not be an IPv4-mapped IPv6 address"]),
-    (names.cidr, "10.0.0.0/8", []), (names.cidr, "fd00::/8", []), (names.cidr, "10.0.0.1/32", []),
-    (names.cidr, "10.0.0.1/8", ["must not have bits set beyond the prefix length"]),
-    (names.cidr, "10.0.0.0/08", ["must not have leading 0s in IP or prefix length"]),
-    (names.cidr, "::ffff:10.0.0.0/104", ["must not have an IPv4-mapped IPv6 address"]),
-    (names.cidr, "10.0.0.0", ["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"]),
-    (names.cidr, "10.0.0.0/255.0.0.0", ["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"]),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("rule", "text", "expected"),
+    [
+        (names.ip_address, "10.0.0.1", []),
+        (names.ip_address, "FD00::0:1", []),
+        (names.ip_address, "010.0.0.1", ["must not have leading 0s"]),
+        (names.ip_address, "::ffff:10.0.0.1", ["must not be an IPv4-mapped IPv6 address"]),
+        (names.cidr, "10.0.0.0/8", []),
+        (names.cidr, "fd00::/8", []),
+        (names.cidr, "10.0.0.1/32", []),
+        (names.cidr, "10.0.0.1/8", ["must not have bits set beyond the prefix length"]),
+        (names.cidr, "10.0.0.0/08", ["must not have leading 0s in IP or prefix length"]),
+        (names.cidr, "::ffff:10.0.0.0/104", ["must not have an IPv4-mapped IPv6 address"]),
+        (names.cidr, "10.0.0.0", ["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"]),
+        (
+            names.cidr,
+            "10.0.0.0/255.0.0.0",
+            ["must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"],
+        ),
+    ],
+)
 def test_addresses_that_programs_read_differently_are_refused(rule, text, expected):
     assert rule(text) == expected
 

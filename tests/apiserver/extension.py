@@ -39,7 +39,8 @@ class Echo:
     """Takes the bytes of a connection that changed its protocol."""
 
     def __init__(self, transport):
-        self.transport, self.ended = transport, asyncio.Event()
+        self.transport = transport
+        self.ended = asyncio.Event()
 
     def feed_data(self, data):
         if data.endswith(b"stop"):
@@ -57,9 +58,15 @@ class Wardle:
     """An extension server that believes its front proxy, and keeps flunders in memory."""
 
     def __init__(self):
-        self.asked, self.flunders, self.port, self.bundle, self.peers = [], {}, 0, "", []
-        self.begun, self.go_on = asyncio.Event(), asyncio.Event()
-        self.documents, self.probes = {}, []
+        self.asked = []
+        self.flunders = {}
+        self.port = 0
+        self.bundle = ""
+        self.peers = []
+        self.begun = asyncio.Event()
+        self.go_on = asyncio.Event()
+        self.documents = {}
+        self.probes = []
         self.stumbles = 0
 
     async def discovery(self, request):
@@ -68,14 +75,30 @@ class Wardle:
             self.stumbles -= 1
             return web.Response(status=500)
         resources = [
-            {"name": "flunders", "singularName": "flunder", "namespaced": True, "kind": "Flunder",
-             "verbs": ["create", "get", "list", "watch"], "shortNames": ["fl"]},
-            {"name": "flunders/status", "singularName": "", "namespaced": True, "kind": "Flunder", "verbs": ["get"]},
-        ]  # fmt: skip
-        return web.json_response({
-            "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": "wardle.example.com/v1alpha1",
-            "resources": resources,
-        })  # fmt: skip
+            {
+                "name": "flunders",
+                "singularName": "flunder",
+                "namespaced": True,
+                "kind": "Flunder",
+                "verbs": ["create", "get", "list", "watch"],
+                "shortNames": ["fl"],
+            },
+            {
+                "name": "flunders/status",
+                "singularName": "",
+                "namespaced": True,
+                "kind": "Flunder",
+                "verbs": ["get"],
+            },
+        ]
+        return web.json_response(
+            {
+                "kind": "APIResourceList",
+                "apiVersion": "v1",
+                "groupVersion": "wardle.example.com/v1alpha1",
+                "resources": resources,
+            }
+        )
 
     def note(self, request):
         probe = request.path == GROUP or request.path.startswith("/openapi/")
@@ -128,7 +151,8 @@ class Wardle:
 @pytest.fixture
 async def wardle(tmp_path, lan_address):
     now = datetime.now(UTC)
-    authority, proxies = pki.new_authority("wardle", now), pki.new_authority("front-proxy-ca", now)
+    authority = pki.new_authority("wardle", now)
+    proxies = pki.new_authority("front-proxy-ca", now)
     serving = pki.issue(authority, pki.Subject(name="w", hosts=("wardle.default.svc",)), now)
     serving.save(tmp_path / "crt", tmp_path / "key")
     pki.issue(proxies, pki.Subject(name="front-proxy-client"), now).save(
@@ -151,7 +175,8 @@ async def wardle(tmp_path, lan_address):
     runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.1)
     await runner.setup()
     await web.TCPSite(runner, lan_address, 0, ssl_context=context).start()
-    server.port, server.stop = runner.addresses[0][1], runner.cleanup
+    server.port = runner.addresses[0][1]
+    server.stop = runner.cleanup
     yield server
     await runner.cleanup()
 
@@ -161,17 +186,24 @@ async def extended(make_server, start, store, wardle, lan_address):
     """A server that knows the extension server's Service, and a session over HTTP as joe and as an admin."""
     async with start(make_server(store, front_proxy=wardle.proxy)) as api:
         config = BootstrapConfig(
-            address="192.0.2.1", service_cidr="10.43.0.0/24", client_authority="CLIENTS",
+            address="192.0.2.1",
+            service_cidr="10.43.0.0/24",
+            client_authority="CLIENTS",
             front_proxy_authority=wardle.authority,
-        )  # fmt: skip
+        )
         await bootstrap(Client(api.server.local(ADMIN)), config)
         await api.post(
             f"{DEFAULT}/services", {"metadata": {"name": "wardle"}, "spec": {"ports": [{"port": 443}]}}
         )
-        await api.post("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", {
-            "metadata": {"name": "w-1", "labels": {"kubernetes.io/service-name": "wardle"}}, "addressType": "IPv4",
-            "ports": [{"name": "", "port": wardle.port}], "endpoints": [{"addresses": [lan_address]}],
-        })  # fmt: skip
+        await api.post(
+            "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices",
+            {
+                "metadata": {"name": "w-1", "labels": {"kubernetes.io/service-name": "wardle"}},
+                "addressType": "IPv4",
+                "ports": [{"name": "", "port": wardle.port}],
+                "endpoints": [{"addresses": [lan_address]}],
+            },
+        )
         listening = await asyncio.get_running_loop().create_server(api.server.http.protocols, "127.0.0.1", 0)
         address = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
         async with aiohttp.ClientSession(address) as session:
@@ -184,10 +216,14 @@ def api_service(**spec):
     return {
         "metadata": {"name": "v1alpha1.wardle.example.com"},
         "spec": {
-            "group": "wardle.example.com", "version": "v1alpha1", "groupPriorityMinimum": 2000, "versionPriority": 10,
-            "service": {"namespace": "default", "name": "wardle"}, **spec,
+            "group": "wardle.example.com",
+            "version": "v1alpha1",
+            "groupPriorityMinimum": 2000,
+            "versionPriority": 10,
+            "service": {"namespace": "default", "name": "wardle"},
+            **spec,
         },
-    }  # fmt: skip
+    }
 
 
 async def ask(api, path, method="GET", token="admin-token", **more):

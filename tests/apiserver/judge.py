@@ -18,7 +18,10 @@ class Judge:
     """A webhook server; `answers` are functions from request to response, by path."""
 
     def __init__(self, url, bundle):
-        self.url, self.bundle, self.asked, self.answers = url, bundle, [], {}
+        self.url = url
+        self.bundle = bundle
+        self.asked = []
+        self.answers = {}
 
     async def serve(self, request):
         body = msgspec.json.decode(await request.read())
@@ -36,9 +39,14 @@ class Judge:
         self.answers[path] = answer
         rules = [{"operations": ["*"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}]
         return {
-            "name": f"{path.strip('/')}.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"], "rules": rules,
-            "clientConfig": {"url": self.url + path, "caBundle": self.bundle}, "timeoutSeconds": 5, **more,
-        }  # fmt: skip
+            "name": f"{path.strip('/')}.example.com",
+            "sideEffects": "None",
+            "admissionReviewVersions": ["v1"],
+            "rules": rules,
+            "clientConfig": {"url": self.url + path, "caBundle": self.bundle},
+            "timeoutSeconds": 5,
+            **more,
+        }
 
 
 @pytest.fixture
@@ -62,9 +70,11 @@ async def judge(tmp_path):
 async def register(api, kind, name, *hooks):
     plural = f"{kind.lower()}webhookconfigurations"
     tree = {
-        "apiVersion": "admissionregistration.k8s.io/v1", "kind": f"{kind}WebhookConfiguration", "metadata": {"name": name},
+        "apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": f"{kind}WebhookConfiguration",
+        "metadata": {"name": name},
         "webhooks": list(hooks),
-    }  # fmt: skip
+    }
     await api.post(f"{CONFIGS}/{plural}", tree)
 
 

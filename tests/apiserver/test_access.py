@@ -109,7 +109,8 @@ def test_signatures(signing_key):
 )
 @pytest.mark.parametrize("step", [0, 86400, -86400], ids="clock set by {}".format)
 async def test_account_tokens(signing_key, later, uid, audiences, known, step):
-    clock, tick = [NOW], [0.0]
+    clock = [NOW]
+    tick = [0.0]
     config = ServiceAccountTokenConfig(key=signing_key, issuer="me", audiences=("api",))
     tokens = ServiceAccountTokens(
         config, Objects(serviceaccounts_sa={"metadata": {"uid": uid}}), lambda: clock[0], tick=lambda: tick[0]
@@ -187,10 +188,17 @@ async def test_refusals_in_kubernetes_words(api, path, message):
     assert (status["reason"], status["message"]) == ("Forbidden", message)
 
 
-@pytest.mark.parametrize(("spec", "field"), [
-    ({"user": "a"}, "spec.resourceAttributes"), ({"resourceAttributes": {"verb": "get", "resource": "pods"}}, "spec.user"),
-    ({"groups": ["a"], "resourceAttributes": {"verb": "get"}, "nonResourceAttributes": {"path": "/"}}, "spec.nonResourceAttributes"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("spec", "field"),
+    [
+        ({"user": "a"}, "spec.resourceAttributes"),
+        ({"resourceAttributes": {"verb": "get", "resource": "pods"}}, "spec.user"),
+        (
+            {"groups": ["a"], "resourceAttributes": {"verb": "get"}, "nonResourceAttributes": {"path": "/"}},
+            "spec.nonResourceAttributes",
+        ),
+    ],
+)
 async def test_questions_that_are_none(api, spec, field):
     path = "/apis/authorization.k8s.io/v1/subjectaccessreviews"
     status = await api.post(path, {"spec": spec}, code=422)

@@ -61,8 +61,9 @@ async def test_the_first_status_of_a_pod(api, pod, account):
     resources = {"limits": {"cpu": "1", "memory": "1Gi"}}
     container = {"name": "c", "image": "localhost/x:1", "resources": resources}
     assert (await api.post(PODS, pod("a", containers=[container])))["status"] == {
-        "phase": "Pending", "qosClass": "Guaranteed",
-    }  # fmt: skip
+        "phase": "Pending",
+        "qosClass": "Guaranteed",
+    }
     assert (await api.post(PODS, pod("b")))["status"]["qosClass"] == "BestEffort"
     container["resources"] = {"requests": {"cpu": "1"}}
     assert (await api.post(PODS, pod("c", containers=[container])))["status"]["qosClass"] == "Burstable"
@@ -126,7 +127,8 @@ async def test_node_ports(api):
 
 
 async def test_priorities_come_from_classes(api, pod):
-    classes, pods = "/apis/scheduling.k8s.io/v1/priorityclasses", "/api/v1/namespaces/default/pods"
+    classes = "/apis/scheduling.k8s.io/v1/priorityclasses"
+    pods = "/api/v1/namespaces/default/pods"
     await api.post("/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
     await api.post(classes, {"metadata": {"name": "high"}, "value": 1000, "preemptionPolicy": "Never"})
     made = await api.post(pods, pod("a", priorityClassName="high"))

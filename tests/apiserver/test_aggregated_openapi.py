@@ -17,7 +17,8 @@ from .extension import API_SERVICES, GROUP, ask, registered, state, until
 PATH = GROUP.lstrip("/")
 KIND = {"group": "wardle.example.com", "version": "v1alpha1", "kind": "Flunder"}
 META = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
-SPEC, FLUNDER = "com.example.wardle.v1alpha1.FlunderSpec", "com.example.wardle.v1alpha1.Flunder"
+SPEC = "com.example.wardle.v1alpha1.FlunderSpec"
+FLUNDER = "com.example.wardle.v1alpha1.Flunder"
 GNOSTIC = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf"
 
 
@@ -25,35 +26,46 @@ PATHS = {
     "/apis/other/v1/things": {"get": {}},
     f"{GROUP}/namespaces/{{namespace}}/flunders/{{name}}": {
         "get": {
-            "x-kubernetes-action": "get", "x-kubernetes-group-version-kind": KIND, "operationId": "readFlunder",
-            "responses": {"200": {"description": "OK"}}, "produces": ["application/json"],
+            "x-kubernetes-action": "get",
+            "x-kubernetes-group-version-kind": KIND,
+            "operationId": "readFlunder",
+            "responses": {"200": {"description": "OK"}},
+            "produces": ["application/json"],
         },
-        "parameters": [{"name": "namespace", "in": "path", "required": True, "type": "string", "uniqueItems": True}],
+        "parameters": [
+            {"name": "namespace", "in": "path", "required": True, "type": "string", "uniqueItems": True}
+        ],
     },
-}  # fmt: skip
+}
 
 
 def schemas(root, text="Reference to another flunder."):
     return {
         FLUNDER: {
-            "type": "object", "description": "A flunder.", "x-kubernetes-group-version-kind": [KIND],
+            "type": "object",
+            "description": "A flunder.",
+            "x-kubernetes-group-version-kind": [KIND],
             "properties": {
-                "metadata": {"$ref": root + META}, "spec": {"$ref": root + SPEC}, "kind": {"type": "string"},
+                "metadata": {"$ref": root + META},
+                "spec": {"$ref": root + SPEC},
+                "kind": {"type": "string"},
             },
         },
         SPEC: {"type": "object", "properties": {"reference": {"type": "string", "description": text}}},
         META: {"type": "object", "description": "not ours"},
         "unused": {"type": "object"},
-    }  # fmt: skip
+    }
 
 
 def offer_v3(wardle, **more):
     url = f"/openapi/v3/{PATH}?hash=AA"
     wardle.documents["/openapi/v3"] = {"paths": {PATH: {"serverRelativeURL": url}}}
     wardle.documents[f"/openapi/v3/{PATH}"] = {
-        "openapi": "3.0.0", "info": {"title": "w", "version": "1"}, "paths": PATHS,
+        "openapi": "3.0.0",
+        "info": {"title": "w", "version": "1"},
+        "paths": PATHS,
         "components": {"schemas": schemas("#/components/schemas/", **more)},
-    }  # fmt: skip
+    }
 
 
 def offer_v2(wardle, **more):
@@ -136,13 +148,28 @@ async def test_what_was_read_stays_while_it_is_down(extended, wardle):
 DEEP = json.loads("[" * 200 + "]" * 200)
 
 
-@pytest.mark.parametrize("document", [
-    [], "text", 1, {"definitions": None}, {"definitions": {"a": 1}}, {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": "x"}}},
-    {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "properties": 3}}},
-    {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "properties": {"a": {"$ref": "#/definitions/none"}}}}},
-    {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "type": DEEP}}},
-    {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "required": 7}}},
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "document",
+    [
+        [],
+        "text",
+        1,
+        {"definitions": None},
+        {"definitions": {"a": 1}},
+        {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": "x"}}},
+        {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "properties": 3}}},
+        {
+            "definitions": {
+                FLUNDER: {
+                    "x-kubernetes-group-version-kind": [KIND],
+                    "properties": {"a": {"$ref": "#/definitions/none"}},
+                }
+            }
+        },
+        {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "type": DEEP}}},
+        {"definitions": {FLUNDER: {"x-kubernetes-group-version-kind": [KIND], "required": 7}}},
+    ],
+)
 async def test_nonsense_is_left_out(extended, wardle, document):
     before = await definitions(extended)
     wardle.documents["/openapi/v2"] = document
@@ -163,14 +190,17 @@ def test_two_of_one_name_are_told_apart():
     ours = {"io.k8s.a": {"type": "object"}}
     one = {"x.A": {"properties": {"b": {"$ref": "#/definitions/x.B"}}}, "x.B": {"type": "string"}}
     other = {
-        "x.A2": {"properties": {"b": {"$ref": "#/definitions/x.B"}}}, "x.B": {"type": "integer"},
+        "x.A2": {"properties": {"b": {"$ref": "#/definitions/x.B"}}},
+        "x.B": {"type": "integer"},
         "io.k8s.a": {"type": "string"},
-    }  # fmt: skip
+    }
     found = v2.merge_definitions(ours, [one, other, one])
     assert found == {
-        "io.k8s.a": {"type": "object"}, **one,
-        "x.A2": {"properties": {"b": {"$ref": "#/definitions/x.B_v2"}}}, "x.B_v2": {"type": "integer"},
-    }  # fmt: skip
+        "io.k8s.a": {"type": "object"},
+        **one,
+        "x.A2": {"properties": {"b": {"$ref": "#/definitions/x.B_v2"}}},
+        "x.B_v2": {"type": "integer"},
+    }
 
 
 @pytest.mark.parametrize("offer", [offer_v3, offer_v2])
@@ -191,9 +221,15 @@ async def test_kubectl_explains_it(extended, wardle, tmp_path, offer):
     )
     kubectl = Path(sys.executable).with_name("kubectl")
     process = await asyncio.create_subprocess_exec(
-        kubectl, "--kubeconfig=/dev/null", f"--cache-dir={tmp_path}", f"--server={extended.session._base_url}",
-        "explain", "flunders.spec", stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-    )  # fmt: skip
+        kubectl,
+        "--kubeconfig=/dev/null",
+        f"--cache-dir={tmp_path}",
+        f"--server={extended.session._base_url}",
+        "explain",
+        "flunders.spec",
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
     text = (await asyncio.wait_for(process.communicate(), 50))[0].decode()
     assert process.returncode == 0, text
     assert "Reference to another flunder." in text

@@ -28,18 +28,26 @@ ADMIN = "Authorization: Bearer admin-token"
 async def let_joe(api):
     rules = [{"apiGroups": ["wardle.example.com"], "resources": ["*"], "verbs": ["*"]}]
     await api.post(f"{ROLES}/clusterroles", {"metadata": {"name": "flunders"}, "rules": rules})
-    await api.post(f"{ROLES}/clusterrolebindings", {
-        "metadata": {"name": "joe"}, "subjects": [{"kind": "User", "name": "joe", "apiGroup": "rbac.authorization.k8s.io"}],
-        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "flunders"},
-    })  # fmt: skip
+    await api.post(
+        f"{ROLES}/clusterrolebindings",
+        {
+            "metadata": {"name": "joe"},
+            "subjects": [{"kind": "User", "name": "joe", "apiGroup": "rbac.authorization.k8s.io"}],
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "flunders"},
+        },
+    )
 
 
 async def one_seat(api):
     """A level of a single seat for all that joe asks of the extension server."""
     limited = {"nominalConcurrencyShares": 1, "limitResponse": {"type": "Reject"}}
-    await api.post(f"{FLOWS}/prioritylevelconfigurations", {
-        "metadata": {"name": "tight"}, "spec": {"type": "Limited", "limited": limited},
-    })  # fmt: skip
+    await api.post(
+        f"{FLOWS}/prioritylevelconfigurations",
+        {
+            "metadata": {"name": "tight"},
+            "spec": {"type": "Limited", "limited": limited},
+        },
+    )
     rule = {
         "verbs": ["*"],
         "apiGroups": ["wardle.example.com"],
@@ -47,13 +55,17 @@ async def one_seat(api):
         "namespaces": ["*"],
         "clusterScope": True,
     }
-    await api.post(f"{FLOWS}/flowschemas", {
-        "metadata": {"name": "tight"},
-        "spec": {
-            "priorityLevelConfiguration": {"name": "tight"}, "matchingPrecedence": 2,
-            "rules": [{"subjects": [{"kind": "User", "user": {"name": "joe"}}], "resourceRules": [rule]}],
+    await api.post(
+        f"{FLOWS}/flowschemas",
+        {
+            "metadata": {"name": "tight"},
+            "spec": {
+                "priorityLevelConfiguration": {"name": "tight"},
+                "matchingPrecedence": 2,
+                "rules": [{"subjects": [{"kind": "User", "user": {"name": "joe"}}], "resourceRules": [rule]}],
+            },
         },
-    })  # fmt: skip
+    )
     access = AccessRequest(verb="list", group="wardle.example.com", plural="flunders")
     dispatcher = api.server.handler.filters.dispatcher
 
@@ -157,7 +169,8 @@ async def test_whatever_happens_is_noted_once(api, tmp_path, raised, code):
 
 
 async def connected(api, path, *, method="POST", protocol="SPDY/3.1"):
-    host, port = api.session._base_url.host, api.session._base_url.port
+    host = api.session._base_url.host
+    port = api.session._base_url.port
     reader, writer = await asyncio.open_connection(host, port)
     writer.write(
         f"{method} {path} HTTP/1.1\r\nHost: x\r\n{ADMIN}\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n"
@@ -193,7 +206,8 @@ async def test_much_goes_through_both_ways(extended, wardle):
     await registered(extended, wardle)
     _, reader, writer = await connected(extended, f"{FLUNDERS}/f/exec")
     await reader.readexactly(5)
-    data, got = bytes(range(256)) * 4096, 0
+    data = bytes(range(256)) * 4096
+    got = 0
 
     async def read():
         nonlocal got

@@ -55,14 +55,26 @@ def definition():
     return {
         "metadata": {"name": "flunders.wardle.example.com"},
         "spec": {
-            "group": "wardle.example.com", "scope": "Namespaced",
-            "names": {"plural": "flunders", "singular": "flunder", "kind": "Flunder", "listKind": "FlunderList"},
-            "versions": [{
-                "name": "v1alpha1", "served": True, "storage": True,
-                "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}},
-            }],
+            "group": "wardle.example.com",
+            "scope": "Namespaced",
+            "names": {
+                "plural": "flunders",
+                "singular": "flunder",
+                "kind": "Flunder",
+                "listKind": "FlunderList",
+            },
+            "versions": [
+                {
+                    "name": "v1alpha1",
+                    "served": True,
+                    "storage": True,
+                    "schema": {
+                        "openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
+                    },
+                }
+            ],
         },
-    }  # fmt: skip
+    }
 
 
 async def test_the_group_of_a_definition_comes_and_goes(api):
@@ -160,9 +172,10 @@ async def test_requests_are_passed_on_with_who_asks(extended, wardle):
     assert (method, path) == ("POST", f"{GROUP}/namespaces/default/flunders?dryRun=All")
     remote = [(name, value) for name, value in headers if name.lower().startswith("x-remote-")]
     assert remote == [
-        ("X-Remote-User", "admin"), ("X-Remote-Group", "system:masters"),
+        ("X-Remote-User", "admin"),
+        ("X-Remote-Group", "system:masters"),
         ("X-Remote-Group", "system:authenticated"),
-    ]  # fmt: skip
+    ]
     assert dict(headers)["X-Other"] == "1"
     assert dict(headers)["Host"] == "wardle.default.svc"
     assert "Authorization" not in dict(headers)
@@ -198,13 +211,20 @@ async def test_discovery_shows_it(extended, wardle):
     (version,) = found["wardle.example.com"]["versions"]
     kind = {"group": "wardle.example.com", "version": "v1alpha1", "kind": "Flunder"}
     assert version == {
-        "version": "v1alpha1", "freshness": "Current",
-        "resources": [{
-            "resource": "flunders", "singularResource": "flunder", "scope": "Namespaced", "responseKind": kind,
-            "shortNames": ["fl"], "verbs": ["create", "get", "list", "watch"],
-            "subresources": [{"subresource": "status", "responseKind": kind, "verbs": ["get"]}],
-        }],
-    }  # fmt: skip
+        "version": "v1alpha1",
+        "freshness": "Current",
+        "resources": [
+            {
+                "resource": "flunders",
+                "singularResource": "flunder",
+                "scope": "Namespaced",
+                "responseKind": kind,
+                "shortNames": ["fl"],
+                "verbs": ["create", "get", "list", "watch"],
+                "subresources": [{"subresource": "status", "responseKind": kind, "verbs": ["get"]}],
+            }
+        ],
+    }
 
 
 async def test_one_that_is_down_hurts_nobody_else(extended, wardle):
@@ -238,10 +258,15 @@ async def test_one_that_is_down_hurts_nobody_else(extended, wardle):
 async def test_one_failed_probe_or_one_dead_pod_is_not_the_whole_server(extended, wardle, lan_address):
     with socket.create_server((lan_address, 0)) as closed:
         port = closed.getsockname()[1]
-    await extended.post("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices", {
-        "metadata": {"name": "a-dead", "labels": {"kubernetes.io/service-name": "wardle"}}, "addressType": "IPv4",
-        "ports": [{"name": "", "port": port}], "endpoints": [{"addresses": [lan_address]}],
-    })  # fmt: skip
+    await extended.post(
+        "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices",
+        {
+            "metadata": {"name": "a-dead", "labels": {"kubernetes.io/service-name": "wardle"}},
+            "addressType": "IPv4",
+            "ports": [{"name": "", "port": port}],
+            "endpoints": [{"addresses": [lan_address]}],
+        },
+    )
     storage = extended.server.services.registry.storage
     prober = AvailabilityProber(storage, ServiceDialer(storage, None), wardle.proxy)
     wardle.stumbles = 1
@@ -278,6 +303,10 @@ async def test_extension_servers_find_out_whom_to_believe(extended, wardle):
 def test_headers_that_tell_who_asks():
     user = User("jane", ("a", "b"), "u-1", {"example.com/scope x": ("1", "2")})
     assert list(headers_of(user)) == [
-        ("X-Remote-User", "jane"), ("X-Remote-Uid", "u-1"), ("X-Remote-Group", "a"), ("X-Remote-Group", "b"),
-        ("X-Remote-Extra-example.com%2Fscope%20x", "1"), ("X-Remote-Extra-example.com%2Fscope%20x", "2"),
-    ]  # fmt: skip
+        ("X-Remote-User", "jane"),
+        ("X-Remote-Uid", "u-1"),
+        ("X-Remote-Group", "a"),
+        ("X-Remote-Group", "b"),
+        ("X-Remote-Extra-example.com%2Fscope%20x", "1"),
+        ("X-Remote-Extra-example.com%2Fscope%20x", "2"),
+    ]

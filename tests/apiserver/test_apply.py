@@ -50,13 +50,21 @@ async def test_a_conflict_says_with_whom_about_what(api):
     assert both["data"] == {"a": "2", "b": "2"}
 
 
-@pytest.mark.parametrize(("query", "spoil", "code", "text"), [
-    ({"manager": ""}, {}, 422, "fieldManager: Required value: is required for apply patch"),
-    ({}, {"metadata": {"name": "c", "managedFields": [{}]}}, 400, "metadata.managedFields must be nil"),
-    ({}, {"kind": "Secret"}, 400, "cannot be handled as a ConfigMap"),
-    ({}, {"dta": {}}, 400, "failed to create typed patch object (default/c; v1, Kind=ConfigMap): .dta: field not declared in schema"),
-    ({"manager": "x" * 129}, {}, 422, "fieldManager"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("query", "spoil", "code", "text"),
+    [
+        ({"manager": ""}, {}, 422, "fieldManager: Required value: is required for apply patch"),
+        ({}, {"metadata": {"name": "c", "managedFields": [{}]}}, 400, "metadata.managedFields must be nil"),
+        ({}, {"kind": "Secret"}, 400, "cannot be handled as a ConfigMap"),
+        (
+            {},
+            {"dta": {}},
+            400,
+            "failed to create typed patch object (default/c; v1, Kind=ConfigMap): .dta: field not declared in schema",
+        ),
+        ({"manager": "x" * 129}, {}, 422, "fieldManager"),
+    ],
+)
 async def test_what_is_refused(api, query, spoil, code, text):
     status = await apply(api, MAPS, {**config(a="1"), **spoil}, code=code, **query)
     assert text in status["message"]
@@ -82,9 +90,11 @@ async def test_dry_run_and_resource_versions(api):
 def deployment(**spec):
     template = {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "x:1"}]}}
     return {
-        "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"},
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": {"name": "web"},
         "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": template, **spec},
-    }  # fmt: skip
+    }
 
 
 async def test_a_scaler_and_an_applier(api):

@@ -37,9 +37,12 @@ LEASES = AccessRequest(verb="update", group="coordination.k8s.io", plural="lease
     ("rule", "access", "matches"),
     [
         ({}, SECRETS, True),
-        ({"users": ["ann"]}, SECRETS, False), ({"users": ["joe"]}, SECRETS, True),
-        ({"userGroups": ["dev"]}, SECRETS, True), ({"userGroups": ["ops"]}, SECRETS, False),
-        ({"verbs": ["get"]}, SECRETS, True), ({"verbs": ["update"]}, SECRETS, False),
+        ({"users": ["ann"]}, SECRETS, False),
+        ({"users": ["joe"]}, SECRETS, True),
+        ({"userGroups": ["dev"]}, SECRETS, True),
+        ({"userGroups": ["ops"]}, SECRETS, False),
+        ({"verbs": ["get"]}, SECRETS, True),
+        ({"verbs": ["update"]}, SECRETS, False),
         ({"resources": [{"resources": ["secrets"]}]}, SECRETS, True),
         ({"resources": [{"group": "coordination.k8s.io"}]}, LEASES, True),
         ({"resources": [{"group": "coordination.k8s.io"}]}, SECRETS, False),
@@ -48,12 +51,13 @@ LEASES = AccessRequest(verb="update", group="coordination.k8s.io", plural="lease
         ({"resources": [{"resources": ["pods/log"]}]}, LOGS, True),
         ({"resources": [{"resources": ["pods/*"]}]}, LOGS, True),
         ({"resources": [{"resources": ["*/log"]}]}, LOGS, True),
-        ({"namespaces": ["b"]}, SECRETS, False), ({"namespaces": ["a"]}, SECRETS, True),
+        ({"namespaces": ["b"]}, SECRETS, False),
+        ({"namespaces": ["a"]}, SECRETS, True),
         ({"nonResourceURLs": ["/healthz*"]}, AccessRequest(verb="get", path="/healthz/ping"), True),
         ({"nonResourceURLs": ["/healthz"]}, SECRETS, False),
         ({"resources": [{}]}, AccessRequest(verb="get", path="/healthz"), False),
     ],
-)  # fmt: skip
+)
 def test_rules(rule, access, matches):
     found = policy({**rule, "level": "Metadata"}).of(JOE, access)
     assert found.level == ("Metadata" if matches else "None")
@@ -68,11 +72,15 @@ def test_the_first_rule_decides():
 @pytest.mark.parametrize(
     "tree",
     [
-        None, {}, {**HEAD}, {**HEAD, "rules": []}, {**HEAD, "rules": [{"level": "All"}]},
+        None,
+        {},
+        {**HEAD},
+        {**HEAD, "rules": []},
+        {**HEAD, "rules": [{"level": "All"}]},
         {**HEAD, "rules": [{"level": "Metadata", "omitStages": ["Never"]}]},
         {**HEAD, "rules": [{"level": "Metadata", "nonResourceURLs": ["/a"], "namespaces": ["b"]}]},
     ],
-)  # fmt: skip
+)
 def test_bad_policies(tree):
     with pytest.raises(InvalidAuditPolicy):
         policy_of(tree)
@@ -198,8 +206,12 @@ async def test_what_goes_through_a_proxy_is_noted_and_counted(make_server, start
     assert [event["responseStatus"]["code"] for event in events] == [404, 403]
     assert events[0]["requestURI"] == path
     assert events[0]["objectRef"] == {
-        "resource": "services", "namespace": "default", "name": "http:web:80", "subresource": "proxy", "apiVersion": "v1",
-    }  # fmt: skip
+        "resource": "services",
+        "namespace": "default",
+        "name": "http:web:80",
+        "subresource": "proxy",
+        "apiVersion": "v1",
+    }
 
 
 async def test_a_watch_is_noted_when_it_begins_and_when_it_ends(make_server, start, tmp_path):
@@ -216,7 +228,8 @@ async def test_a_watch_is_noted_when_it_begins_and_when_it_ends(make_server, sta
 @pytest.mark.parametrize("stranger", [ANONYMOUS, User("")], ids=["none", "wrong"])
 def test_strangers_do_not_turn_the_log_over(tmp_path, stranger):
     sink = LogBackend(LogFile(path=tmp_path / "log", size=50_000, kept=0))
-    auditor, long = Auditor(policy({"level": "Request"}), sink), "a" * 8000
+    auditor = Auditor(policy({"level": "Request"}), sink)
+    long = "a" * 8000
     for user in (JOE, *[stranger] * 100):
         request = Request(
             method="GET", path=f"/{long}", user=user, headers={"user-agent": long, "audit-id": long}

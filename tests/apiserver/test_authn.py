@@ -30,10 +30,12 @@ def test_broken_lines(text):
 
 
 async def test_a_token_file_is_read_again(tmp_path):
-    path, now = tmp_path / "tokens", [0.0]
+    path = tmp_path / "tokens"
+    now = [0.0]
     path.write_text("one,ann,1\n")
     tokens = TokenFileAuthenticator(path, lambda: now[0])
-    one, two = Credentials(token="one"), Credentials(token="two")
+    one = Credentials(token="one")
+    two = Credentials(token="two")
     assert (await tokens.authenticate(one)).name == "ann"
 
     def write(text):

@@ -27,8 +27,11 @@ async def test_a_moved_server_moves_its_endpoints(api):
 async def test_the_namespaces(api):
     found = await api.get("/api/v1/namespaces")
     assert {item["metadata"]["name"] for item in found["items"]} == {
-        "default", "kube-node-lease", "kube-public", "kube-system",
-    }  # fmt: skip
+        "default",
+        "kube-node-lease",
+        "kube-public",
+        "kube-system",
+    }
     for item in found["items"]:
         assert item["status"]["phase"] == "Active"
         assert item["metadata"]["labels"]["kubernetes.io/metadata.name"] == item["metadata"]["name"]

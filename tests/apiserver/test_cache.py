@@ -51,7 +51,8 @@ class World:
     """A store, the cache of its pods, and what a registry does."""
 
     def __init__(self, store, cache):
-        self.store, self.cache = store, cache
+        self.store = store
+        self.cache = cache
 
     async def put(self, name, namespace="default", **shape):
         key = f"{PODS}{namespace}/{name}"
@@ -132,9 +133,12 @@ async def test_what_is_no_object(value):
 
 NESTED = st.recursive(
     st.one_of(st.text(alphabet='ab"\\{}[]:,metadata', max_size=12), st.integers(), st.none()),
-    lambda inner: st.one_of(st.lists(inner, max_size=2), st.dictionaries(st.sampled_from(["metadata", "x", "resourceVersion"]), inner, max_size=2)),
+    lambda inner: st.one_of(
+        st.lists(inner, max_size=2),
+        st.dictionaries(st.sampled_from(["metadata", "x", "resourceVersion"]), inner, max_size=2),
+    ),
     max_leaves=6,
-)  # fmt: skip
+)
 MEMBERS = st.dictionaries(st.sampled_from(["kind", "apiVersion", "spec", "data"]), NESTED, max_size=4)
 METADATA = st.dictionaries(st.sampled_from(["name", "labels", "annotations"]), NESTED, max_size=3)
 
@@ -196,7 +200,8 @@ async def test_pages_are_in_key_order(world):
     assert len(everything) == 5
     assert [entry.path for entry in world.cache.page("a").entries] == ["a/x", "a/y"]
     assert world.cache.page("none").entries == []
-    found, after = [], ""
+    found = []
+    after = ""
     while True:
         page = world.cache.page(limit=2, after=after)
         found += [entry.path for entry in page.entries]
@@ -260,7 +265,8 @@ async def test_a_page_of_a_forgotten_time():
 async def test_a_frame_is_the_event_in_json_and_shared(world):
     with world.cache.watch(world.cache.revision) as one, world.cache.watch(world.cache.revision) as two:
         revision = await world.put("a")
-        (first,), (second,) = await one.batch(), await two.batch()
+        (first,) = await one.batch()
+        (second,) = await two.batch()
     assert first.frame is second.frame
     assert first.frame.endswith(b"}\n")
     event = json.loads(first.frame)
@@ -289,7 +295,8 @@ async def test_whoever_waits_is_told_directly_what_nothing_goes_before(world):
 
 
 async def test_a_write_does_not_wait_until_all_watchers_have_it(world):
-    told, names = [[] for _ in range(100)], ["a", "b", "c"]
+    told = [[] for _ in range(100)]
+    names = ["a", "b", "c"]
     async with contextlib.AsyncExitStack() as stack:
         for mine in told:
             watcher = stack.enter_context(world.cache.watch(world.cache.revision))
@@ -307,7 +314,8 @@ async def test_a_write_does_not_wait_until_all_watchers_have_it(world):
 
 
 async def test_watchers_rest_twice_as_long_as_they_took_and_get_the_rest_in_one_piece():
-    now, told = [0.0], []
+    now = [0.0]
+    told = []
 
     def sink(events):
         now[0] += 0.001
@@ -338,7 +346,8 @@ async def test_watchers_rest_twice_as_long_as_they_took_and_get_the_rest_in_one_
 
 
 async def test_a_machine_that_stood_still_keeps_nobody_waiting_for_long():
-    now, served = [0.0], asyncio.Event()
+    now = [0.0]
+    served = asyncio.Event()
     fanout = WatcherQueue(lambda: now[0])
     fanout.add(lambda: now.insert(0, 3600.0))
     fanout.start()
@@ -349,7 +358,8 @@ async def test_a_machine_that_stood_still_keeps_nobody_waiting_for_long():
 
 
 async def test_a_watcher_that_cannot_be_served_does_not_stop_the_others():
-    fanout, served = WatcherQueue(lambda: 0.0), asyncio.Event()
+    fanout = WatcherQueue(lambda: 0.0)
+    served = asyncio.Event()
     fanout.add([].pop)
     fanout.add(served.set)
     with pytest.raises(IndexError):
@@ -388,7 +398,8 @@ async def test_watch_from_the_start_begins_with_what_is_there(world):
     start = world.cache.revision
     with world.cache.watch(None) as watcher:
         await world.put("p000", phase="Running")
-        found, sizes = [], []
+        found = []
+        sizes = []
         while not watcher.synced:
             batch = await watcher.batch()
             sizes.append(len(batch))
@@ -455,7 +466,8 @@ async def test_watch_of_a_namespace_and_of_a_name(world):
         ) as field,
     ):
         await world.put("b", "y")
-        a, b = await world.put("a", "x"), await world.put("b", "x")
+        a = await world.put("a", "x")
+        b = await world.put("b", "x")
         assert await drain(namespace) == [("ADDED", "a", a), ("ADDED", "b", b)]
         assert await drain(one) == await drain(field) == [("ADDED", "b", b)]
     with (
@@ -467,7 +479,8 @@ async def test_watch_of_a_namespace_and_of_a_name(world):
 
 
 async def test_one_node_s_watcher_is_not_asked_about_the_others(world):
-    index, closed = WatcherIndex(), []
+    index = WatcherIndex()
+    closed = []
 
     def watcher(text):
         chosen = WatchFilter(fields=parse_fields(text))
@@ -578,7 +591,9 @@ async def test_every_event_once_and_in_order(adapter, tmp_path):
     try:
         async with running(store) as world:
             start = world.cache.revision
-            histories, watchers, readers = [], [], []
+            histories = []
+            watchers = []
+            readers = []
 
             def watch():
                 watchers.append(world.cache.watch(start))
@@ -590,7 +605,8 @@ async def test_every_event_once_and_in_order(adapter, tmp_path):
             async def write(index):
                 revision = 0
                 for _ in range(20):
-                    key, durability = f"{PODS}default/p{index}", dice.choice(list(Durability))
+                    key = f"{PODS}default/p{index}"
+                    durability = dice.choice(list(Durability))
                     if revision and dice.random() < 0.3:
                         await store.delete(key, expected=revision, durability=durability)
                         revision = 0
@@ -647,7 +663,8 @@ class Gap:
     async def watch(self, prefix, *, after):
         async for batch in self._store.watch(prefix, after=after):
             if self.broken is not None:
-                error, self.broken = self.broken, None
+                error = self.broken
+                self.broken = None
                 raise error
             yield batch
 
@@ -656,10 +673,13 @@ async def test_listing_again_ends_every_watch():
     """The cache's task is away for longer than the store remembers: nobody can tell what happened meanwhile."""
     store = Gap(MemoryStore(changes=2))
     async with running(store) as world:
-        kept, gone, other = await world.put("kept"), await world.put("gone"), await world.put("other")
+        kept = await world.put("kept")
+        gone = await world.put("gone")
+        other = await world.put("other")
         before = world.cache.revision
         with world.cache.watch(before) as watcher, world.cache.watch(None, name="kept") as fresh:
-            put, delete = store._store.put, store._store.delete
+            put = store._store.put
+            delete = store._store.delete
             # None of these gives the cache its turn.
             record = await put(f"{PODS}default/new", pod("new"), expected=0)
             await delete(f"{PODS}default/gone", expected=gone)
@@ -703,12 +723,15 @@ class Client:
     """
 
     def __init__(self, world):
-        self.world, self.watcher, self.expired = world, None, 0
+        self.world = world
+        self.watcher = None
+        self.expired = 0
         self.list()
 
     def list(self):
         page = self.world.cache.page()
-        self.since, self.told = page.revision, []
+        self.since = page.revision
+        self.told = []
         self.watch(page.revision)
 
     def watch(self, revision):
@@ -746,9 +769,11 @@ STEPS = st.lists(
 @given(STEPS, st.integers(0, 2**16), st.integers(2, 12))
 async def test_a_client_is_told_every_event_once_or_that_it_missed_some(steps, seed, window):
     """Whatever the store forgets and whenever clients resume: no gap, no repetition, no disorder."""
-    store, dice = Gap(MemoryStore(changes=8)), random.Random(seed)
+    store = Gap(MemoryStore(changes=8))
+    dice = random.Random(seed)
     async with running(store, window=window) as world:
-        truth, alive = [], {}
+        truth = []
+        alive = {}
 
         async def put():
             name = dice.choice("abcde")

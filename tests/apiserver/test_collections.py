@@ -78,11 +78,20 @@ async def test_pods_by_node(api, pod, account):
 async def test_events_by_the_names_that_their_fields_have_in_each_version(api):
     newer, older = (f"/{root}/namespaces/default/events" for root in ("apis/events.k8s.io/v1", "api/v1"))
     for name, reporter in (("a", "kubelet"), ("b", "cron")):
-        await api.post(newer, {
-            "metadata": {"name": name}, "regarding": {"kind": "Pod", "name": "p", "namespace": "default"},
-            "eventTime": "2026-01-01T00:00:00.000000Z", "note": "It is so", "action": "Do", "reason": "Test",
-            "type": "Normal", "reportingController": reporter, "reportingInstance": "n1",
-        })  # fmt: skip
+        await api.post(
+            newer,
+            {
+                "metadata": {"name": name},
+                "regarding": {"kind": "Pod", "name": "p", "namespace": "default"},
+                "eventTime": "2026-01-01T00:00:00.000000Z",
+                "note": "It is so",
+                "action": "Do",
+                "reason": "Test",
+                "type": "Normal",
+                "reportingController": reporter,
+                "reportingInstance": "n1",
+            },
+        )
     for selector in ("reportingController=cron", "regarding.kind=Pod,metadata.name!=a"):
         assert names(await api.get(f"{newer}?fieldSelector={selector}")) == ["b"]
     # Who has no source is selected by who reports.

@@ -34,11 +34,13 @@ def named(name):
 
 class Client:
     def __init__(self, reader, writer):
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     async def answer(self):
         head = (await self.reader.readuntil(b"\r\n\r\n")).decode()
-        code, headers = int(head.split()[1]), head.lower()
+        code = int(head.split()[1])
+        headers = head.lower()
         length = headers.partition("\r\ncontent-length: ")[2].partition("\r\n")[0]
         body = await self.reader.readexactly(int(length)) if length else b""
         return code, headers, msgspec.json.decode(body) if body else None
@@ -196,7 +198,8 @@ async def test_a_write_is_finished_though_its_client_is_gone_or_waits_too_long(
         await api.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
         async with listening(api.server) as connect:
             store.go.clear()
-            gone, patient = await connect(), await connect()
+            gone = await connect()
+            patient = await connect()
             gone.writer.write(request("POST", MAPS, named("a")))
             while not api.server.http._writes:
                 await asyncio.sleep(0.001)
@@ -255,7 +258,8 @@ async def test_one_user_sends_a_number_of_large_bodies_at_once(api, connect):
         client.writer.write(unfinished("Authorization: Bearer joe-token\r\n"))
     while slots["joe"] < UPLOADS_PER_USER:
         await asyncio.sleep(0.001)
-    more, other = await connect(), await connect()
+    more = await connect()
+    other = await connect()
     more.writer.write(unfinished("Authorization: Bearer joe-token\r\n"))
     assert (await more.answer())[0] == 429
     # Others are not concerned, and whoever ends a request makes room.
@@ -273,7 +277,8 @@ async def test_one_user_sends_a_number_of_large_bodies_at_once(api, connect):
 
 async def test_idle_strangers_displace_only_each_other(api, connect, monkeypatch):
     monkeypatch.setattr(api.server.http.limits.strangers, "_limit", 20)
-    known, waiting = await connect(), await connect("127.0.0.2")
+    known = await connect()
+    waiting = await connect("127.0.0.2")
     known.writer.write(request("GET", "/api/v1/namespaces/default"))
     assert (await known.answer())[0] == 200
     idle = [await connect() for _ in range(22)]
@@ -349,7 +354,8 @@ async def test_a_strangers_trailers_are_not_kept(connect):
 
 async def test_few_strangers_hold_large_heads_and_a_slow_upload_is_not_one_of_them(api, connect):
     strangers = [await connect() for _ in range(BULKY_CONNECTIONS + 1)]
-    user, sent = await connect(), request("POST", MAPS, named("slow").ljust(200_000))
+    user = await connect()
+    sent = request("POST", MAPS, named("slow").ljust(200_000))
     user.writer.write(sent[:-1])
     for each in strangers:
         each.writer.write(b"GET / HTTP/1.1\r\n" + LONG_FIELDS[:100_000])

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 
 THINGS = "/apis/example.com/{}/namespaces/default/things"
-V1, V2 = THINGS.format("v1"), THINGS.format("v2")
+V1 = THINGS.format("v1")
+V2 = THINGS.format("v2")
 APPLY = "apply-patch+yaml"
 
 
@@ -37,17 +38,31 @@ async def things(api, judge):
     flat = {"host": {"type": "string"}, "port": {"type": "integer"}}
     versions = [
         {"name": "v1", "served": True, "storage": True, "schema": schema(**flat)},
-        {"name": "v2", "served": True, "storage": False, "schema": schema(address={"type": "object", "properties": flat}),
-         "selectableFields": [{"jsonPath": ".spec.address.host"}]},
-    ]  # fmt: skip
-    client = {"url": f"{judge.url}/convert", "caBundle": judge.bundle}
-    await api.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", {
-        "metadata": {"name": "things.example.com"},
-        "spec": {
-            "group": "example.com", "scope": "Namespaced", "names": {"plural": "things", "kind": "Thing"}, "versions": versions,
-            "conversion": {"strategy": "Webhook", "webhook": {"clientConfig": client, "conversionReviewVersions": ["v1"]}},
+        {
+            "name": "v2",
+            "served": True,
+            "storage": False,
+            "schema": schema(address={"type": "object", "properties": flat}),
+            "selectableFields": [{"jsonPath": ".spec.address.host"}],
         },
-    })  # fmt: skip
+    ]
+    client = {"url": f"{judge.url}/convert", "caBundle": judge.bundle}
+    await api.post(
+        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+        {
+            "metadata": {"name": "things.example.com"},
+            "spec": {
+                "group": "example.com",
+                "scope": "Namespaced",
+                "names": {"plural": "things", "kind": "Thing"},
+                "versions": versions,
+                "conversion": {
+                    "strategy": "Webhook",
+                    "webhook": {"clientConfig": client, "conversionReviewVersions": ["v1"]},
+                },
+            },
+        },
+    )
     async with asyncio.timeout(10):
         while (await api.send("GET", V2)).code != 200:
             await asyncio.sleep(0.01)

@@ -27,39 +27,60 @@ SCHEMA = {
                 "port": {"x-kubernetes-int-or-string": True},
                 "tags": {"type": "array", "items": {"type": "string"}, "x-kubernetes-list-type": "set"},
                 "parts": {
-                    "type": "array", "maxItems": 3, "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["id"],
-                    "items": {"type": "object", "required": ["id"], "properties": {
-                        "id": {"type": "string"}, "count": {"type": "integer", "default": 1}}},
+                    "type": "array",
+                    "maxItems": 3,
+                    "x-kubernetes-list-type": "map",
+                    "x-kubernetes-list-map-keys": ["id"],
+                    "items": {
+                        "type": "object",
+                        "required": ["id"],
+                        "properties": {"id": {"type": "string"}, "count": {"type": "integer", "default": 1}},
+                    },
                 },
                 "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": True},
                 "labels": {"type": "object", "additionalProperties": {"type": "string"}},
                 "since": {"type": "string", "format": "date-time"},
-                "either": {"type": "object", "properties": {"a": {"type": "string"}, "b": {"type": "string"}},
-                           "oneOf": [{"required": ["a"]}, {"required": ["b"]}]},
+                "either": {
+                    "type": "object",
+                    "properties": {"a": {"type": "string"}, "b": {"type": "string"}},
+                    "oneOf": [{"required": ["a"]}, {"required": ["b"]}],
+                },
                 "nothing": {"type": "string", "nullable": True},
             },
         },
         "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": True},
     },
-}  # fmt: skip
+}
 
 
 def definition(**changes):
     version = {
-        "name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": SCHEMA},
-        "subresources": {"status": {}, "scale": {
-            "specReplicasPath": ".spec.size", "statusReplicasPath": ".status.size", "labelSelectorPath": ".status.selector"}},
-        "additionalPrinterColumns": COLUMNS, "selectableFields": [{"jsonPath": ".spec.color"}],
-    }  # fmt: skip
+        "name": "v1",
+        "served": True,
+        "storage": True,
+        "schema": {"openAPIV3Schema": SCHEMA},
+        "subresources": {
+            "status": {},
+            "scale": {
+                "specReplicasPath": ".spec.size",
+                "statusReplicasPath": ".status.size",
+                "labelSelectorPath": ".status.selector",
+            },
+        },
+        "additionalPrinterColumns": COLUMNS,
+        "selectableFields": [{"jsonPath": ".spec.color"}],
+    }
     return {
-        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
         "metadata": {"name": "widgets.example.com"},
         "spec": {
-            "group": "example.com", "scope": "Namespaced",
+            "group": "example.com",
+            "scope": "Namespaced",
             "names": {"plural": "widgets", "kind": "Widget", "shortNames": ["wd"], "categories": ["all"]},
             "versions": [{**version, **changes}],
         },
-    }  # fmt: skip
+    }
 
 
 def widget(name="w", **spec):
@@ -97,8 +118,11 @@ async def test_from_definition_to_objects_and_back(api):
     assert found["status"]["acceptedNames"]["listKind"] == "WidgetList"
     made = await api.post(WIDGETS, widget(parts=[{"id": "a"}], junk=1, free={"any": {"thing": 1}}))
     assert made["spec"] == {
-        "size": 1, "color": "red", "parts": [{"id": "a", "count": 1}], "free": {"any": {"thing": 1}},
-    }  # fmt: skip
+        "size": 1,
+        "color": "red",
+        "parts": [{"id": "a", "count": 1}],
+        "free": {"any": {"thing": 1}},
+    }
     assert made["metadata"]["generation"] == 1
     changed = await api.patch(f"{WIDGETS}/w", {"spec": {"size": 2}, "status": {"size": 7}})
     assert changed["metadata"]["generation"] == 2
@@ -136,21 +160,36 @@ async def test_from_definition_to_objects_and_back(api):
 
 REFUSED = [
     ({"size": 10}, "spec.size: Invalid value: 10: spec.size in body should be less than or equal to 9"),
-    ({"size": "x"}, 'spec.size: Invalid value: "string": spec.size in body must be of type integer: "string"'),
+    (
+        {"size": "x"},
+        'spec.size: Invalid value: "string": spec.size in body must be of type integer: "string"',
+    ),
     ({"color": "green"}, 'spec.color: Unsupported value: "green": supported values: "red", "blue"'),
     ({"title": "A1"}, "spec.title: Invalid value: \"A1\": spec.title in body should match '^[a-z]+$'"),
     ({"title": "abcdef"}, "spec.title: Too long: may not be more than 5 bytes"),
     ({"title": "a"}, 'spec.title: Invalid value: "a": spec.title in body should be at least 2 chars long'),
-    ({"port": True}, 'spec.port: Invalid value: "boolean": spec.port in body must be of type integer,string: "boolean"'),
+    (
+        {"port": True},
+        'spec.port: Invalid value: "boolean": spec.port in body must be of type integer,string: "boolean"',
+    ),
     ({"tags": ["a", "a"]}, 'spec.tags[1]: Duplicate value: "a"'),
     ({"parts": [{"id": "a"}, {"id": "a"}]}, 'spec.parts[1]: Duplicate value: {"id":"a"}'),
     ({"parts": [{}]}, "spec.parts[0].id: Required value"),
     ({"parts": [{"id": c} for c in "abcd"]}, "spec.parts: Too many: 4: must have at most 3 items"),
-    ({"labels": {"a": 1}}, 'spec.labels.a: Invalid value: "integer": spec.labels.a in body must be of type string: "integer"'),
-    ({"since": "yesterday"}, 'spec.since: Invalid value: "yesterday": spec.since in body must be of type date-time: "yesterday"'),
-    ({"either": {}}, 'spec.either: Invalid value: "": "spec.either" must validate one and only one schema (oneOf). Found none valid'),
+    (
+        {"labels": {"a": 1}},
+        'spec.labels.a: Invalid value: "integer": spec.labels.a in body must be of type string: "integer"',
+    ),
+    (
+        {"since": "yesterday"},
+        'spec.since: Invalid value: "yesterday": spec.since in body must be of type date-time: "yesterday"',
+    ),
+    (
+        {"either": {}},
+        'spec.either: Invalid value: "": "spec.either" must validate one and only one schema (oneOf). Found none valid',
+    ),
     ({"either": {"a": "x", "b": "y"}}, "Found 2 valid alternatives"),
-]  # fmt: skip
+]
 
 
 @pytest.fixture
@@ -260,8 +299,9 @@ async def test_names_somebody_else_has(api):
         return {c["type"]: (c["status"], c["reason"]) for c in found["status"]["conditions"]}
 
     assert await until(judged) == {
-        "NamesAccepted": ("False", "ShortNamesConflict"), "Established": ("False", "NotAccepted"),
-    }  # fmt: skip
+        "NamesAccepted": ("False", "ShortNamesConflict"),
+        "Established": ("False", "NotAccepted"),
+    }
     await api.get("/apis/example.com/v1/namespaces/default/gadgets", 404)
 
 
@@ -270,13 +310,47 @@ BAD = [
     (lambda d: d["spec"].update(scope="Galaxy"), "spec.scope"),
     (lambda d: d["spec"]["versions"][0].update(storage=False), "spec.versions"),
     (lambda d: d["spec"]["versions"][0].update(schema={}), "spec.versions[0].schema.openAPIV3Schema"),
-    (lambda d: d["spec"]["versions"][0].update(schema={"openAPIV3Schema": {"type": "object", "properties": {"a": {}}}}), "spec.versions[0].schema.openAPIV3Schema.properties[a].type"),
-    (lambda d: d["spec"]["versions"][0].update(schema={"openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "array"}}}}), "spec.versions[0].schema.openAPIV3Schema.properties[a].items"),
-    (lambda d: d["spec"]["versions"][0].update(schema={"openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "string", "pattern": "("}}}}), "spec.versions[0].schema.openAPIV3Schema.properties[a].pattern"),
-    (lambda d: d["spec"]["versions"][0].update(additionalPrinterColumns=[{"name": "x", "type": "text", "jsonPath": ".a"}]), "spec.versions[0].additionalPrinterColumns[0].type"),
-    (lambda d: d["spec"]["versions"][0].update(schema={"openAPIV3Schema": {"type": "object", "properties": {"metadata": {"type": "object", "properties": {"labels": {"type": "object"}}}}}}), "spec.versions[0].schema.openAPIV3Schema.properties[metadata]"),
+    (
+        lambda d: d["spec"]["versions"][0].update(
+            schema={"openAPIV3Schema": {"type": "object", "properties": {"a": {}}}}
+        ),
+        "spec.versions[0].schema.openAPIV3Schema.properties[a].type",
+    ),
+    (
+        lambda d: d["spec"]["versions"][0].update(
+            schema={"openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "array"}}}}
+        ),
+        "spec.versions[0].schema.openAPIV3Schema.properties[a].items",
+    ),
+    (
+        lambda d: d["spec"]["versions"][0].update(
+            schema={
+                "openAPIV3Schema": {"type": "object", "properties": {"a": {"type": "string", "pattern": "("}}}
+            }
+        ),
+        "spec.versions[0].schema.openAPIV3Schema.properties[a].pattern",
+    ),
+    (
+        lambda d: d["spec"]["versions"][0].update(
+            additionalPrinterColumns=[{"name": "x", "type": "text", "jsonPath": ".a"}]
+        ),
+        "spec.versions[0].additionalPrinterColumns[0].type",
+    ),
+    (
+        lambda d: d["spec"]["versions"][0].update(
+            schema={
+                "openAPIV3Schema": {
+                    "type": "object",
+                    "properties": {
+                        "metadata": {"type": "object", "properties": {"labels": {"type": "object"}}}
+                    },
+                }
+            }
+        ),
+        "spec.versions[0].schema.openAPIV3Schema.properties[metadata]",
+    ),
     (lambda d: d["spec"]["names"].update(plural="Widgets"), "spec.names.plural"),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("spoil", "field"), BAD, ids=[row[1] for row in BAD])
@@ -296,11 +370,20 @@ def ruled(*rules, **properties):
     return {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}
 
 
-@pytest.mark.parametrize(("rule", "field"), [
-    ("self.a > 1 && has(self.b)", "b"), ("self.?b.hasValue()", "b"), ("self.o.x == 1", "x"), ("self.free.x == 1", "x"),
-    ("self.free.y == 1", ""), ("self.bare.x == 1", "x"), ("self.a__dash__b == 1", ""), ("[self].all(s, s.b == 1)", "b"),
-    ("'self.b' == ''", ""),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("rule", "field"),
+    [
+        ("self.a > 1 && has(self.b)", "b"),
+        ("self.?b.hasValue()", "b"),
+        ("self.o.x == 1", "x"),
+        ("self.free.x == 1", "x"),
+        ("self.free.y == 1", ""),
+        ("self.bare.x == 1", "x"),
+        ("self.a__dash__b == 1", ""),
+        ("[self].all(s, s.b == 1)", "b"),
+        ("'self.b' == ''", ""),
+    ],
+)
 async def test_rules_about_fields_that_are_none(api, rule, field):
     number = {"type": "integer"}
     free = {"type": "object", "properties": {"y": number}, "x-kubernetes-preserve-unknown-fields": True}
@@ -325,10 +408,15 @@ async def test_a_rule_is_a_question(api):
     assert "cel expression must evaluate to a bool" in found["message"]
 
 
-@pytest.mark.parametrize(("path", "why"), [
-    (".spec.unknown", "does not refer to a valid field"), (".spec.parts", "must point to a field of type"),
-    (".metadata.name", "must not point to fields in metadata"), (".spec.tags[0]", "does not refer to a valid field"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("path", "why"),
+    [
+        (".spec.unknown", "does not refer to a valid field"),
+        (".spec.parts", "must point to a field of type"),
+        (".metadata.name", "must not point to fields in metadata"),
+        (".spec.tags[0]", "does not refer to a valid field"),
+    ],
+)
 async def test_fields_that_cannot_be_selected(api, path, why):
     status = await api.post(DEFINITIONS, definition(selectableFields=[{"jsonPath": path}]), code=422)
     assert why in status["message"]
@@ -372,9 +460,13 @@ async def test_a_stricter_schema_blocks_only_what_changes(api):
     await api.patch(f"{DEFINITIONS}/widgets.example.com", strict)
     await until(is_strict)
     for change, code in (
-        ({"parts": [{"id": "new", "count": 5}, old]}, 200), ({"parts": [{"id": "other", "count": 1}]}, 422),
-        ({"size": 2}, 422), ({"size": True}, 422), ({"size": 5}, 200), ({"tags": ["bad", "good"]}, 422),
-    ):  # fmt: skip
+        ({"parts": [{"id": "new", "count": 5}, old]}, 200),
+        ({"parts": [{"id": "other", "count": 1}]}, 422),
+        ({"size": 2}, 422),
+        ({"size": True}, 422),
+        ({"size": 5}, 200),
+        ({"tags": ["bad", "good"]}, 422),
+    ):
         await api.patch(f"{WIDGETS}/w", {"spec": change}, code)
 
 
@@ -383,12 +475,14 @@ async def test_rules_that_may_cost_too_much_are_refused_as_by_kube_apiserver(api
     numbers, texts = ({"type": "array", "items": item} for item in ({"type": "integer"}, text))
     pairs = "self.all(x, self.exists(y, x == y))"
     for spec, code in (
-        (with_rule(numbers, "self.all(x, x == 5)"), 201), (with_rule(numbers, pairs), 422),
+        (with_rule(numbers, "self.all(x, x == 5)"), 201),
+        (with_rule(numbers, pairs), 422),
         (with_rule({**numbers, "maxItems": 1000}, pairs), 201),
         ({"type": "array", "items": with_rule(texts, "self.all(s, s == 'a')")}, 422),
-        (with_rule(texts, "self.all(s, s.contains('a'))"), 422), (with_rule(text, "self.matches('^a')"), 201),
+        (with_rule(texts, "self.all(s, s.contains('a'))"), 422),
+        (with_rule(text, "self.matches('^a')"), 201),
         ({"type": "array", "items": with_rule({**text, "maxLength": 10}, "self.contains('a')")}, 201),
-    ):  # fmt: skip
+    ):
         answer = await api.post(f"{DEFINITIONS}?dryRun=All", with_spec(spec), code)
         assert (
             code == 201

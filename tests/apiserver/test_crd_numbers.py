@@ -5,10 +5,12 @@ import pytest
 from .test_crd import DEFINITIONS, WIDGETS, define, definition, until
 
 FIELDS = {
-    "size": {"type": "integer"}, "a-b": {"type": "integer", "default": 4.0}, "port": {"x-kubernetes-int-or-string": True},
+    "size": {"type": "integer"},
+    "a-b": {"type": "integer", "default": 4.0},
+    "port": {"x-kubernetes-int-or-string": True},
     "ratio": {"type": "number", "x-kubernetes-validations": [{"rule": "self * 0.5 < 2.0"}]},
     "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": True},
-}  # fmt: skip
+}
 YAML = {"content_type": "application/yaml"}
 
 
@@ -37,9 +39,16 @@ async def test_whole_numbers_are_integers_however_they_are_written(api):
     assert await selected(api, "spec.size=2") == await selected(api, "spec.a-b=4") == ["w"]
 
 
-@pytest.mark.parametrize(("spec", "code"), [
-    ({"size": 2**63}, 422), ({"size": 1e19}, 422), ({"size": 10**400}, 400), ({"free": {"x": [-(10**400)]}}, 400),
-], ids=range(4))  # fmt: skip
+@pytest.mark.parametrize(
+    ("spec", "code"),
+    [
+        ({"size": 2**63}, 422),
+        ({"size": 1e19}, 422),
+        ({"size": 10**400}, 400),
+        ({"free": {"x": [-(10**400)]}}, 400),
+    ],
+    ids=range(4),
+)
 async def test_what_go_cannot_hold_is_refused(api, spec, code):
     await api.post(WIDGETS, {"metadata": {"name": "w"}, "spec": spec}, code)
     await api.post(WIDGETS, {"metadata": {"name": "w"}})

@@ -35,13 +35,21 @@ async def test_they_are_there_from_the_start(api):
 
 
 CASES = [
-    ("view", "list apps statefulsets", True), ("view", "get core secrets", False), ("view", "create core pods", False),
-    ("edit", "get core secrets", True), ("edit", "create batch cronjobs", True), ("edit", "watch core events", True),
-    ("edit", "create rbac.authorization.k8s.io roles", False), ("edit", "delete networking.k8s.io ingresses", True),
-    ("admin", "create rbac.authorization.k8s.io roles", True), ("admin", "create apps deployments", True),
-    ("admin", "update core resourcequotas", False), ("admin", "patch policy poddisruptionbudgets", True),
-    ("edit", "create core serviceaccounts/token", True), ("view", "get core pods/log", True),
-]  # fmt: skip
+    ("view", "list apps statefulsets", True),
+    ("view", "get core secrets", False),
+    ("view", "create core pods", False),
+    ("edit", "get core secrets", True),
+    ("edit", "create batch cronjobs", True),
+    ("edit", "watch core events", True),
+    ("edit", "create rbac.authorization.k8s.io roles", False),
+    ("edit", "delete networking.k8s.io ingresses", True),
+    ("admin", "create rbac.authorization.k8s.io roles", True),
+    ("admin", "create apps deployments", True),
+    ("admin", "update core resourcequotas", False),
+    ("admin", "patch policy poddisruptionbudgets", True),
+    ("edit", "create core serviceaccounts/token", True),
+    ("view", "get core pods/log", True),
+]
 
 
 @pytest.mark.parametrize(("role", "wish", "allowed"), CASES)

@@ -159,10 +159,14 @@ async def test_two_wishes_for_dependents_are_one_too_many(api, config_map):
     assert "orphanDependents and deletionPropagation cannot be both set" in status["message"]
 
 
-@pytest.mark.parametrize(("wish", "finalizers", "warned"), [
-    ({}, ["orphan"], True), ({"propagationPolicy": "Orphan"}, ["orphan"], False),
-    ({"propagationPolicy": "Foreground"}, ["foregroundDeletion"], False),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("wish", "finalizers", "warned"),
+    [
+        ({}, ["orphan"], True),
+        ({"propagationPolicy": "Orphan"}, ["orphan"], False),
+        ({"propagationPolicy": "Foreground"}, ["foregroundDeletion"], False),
+    ],
+)
 async def test_pods_of_a_job_stay_unless_somebody_says_otherwise(api, wish, finalizers, warned):
     pod = {"restartPolicy": "Never", "containers": [{"name": "a", "image": "a"}]}
     path = "/apis/batch/v1/namespaces/default/jobs"

@@ -20,9 +20,14 @@ async def test_plain_lists(api):
     core = {entry["name"]: entry for entry in (await api.get("/api/v1"))["resources"]}
     assert core["pods"]["shortNames"] == ["po"]
     assert core["pods/eviction"] | {"verbs": 0} == {
-        "name": "pods/eviction", "singularName": "", "namespaced": True, "kind": "Eviction", "verbs": 0,
-        "group": "policy", "version": "v1",
-    }  # fmt: skip
+        "name": "pods/eviction",
+        "singularName": "",
+        "namespaced": True,
+        "kind": "Eviction",
+        "verbs": 0,
+        "group": "policy",
+        "version": "v1",
+    }
     assert core["endpoints"]["singularName"] == "endpoints"
     apps = {entry["name"]: entry for entry in (await api.get("/apis/apps/v1"))["resources"]}
     assert (apps["deployments/scale"]["group"], apps["deployments/scale"]["kind"]) == ("autoscaling", "Scale")
@@ -106,14 +111,17 @@ async def test_openapi_documents_are_cached_by_hash(api):
     await api.get("/openapi/v3/apis/none/v1", code=404)
 
 
-@pytest.mark.parametrize(("path", "name", "digest"), [
-    ("/apis/apps/v1", "deployments", "8aSe+NMegvE="),
-    ("/api/v1", "pods", "xPOwRZ+Yhw8="),
-    # Served in another version than it is stored in.
-    ("/apis/events.k8s.io/v1", "events", "r2yiGXH7wu8="),
-    ("/apis/apps/v1", "deployments/status", None),
-    ("/apis/authorization.k8s.io/v1", "subjectaccessreviews", None),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("path", "name", "digest"),
+    [
+        ("/apis/apps/v1", "deployments", "8aSe+NMegvE="),
+        ("/api/v1", "pods", "xPOwRZ+Yhw8="),
+        # Served in another version than it is stored in.
+        ("/apis/events.k8s.io/v1", "events", "r2yiGXH7wu8="),
+        ("/apis/apps/v1", "deployments/status", None),
+        ("/apis/authorization.k8s.io/v1", "subjectaccessreviews", None),
+    ],
+)
 async def test_what_is_stored_says_in_which_version(api, path, name, digest):
     """The digests are those that Kubernetes shows (`kubectl get --raw /api/v1`)."""
     (entry,) = [entry for entry in (await api.get(path))["resources"] if entry["name"] == name]

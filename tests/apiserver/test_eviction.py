@@ -58,11 +58,14 @@ async def test_a_budget_is_spent_once(lab):
     refused = await lab.evict("p1", code=429)
     assert refused["message"] == "Cannot evict pod as it would violate the pod's disruption budget."
     assert refused["details"] == {
-        "causes": [{
-            "reason": "DisruptionBudget", "message": "The disruption budget b is still being processed by the server.",
-        }],
+        "causes": [
+            {
+                "reason": "DisruptionBudget",
+                "message": "The disruption budget b is still being processed by the server.",
+            }
+        ],
         "retryAfterSeconds": 10,
-    }  # fmt: skip
+    }
     await lab.patch(f"{BUDGETS}/b/status", state())
     await lab.evict("p1", query="?dryRun=All")
     assert not await going(lab, "p1")

@@ -106,7 +106,12 @@ def test_what_is_broken_is_refused_as_before():
 
 
 def scale(replicas):
-    return {"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"name": "web"}, "spec": {"replicas": replicas}}  # fmt: skip
+    return {
+        "apiVersion": "autoscaling/v1",
+        "kind": "Scale",
+        "metadata": {"name": "web"},
+        "spec": {"replicas": replicas},
+    }
 
 
 async def entry(api, manager):
@@ -170,12 +175,21 @@ async def test_a_strict_patch_names_itself(api, config_map):
     assert (response.code, warnings(response)) == (200, ['299 - "unknown field \\"foo\\""'])
 
 
-@pytest.mark.parametrize(("query", "expected"), [
-    ("dryRun=x", 'dryRun: Unsupported value: ["x"]: supported values: "All"'),
-    ("fieldValidation=x", 'fieldValidation: Unsupported value: "x": supported values: "", "Ignore", "Strict", "Warn"'),
-    ("fieldManager=" + "x" * 129, "fieldManager: Too long: may not be more than 128 bytes"),
-    ("fieldManager=a\x07", 'fieldManager: Invalid value: "a\\u0007": invalid character U+0007 (at position 1)'),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ("dryRun=x", 'dryRun: Unsupported value: ["x"]: supported values: "All"'),
+        (
+            "fieldValidation=x",
+            'fieldValidation: Unsupported value: "x": supported values: "", "Ignore", "Strict", "Warn"',
+        ),
+        ("fieldManager=" + "x" * 129, "fieldManager: Too long: may not be more than 128 bytes"),
+        (
+            "fieldManager=a\x07",
+            'fieldManager: Invalid value: "a\\u0007": invalid character U+0007 (at position 1)',
+        ),
+    ],
+)
 async def test_options_that_do_not_exist(api, config_map, query, expected):
     status = await api.post(f"{MAPS}?{query}", config_map("a"), 422)
     assert status["message"] == f'CreateOptions.meta.k8s.io "" is invalid: {expected}'

@@ -89,29 +89,41 @@ KNOWN = "system:authenticated"
     ("user", "access", "wanted"),
     [
         (User("a", ("system:masters", KNOWN)), PODS, ("exempt", "exempt", "")),
-        (User("a", ("system:unauthenticated",)), AccessRequest(verb="get", path="/livez"), ("probes", "exempt", "")),
+        (
+            User("a", ("system:unauthenticated",)),
+            AccessRequest(verb="get", path="/livez"),
+            ("probes", "exempt", ""),
+        ),
         (User("joe", (KNOWN,)), PODS, ("global-default", "global-default", "joe")),
-        (User("joe", (KNOWN,)), AccessRequest(verb="get", path="/api"), ("global-default", "global-default", "joe")),
+        (
+            User("joe", (KNOWN,)),
+            AccessRequest(verb="get", path="/api"),
+            ("global-default", "global-default", "joe"),
+        ),
         (User("system:node:x", ("system:nodes", KNOWN)), PODS, ("system-nodes", "system", "system:node:x")),
         (
-            User("system:node:x", ("system:nodes", KNOWN)), AccessRequest(verb="update", plural="nodes", subresource="status"),
+            User("system:node:x", ("system:nodes", KNOWN)),
+            AccessRequest(verb="update", plural="nodes", subresource="status"),
             ("system-node-high", "node-high", "system:node:x"),
         ),
         (
-            User("system:kube-scheduler", (KNOWN,)), AccessRequest(verb="get", group="coordination.k8s.io", plural="leases", namespace="kube-system"),
+            User("system:kube-scheduler", (KNOWN,)),
+            AccessRequest(verb="get", group="coordination.k8s.io", plural="leases", namespace="kube-system"),
             ("system-leader-election", "leader-election", "system:kube-scheduler"),
         ),
         (User("system:kube-scheduler", (KNOWN,)), PODS, ("kube-scheduler", "workload-high", "a")),
         (
-            User("system:serviceaccount:kube-system:x", ("system:serviceaccounts", KNOWN)), PODS,
+            User("system:serviceaccount:kube-system:x", ("system:serviceaccounts", KNOWN)),
+            PODS,
             ("kube-system-service-accounts", "workload-high", "a"),
         ),
         (
-            User("system:serviceaccount:a:x", ("system:serviceaccounts", KNOWN)), PODS,
+            User("system:serviceaccount:a:x", ("system:serviceaccounts", KNOWN)),
+            PODS,
             ("service-accounts", "workload-low", "system:serviceaccount:a:x"),
         ),
     ],
-)  # fmt: skip
+)
 def test_whose_request_goes_where(user, access, wanted):
     assert classify(user, access) == wanted
 
@@ -120,9 +132,14 @@ def test_seats_are_divided_by_shares():
     found = {each.name: each.queuing for each in priority_levels_of(list(bootstrap.levels()), 245)}
     assert found["exempt"] is None
     assert {name: queuing.seats for name, queuing in found.items() if queuing} == {
-        "system": 30, "node-high": 40, "leader-election": 10, "workload-high": 40, "workload-low": 100,
-        "global-default": 20, "catch-all": 5,
-    }  # fmt: skip
+        "system": 30,
+        "node-high": 40,
+        "leader-election": 10,
+        "workload-high": 40,
+        "workload-low": 100,
+        "global-default": 20,
+        "catch-all": 5,
+    }
     assert found["catch-all"].queues == 0
 
 

@@ -31,10 +31,13 @@ class Client:
     """Sends each message when it is told to."""
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
 
     def __init__(self, sock):
-        self.sock, self.incoming, self.outgoing = sock, ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.sock = sock
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
         self.tls = self.context.wrap_bio(self.incoming, self.outgoing)
         with contextlib.suppress(ssl.SSLWantReadError):
             self.tls.do_handshake()
@@ -63,7 +66,8 @@ class Client:
 
 class Server:
     def __init__(self, pem):
-        self.limits, self.sockets = ConnectionLimits(STRANGERS), contextlib.ExitStack()
+        self.limits = ConnectionLimits(STRANGERS)
+        self.sockets = contextlib.ExitStack()
         self.listening = socket.create_server(("127.0.0.1", 0), backlog=512)
         self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.load_cert_chain(pem)

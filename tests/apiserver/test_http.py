@@ -59,7 +59,9 @@ async def echo(body, headers, user):
 
 class Cluster:
     def __init__(self, url, ca, folder):
-        self.url, self.ca, self.folder = url, ca, folder
+        self.url = url
+        self.ca = ca
+        self.folder = folder
 
     def access(self, **more):
         return ClientConfig(server=self.url, authority=self.ca.certificate, **more)
@@ -70,9 +72,16 @@ class Cluster:
 
     async def kubectl(self, *arguments, stdin="", code=0, seconds=30):
         process = await asyncio.create_subprocess_exec(
-            KUBECTL, "--kubeconfig", self.folder / "config", "--cache-dir", self.folder / "cache", *arguments,
-            stdin=-1, stdout=-1, stderr=-1,
-        )  # fmt: skip
+            KUBECTL,
+            "--kubeconfig",
+            self.folder / "config",
+            "--cache-dir",
+            self.folder / "cache",
+            *arguments,
+            stdin=-1,
+            stdout=-1,
+            stderr=-1,
+        )
         try:
             async with asyncio.timeout(seconds):
                 out, err = await process.communicate(stdin.encode())
@@ -207,8 +216,9 @@ async def test_warnings_are_headers(session):
     body = msgspec.json.encode({"metadata": {"name": "a"}, "datum": 1, "other": 2})
     async with session.post(MAPS, data=body) as answer:
         assert answer.headers.getall("Warning") == [
-            '299 - "unknown field \\"datum\\""', '299 - "unknown field \\"other\\""',
-        ]  # fmt: skip
+            '299 - "unknown field \\"datum\\""',
+            '299 - "unknown field \\"other\\""',
+        ]
 
 
 async def test_extra_routes(cluster, session, monkeypatch):
@@ -236,9 +246,12 @@ async def test_a_watch_as_messages_of_a_websocket(cluster, session, protocols):
     path = f"{MAPS}?watch=1&resourceVersion=0&timeoutSeconds=20"
     async with asyncio.timeout(20), session.ws_connect(path, protocols=protocols, headers=headers) as socket:
         assert socket.protocol == (protocols[1] if len(protocols) > 1 else None)
-        await asyncio.gather(*(
-            session.post(MAPS, data=msgspec.json.encode({"metadata": {"name": f"m{number}"}})) for number in range(3)
-        ))  # fmt: skip
+        await asyncio.gather(
+            *(
+                session.post(MAPS, data=msgspec.json.encode({"metadata": {"name": f"m{number}"}}))
+                for number in range(3)
+            )
+        )
         names = []
         for _ in range(3):
             message = await socket.receive()

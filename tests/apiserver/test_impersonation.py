@@ -17,7 +17,8 @@ class Asked:
     """An authorizer that allows `impersonate` on all but some resources, and remembers what it was asked."""
 
     def __init__(self, *refused):
-        self.refused, self.seen = refused, []
+        self.refused = refused
+        self.seen = []
 
     def allows(self, user, access):
         if access.verb != "impersonate":

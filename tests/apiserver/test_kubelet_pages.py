@@ -45,9 +45,18 @@ async def ask(make_server, start, pod):
         await api.post("/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
         await api.post("/api/v1/namespaces/default/pods", pod("web", nodeName="n1"))
         await api.post("/api/v1/namespaces/default/pods", pod("other", nodeName="n2"))
-        status = {"containerStatuses": [{
-            "name": "c", "image": "web:1", "containerID": "podman://abc", "imageID": "", "ready": True, "restartCount": 0,
-        }]}  # fmt: skip
+        status = {
+            "containerStatuses": [
+                {
+                    "name": "c",
+                    "image": "web:1",
+                    "containerID": "podman://abc",
+                    "imageID": "",
+                    "ready": True,
+                    "restartCount": 0,
+                }
+            ]
+        }
         await api.patch("/api/v1/namespaces/default/pods/web/status", {"status": status})
         listener = await asyncio.get_running_loop().create_server(server.http.protocols, "127.0.0.1", 0)
         url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"

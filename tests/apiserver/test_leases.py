@@ -10,7 +10,8 @@ from edgekube.apiserver.cache.store_keys import path_of
 from edgekube.store.sqlite import open_store
 
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/{}/leases"
-ELECTION, HEARTBEATS = LEASES.format("default"), LEASES.format("kube-node-lease")
+ELECTION = LEASES.format("default")
+HEARTBEATS = LEASES.format("kube-node-lease")
 RENEWED = "2026-01-31T12:00:{:02}.000000Z"
 
 

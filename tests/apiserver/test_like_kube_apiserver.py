@@ -6,14 +6,14 @@ from edgekube.api.kinds.core_v1 import PODS as POD_ROW
 from edgekube.api.scheme import Scheme
 from edgekube.apiserver.base.user import User
 
-CORE, APPS = "/api/v1/namespaces/default", "/apis/apps/v1/namespaces/default"
-PODS, CLAIMS, MAPS, VOLUMES = (
-    f"{CORE}/pods",
-    f"{CORE}/persistentvolumeclaims",
-    f"{CORE}/configmaps",
-    "/api/v1/persistentvolumes",
-)
-EVENTS, NEW_EVENTS = f"{CORE}/events", "/apis/events.k8s.io/v1/namespaces/default/events"
+CORE = "/api/v1/namespaces/default"
+APPS = "/apis/apps/v1/namespaces/default"
+PODS = f"{CORE}/pods"
+CLAIMS = f"{CORE}/persistentvolumeclaims"
+MAPS = f"{CORE}/configmaps"
+VOLUMES = "/api/v1/persistentvolumes"
+EVENTS = f"{CORE}/events"
+NEW_EVENTS = "/apis/events.k8s.io/v1/namespaces/default/events"
 CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}}
 TEMPLATE = {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "x"}]}}
 WORKLOAD = {"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": TEMPLATE}}
@@ -65,34 +65,74 @@ def value_at(tree, way):
 TAKEN = [
     pod({"securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"add": ["SYS_ADMIN"]}}}),
     pod(topologySpreadConstraints=[{**SPREAD, "topologyKey": "a/b/c"}]),
-    (f"{CORE}/resourcequotas", {"spec": {"hard": {"requests.example.com/gpu": 1}, "scopes": ["NotTerminating"]}}),
+    (
+        f"{CORE}/resourcequotas",
+        {"spec": {"hard": {"requests.example.com/gpu": 1}, "scopes": ["NotTerminating"]}},
+    ),
     (EVENTS, {"metadata": {"name": "system:controller.17a"}}),
     (NEW_EVENTS, {**TOLD, "reportingController": "c", "regarding": {"namespace": "other"}}),
     (MAPS, {"metadata": {"name": "a", "ownerReferences": [OWNER, OWNER]}}),
     ("/apis/policy/v1/namespaces/default/poddisruptionbudgets", {"metadata": {"name": "A:b"}}),
-    ("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", {"metadata": {}, "spec": {"resourceAttributes": {}}}),
-    ("/apis/coordination.k8s.io/v1/namespaces/default/leases",
-     {"spec": {"holderIdentity": "", "preferredHolder": "", "strategy": "OldestEmulationVersion"}}),
-]  # fmt: skip
+    (
+        "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews",
+        {"metadata": {}, "spec": {"resourceAttributes": {}}},
+    ),
+    (
+        "/apis/coordination.k8s.io/v1/namespaces/default/leases",
+        {"spec": {"holderIdentity": "", "preferredHolder": "", "strategy": "OldestEmulationVersion"}},
+    ),
+]
 REFUSED = [
     (*pod({"lifecycle": {"preStop": {"sleep": {"seconds": 31}}}}), "lifecycle.preStop.sleep"),
-    (*pod({"resizePolicy": [{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]}, restartPolicy="Never"), "resizePolicy"),
-    (*pod({"volumeDevices": [{"name": "v", "devicePath": "/d"}]}, volumes=[{"name": "v"}]), "volumeDevices[0].name"),
+    (
+        *pod(
+            {"resizePolicy": [{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]},
+            restartPolicy="Never",
+        ),
+        "resizePolicy",
+    ),
+    (
+        *pod({"volumeDevices": [{"name": "v", "devicePath": "/d"}]}, volumes=[{"name": "v"}]),
+        "volumeDevices[0].name",
+    ),
     (*pod({"envFrom": [{"secretRef": {"name": "../a"}}]}), "secretRef.name"),
-    (*pod({"env": [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "../a", "key": "k"}}}]}), "secretKeyRef.name"),
+    (
+        *pod({"env": [{"name": "A", "valueFrom": {"secretKeyRef": {"name": "../a", "key": "k"}}}]}),
+        "secretKeyRef.name",
+    ),
     (*pod({"resources": {"limits": {"cpu": 1, "hugepages-2Mi": "3Mi"}}}), "[hugepages-2Mi]"),
     (*pod(securityContext={"seLinuxChangePolicy": "x"}), "seLinuxChangePolicy"),
-    (*pod(affinity={"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [{"topologyKey": "z", "matchLabelKeys": ["a"]}]}}), "matchLabelKeys"),
+    (
+        *pod(
+            affinity={
+                "podAffinity": {
+                    "requiredDuringSchedulingIgnoredDuringExecution": [
+                        {"topologyKey": "z", "matchLabelKeys": ["a"]}
+                    ]
+                }
+            }
+        ),
+        "matchLabelKeys",
+    ),
     (*pod_volume(iscsi={**ISCSI, "iqn": "--op=delete"}), "iscsi.iqn"),
     (*pod_volume(iscsi={**ISCSI, "chapAuthSession": True}), "iscsi.secretRef"),
     (*pod_volume(csi={"driver": "../a"}), "csi.driver"),
     (*pod_volume(image={}), "image.reference"),
     (*pod_volume(ephemeral={}), "volumeClaimTemplate"),
-    (*pod_volume(ephemeral={"volumeClaimTemplate": {"metadata": {"name": "a"}, "spec": CLAIM}}), "metadata.name"),
+    (
+        *pod_volume(ephemeral={"volumeClaimTemplate": {"metadata": {"name": "a"}, "spec": CLAIM}}),
+        "metadata.name",
+    ),
     (*pod_volume(projected={"sources": [{"secret": ITEMS}, {"configMap": ITEMS}]}), "projected"),
-    (*pod_volume(downwardAPI={"items": [{"path": "p", "resourceFieldRef": {"resource": "limits.cpu"}}]}), "containerName"),
+    (
+        *pod_volume(downwardAPI={"items": [{"path": "p", "resourceFieldRef": {"resource": "limits.cpu"}}]}),
+        "containerName",
+    ),
     (*volume(iscsi={**ISCSI, "lun": 256}), "iscsi.lun"),
-    (*volume(csi={"driver": "a", "volumeHandle": "h", "nodePublishSecretRef": {"name": "a"}}), "SecretRef.namespace"),
+    (
+        *volume(csi={"driver": "a", "volumeHandle": "h", "nodePublishSecretRef": {"name": "a"}}),
+        "SecretRef.namespace",
+    ),
     (*volume(local={"path": "/a"}), "spec.nodeAffinity"),
     (CLAIMS, {"spec": {**CLAIM, "selector": {"matchLabels": {"a b": ""}}}}, "selector.matchLabels"),
     (CLAIMS, {"spec": {**CLAIM, "dataSource": SOURCE, "dataSourceRef": {**SOURCE, "name": "c"}}}, "spec"),
@@ -103,33 +143,79 @@ REFUSED = [
     (EVENTS, {"metadata": {"name": "a\nb"}}, "metadata.name"),
     (EVENTS, TOLD, "reportingComponent"),
     ("/apis/rbac.authorization.k8s.io/v1/clusterroles", {"aggregationRule": {}}, "clusterRoleSelectors"),
-    ("/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers",
-     {"spec": {"maxReplicas": 1, "scaleTargetRef": {"kind": "Deployment", "name": "a"}}}, "scaleTargetRef.apiVersion"),
+    (
+        "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers",
+        {"spec": {"maxReplicas": 1, "scaleTargetRef": {"kind": "Deployment", "name": "a"}}},
+        "scaleTargetRef.apiVersion",
+    ),
     ("/api/v1/nodes", {"spec": {"podCIDRs": ["10.0.0.0/24", "10.0.1.0/24"]}}, "spec.podCIDRs"),
-]  # fmt: skip
+]
 STORED = [
     (CLAIMS, {"spec": {**CLAIM, "dataSource": SOURCE}}, "spec dataSourceRef", SOURCE),
     (CLAIMS, {"spec": {**CLAIM, "dataSourceRef": SOURCE}}, "spec dataSource", SOURCE),
     ("/api/v1/namespaces", {"spec": {"finalizers": ["a.io/b"]}}, "spec finalizers", ["a.io/b", "kubernetes"]),
-    (f"{CORE}/serviceaccounts", {"secrets": [{"name": "s", "namespace": "other"}]}, "secrets", [{"name": "s"}]),
+    (
+        f"{CORE}/serviceaccounts",
+        {"secrets": [{"name": "s", "namespace": "other"}]},
+        "secrets",
+        [{"name": "s"}],
+    ),
     (f"{APPS}/statefulsets", WORKLOAD, "spec updateStrategy rollingUpdate maxUnavailable", 1),
-    (PODS, {**pod(topologySpreadConstraints=[{**SPREAD, "matchLabelKeys": ["k", "absent"]}])[1], "metadata": {"name": "a", "labels": {"k": "v"}}},
-     "spec topologySpreadConstraints 0 labelSelector matchExpressions", [{"key": "k", "operator": "In", "values": ["v"]}]),
-]  # fmt: skip
+    (
+        PODS,
+        {
+            **pod(topologySpreadConstraints=[{**SPREAD, "matchLabelKeys": ["k", "absent"]}])[1],
+            "metadata": {"name": "a", "labels": {"k": "v"}},
+        },
+        "spec topologySpreadConstraints 0 labelSelector matchExpressions",
+        [{"key": "k", "operator": "In", "values": ["v"]}],
+    ),
+]
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices"
-SLICE = {"addressType": "IPv4", "endpoints": [{"addresses": ["192.0.2.1"], "zone": ""}], "ports": [{"name": "", "port": 1}]}  # fmt: skip
+SLICE = {
+    "addressType": "IPv4",
+    "endpoints": [{"addresses": ["192.0.2.1"], "zone": ""}],
+    "ports": [{"name": "", "port": 1}],
+}
 CSI = {"driver": "a.io", "fsType": "", "readOnly": False}
 ZEROS = [
-    ("Pod", *pod(dnsConfig={"options": [{"name": "edns0", "value": ""}]}), "spec dnsConfig options 0 value", ""),
+    (
+        "Pod",
+        *pod(dnsConfig={"options": [{"name": "edns0", "value": ""}]}),
+        "spec dnsConfig options 0 value",
+        "",
+    ),
     ("Pod", *pod_volume(csi=CSI), "spec volumes 0 csi", CSI),
-    ("PersistentVolumeClaim", CLAIMS, {"spec": {**CLAIM, "storageClassName": ""}}, "spec storageClassName", ""),
-    ("PersistentVolumeClaim", CLAIMS, {"spec": {**CLAIM, "dataSourceRef": {**SOURCE, "apiGroup": ""}}}, "spec dataSourceRef apiGroup", ""),
-    ("PersistentVolume", *volume(hostPath={"path": "/a"}, storageClassName=""), "spec storageClassName", None),
+    (
+        "PersistentVolumeClaim",
+        CLAIMS,
+        {"spec": {**CLAIM, "storageClassName": ""}},
+        "spec storageClassName",
+        "",
+    ),
+    (
+        "PersistentVolumeClaim",
+        CLAIMS,
+        {"spec": {**CLAIM, "dataSourceRef": {**SOURCE, "apiGroup": ""}}},
+        "spec dataSourceRef apiGroup",
+        "",
+    ),
+    (
+        "PersistentVolume",
+        *volume(hostPath={"path": "/a"}, storageClassName=""),
+        "spec storageClassName",
+        None,
+    ),
     ("EndpointSlice", SLICES, SLICE, "endpoints 0 zone", ""),
     ("EndpointSlice", SLICES, SLICE, "ports 0 name", ""),
-    ("Endpoints", f"{CORE}/endpoints", {"subsets": [{"addresses": [{"ip": "192.0.2.1"}], "ports": [{"name": "", "port": 1}]}]},
-     "subsets 0 ports 0 name", None),
-]  # fmt: skip
+    (
+        "Endpoints",
+        f"{CORE}/endpoints",
+        {"subsets": [{"addresses": [{"ip": "192.0.2.1"}], "ports": [{"name": "", "port": 1}]}]},
+        "subsets 0 ports 0 name",
+        None,
+    ),
+]
 STATUS_REFUSED = [
     (*pod(), {}, {"conditions": [{"type": "a b", "status": "True"}]}, "conditions[0].Type"),
     (*pod(), {}, {"nominatedNodeName": "A"}, "nominatedNodeName"),
@@ -138,13 +224,28 @@ STATUS_REFUSED = [
     (f"{APPS}/deployments", WORKLOAD, {}, {"replicas": -1}, "replicas"),
     (JOBS.path("default"), JOB, {"failed": 2}, {"failed": 1}, "failed"),
     (JOBS.path("default"), JOB, {}, {"completedIndexes": "0"}, "completedIndexes"),
-    (JOBS.path("default"), JOB, {"conditions": [{"type": "FailureTarget", "status": "True"}]}, {"conditions": []}, "conditions"),
+    (
+        JOBS.path("default"),
+        JOB,
+        {"conditions": [{"type": "FailureTarget", "status": "True"}]},
+        {"conditions": []},
+        "conditions",
+    ),
     ("/api/v1/namespaces", {}, {}, {"phase": "Terminating"}, "Phase"),
     (CLAIMS, {"spec": CLAIM}, {}, {"capacity": {"storage": "-1"}}, "capacity[storage]"),
     (f"{CORE}/resourcequotas", {}, {}, {"used": {"pods": "-1"}}, "used[pods]"),
-    ("/apis/policy/v1/namespaces/default/poddisruptionbudgets", {}, {},
-     {"conditions": [{"type": "A", "status": "True", "reason": "a b", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}, "conditions[0].reason"),
-]  # fmt: skip
+    (
+        "/apis/policy/v1/namespaces/default/poddisruptionbudgets",
+        {},
+        {},
+        {
+            "conditions": [
+                {"type": "A", "status": "True", "reason": "a b", "lastTransitionTime": "2026-01-01T00:00:00Z"}
+            ]
+        },
+        "conditions[0].reason",
+    ),
+]
 
 
 async def test_what_is_taken(api, account):

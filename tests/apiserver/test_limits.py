@@ -32,18 +32,34 @@ async def test_defaults_are_filled_and_noted(api, account, pod):
 @pytest.mark.parametrize(
     ("item", "resources", "words"),
     [
-        ({"max": {"memory": "1Gi"}}, {"limits": {"memory": "1536Mi"}}, "maximum memory usage per Container is 1Gi, but limit is 1536Mi"),
-        ({"min": {"memory": "500Mi"}}, {"requests": {"memory": "100Mi"}}, "minimum memory usage per Container is 500Mi, but request is 100Mi"),
+        (
+            {"max": {"memory": "1Gi"}},
+            {"limits": {"memory": "1536Mi"}},
+            "maximum memory usage per Container is 1Gi, but limit is 1536Mi",
+        ),
+        (
+            {"min": {"memory": "500Mi"}},
+            {"requests": {"memory": "100Mi"}},
+            "minimum memory usage per Container is 500Mi, but request is 100Mi",
+        ),
         (
             {"maxLimitRequestRatio": {"cpu": "2"}},
             {"requests": {"cpu": "100m"}, "limits": {"cpu": "300m"}},
             "cpu max limit to request ratio per Container is 2, but provided ratio is 3.000000",
         ),
-        ({"maxLimitRequestRatio": {"cpu": "2"}}, {}, "cpu max limit to request ratio per Container is 2, but no request is specified or request is 0"),
+        (
+            {"maxLimitRequestRatio": {"cpu": "2"}},
+            {},
+            "cpu max limit to request ratio per Container is 2, but no request is specified or request is 0",
+        ),
         ({"type": "Pod", "max": {"cpu": "1"}}, {}, "maximum cpu usage per Pod is 1.  No limit is specified"),
-        ({"type": "Pod", "max": {"cpu": "1"}}, {"limits": {"cpu": "1500m"}}, "maximum cpu usage per Pod is 1, but limit is 1500m"),
+        (
+            {"type": "Pod", "max": {"cpu": "1"}},
+            {"limits": {"cpu": "1500m"}},
+            "maximum cpu usage per Pod is 1, but limit is 1500m",
+        ),
     ],
-)  # fmt: skip
+)
 async def test_bounds(api, account, pod, item, resources, words):
     await limited(api, **item)
     status = await api.post(f"{NS}/pods", pod("p", containers=containers(**resources)), code=403)
@@ -68,10 +84,12 @@ async def test_claims(api):
         return {"metadata": {"name": name}, "spec": spec}
 
     path = f"{NS}/persistentvolumeclaims"
-    assert "minimum storage usage per PersistentVolumeClaim is 1Gi, but request is 500Mi" in (
-        await api.post(path, claim("a", "500Mi"), code=403)
-    )["message"]  # fmt: skip
-    assert "maximum storage usage per PersistentVolumeClaim is 2Gi, but request is 3Gi" in (
-        await api.post(path, claim("a", "3Gi"), code=403)
-    )["message"]  # fmt: skip
+    assert (
+        "minimum storage usage per PersistentVolumeClaim is 1Gi, but request is 500Mi"
+        in (await api.post(path, claim("a", "500Mi"), code=403))["message"]
+    )
+    assert (
+        "maximum storage usage per PersistentVolumeClaim is 2Gi, but request is 3Gi"
+        in (await api.post(path, claim("a", "3Gi"), code=403))["message"]
+    )
     await api.post(path, claim("a", "2Gi"))

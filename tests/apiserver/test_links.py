@@ -10,11 +10,20 @@ PREFIX = "/api/v1/namespaces/a/services/web/proxy"
 LINKS = LinkRewriter("http://10.0.0.1:80", PREFIX)
 
 
-@pytest.mark.parametrize(("link", "shown"), [
-    ("/", f"{PREFIX}/"), ("/a?b=c#d", f"{PREFIX}/a?b=c#d"), ("http://10.0.0.1:80/a", f"{PREFIX}/a"),
-    ("a/b", "a/b"), ("#top", "#top"), ("https://example.com/a", "https://example.com/a"), ("//cdn/a.js", "//cdn/a.js"),
-    (f"{PREFIX}/a", f"{PREFIX}/a"), ("mailto:a@b", "mailto:a@b"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("link", "shown"),
+    [
+        ("/", f"{PREFIX}/"),
+        ("/a?b=c#d", f"{PREFIX}/a?b=c#d"),
+        ("http://10.0.0.1:80/a", f"{PREFIX}/a"),
+        ("a/b", "a/b"),
+        ("#top", "#top"),
+        ("https://example.com/a", "https://example.com/a"),
+        ("//cdn/a.js", "//cdn/a.js"),
+        (f"{PREFIX}/a", f"{PREFIX}/a"),
+        ("mailto:a@b", "mailto:a@b"),
+    ],
+)
 def test_urls(link, shown):
     assert LINKS.url(link) == shown
 

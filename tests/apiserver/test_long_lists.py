@@ -35,7 +35,9 @@ async def three_megabytes(api):
 
 async def most_calls_in_a_turn(function, work):
     """Return how often functions of that name were called at most, and the result of `work`."""
-    task, calls, turn = asyncio.ensure_future(work), Counter(), 0
+    task = asyncio.ensure_future(work)
+    calls = Counter()
+    turn = 0
 
     def count(frame, event, _argument):
         calls[turn] += event == "call" and function in {frame.f_code.co_name, frame.f_code.co_qualname}
@@ -117,7 +119,8 @@ async def test_list_reflects_deletes_updates_and_creates(api):
 
 
 async def test_selected_pages_follow_changes_and_fit_together(api):
-    rng, labels = random.Random(1), {name: name for name in NAMES}
+    rng = random.Random(1)
+    labels = {name: name for name in NAMES}
     for _ in range(30):
         expected = sorted(name for name, value in labels.items() if value in {"a", ""})
         path = f"{MAPS}?labelSelector=app in (a,)"
@@ -217,7 +220,8 @@ async def test_a_batch_of_large_items_is_limited_by_size(api):
 
 
 async def test_controllers_and_their_writes_take_turns(api):
-    client, done = Client(api.server.local(ADMIN)), asyncio.Queue()
+    client = Client(api.server.local(ADMIN))
+    done = asyncio.Queue()
 
     class Idle:
         async def reconcile(self, key):

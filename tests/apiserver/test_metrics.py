@@ -63,8 +63,10 @@ async def test_webhooks(api, numbers, config_map, judge):
     assert counters == {
         'fail_open_count{name="broken.example.com",type="validating"}': 1,
         f"rejection_count{{{refused}}}": 1,
-        f"request_total{{{allowed}}}": 1, f"request_total{{{denied}}}": 1, f"request_total{{{failed}}}": 1,
-    }  # fmt: skip
+        f"request_total{{{allowed}}}": 1,
+        f"request_total{{{denied}}}": 1,
+        f"request_total{{{failed}}}": 1,
+    }
     assert found[f"admission_duration_seconds_count{{{allowed.partition(',')[2]}}}"] == 1
 
 
@@ -84,5 +86,6 @@ async def test_watches_and_rights(api, numbers, config_map):
     after = await numbers("authorization_attempts_total")
     assert {name: after[name] - before[name] for name in after} == {
         # The other one is the question itself.
-        '{result="allowed"}': 1, '{result="denied"}': 1,
-    }  # fmt: skip
+        '{result="allowed"}': 1,
+        '{result="denied"}': 1,
+    }

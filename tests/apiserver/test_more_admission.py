@@ -1,6 +1,7 @@
 """Admission: runtime classes, growing claims, new nodes, and what is asked of subresources."""
 
 import asyncio
+from types import MappingProxyType
 
 import aiohttp
 import msgspec
@@ -21,7 +22,9 @@ from .conftest import ADMIN
 from .test_webhooks import MAPS, POLICY, allow, bind, binding, change, config, deny, register
 
 DEFAULT = "/api/v1/namespaces/default"
-PODS, NODES, CLAIMS = f"{DEFAULT}/pods", "/api/v1/nodes", f"{DEFAULT}/persistentvolumeclaims"
+PODS = f"{DEFAULT}/pods"
+NODES = "/api/v1/nodes"
+CLAIMS = f"{DEFAULT}/persistentvolumeclaims"
 CLASSES = "/apis/node.k8s.io/v1/runtimeclasses"
 
 
@@ -30,13 +33,18 @@ CLASSES = "/apis/node.k8s.io/v1/runtimeclasses"
 
 @pytest.fixture
 async def classes(api, account):
-    await api.post(CLASSES, {
-        "metadata": {"name": "kata"}, "handler": "kata", "overhead": {"podFixed": {"cpu": "250m", "memory": "64Mi"}},
-        "scheduling": {
-            "nodeSelector": {"virt": "yes"},
-            "tolerations": [{"key": "virt", "operator": "Exists", "effect": "NoSchedule"}],
+    await api.post(
+        CLASSES,
+        {
+            "metadata": {"name": "kata"},
+            "handler": "kata",
+            "overhead": {"podFixed": {"cpu": "250m", "memory": "64Mi"}},
+            "scheduling": {
+                "nodeSelector": {"virt": "yes"},
+                "tolerations": [{"key": "virt", "operator": "Exists", "effect": "NoSchedule"}],
+            },
         },
-    })  # fmt: skip
+    )
     await api.post(CLASSES, {"metadata": {"name": "plain"}, "handler": "crun"})
     return api
 
@@ -59,12 +67,18 @@ async def test_a_runtime_class_adds_its_cost_and_where_it_runs(classes, pod):
     ("spec", "message"),
     [
         ({"runtimeClassName": "none"}, 'pod rejected: RuntimeClass "none" not found'),
-        ({"runtimeClassName": "kata", "overhead": {"cpu": "1"}}, "doesn't match RuntimeClass's defined Overhead"),
+        (
+            {"runtimeClassName": "kata", "overhead": {"cpu": "1"}},
+            "doesn't match RuntimeClass's defined Overhead",
+        ),
         ({"runtimeClassName": "plain", "overhead": {"cpu": "1"}}, "without corresponding RuntimeClass"),
         ({"overhead": {"cpu": "1"}}, "Pod Overhead set without corresponding RuntimeClass defined Overhead"),
-        ({"runtimeClassName": "kata", "nodeSelector": {"virt": "no"}}, "conflict: runtimeClass.scheduling.nodeSelector"),
+        (
+            {"runtimeClassName": "kata", "nodeSelector": {"virt": "no"}},
+            "conflict: runtimeClass.scheduling.nodeSelector",
+        ),
     ],
-)  # fmt: skip
+)
 async def test_a_pod_that_contradicts_its_runtime_class(classes, pod, spec, message):
     assert message in (await classes.post(PODS, pod("a", **spec), 403))["message"]
 
@@ -184,7 +198,8 @@ async def test_a_webhook_sees_bindings(api, judge, account, pod, path):
 class Stream:
     """The part of a connection that is looked at before a stream begins."""
 
-    headers, query_string = {}, "container=c&command=sh&command=-c&stdin=true&tty=0"
+    headers = MappingProxyType({})
+    query_string = "container=c&command=sh&command=-c&stdin=true&tty=0"
 
 
 @pytest.mark.parametrize("sort", ["exec", "attach", "portforward"])
@@ -245,8 +260,11 @@ async def test_a_policy_may_refuse_a_proxy(api):
 def test_options_are_read_from_the_query():
     pairs = [("ports", "80,81"), ("ports", "82"), ("tty", "false"), ("stdout", "1"), ("other", "x")]
     assert options_of("PodPortForwardOptions", pairs) == {
-        "kind": "PodPortForwardOptions", "apiVersion": "v1", "ports": [80, 81, 82], "stdout": True,
-    }  # fmt: skip
+        "kind": "PodPortForwardOptions",
+        "apiVersion": "v1",
+        "ports": [80, 81, 82],
+        "stdout": True,
+    }
 
 
 # ---- what the audit log is told ----
@@ -288,8 +306,11 @@ async def test_webhooks_and_policies_annotate_the_audit_event(make_server, start
     assert "few/none" not in told
     (failure,) = msgspec.json.decode(told["validation.policy.admission.k8s.io/validation_failure"])
     assert failure == {
-        "message": "too many: 2", "policy": "few", "binding": "b", "validationActions": ["Audit"],
-    }  # fmt: skip
+        "message": "too many: 2",
+        "policy": "few",
+        "binding": "b",
+        "validationActions": ["Audit"],
+    }
 
 
 async def test_who_cannot_prove_who_it_is_is_noted(make_server, start, tmp_path):

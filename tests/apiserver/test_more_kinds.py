@@ -3,7 +3,8 @@
 import pytest
 
 TABLE = "application/json;as=Table;v=v1;g=meta.k8s.io"
-STORAGE, NETWORKING = "/apis/storage.k8s.io/v1", "/apis/networking.k8s.io/v1"
+STORAGE = "/apis/storage.k8s.io/v1"
+NETWORKING = "/apis/networking.k8s.io/v1"
 FLOWS = "/apis/flowcontrol.apiserver.k8s.io/v1"
 PATHS = {
     "attachment": f"{STORAGE}/volumeattachments",
@@ -23,30 +24,75 @@ DRIVER = {
 }
 QUEUE = {"type": "Queue", "queuing": {"queues": 16, "handSize": 4, "queueLengthLimit": 10}}
 OBJECTS = {
-    "attachment": {"metadata": {"name": "a"}, "spec": {
-        "attacher": "csi.example.com", "nodeName": "n1", "source": {"persistentVolumeName": "pv-1"}}},
+    "attachment": {
+        "metadata": {"name": "a"},
+        "spec": {"attacher": "csi.example.com", "nodeName": "n1", "source": {"persistentVolumeName": "pv-1"}},
+    },
     "node": {"metadata": {"name": "n1"}, "spec": {"drivers": [DRIVER]}},
-    "driver": {"metadata": {"name": "csi.example.com"}, "spec": {
-        "attachRequired": True, "podInfoOnMount": True, "volumeLifecycleModes": ["Persistent", "Ephemeral"],
-        "tokenRequests": [{"audience": "vault", "expirationSeconds": 600}]}},
-    "capacity": {"metadata": {"name": "c"}, "storageClassName": "fast", "capacity": "10Gi", "maximumVolumeSize": "5Gi",
-                 "nodeTopology": {"matchLabels": {"zone": "a"}}},
-    "address": {"metadata": {"name": "192.0.2.7"}, "spec": {
-        "parentRef": {"group": "gateway.example.com", "resource": "gateways", "namespace": "default", "name": "g"}}},
+    "driver": {
+        "metadata": {"name": "csi.example.com"},
+        "spec": {
+            "attachRequired": True,
+            "podInfoOnMount": True,
+            "volumeLifecycleModes": ["Persistent", "Ephemeral"],
+            "tokenRequests": [{"audience": "vault", "expirationSeconds": 600}],
+        },
+    },
+    "capacity": {
+        "metadata": {"name": "c"},
+        "storageClassName": "fast",
+        "capacity": "10Gi",
+        "maximumVolumeSize": "5Gi",
+        "nodeTopology": {"matchLabels": {"zone": "a"}},
+    },
+    "address": {
+        "metadata": {"name": "192.0.2.7"},
+        "spec": {
+            "parentRef": {
+                "group": "gateway.example.com",
+                "resource": "gateways",
+                "namespace": "default",
+                "name": "g",
+            }
+        },
+    },
     "cidr": {"metadata": {"name": "more"}, "spec": {"cidrs": ["10.50.0.0/24", "fd00:50::/112"]}},
-    "level": {"metadata": {"name": "mine"}, "spec": {
-        "type": "Limited", "limited": {"nominalConcurrencyShares": 3, "limitResponse": QUEUE}}},
-    "flow": {"metadata": {"name": "mine"}, "spec": {
-        "matchingPrecedence": 500, "distinguisherMethod": {"type": "ByUser"},
-        "priorityLevelConfiguration": {"name": "mine"},
-        "rules": [{"subjects": [{"kind": "Group", "group": {"name": "devs"}}],
-                   "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/healthz"]}]}]}},
-}  # fmt: skip
+    "level": {
+        "metadata": {"name": "mine"},
+        "spec": {"type": "Limited", "limited": {"nominalConcurrencyShares": 3, "limitResponse": QUEUE}},
+    },
+    "flow": {
+        "metadata": {"name": "mine"},
+        "spec": {
+            "matchingPrecedence": 500,
+            "distinguisherMethod": {"type": "ByUser"},
+            "priorityLevelConfiguration": {"name": "mine"},
+            "rules": [
+                {
+                    "subjects": [{"kind": "Group", "group": {"name": "devs"}}],
+                    "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/healthz"]}],
+                }
+            ],
+        },
+    },
+}
 COLUMNS = {
-    "attachment": (["Name", "Attacher", "PV", "Node", "Attached", "Age"], ["a", "csi.example.com", "pv-1", "n1", False]),
+    "attachment": (
+        ["Name", "Attacher", "PV", "Node", "Attached", "Age"],
+        ["a", "csi.example.com", "pv-1", "n1", False],
+    ),
     "node": (["Name", "Drivers", "Age"], ["n1", 1]),
     "driver": (
-        ["Name", "AttachRequired", "PodInfoOnMount", "StorageCapacity", "TokenRequests", "RequiresRepublish", "Modes", "Age"],
+        [
+            "Name",
+            "AttachRequired",
+            "PodInfoOnMount",
+            "StorageCapacity",
+            "TokenRequests",
+            "RequiresRepublish",
+            "Modes",
+            "Age",
+        ],
         ["csi.example.com", True, True, False, "vault", False, "Persistent,Ephemeral"],
     ),
     "capacity": (["Name", "StorageClassName", "Capacity"], ["c", "fast", "10Gi"]),
@@ -57,14 +103,16 @@ COLUMNS = {
         ["mine", "Limited", 3, 16, 4, 10],
     ),
     "flow": (
-        ["Name", "PriorityLevel", "MatchingPrecedence", "DistinguisherMethod", "Age", "MissingPL"], ["mine", "mine", 500, "ByUser"]
+        ["Name", "PriorityLevel", "MatchingPrecedence", "DistinguisherMethod", "Age", "MissingPL"],
+        ["mine", "mine", 500, "ByUser"],
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("kind", OBJECTS)
 async def test_columns(api, kind):
-    path, tree = PATHS[kind], OBJECTS[kind]
+    path = PATHS[kind]
+    tree = OBJECTS[kind]
     await api.post(path, tree)
     table = await api.get(f"{path}/{tree['metadata']['name']}", accept=TABLE)
     names, cells = COLUMNS[kind]
@@ -74,11 +122,13 @@ async def test_columns(api, kind):
 
 @pytest.mark.parametrize("kind", OBJECTS)
 async def test_they_are_kept_as_they_were_written(api, kind):
-    path, tree = PATHS[kind], OBJECTS[kind]
+    path = PATHS[kind]
+    tree = OBJECTS[kind]
     name = tree["metadata"]["name"]
     made = await api.post(path, tree)
     for field in tree.keys() - {"metadata"}:
-        wanted, found = tree[field], made[field]
+        wanted = tree[field]
+        found = made[field]
         assert covered(wanted, found), (wanted, found)
     patched = await api.patch(f"{path}/{name}", {"metadata": {"labels": {"a": "b"}}})
     assert {f: patched[f] for f in tree.keys() - {"metadata"}} == {
@@ -103,10 +153,18 @@ def covered(wanted, found):
         ("attachment", {"spec": {"source": {"persistentVolumeName": None}}}, "spec.source"),
         ("node", {"spec": {"drivers": [DRIVER, DRIVER]}}, "spec.drivers[1].name"),
         ("node", {"spec": {"drivers": [DRIVER | {"nodeID": ""}]}}, "spec.drivers[0].nodeID"),
-        ("node", {"spec": {"drivers": [DRIVER | {"allocatable": {"count": -1}}]}}, "spec.drivers[0].allocatable.count"),
+        (
+            "node",
+            {"spec": {"drivers": [DRIVER | {"allocatable": {"count": -1}}]}},
+            "spec.drivers[0].allocatable.count",
+        ),
         ("driver", {"spec": {"volumeLifecycleModes": ["Sometimes"]}}, "spec.volumeLifecycleModes[0]"),
         ("driver", {"spec": {"fsGroupPolicy": "Maybe"}}, "spec.fsGroupPolicy"),
-        ("driver", {"spec": {"tokenRequests": [{"audience": "a", "expirationSeconds": 1}]}}, "spec.tokenRequests[0].expirationSeconds"),
+        (
+            "driver",
+            {"spec": {"tokenRequests": [{"audience": "a", "expirationSeconds": 1}]}},
+            "spec.tokenRequests[0].expirationSeconds",
+        ),
         ("driver", {"metadata": {"name": "a_b"}}, "metadata.name"),
         ("capacity", {"storageClassName": ""}, "storageClassName"),
         ("capacity", {"capacity": "-1"}, "capacity"),
@@ -117,14 +175,26 @@ def covered(wanted, found):
         ("cidr", {"spec": {"cidrs": []}}, "spec.cidrs"),
         ("cidr", {"spec": {"cidrs": ["10.50.0.0/24", "10.60.0.0/24"]}}, "spec"),
         ("level", {"spec": {"type": "Exempt"}}, "spec.type"),
-        ("level", {"spec": {"limited": {"limitResponse": {"queuing": {"handSize": 40}}}}}, "spec.limited.limitResponse.queuing.handSize"),
-        ("level", {"spec": {"limited": {"limitResponse": {"type": "Reject"}}}}, "spec.limited.limitResponse.queuing"),
+        (
+            "level",
+            {"spec": {"limited": {"limitResponse": {"queuing": {"handSize": 40}}}}},
+            "spec.limited.limitResponse.queuing.handSize",
+        ),
+        (
+            "level",
+            {"spec": {"limited": {"limitResponse": {"type": "Reject"}}}},
+            "spec.limited.limitResponse.queuing",
+        ),
         ("flow", {"spec": {"matchingPrecedence": 10001}}, "spec.matchingPrecedence"),
         ("flow", {"spec": {"distinguisherMethod": {"type": "ByMood"}}}, "spec.distinguisherMethod"),
-        ("flow", {"spec": {"priorityLevelConfiguration": {"name": ""}}}, "spec.priorityLevelConfiguration.name"),
+        (
+            "flow",
+            {"spec": {"priorityLevelConfiguration": {"name": ""}}},
+            "spec.priorityLevelConfiguration.name",
+        ),
         ("flow", {"spec": {"rules": [{"subjects": []}]}}, "spec.rules[0].subjects"),
     ],
-)  # fmt: skip
+)
 async def test_what_they_may_not_say(api, kind, change, field):
     status = await api.post(PATHS[kind], merged(OBJECTS[kind], change), 422)
     assert field in {cause["field"] for cause in status["details"]["causes"]}, status
@@ -142,7 +212,8 @@ async def test_what_they_may_not_say(api, kind, change, field):
     ],
 )
 async def test_what_may_not_change(api, kind, change, field):
-    path, tree = PATHS[kind], OBJECTS[kind]
+    path = PATHS[kind]
+    tree = OBJECTS[kind]
     await api.post(path, tree)
     status = await api.patch(f"{path}/{tree['metadata']['name']}", change, 422)
     (cause, *_) = status["details"]["causes"]

@@ -3,9 +3,11 @@
 import pytest
 
 CONFIGS = "/apis/admissionregistration.k8s.io/v1"
-POLICIES, BINDINGS = f"{CONFIGS}/mutatingadmissionpolicies", f"{CONFIGS}/mutatingadmissionpolicybindings"
+POLICIES = f"{CONFIGS}/mutatingadmissionpolicies"
+BINDINGS = f"{CONFIGS}/mutatingadmissionpolicybindings"
 DEFAULT = "/api/v1/namespaces/default"
-MAPS, PODS = f"{DEFAULT}/configmaps", f"{DEFAULT}/pods"
+MAPS = f"{DEFAULT}/configmaps"
+PODS = f"{DEFAULT}/pods"
 
 
 def apply(expression):
@@ -113,7 +115,7 @@ async def test_variables_and_parameters(api):
         (json_patch("{'a': 1}"), "must evaluate to a list of JSONPatch"),
         (json_patch("[JSONPatch{op: 'remove', path: '/nothing'}]"), "resulted in error"),
     ],
-)  # fmt: skip
+)
 async def test_what_fails_counts_as_the_policy_says(api, mutation, message):
     await bound(api, policy("p", mutation))
     status = await api.post(MAPS, config(), 422)

@@ -62,10 +62,14 @@ async def placed(api, pod, account):
 @pytest.mark.parametrize(
     "path",
     [
-        "/secrets/wanted", "/secrets/mounting", "/configmaps/wanted", "/persistentvolumeclaims/data", "/pods/web",
+        "/secrets/wanted",
+        "/secrets/mounting",
+        "/configmaps/wanted",
+        "/persistentvolumeclaims/data",
+        "/pods/web",
         "/serviceaccounts/default",
     ],
-)  # fmt: skip
+)
 async def test_a_node_reads_what_its_pods_need_and_no_other_node_does(api, placed, path):
     await api.get(CORE + path, user=ONE)
     await api.get(CORE + path, code=403, user=TWO)
@@ -83,10 +87,16 @@ async def test_it_reads_the_volume_behind_a_claim(api, placed):
 @pytest.mark.parametrize(
     "path",
     [
-        f"{CORE}/secrets", f"{CORE}/secrets/other", "/api/v1/secrets", "/api/v1/pods", "/api/v1/nodes",
-        "/api/v1/nodes/two", "/api/v1/pods?fieldSelector=spec.nodeName=two", "/api/v1/pods?fieldSelector=spec.nodeName!=two",
+        f"{CORE}/secrets",
+        f"{CORE}/secrets/other",
+        "/api/v1/secrets",
+        "/api/v1/pods",
+        "/api/v1/nodes",
+        "/api/v1/nodes/two",
+        "/api/v1/pods?fieldSelector=spec.nodeName=two",
+        "/api/v1/pods?fieldSelector=spec.nodeName!=two",
     ],
-)  # fmt: skip
+)
 async def test_everything_else_is_hidden(api, placed, path):
     await api.get(path, code=403, user=ONE)
 
@@ -94,10 +104,13 @@ async def test_everything_else_is_hidden(api, placed, path):
 @pytest.mark.parametrize(
     "path",
     [
-        "/api/v1/pods?fieldSelector=spec.nodeName=one", "/api/v1/nodes?fieldSelector=metadata.name=one",
-        "/api/v1/nodes/one", "/api/v1/services", "/apis/node.k8s.io/v1/runtimeclasses",
+        "/api/v1/pods?fieldSelector=spec.nodeName=one",
+        "/api/v1/nodes?fieldSelector=metadata.name=one",
+        "/api/v1/nodes/one",
+        "/api/v1/services",
+        "/apis/node.k8s.io/v1/runtimeclasses",
     ],
-)  # fmt: skip
+)
 async def test_lists_of_its_own_and_what_all_nodes_need(api, placed, path):
     await api.get(path, user=ONE)
 
@@ -124,10 +137,13 @@ async def test_status_of_its_own_pods_only(api, placed):
 @pytest.mark.parametrize(
     ("spec", "ip", "code"),
     [
-        ({}, "10.244.1.7", 200), ({}, "10.244.2.7", 403), ({}, "8.8.8.8", 403), ({}, "fd00::1", 403),
+        ({}, "10.244.1.7", 200),
+        ({}, "10.244.2.7", 403),
+        ({}, "8.8.8.8", 403),
+        ({}, "fd00::1", 403),
         ({"hostNetwork": True}, "192.168.1.5", 200),
     ],
-)  # fmt: skip
+)
 async def test_pods_have_addresses_of_their_nodes_range(api, placed, pod, spec, ip, code):
     await api.post("/api/v1/nodes", {"metadata": {"name": "three"}, "spec": {"podCIDRs": ["10.244.1.0/24"]}})
     await api.post(f"{CORE}/pods", pod("own", nodeName="three", **spec))
@@ -198,11 +214,19 @@ async def test_its_own_node_without_taints_and_reserved_labels(api, placed):
     [
         ("", {"metadata": {"labels": {f"l{n}": "x" * 60 for n in range(3000)}}}, "bytes of metadata.labels"),
         ("", {"metadata": {"annotations": {"a": "x" * 200_000}}}, "bytes of metadata.annotations"),
-        ("/status", {"status": {"conditions": [{"type": f"C{n}", "status": "True"} for n in range(9000)]}}, "bytes of status"),
-        ("/status", {"status": {"addresses": [{"type": "InternalIP", "address": f"10.0.0.{n}"} for n in range(99)]}}, "32 addresses"),
+        (
+            "/status",
+            {"status": {"conditions": [{"type": f"C{n}", "status": "True"} for n in range(9000)]}},
+            "bytes of status",
+        ),
+        (
+            "/status",
+            {"status": {"addresses": [{"type": "InternalIP", "address": f"10.0.0.{n}"} for n in range(99)]}},
+            "32 addresses",
+        ),
     ],
     ids=["labels", "annotations", "conditions", "addresses"],
-)  # fmt: skip
+)
 async def test_it_says_little_of_itself_since_all_boards_hear_it(api, placed, path, report, words):
     assert words in (await api.patch(f"/api/v1/nodes/one{path}", report, code=403, user=ONE))["message"]
 
@@ -257,11 +281,17 @@ async def test_certificates_for_its_own_name(api, placed):
 @pytest.mark.parametrize(
     ("label", "allowed"),
     [
-        ("room", True), ("example.com/room", True), ("kubernetes.io/hostname", True), ("kubernetes.io/role", False),
-        ("node-role.kubernetes.io/master", False), ("x.node.kubernetes.io/a", True), ("k8s.io/a", False),
-        ("a.node-restriction.kubernetes.io/b", False), ("notkubernetes.io/a", True),
+        ("room", True),
+        ("example.com/room", True),
+        ("kubernetes.io/hostname", True),
+        ("kubernetes.io/role", False),
+        ("node-role.kubernetes.io/master", False),
+        ("x.node.kubernetes.io/a", True),
+        ("k8s.io/a", False),
+        ("a.node-restriction.kubernetes.io/b", False),
+        ("notkubernetes.io/a", True),
     ],
-)  # fmt: skip
+)
 def test_labels(label, allowed):
     assert labels.forbidden_labels({label: "x"}, {}) == ([] if allowed else [label])
     assert labels.forbidden_labels({}, {label: "x"}) == ([] if allowed else [label])
@@ -287,14 +317,19 @@ def test_all_the_places_a_pod_refers_from():
         msgspec.convert({"metadata": {"name": "p", "namespace": "n"}, "spec": spec}, core_v1.Pod)
     )
     assert found == {
-        ("serviceaccounts", "n", "default"), ("secrets", "n", "pull"), ("secrets", "n", "key"),
-        ("secrets", "n", "debug"), ("secrets", "n", "csi"), ("configmaps", "n", "env"),
+        ("serviceaccounts", "n", "default"),
+        ("secrets", "n", "pull"),
+        ("secrets", "n", "key"),
+        ("secrets", "n", "debug"),
+        ("secrets", "n", "csi"),
+        ("configmaps", "n", "env"),
         ("persistentvolumeclaims", "n", "p-scratch"),
-    }  # fmt: skip
+    }
 
 
 async def test_it_undoes_nothing_that_the_cluster_decides(api, placed, pod):
-    own, held = "/api/v1/nodes/one", {"finalizers": ["example.com/stay"]}
+    own = "/api/v1/nodes/one"
+    held = {"finalizers": ["example.com/stay"]}
     await api.patch(own, {"spec": {"unschedulable": True}})
     for change in (
         {"metadata": held},
@@ -387,7 +422,8 @@ async def test_a_pods_status_is_no_way_to_what_controllers_act_on(api, placed):
 
 
 async def test_only_the_server_says_that_a_pod_is_cut_off(api, placed):
-    path, cut_off = f"{CORE}/pods/web/status", {"type": CUT_OFF, "status": "True", "reason": "Returned"}
+    path = f"{CORE}/pods/web/status"
+    cut_off = {"type": CUT_OFF, "status": "True", "reason": "Returned"}
     ready = {"type": "Ready", "status": "True"}
     await api.patch(path, {"status": {"conditions": [cut_off]}}, code=403, user=ONE)
     await api.patch(path, {"status": {"conditions": [cut_off]}})
@@ -428,7 +464,8 @@ async def test_a_request_under_way_does_not_make_its_deleted_node_again(api, pla
 
 
 async def test_nor_does_anybody_else_create_by_the_right_to_change(api):
-    rbac, joe = "/apis/rbac.authorization.k8s.io/v1/namespaces/default", User("joe")
+    rbac = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
+    joe = User("joe")
     named = {"metadata": {"name": "r"}}
     await api.post(
         f"{rbac}/roles",
@@ -443,7 +480,8 @@ async def test_nor_does_anybody_else_create_by_the_right_to_change(api):
         },
     )
     await api.get(f"{rbac}/rolebindings")
-    path, body = f"{CORE}/endpoints/r?fieldManager=x", {"apiVersion": "v1", "kind": "Endpoints", **named}
+    path = f"{CORE}/endpoints/r?fieldManager=x"
+    body = {"apiVersion": "v1", "kind": "Endpoints", **named}
     for code in (403, 200):
         await api.put(path, body, code=code, user=joe)
         await api.patch(path, body, kind="apply-patch+yaml", code=code, user=joe)
@@ -451,7 +489,9 @@ async def test_nor_does_anybody_else_create_by_the_right_to_change(api):
 
 
 async def test_who_writes_without_pause_does_not_outrun_a_deletion():
-    retry, target, revision = ConflictRetry(), RequestTarget(NODES, name="one"), 0
+    retry = ConflictRetry()
+    target = RequestTarget(NODES, name="one")
+    revision = 0
 
     async def write(steps):
         nonlocal revision

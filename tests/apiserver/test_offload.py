@@ -19,7 +19,8 @@ from .test_connections import MAPS
 ADMISSION = "/apis/admissionregistration.k8s.io/v1"
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 APPLY = "application/apply-patch+yaml"
-FEW, MANY = 1, 6000
+FEW = 1
+MANY = 6000
 
 
 def config_map(name, keys, value="v"):
@@ -53,7 +54,8 @@ async def policy(api):
 
 
 def requests(name, keys):
-    one, applied = f"{MAPS}/{name}", f"{MAPS}/{name}?fieldManager=m&force=true"
+    one = f"{MAPS}/{name}"
+    applied = f"{MAPS}/{name}?fieldManager=m&force=true"
     yield "POST", MAPS, config_map(name, keys), {}
     yield "PUT", one, encoded(config_map(name, keys, "a")), {"content_type": PROTOBUF}
     yield "PATCH", one, {"data": {"k0": "b"}}, {"content_type": "application/strategic-merge-patch+json"}
@@ -85,9 +87,11 @@ async def test_rules_in_cel_are_neither_compiled_nor_evaluated_in_the_loop(api):
     spec = {"type": "object", "properties": {"n": {"type": "integer"}}, "x-kubernetes-validations": rules}
     schema = {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}
     definition = {
-        "group": "x.io", "scope": "Cluster", "names": {"plural": "ws", "kind": "W"},
+        "group": "x.io",
+        "scope": "Cluster",
+        "names": {"plural": "ws", "kind": "W"},
         "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-    }  # fmt: skip
+    }
 
     async def define_and_use():
         await api.post(DEFINITIONS, {"metadata": {"name": "ws.x.io"}, "spec": definition})
@@ -100,7 +104,9 @@ async def test_rules_in_cel_are_neither_compiled_nor_evaluated_in_the_loop(api):
 
 
 async def test_a_namespace_has_one_thread_even_if_it_gives_up_waiting():
-    threads, release, begun = workers.WorkerThreads(), threading.Event(), []
+    threads = workers.WorkerThreads()
+    release = threading.Event()
+    begun = []
 
     def hold():
         begun.append(True)
@@ -121,7 +127,9 @@ async def test_a_namespace_has_one_thread_even_if_it_gives_up_waiting():
 
 
 async def test_two_busy_namespaces_do_not_go_before_a_third():
-    threads, release, order = workers.WorkerThreads(), threading.Event(), []
+    threads = workers.WorkerThreads()
+    release = threading.Event()
+    order = []
 
     def work(owner):
         order.append(owner)

@@ -52,8 +52,11 @@ async def test_of_a_kind_that_takes_any_field_nothing_is_told(api):
         ("anythings", schema),
         ("somethings", {**schema, "x-kubernetes-preserve-unknown-fields": None}),
     ):
-        made = definition(schema={"openAPIV3Schema": {name: value for name, value in preserved.items() if value}},
-                          subresources={}, selectableFields=[])  # fmt: skip
+        made = definition(
+            schema={"openAPIV3Schema": {name: value for name, value in preserved.items() if value}},
+            subresources={},
+            selectableFields=[],
+        )
         made["metadata"]["name"] = f"{plural}.example.com"
         made["spec"]["names"] = {"plural": plural, "kind": plural.title()}
         await api.post(DEFINITIONS, made)

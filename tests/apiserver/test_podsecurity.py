@@ -5,9 +5,11 @@ import pytest
 from edgekube.api.podsecurity.policy import Standard, policy_of, violations
 
 GOOD = {
-    "allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}, "runAsNonRoot": True,
+    "allowPrivilegeEscalation": False,
+    "capabilities": {"drop": ["ALL"]},
+    "runAsNonRoot": True,
     "seccompProfile": {"type": "RuntimeDefault"},
-}  # fmt: skip
+}
 BARE = (
     'allowPrivilegeEscalation != false (container "c" must set securityContext.allowPrivilegeEscalation=false), '
     'unrestricted capabilities (container "c" must set securityContext.capabilities.drop=["ALL"]), '
@@ -32,15 +34,36 @@ BASELINE = [
     (spec(hostNetwork=True, hostPID=True), "host namespaces (hostNetwork=true, hostPID=true)"),
     (spec(volumes=[{"name": "v", "hostPath": {"path": "/"}}]), 'hostPath volumes (volume "v")'),
     (spec(container={"ports": [{"hostPort": 80}]}), 'hostPort (container "c" uses hostPort 80)'),
-    (spec({"capabilities": {"add": ["NET_ADMIN", "CHOWN"]}}), 'non-default capabilities (container "c" must not include "NET_ADMIN" in securityContext.capabilities.add)'),
-    (spec({"procMount": "Unmasked"}), 'procMount (container "c" must not set securityContext.procMount to "Unmasked")'),
-    (spec({"seLinuxOptions": {"type": "x", "user": "u"}}), 'seLinuxOptions (container "c" set forbidden securityContext.seLinuxOptions: type "x"; user may not be set)'),
-    (spec(pod={"seccompProfile": {"type": "Unconfined"}}), 'seccompProfile (pod must not set securityContext.seccompProfile.type to "Unconfined")'),
+    (
+        spec({"capabilities": {"add": ["NET_ADMIN", "CHOWN"]}}),
+        'non-default capabilities (container "c" must not include "NET_ADMIN" in securityContext.capabilities.add)',
+    ),
+    (
+        spec({"procMount": "Unmasked"}),
+        'procMount (container "c" must not set securityContext.procMount to "Unmasked")',
+    ),
+    (
+        spec({"seLinuxOptions": {"type": "x", "user": "u"}}),
+        'seLinuxOptions (container "c" set forbidden securityContext.seLinuxOptions: type "x"; user may not be set)',
+    ),
+    (
+        spec(pod={"seccompProfile": {"type": "Unconfined"}}),
+        'seccompProfile (pod must not set securityContext.seccompProfile.type to "Unconfined")',
+    ),
     (spec(pod={"sysctls": [{"name": "kernel.msgmax", "value": "1"}]}), "forbidden sysctls (kernel.msgmax)"),
-    (spec({"appArmorProfile": {"type": "Unconfined"}}), 'forbidden AppArmor profile (container "c" must not set AppArmor profile type to "Unconfined")'),
-    (spec({"windowsOptions": {"hostProcess": True}}), 'hostProcess (container "c" must not set securityContext.windowsOptions.hostProcess=true)'),
-    (spec(container={"livenessProbe": {"httpGet": {"host": "192.0.2.1"}}}), 'probe or lifecycle host (container "c" uses probe or lifecycle host "192.0.2.1")'),
-]  # fmt: skip
+    (
+        spec({"appArmorProfile": {"type": "Unconfined"}}),
+        'forbidden AppArmor profile (container "c" must not set AppArmor profile type to "Unconfined")',
+    ),
+    (
+        spec({"windowsOptions": {"hostProcess": True}}),
+        'hostProcess (container "c" must not set securityContext.windowsOptions.hostProcess=true)',
+    ),
+    (
+        spec(container={"livenessProbe": {"httpGet": {"host": "192.0.2.1"}}}),
+        'probe or lifecycle host (container "c" uses probe or lifecycle host "192.0.2.1")',
+    ),
+]
 
 
 @pytest.mark.parametrize(("tree", "words"), BASELINE, ids=lambda value: str(value)[:24])
@@ -53,11 +76,20 @@ RESTRICTED = [
     (spec(), BARE),
     (spec(GOOD), ""),
     (spec({**GOOD, "runAsUser": 0}), 'runAsUser=0 (container "c" must not set runAsUser=0)'),
-    (spec({**GOOD, "runAsNonRoot": False}), 'runAsNonRoot != true (container "c" must not set securityContext.runAsNonRoot=false)'),
-    (spec({**GOOD, "capabilities": {"drop": ["ALL"], "add": ["SYS_TIME", "NET_BIND_SERVICE"]}}), 'unrestricted capabilities (container "c" must not include "SYS_TIME" in securityContext.capabilities.add)'),
-    (spec(GOOD, volumes=[{"name": "v", "hostPath": {"path": "/"}}, {"name": "n", "nfs": {}}]), 'restricted volume types (volumes "v", "n" use restricted volume types "hostPath", "nfs")'),
+    (
+        spec({**GOOD, "runAsNonRoot": False}),
+        'runAsNonRoot != true (container "c" must not set securityContext.runAsNonRoot=false)',
+    ),
+    (
+        spec({**GOOD, "capabilities": {"drop": ["ALL"], "add": ["SYS_TIME", "NET_BIND_SERVICE"]}}),
+        'unrestricted capabilities (container "c" must not include "SYS_TIME" in securityContext.capabilities.add)',
+    ),
+    (
+        spec(GOOD, volumes=[{"name": "v", "hostPath": {"path": "/"}}, {"name": "n", "nfs": {}}]),
+        'restricted volume types (volumes "v", "n" use restricted volume types "hostPath", "nfs")',
+    ),
     (spec(GOOD, volumes=[{"name": "v", "emptyDir": {}}]), ""),
-]  # fmt: skip
+]
 
 
 @pytest.mark.parametrize(("tree", "words"), RESTRICTED, ids=lambda value: str(value)[:24])

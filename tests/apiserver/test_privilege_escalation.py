@@ -83,12 +83,19 @@ async def test_a_role_that_is_not_there_yet_cannot_be_bound(api):
 )
 async def test_a_bootstrap_token_brings_bootstrappers_groups_only(api, served, change, known):
     data = {
-        "token-id": "abcdef", "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true", **change,
-    }  # fmt: skip
-    await api.post("/api/v1/namespaces/kube-system/secrets", {
-        "metadata": {"name": "bootstrap-token-abcdef"}, "type": "bootstrap.kubernetes.io/token",
-        "data": {name: base64.b64encode(value.encode()).decode() for name, value in data.items()},
-    })  # fmt: skip
+        "token-id": "abcdef",
+        "token-secret": "0123456789abcdef",
+        "usage-bootstrap-authentication": "true",
+        **change,
+    }
+    await api.post(
+        "/api/v1/namespaces/kube-system/secrets",
+        {
+            "metadata": {"name": "bootstrap-token-abcdef"},
+            "type": "bootstrap.kubernetes.io/token",
+            "data": {name: base64.b64encode(value.encode()).decode() for name, value in data.items()},
+        },
+    )
     headers = {"Authorization": "Bearer abcdef.0123456789abcdef"}
     async with served.get("/api/v1/nodes", headers=headers) as answer:
         # Known and without rights, or a stranger.

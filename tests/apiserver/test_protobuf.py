@@ -53,9 +53,13 @@ async def test_a_watch(api):
     await answer.events.aclose()
 
 
-@pytest.mark.parametrize(("accept", "code", "kind"), [
-    (f"{TYPE},application/json", 200, "application/json"), (TYPE, 406, "application/json"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("accept", "code", "kind"),
+    [
+        (f"{TYPE},application/json", 200, "application/json"),
+        (TYPE, 406, "application/json"),
+    ],
+)
 async def test_what_has_no_such_form(api, accept, code, kind):
     answer = await api.send("GET", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", accept=accept)
     if answer.content_type != TYPE:

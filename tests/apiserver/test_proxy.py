@@ -60,11 +60,15 @@ async def served(api, backend, lan_address):
     await api.post(
         f"{BASE}/services", {"metadata": {"name": "web"}, "spec": {"ports": [{"name": "http", "port": 80}]}}
     )
-    await api.post("/apis/discovery.k8s.io/v1/namespaces/proxy-1/endpointslices", {
-        "metadata": {"name": "web-1", "labels": {"kubernetes.io/service-name": "web"}}, "addressType": "IPv4",
-        "ports": [{"name": "http", "port": backend}],
-        "endpoints": [{"addresses": [lan_address], "conditions": {"ready": True}}],
-    })  # fmt: skip
+    await api.post(
+        "/apis/discovery.k8s.io/v1/namespaces/proxy-1/endpointslices",
+        {
+            "metadata": {"name": "web-1", "labels": {"kubernetes.io/service-name": "web"}},
+            "addressType": "IPv4",
+            "ports": [{"name": "http", "port": backend}],
+            "endpoints": [{"addresses": [lan_address], "conditions": {"ready": True}}],
+        },
+    )
     server = await asyncio.get_running_loop().create_server(api.server.http.protocols, "127.0.0.1", 0)
     address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     async with aiohttp.ClientSession(address, headers={"Authorization": "Bearer admin-token"}) as session:
@@ -131,9 +135,15 @@ async def test_what_is_not_there(served):
         assert answer.status == 404
 
 
-@pytest.mark.parametrize(("text", "found"), [
-    ("web", ("http", "web", "")), ("web:80", ("http", "web", "80")), ("https:web:s", ("https", "web", "s")), ("http:web:", ("http", "web", "")),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [
+        ("web", ("http", "web", "")),
+        ("web:80", ("http", "web", "80")),
+        ("https:web:s", ("https", "web", "s")),
+        ("http:web:", ("http", "web", "")),
+    ],
+)
 def test_names(text, found):
     assert (
         parse_proxy_target(text).scheme,

@@ -101,10 +101,26 @@ async def test_without_status_it_limits_nothing_yet(api, account, pod):
         ({"scopes": ["NotBestEffort"]}, False),
         ({"scopes": ["Terminating"]}, False),
         ({"scopes": ["NotTerminating"]}, True),
-        ({"scopeSelector": {"matchExpressions": [{"scopeName": "PriorityClass", "operator": "In", "values": ["system-node-critical"]}]}}, False),
-        ({"scopeSelector": {"matchExpressions": [{"scopeName": "PriorityClass", "operator": "DoesNotExist"}]}}, True),
+        (
+            {
+                "scopeSelector": {
+                    "matchExpressions": [
+                        {"scopeName": "PriorityClass", "operator": "In", "values": ["system-node-critical"]}
+                    ]
+                }
+            },
+            False,
+        ),
+        (
+            {
+                "scopeSelector": {
+                    "matchExpressions": [{"scopeName": "PriorityClass", "operator": "DoesNotExist"}]
+                }
+            },
+            True,
+        ),
     ],
-)  # fmt: skip
+)
 async def test_scopes(api, account, pod, spec, counted):
     await restricted(api, "q", {"hard": {"pods": "5"}, **spec}, {"pods": "0"})
     await api.post(PODS, pod("a"))

@@ -36,9 +36,13 @@ rules = st.builds(
     resource_names=st.lists(st.sampled_from(["a", "b"]), max_size=1).map(tuple),
 )
 accesses = st.builds(
-    AccessRequest, verb=words, group=st.sampled_from(["", "apps"]), plural=st.just("pods"),
-    subresource=st.sampled_from(["", "log"]), name=st.sampled_from(["a", "b", "c"]),
-)  # fmt: skip
+    AccessRequest,
+    verb=words,
+    group=st.sampled_from(["", "apps"]),
+    plural=st.just("pods"),
+    subresource=st.sampled_from(["", "log"]),
+    name=st.sampled_from(["a", "b", "c"]),
+)
 
 
 def meta(name, namespace=""):
@@ -240,10 +244,8 @@ async def test_bad_rules_are_named(api_client, spaces, role, field):
 async def test_reviews_say_which_binding_allows_it(api_server, api_client):
     await api_client.create(NAMESPACES, core_v1.Namespace(metadata=meta("a")))
     await grant(api_client, "joe", "view", namespace="a")
-    rbac, access = (
-        api_server.services.authorization,
-        AccessRequest(verb="list", plural="configmaps", namespace="a"),
-    )
+    rbac = api_server.services.authorization
+    access = AccessRequest(verb="list", plural="configmaps", namespace="a")
     name = (await api_client.list(ROLE_BINDINGS, namespace="a")).items[0].metadata.name
     told = f'RBAC: allowed by RoleBinding "{name}/a" of ClusterRole "view" to User "joe"'
     assert rbac.reason(JOE, access) == told
@@ -251,13 +253,12 @@ async def test_reviews_say_which_binding_allows_it(api_server, api_client):
 
 
 async def test_a_list_of_one_name_is_allowed_to_who_may_read_that_name(api):
-    home, own = (
-        "/apis/rbac.authorization.k8s.io/v1/namespaces/default",
-        "/api/v1/namespaces/default/configmaps",
-    )
+    home = "/apis/rbac.authorization.k8s.io/v1/namespaces/default"
+    own = "/api/v1/namespaces/default/configmaps"
     names = {"verbs": ["list"], "apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["mine"]}
     await api.post(f"{home}/roles", {"metadata": {"name": "reader"}, "rules": [names]})
-    joe, role = {"kind": "User", "name": "joe"}, {"kind": "Role", "name": "reader"}
+    joe = {"kind": "User", "name": "joe"}
+    role = {"kind": "Role", "name": "reader"}
     await api.post(f"{home}/rolebindings", {"metadata": {"name": "joe"}, "subjects": [joe], "roleRef": role})
     for kind in ("roles", "rolebindings"):
         await api.get(f"{home}/{kind}")
@@ -272,7 +273,8 @@ async def test_subjects_are_of_the_groups_that_have_them(api):
         f"/apis/rbac.authorization.k8s.io/v1/{kind}"
         for kind in ("namespaces/default/rolebindings", "clusterrolebindings")
     )
-    robot, role = {"kind": "ServiceAccount", "name": "robot"}, {"kind": "ClusterRole", "name": "view"}
+    robot = {"kind": "ServiceAccount", "name": "robot"}
+    role = {"kind": "ClusterRole", "name": "view"}
     body = {"metadata": {"name": "a"}, "roleRef": role, "subjects": [robot]}
     told = await api.post(whole, body, 422)
     assert told["message"].endswith("is invalid: subjects[0].namespace: Required value")

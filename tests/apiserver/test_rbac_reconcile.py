@@ -34,7 +34,8 @@ def test_roles_regain_their_rules(wished):
 
 
 def test_bindings_regain_their_subjects():
-    wished, own = cluster_role_bindings()[0], Subject(kind="User", name="ann")
+    wished = cluster_role_bindings()[0]
+    own = Subject(kind="User", name="ann")
     found = replace(wished, subjects=(own,))
     assert reconcile.binding(found, wished).subjects == (own, *wished.subjects)
     assert reconcile.binding(wished, wished) is None

@@ -62,7 +62,8 @@ async def as_pod(api, account, pod):
 @pytest.mark.parametrize("review_seconds", [3600])
 @pytest.mark.parametrize("who", ["node", "pod"])
 async def test_a_secret_replaced_right_after_its_pod_is_gone_is_not_heard_of(api, session, as_pod, who):
-    path, headers = f"{CORE}/secrets/db?watch=1", AS_NODE if who == "node" else as_pod
+    path = f"{CORE}/secrets/db?watch=1"
+    headers = AS_NODE if who == "node" else as_pod
     async with (
         session.get(path, headers=headers) as plain,
         session.ws_connect(path, headers=headers) as upgraded,

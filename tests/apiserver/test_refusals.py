@@ -26,21 +26,32 @@ async def test_specs(api):
         (CLAIMS, asking(selectors=[{"cel": {"expression": "device.driver"}}]), "expression"),
         (CLAIMS, asking(tolerations=[{"key": "a b"}]), "key"),
         (f"{APPS}/statefulsets", {"volumeClaimTemplates": [{}]}, "[0].spec.accessModes"),
-        (f"{APPS}/daemonsets", {"updateStrategy": {"rollingUpdate": {"maxUnavailable": "200%"}}}, "maxUnavailable"),
+        (
+            f"{APPS}/daemonsets",
+            {"updateStrategy": {"rollingUpdate": {"maxUnavailable": "200%"}}},
+            "maxUnavailable",
+        ),
         ("/api/v1/persistentvolumes", {"nodeAffinity": {}}, "nodeAffinity.required"),
         ("/api/v1/persistentvolumes", {"storageClassName": "a b"}, "storageClassName"),
         (DEFINITIONS, {"versions": [{"deprecationWarning": "old"}]}, "deprecationWarning"),
         (DEFINITIONS, {"versions": [{"schema": {"openAPIV3Schema": referring}}]}, "$ref"),
-        (DEFINITIONS, {"conversion": {"strategy": "Webhook", "webhook": {"clientConfig": {"url": "http://a"}}}}, "url"),
-    ):  # fmt: skip
+        (
+            DEFINITIONS,
+            {"conversion": {"strategy": "Webhook", "webhook": {"clientConfig": {"url": "http://a"}}}},
+            "url",
+        ),
+    ):
         assert blames(await api.post(path, {"metadata": {"name": "a"}, "spec": spec}, 422), field), field
 
 
-@pytest.mark.parametrize(("path", "spec", "status", "field"), [
-    (f"{APPS}/deployments", WORKLOAD, {"replicas": -1}, "replicas"),
-    (CLAIMS, asking(), {"reservedFor": [{"resource": "pods", "name": "a"}]}, "uid"),
-    (CLAIMS, asking(), {"allocation": {"nodeSelector": {}}}, "nodeSelectorTerms"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("path", "spec", "status", "field"),
+    [
+        (f"{APPS}/deployments", WORKLOAD, {"replicas": -1}, "replicas"),
+        (CLAIMS, asking(), {"reservedFor": [{"resource": "pods", "name": "a"}]}, "uid"),
+        (CLAIMS, asking(), {"allocation": {"nodeSelector": {}}}, "nodeSelectorTerms"),
+    ],
+)
 async def test_status(api, path, spec, status, field):
     await api.post(path, {"metadata": {"name": "a"}, "spec": spec})
     assert blames(await api.patch(f"{path}/a/status", {"status": status}, 422), field)

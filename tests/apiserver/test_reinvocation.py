@@ -11,17 +11,21 @@ AGAIN = {"reinvocationPolicy": "IfNeeded"}
 COUNT = "Object{data: {'n': string(size(object.data))}}"
 
 
-@pytest.mark.parametrize(("steps", "after", "expected"), [
-    ([("a", False, True), ("b", True, True)], 0, {"a"}),
-    ([("a", True, True), ("b", False, True)], 0, set()),
-    ([("a", False, False), ("b", True, True)], 0, set()),
-    ([("a", False, True), ("b", False, True), ("c", True, False), ("d", False, True)], 0, {"a", "b"}),
-    ([("a", False, True), ("b", False, False)], 1, {"a"}),
-    ([("a", False, False)], 1, set()),
-    ([], 1, set()),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("steps", "after", "expected"),
+    [
+        ([("a", False, True), ("b", True, True)], 0, {"a"}),
+        ([("a", True, True), ("b", False, True)], 0, set()),
+        ([("a", False, False), ("b", True, True)], 0, set()),
+        ([("a", False, True), ("b", False, True), ("c", True, False), ("d", False, True)], 0, {"a", "b"}),
+        ([("a", False, True), ("b", False, False)], 1, {"a"}),
+        ([("a", False, False)], 1, set()),
+        ([], 1, set()),
+    ],
+)
 def test_who_is_due(steps, after, expected):
-    done, obj = ReinvocationContext(), {"n": 0}
+    done = ReinvocationContext()
+    obj = {"n": 0}
     for key, changed, again in steps:
         done.note(key, changed=changed, again=again)
     done.ended(obj)

@@ -3,10 +3,8 @@
 from edgekube.api.quota.evaluation import evaluator_of
 from edgekube.apiserver.base.user import User
 
-CLAIMS, RBAC = (
-    "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims",
-    "/apis/rbac.authorization.k8s.io/v1",
-)
+CLAIMS = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims"
+RBAC = "/apis/rbac.authorization.k8s.io/v1"
 
 
 def claim(**exactly):
@@ -55,8 +53,12 @@ async def test_a_driver_reports_only_on_its_own_devices_of_its_own_node(api):
     own, foreign = ({"driver": name, "pool": "pi", "device": "d"} for name in ("a.io", "b.io"))
     allocation = {
         "devices": {"results": [{"request": "r", **one} for one in (own, foreign)]},
-        "nodeSelector": {"nodeSelectorTerms": [{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["pi"]}]}]},
-    }  # fmt: skip
+        "nodeSelector": {
+            "nodeSelectorTerms": [
+                {"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["pi"]}]}
+            ]
+        },
+    }
     await api.post(CLAIMS, claim(count=2))
     await api.patch(f"{CLAIMS}/c/status", {"status": {"allocation": allocation}})
     for status, user, code in (

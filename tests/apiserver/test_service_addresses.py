@@ -24,7 +24,8 @@ from .conftest import JOE
 
 SERVICES = "/api/v1/namespaces/default/services"
 NETWORKING = "/apis/networking.k8s.io/v1"
-ADDRESSES, CIDRS = f"{NETWORKING}/ipaddresses", f"{NETWORKING}/servicecidrs"
+ADDRESSES = f"{NETWORKING}/ipaddresses"
+CIDRS = f"{NETWORKING}/servicecidrs"
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 
 
@@ -91,12 +92,16 @@ async def test_external_ips_are_in_ranges_that_are_allowed(api):
 
 async def test_users_do_not_choose_who_announces(api):
     """Nodes would answer ARP for whichever addresses the Service has: all nodes', without an address pool."""
-    await api.post("/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings", {
-        "metadata": {"name": "joe"},
-        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "edit"},
-        "subjects": [{"kind": "User", "name": "joe"}],
-    })  # fmt: skip
-    name, joe = "edgekube.io/announced-by", {"user": JOE}
+    await api.post(
+        "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings",
+        {
+            "metadata": {"name": "joe"},
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "edit"},
+            "subjects": [{"kind": "User", "name": "joe"}],
+        },
+    )
+    name = "edgekube.io/announced-by"
+    joe = {"user": JOE}
 
     def speaker(value):
         return {"metadata": {"annotations": {name: value}}}
@@ -131,8 +136,11 @@ async def test_a_service_has_its_ip_address_object(api):
     address = (await api.post(SERVICES, service("a")))["spec"]["clusterIP"]
     shown = await api.get(f"{ADDRESSES}/{address}")
     assert shown["spec"]["parentRef"] == {
-        "group": "", "resource": "services", "namespace": "default", "name": "a",
-    }  # fmt: skip
+        "group": "",
+        "resource": "services",
+        "namespace": "default",
+        "name": "a",
+    }
     assert shown["metadata"]["labels"] == {
         "ipaddress.kubernetes.io/ip-family": "IPv4",
         "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io",
@@ -201,9 +209,11 @@ def test_a_plan_leaves_what_is_under_way():
         ip_addresses.new_ip_address("10.0.0.2", Key("default", "gone"), NOW - timedelta(hours=1)),
         ip_addresses.new_ip_address("10.0.0.3", Key("default", "coming"), young),
         ip_addresses.new_ip_address("10.0.0.4", Key("default", "before"), NOW - timedelta(hours=1)),
-        {"metadata": {"name": "10.0.0.5", "creationTimestamp": "2020-01-01T00:00:00Z"},
-         "spec": {"parentRef": {"resource": "gateways", "name": "g"}}},
-    ]  # fmt: skip
+        {
+            "metadata": {"name": "10.0.0.5", "creationTimestamp": "2020-01-01T00:00:00Z"},
+            "spec": {"parentRef": {"resource": "gateways", "name": "g"}},
+        },
+    ]
     services = [
         stored("a", "10.0.0.1"),
         stored("b", "10.0.0.4"),
@@ -222,7 +232,8 @@ async def test_no_address_is_given_twice_under_concurrent_writers(api):
 
     async def write(index):
         for turn in range(8):
-            name, wish = f"s{index}-{turn}", {}
+            name = f"s{index}-{turn}"
+            wish = {}
             if dice.random() < 0.3:
                 wish = {"clusterIP": f"10.43.0.{dice.randint(1, 254)}"}
             elif dice.random() < 0.3:
@@ -335,7 +346,8 @@ def test_a_range_is_in_use_when_an_address_has_no_other(mine, others, numbers):
 
 async def test_a_health_check_port_comes_and_goes_with_the_local_policy(api):
     made = await api.post(SERVICES, balancer("a", externalTrafficPolicy="Local"))
-    port, node_port = made["spec"]["healthCheckNodePort"], made["spec"]["ports"][0]["nodePort"]
+    port = made["spec"]["healthCheckNodePort"]
+    node_port = made["spec"]["ports"][0]["nodePort"]
     assert 30000 <= port <= 32767
     assert port != node_port
     taken = balancer("b", externalTrafficPolicy="Local", healthCheckNodePort=port)
@@ -387,7 +399,8 @@ def test_the_static_band_of_node_ports(size, band):
 
 @given(st.integers(1, 80), st.data())
 def test_a_pool_gives_every_number_once_the_upper_band_first(size, data):
-    allocations, reserved = AllocationMap(), data.draw(st.sets(st.integers(0, size - 1)))
+    allocations = AllocationMap()
+    reserved = data.draw(st.sets(st.integers(0, size - 1)))
     allocator = RangeAllocator(
         0, size - 1, allocations=allocations, band=static_address_band(size), reserved=reserved
     )

@@ -21,9 +21,13 @@ from edgekube.store.memory import MemoryStore
 SERVICES = "/api/v1/namespaces/default/services"
 MERGE = "application/merge-patch+json"
 NETWORKING = "/apis/networking.k8s.io/v1"
-FOUR, SIX = "10.43.0.0/24", "fd00:10:43::/112"
-BOTH, ONE = ("IPv4", "IPv6"), ("IPv4",)
-SINGLE, PREFER, REQUIRE = "SingleStack", "PreferDualStack", "RequireDualStack"
+FOUR = "10.43.0.0/24"
+SIX = "fd00:10:43::/112"
+BOTH = ("IPv4", "IPv6")
+ONE = ("IPv4",)
+SINGLE = "SingleStack"
+PREFER = "PreferDualStack"
+REQUIRE = "RequireDualStack"
 LACKS = f'Invalid value: "{REQUIRE}": this cluster is not configured for dual-stack services'
 
 
@@ -42,11 +46,16 @@ LACKS = f'Invalid value: "{REQUIRE}": this cluster is not configured for dual-st
         (BOTH, {"clusterIP": "fd00::1"}, SINGLE, ["IPv6"]),
         (BOTH, {"clusterIP": "fd00::1", "clusterIPs": ["fd00::1", "10.43.0.9"]}, REQUIRE, ["IPv6", "IPv4"]),
         (ONE, {"clusterIP": "None", "selector": {"a": "b"}}, SINGLE, ["IPv4"]),
-        (BOTH, {"clusterIP": "None", "selector": {"a": "b"}, "ipFamilyPolicy": PREFER}, PREFER, ["IPv4", "IPv6"]),
+        (
+            BOTH,
+            {"clusterIP": "None", "selector": {"a": "b"}, "ipFamilyPolicy": PREFER},
+            PREFER,
+            ["IPv4", "IPv6"],
+        ),
         (ONE, {"clusterIP": "None"}, REQUIRE, ["IPv4", "IPv6"]),
         (ONE, {"clusterIP": "None", "ipFamilyPolicy": SINGLE}, SINGLE, ["IPv4"]),
     ],
-)  # fmt: skip
+)
 def test_what_is_left_open_follows_from_what_is_said(cluster, said, policy, families):
     spec = {"type": "ClusterIP", **said}
     default_cluster_ips(spec, None)
@@ -59,12 +68,16 @@ def test_what_is_left_open_follows_from_what_is_said(cluster, said, policy, fami
     [
         ({"ipFamilyPolicy": REQUIRE}, AllocationError("spec.ipFamilyPolicy", LACKS)),
         ({"ipFamilies": ["IPv4", "IPv6"]}, AllocationError("spec.ipFamilyPolicy", LACKS)),
-        ({"ipFamilies": ["IPv6"]},
-         AllocationError("spec.ipFamilies[0]", 'Invalid value: "IPv6": not configured on this cluster')),
-        ({"ipFamilyPolicy": PREFER, "ipFamilies": ["IPv4", "IPv6"]},
-         AllocationError("spec.ipFamilies[1]", 'Invalid value: "IPv6": not configured on this cluster')),
+        (
+            {"ipFamilies": ["IPv6"]},
+            AllocationError("spec.ipFamilies[0]", 'Invalid value: "IPv6": not configured on this cluster'),
+        ),
+        (
+            {"ipFamilyPolicy": PREFER, "ipFamilies": ["IPv4", "IPv6"]},
+            AllocationError("spec.ipFamilies[1]", 'Invalid value: "IPv6": not configured on this cluster'),
+        ),
     ],
-)  # fmt: skip
+)
 def test_what_a_cluster_of_one_family_cannot_give(said, wrong):
     assert default_ip_families({"type": "ClusterIP", **said}, ONE) == wrong
 
@@ -99,7 +112,8 @@ def in_ranges(addresses, *networks):
 async def test_addresses_of_both_families_come_and_go_with_the_policy(dual):
     made = (await dual.post(SERVICES, service("a", type="NodePort")))["spec"]
     assert in_ranges(made["clusterIPs"], FOUR)
-    first, port = made["clusterIP"], made["ports"][0]["nodePort"]
+    first = made["clusterIP"]
+    port = made["ports"][0]["nodePort"]
     up = (await dual.patch(f"{SERVICES}/a", {"spec": {"ipFamilyPolicy": PREFER}}))["spec"]
     assert up["ipFamilies"] == ["IPv4", "IPv6"]
     assert in_ranges(up["clusterIPs"], FOUR, SIX)
@@ -113,8 +127,14 @@ async def test_addresses_of_both_families_come_and_go_with_the_policy(dual):
     assert (down["clusterIPs"], down["ipFamilies"]) == ([first], ["IPv4"])
     assert await owned(dual) == {first}
     await dual.patch(f"{SERVICES}/a", {"spec": {"ipFamilyPolicy": REQUIRE}})
-    alias = {"type": "ExternalName", "externalName": "x.example", "clusterIP": None, "clusterIPs": None,
-             "ipFamilies": None, "ipFamilyPolicy": None}  # fmt: skip
+    alias = {
+        "type": "ExternalName",
+        "externalName": "x.example",
+        "clusterIP": None,
+        "clusterIPs": None,
+        "ipFamilies": None,
+        "ipFamilyPolicy": None,
+    }
     await dual.patch(f"{SERVICES}/a", {"spec": alias})
     assert await owned(dual) == set()
 
@@ -140,7 +160,14 @@ async def test_addresses_that_are_asked_for(dual):
     ("said", "field"),
     [
         ({"ipFamilyPolicy": SINGLE, "ipFamilies": ["IPv4", "IPv6"]}, "spec.ipFamilyPolicy"),
-        ({"ipFamilyPolicy": SINGLE, "clusterIP": "10.43.0.9", "clusterIPs": ["10.43.0.9", "fd00:10:43::9"]}, "spec.ipFamilyPolicy"),
+        (
+            {
+                "ipFamilyPolicy": SINGLE,
+                "clusterIP": "10.43.0.9",
+                "clusterIPs": ["10.43.0.9", "fd00:10:43::9"],
+            },
+            "spec.ipFamilyPolicy",
+        ),
         ({"ipFamilies": ["IPv4", "IPv6", "IPv4"]}, "spec.ipFamilies[2]"),
         ({"clusterIPs": ["10.43.0.9"]}, "spec.clusterIPs"),
         ({"clusterIP": "10.43.0.8", "clusterIPs": ["10.43.0.9"]}, "spec.clusterIPs"),
@@ -150,7 +177,7 @@ async def test_addresses_that_are_asked_for(dual):
         ({"ipFamilyPolicy": PREFER, "ipFamilies": ["IPv5"]}, "spec.ipFamilies[0]"),
         ({"clusterIP": "10.43.0.9", "ipFamilies": ["IPv6"]}, "spec.clusterIPs[0]"),
     ],
-)  # fmt: skip
+)
 async def test_wishes_that_contradict_themselves(dual, said, field):
     refused = await dual.post(SERVICES, service("a", **said), code=422)
     assert field in [cause["field"] for cause in refused["details"]["causes"]]
@@ -187,7 +214,8 @@ async def test_an_address_has_one_name_however_it_is_written(dual):
 
 
 async def test_what_a_crash_left_of_both_families_is_put_right_at_the_start(make_server, start):
-    store, cidrs = MemoryStore(), f"{FOUR},{SIX}"
+    store = MemoryStore()
+    cidrs = f"{FOUR},{SIX}"
     async with start(make_server(store, service_cidr=cidrs)) as dual:
         await dual.post("/api/v1/namespaces", {"metadata": {"name": "default"}})
         made = (await dual.post(SERVICES, service("a", ipFamilyPolicy=REQUIRE)))["spec"]["clusterIPs"]
@@ -217,7 +245,8 @@ async def test_neither_family_s_address_is_given_twice_under_concurrent_writers(
 
     async def write(index):
         for turn in range(6):
-            name, wish = f"s{index}-{turn}", {"ipFamilyPolicy": dice.choice(policies)}
+            name = f"s{index}-{turn}"
+            wish = {"ipFamilyPolicy": dice.choice(policies)}
             if dice.random() < 0.4:
                 wish["clusterIP"] = f"{SIX.removesuffix('/112')}{dice.randint(1, 40):x}"
             response = await dual.send("POST", SERVICES, service(name, **wish))

@@ -9,7 +9,8 @@ from pod_signer import SIGNER, authority, issued, verdict
 BUNDLES = "/apis/certificates.k8s.io/v1/clustertrustbundles"
 REQUESTS = "/apis/certificates.k8s.io/v1/namespaces/default/podcertificaterequests"
 RBAC = "/apis/rbac.authorization.k8s.io/v1"
-OWNER, OTHER = User("a.io"), User("other.io")
+OWNER = User("a.io")
+OTHER = User("other.io")
 
 
 @pytest.fixture(autouse=True)
@@ -39,7 +40,8 @@ async def test_a_bundle_has_authorities_that_its_signer_attests(api):
     def bundle(pem, name="a.io:b:1", signer=SIGNER):
         return {"metadata": {"name": name}, "spec": {"signerName": signer, "trustBundle": pem}}
 
-    ca, leaf = authority(), issued(pod_pki.new_request("ED25519")[1])["certificateChain"]
+    ca = authority()
+    leaf = issued(pod_pki.new_request("ED25519")[1])["certificateChain"]
     for wrong in (
         *map(bundle, ("", ca + ca, leaf, ca + pki.new_key().decode())),
         bundle(ca, name="x"),

@@ -22,11 +22,23 @@ OVERSIZED = (
     ("apis/apps/v1", "daemonsets", {"template": {"spec": APART}}),
     ("apis/batch/v1", "cronjobs", {"jobTemplate": {"spec": {"template": {"spec": APART}}}}),
     ("apis/policy/v1", "poddisruptionbudgets", {"selector": SELECTOR}),
-    (NETWORKING, "networkpolicies", {"egress": [{"to": PEERS, "ports": [{"port": f"p{n}"} for n in range(30)]}]}),
-    (NETWORKING, "networkpolicies", {"egress": [{"to": [{"ipBlock": {"cidr": "::/0", "except": ["1::1/128"] * 300}}]}]}),
+    (
+        NETWORKING,
+        "networkpolicies",
+        {"egress": [{"to": PEERS, "ports": [{"port": f"p{n}"} for n in range(30)]}]},
+    ),
+    (
+        NETWORKING,
+        "networkpolicies",
+        {"egress": [{"to": [{"ipBlock": {"cidr": "::/0", "except": ["1::1/128"] * 300}}]}]},
+    ),
     (NETWORKING, "ingresses", {"tls": [{"secretName": "a"}] * 100, "rules": [{"host": "a"}] * 100}),
-    ("apis/resource.k8s.io/v1", "resourceclaims", {"devices": {"requests": [{"name": "a", "exactly": DEVICES}]}}),
-)  # fmt: skip
+    (
+        "apis/resource.k8s.io/v1",
+        "resourceclaims",
+        {"devices": {"requests": [{"name": "a", "exactly": DEVICES}]}},
+    ),
+)
 
 
 async def test_fields_whose_cost_multiplies_are_limited(api):
@@ -69,7 +81,8 @@ async def rules_of_joe(api, namespace="default"):
 
 async def test_rules_are_multiplied_neither_by_subjects_nor_by_the_rules_of_a_new_role(api):
     await bind(api, "ClusterRole", "admin")
-    before, elsewhere = await rules_of_joe(api), await rules_of_joe(api, "other")
+    before = await rules_of_joe(api)
+    elsewhere = await rules_of_joe(api, "other")
     rule = {"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}
     await api.post(f"{RBAC}/default/roles", {"metadata": {"name": "many"}, "rules": [rule] * 500}, user=JOE)
     await bind(api, "Role", "many", times=5)

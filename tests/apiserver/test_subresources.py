@@ -111,17 +111,20 @@ async def test_who_am_i_and_may_i(api):
         "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", {"spec": {"namespace": "default"}}, user=joe
     )
     assert {name for rule in rules["status"]["resourceRules"] for name in rule["resources"]} == {
-        "selfsubjectreviews", "selfsubjectaccessreviews", "selfsubjectrulesreviews",
-    }  # fmt: skip
+        "selfsubjectreviews",
+        "selfsubjectaccessreviews",
+        "selfsubjectrulesreviews",
+    }
 
 
 async def test_a_pod_has_no_address_that_is_none(api, pod, account):
     """A stolen board reports it, and every node that enforces a NetworkPolicy would have to read it."""
     await api.post(f"{NS}/pods", pod("p", nodeName="n"))
     for status, field in (
-        ({"podIP": "x", "podIPs": [{"ip": "x"}]}, "status.podIPs[0]"), ({"hostIP": "10.0.0.1/8"}, "status.hostIP"),
+        ({"podIP": "x", "podIPs": [{"ip": "x"}]}, "status.podIPs[0]"),
+        ({"hostIP": "10.0.0.1/8"}, "status.hostIP"),
         ({"podIPs": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}]}, "status.podIPs"),
-    ):  # fmt: skip
+    ):
         refused = await api.patch(f"{NS}/pods/p/status", {"status": status}, code=422)
         assert field in {cause["field"] for cause in refused["details"]["causes"]}
     fine = {"podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}]}

@@ -23,11 +23,21 @@ def ago(**delta):
 @pytest.mark.parametrize(
     ("seconds", "text"),
     [
-        (-5, "<invalid>"), (0, "0s"), (119, "119s"), (120, "2m"), (150, "2m30s"), (600, "10m"), (3 * 3600, "3h"),
-        (3 * 3600 + 60, "3h1m"), (9 * 3600, "9h"), (49 * 3600, "2d1h"), (9 * 86400, "9d"), (800 * 86400, "2y70d"),
+        (-5, "<invalid>"),
+        (0, "0s"),
+        (119, "119s"),
+        (120, "2m"),
+        (150, "2m30s"),
+        (600, "10m"),
+        (3 * 3600, "3h"),
+        (3 * 3600 + 60, "3h1m"),
+        (9 * 3600, "9h"),
+        (49 * 3600, "2d1h"),
+        (9 * 86400, "9d"),
+        (800 * 86400, "2y70d"),
         (9 * 365 * 86400, "9y"),
     ],
-)  # fmt: skip
+)
 def test_ages(seconds, text):
     assert format_age(seconds) == text
 
@@ -39,11 +49,14 @@ def pod(*states, phase="Running", inits=(), meta=None, **status):
         "metadata": {"name": "p", "creationTimestamp": ago(minutes=5), **(meta or {})},
         "spec": {"containers": containers, "initContainers": [{"name": f"i{n}"} for n in range(len(inits))]},
         "status": {
-            "phase": phase, "containerStatuses": found,
-            "initContainerStatuses": [{"name": f"i{n}", "restartCount": 0, **state} for n, state in enumerate(inits)],
+            "phase": phase,
+            "containerStatuses": found,
+            "initContainerStatuses": [
+                {"name": f"i{n}", "restartCount": 0, **state} for n, state in enumerate(inits)
+            ],
             **status,
         },
-    }  # fmt: skip
+    }
 
 
 RUNNING = {"ready": True, "state": {"running": {}}}
@@ -55,29 +68,51 @@ DONE = {"state": {"terminated": {"exitCode": 0, "reason": "Completed"}}}
     ("tree", "ready", "reason", "restarts"),
     [
         (pod(RUNNING, **READY), "1/1", "Running", "0"),
-        (pod({"state": {"waiting": {"reason": "ContainerCreating"}}}, phase="Pending"), "0/1", "ContainerCreating", "0"),
         (
-            pod({
-                "restartCount": 3, "state": {"waiting": {"reason": "CrashLoopBackOff"}},
-                "lastState": {"terminated": {"finishedAt": ago(minutes=5)}},
-            }),
-            "0/1", "CrashLoopBackOff", "3 (5m ago)",
+            pod({"state": {"waiting": {"reason": "ContainerCreating"}}}, phase="Pending"),
+            "0/1",
+            "ContainerCreating",
+            "0",
+        ),
+        (
+            pod(
+                {
+                    "restartCount": 3,
+                    "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+                    "lastState": {"terminated": {"finishedAt": ago(minutes=5)}},
+                }
+            ),
+            "0/1",
+            "CrashLoopBackOff",
+            "3 (5m ago)",
         ),
         (pod({"state": {}}, inits=[{"state": {"running": {}}}, {}], phase="Pending"), "0/1", "Init:0/2", "0"),
         (
             pod({}, inits=[{"state": {"terminated": {"exitCode": 2}}}], phase="Pending"),
-            "0/1", "Init:ExitCode:2", "0",
+            "0/1",
+            "Init:ExitCode:2",
+            "0",
         ),
-        (pod({}, inits=[{"state": {"waiting": {"reason": "ErrImagePull"}}}]), "0/1", "Init:ErrImagePull", "0"),
+        (
+            pod({}, inits=[{"state": {"waiting": {"reason": "ErrImagePull"}}}]),
+            "0/1",
+            "Init:ErrImagePull",
+            "0",
+        ),
         (pod(DONE, phase="Succeeded"), "0/1", "Completed", "0"),
         (pod(DONE, RUNNING), "1/2", "NotReady", "0"),
         (pod(DONE, RUNNING, **READY), "1/2", "Running", "0"),
-        (pod({"state": {"terminated": {"exitCode": 1, "reason": "Error"}}}, phase="Failed"), "0/1", "Error", "0"),
+        (
+            pod({"state": {"terminated": {"exitCode": 1, "reason": "Error"}}}, phase="Failed"),
+            "0/1",
+            "Error",
+            "0",
+        ),
         (pod({"state": {"terminated": {"exitCode": 137, "signal": 9}}}), "0/1", "Signal:9", "0"),
         (pod(phase="Failed", reason="Evicted"), "0/0", "Evicted", "0"),
         (pod(RUNNING, meta={"deletionTimestamp": ago(seconds=1)}), "1/1", "Terminating", "0"),
     ],
-)  # fmt: skip
+)
 def test_pods(tree, ready, reason, restarts):
     cells = printer_of(PODS).cells(tree, NOW)
     assert cells[:5] == ["p", ready, reason, restarts, "5m"]
@@ -93,19 +128,34 @@ def test_a_sidecar_counts_as_a_container():
 def test_nodes():
     node = {
         "metadata": {
-            "name": "n", "creationTimestamp": ago(days=3),
+            "name": "n",
+            "creationTimestamp": ago(days=3),
             "labels": {"node-role.kubernetes.io/control-plane": "", "node-role.kubernetes.io/worker": ""},
         },
         "spec": {"unschedulable": True},
         "status": {
             "conditions": [{"type": "Ready", "status": "True"}],
             "addresses": [{"type": "InternalIP", "address": "192.0.2.1"}],
-            "nodeInfo": {"kubeletVersion": "v1", "osImage": "Debian", "kernelVersion": "6", "containerRuntimeVersion": "podman://4"},
+            "nodeInfo": {
+                "kubeletVersion": "v1",
+                "osImage": "Debian",
+                "kernelVersion": "6",
+                "containerRuntimeVersion": "podman://4",
+            },
         },
-    }  # fmt: skip
+    }
     assert printer_of(NODES).cells(node, NOW) == [
-        "n", "Ready,SchedulingDisabled", "control-plane,worker", "3d", "v1", "192.0.2.1", "<none>", "Debian", "6", "podman://4",
-    ]  # fmt: skip
+        "n",
+        "Ready,SchedulingDisabled",
+        "control-plane,worker",
+        "3d",
+        "v1",
+        "192.0.2.1",
+        "<none>",
+        "Debian",
+        "6",
+        "podman://4",
+    ]
     assert printer_of(NODES).cells({"metadata": {"name": "n"}}, NOW)[1] == "Unknown"
 
 
@@ -113,23 +163,40 @@ def test_services():
     service = {
         "metadata": {"name": "s", "creationTimestamp": ago(seconds=3)},
         "spec": {
-            "type": "LoadBalancer", "clusterIP": "10.43.0.7", "selector": {"b": "2", "a": "1"},
+            "type": "LoadBalancer",
+            "clusterIP": "10.43.0.7",
+            "selector": {"b": "2", "a": "1"},
             "ports": [{"port": 80, "nodePort": 30080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}],
         },
-    }  # fmt: skip
+    }
     wanted = ["s", "LoadBalancer", "10.43.0.7", "<pending>", "80:30080/TCP,53/UDP", "3s", "a=1,b=2"]
     assert printer_of(SERVICES).cells(service, NOW) == wanted
 
 
 def test_events():
     event = {
-        "metadata": {"name": "e"}, "type": "Warning", "reason": "Failed", "message": " no \n", "count": 4,
-        "firstTimestamp": ago(hours=1), "lastTimestamp": ago(seconds=9), "source": {"component": "kubelet", "host": "n"},
+        "metadata": {"name": "e"},
+        "type": "Warning",
+        "reason": "Failed",
+        "message": " no \n",
+        "count": 4,
+        "firstTimestamp": ago(hours=1),
+        "lastTimestamp": ago(seconds=9),
+        "source": {"component": "kubelet", "host": "n"},
         "involvedObject": {"kind": "Pod", "name": "p", "fieldPath": "spec"},
-    }  # fmt: skip
+    }
     assert printer_of(EVENTS).cells(event, NOW) == [
-        "9s", "Warning", "Failed", "pod/p", "spec", "kubelet, n", "no", "60m", 4, "e",
-    ]  # fmt: skip
+        "9s",
+        "Warning",
+        "Failed",
+        "pod/p",
+        "spec",
+        "kubelet, n",
+        "no",
+        "60m",
+        4,
+        "e",
+    ]
 
 
 def test_volumes():
@@ -197,10 +264,16 @@ async def test_a_watched_table_has_headers_once(api, config_map):
 
 async def test_events_look_the_same_in_both_groups(api):
     event = {
-        "metadata": {"name": "e"}, "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"},
-        "reason": "Started", "message": "it runs", "type": "Normal", "source": {"component": "kubelet"}, "count": 3,
-        "firstTimestamp": "2026-01-01T00:00:00Z", "lastTimestamp": "2026-01-01T00:00:00Z",
-    }  # fmt: skip
+        "metadata": {"name": "e"},
+        "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"},
+        "reason": "Started",
+        "message": "it runs",
+        "type": "Normal",
+        "source": {"component": "kubelet"},
+        "count": 3,
+        "firstTimestamp": "2026-01-01T00:00:00Z",
+        "lastTimestamp": "2026-01-01T00:00:00Z",
+    }
     await api.post("/api/v1/namespaces/default/events", event)
     rows = [
         (await api.get(f"/{group}/namespaces/default/events/e", accept=TABLE))["rows"][0]["cells"][1:]
@@ -212,7 +285,8 @@ async def test_events_look_the_same_in_both_groups(api):
 
 async def test_long_table_of_pods_has_the_same_metadata_for_every_client(api, monkeypatch):
     monkeypatch.setattr("edgekube.apiserver.endpoints.representation.MAX_BATCH_ITEMS", 1)
-    path, spec = "/api/v1/namespaces/default/pods", {"containers": [{"name": "c", "image": "i"}]}
+    path = "/api/v1/namespaces/default/pods"
+    spec = {"containers": [{"name": "c", "image": "i"}]}
     await api.post("/api/v1/namespaces/default/serviceaccounts", {"metadata": {"name": "default"}})
     for name in "ab":
         await api.post(path, {"metadata": {"name": name, "labels": {"app": "web"}}, "spec": spec})

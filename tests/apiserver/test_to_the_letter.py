@@ -10,7 +10,8 @@ from edgekube.api.kinds import core_v1
 from edgekube.api.validation import update
 
 PODS, MAPS = (f"/api/v1/namespaces/default/{plural}" for plural in ("pods", "configmaps"))
-APPS, JOBS = "/apis/apps/v1/namespaces/default", "/apis/batch/v1/namespaces/default/jobs"
+APPS = "/apis/apps/v1/namespaces/default"
+JOBS = "/apis/batch/v1/namespaces/default/jobs"
 STRATEGIC = "strategic-merge-patch+json"
 
 
@@ -22,7 +23,7 @@ async def test_a_status_is_written_as_go_writes_it(api):
     assert (await api.send("GET", f"{MAPS}/<a>")).body == (
         rb'{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":"configmaps \"\u003ca\u003e\" not found",'
         rb'"reason":"NotFound","details":{"name":"\u003ca\u003e","kind":"configmaps"},"code":404}' + b"\n"
-    )  # fmt: skip
+    )
     assert (
         "invalid timeout specified in the request URL"
         in (await api.get("/version?timeout=foo", 400))["message"]
@@ -121,7 +122,8 @@ async def test_a_pod_and_its_node(api, account, pod):
     )
     await api.post(PODS, pod("p", resources={"requests": {"cpu": "1"}}))
     await api.post(f"{PODS}/p/binding", {"metadata": {"name": "p"}, "target": {"name": "n"}})
-    bound, placed = await api.get(f"{PODS}/p"), await api.post(PODS, pod("q", nodeName="n"))
+    bound = await api.get(f"{PODS}/p")
+    placed = await api.post(PODS, pod("q", nodeName="n"))
     assert all(one["metadata"]["labels"].items() > zone.items() for one in (bound, placed))
     assert bound["status"]["conditions"][0]["observedGeneration"] == 1
 
@@ -153,7 +155,10 @@ def projected(**source):
 
 
 REFUSED_PODS = (
-    (projected(podCertificate={**CERTIFICATE, "maxExpirationSeconds": 3599}), "if provided, maxExpirationSeconds must be >= 3600"),
+    (
+        projected(podCertificate={**CERTIFICATE, "maxExpirationSeconds": 3599}),
+        "if provided, maxExpirationSeconds must be >= 3600",
+    ),
     (projected(podCertificate={**CERTIFICATE, "maxExpirationSeconds": 7862401}), "must be <= 7862400"),
     (projected(podCertificate={**CERTIFICATE, "keyPath": "../key"}), "keyPath: Invalid"),
     (projected(clusterTrustBundle={"path": "ca"}), "one of name and signerName"),
@@ -161,17 +166,30 @@ REFUSED_PODS = (
     ({"hostnameOverride": "a", "setHostnameAsFQDN": True}, "hostnameOverride: Forbidden"),
     ({"hostnameOverride": "Not-RFC1123"}, "hostnameOverride: Invalid"),
     ({"containers": [container(env=FROM_FILE)]}, "volumeName: Not found"),
-    ({"containers": [container(env=FROM_FILE)], "volumes": [{"name": "v", "secret": {"secretName": "s"}}]}, "of type emptyDir"),
+    (
+        {"containers": [container(env=FROM_FILE)], "volumes": [{"name": "v", "secret": {"secretName": "s"}}]},
+        "of type emptyDir",
+    ),
     ({"containers": [container(restartPolicyRules=[{"action": "Restart"}])]}, "must specify restartPolicy"),
-    ({"resources": {"limits": CPU}, "containers": [container(resources={"limits": {"cpu": "2"}})]}, "pod limits of 1"),
-    ({"resources": {"requests": CPU}, "containers": [container(n, resources={"requests": CPU}) for n in "ab"]}, "requests of 2"),
-)  # fmt: skip
+    (
+        {"resources": {"limits": CPU}, "containers": [container(resources={"limits": {"cpu": "2"}})]},
+        "pod limits of 1",
+    ),
+    (
+        {
+            "resources": {"requests": CPU},
+            "containers": [container(n, resources={"requests": CPU}) for n in "ab"],
+        },
+        "requests of 2",
+    ),
+)
 
 
 async def test_newer_fields_of_pods(api, account, pod):
     for spec, words in REFUSED_PODS:
         assert words in (await api.post(PODS, pod("p", **spec), 422))["message"]
-    limits, both = {"cpu": "1", "memory": "1Gi"}, [container("a"), container("b")]
+    limits = {"cpu": "1", "memory": "1Gi"}
+    both = [container("a"), container("b")]
     once = [container("i", restartPolicy="Never")]
     made = await api.post(
         PODS,
@@ -316,7 +334,8 @@ async def test_what_a_write_to_status_changes(api, account, pod, deployment):
 
 
 async def test_a_lease_is_not_replaced_unseen(api):
-    path, lease = "/apis/coordination.k8s.io/v1/namespaces/default/leases/l", {"metadata": {"name": "l"}}
+    path = "/apis/coordination.k8s.io/v1/namespaces/default/leases/l"
+    lease = {"metadata": {"name": "l"}}
     made = await api.put(path, lease, 201)
     assert "must be specified for an update" in (await api.put(path, lease, 422))["message"]
     await api.put(path, made)

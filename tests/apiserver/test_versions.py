@@ -4,18 +4,26 @@ import pytest
 
 from edgekube.api.conversion import convert
 
-EVENTS, OLD = "/apis/events.k8s.io/v1/namespaces/default/events", "/api/v1/namespaces/default/events"
+EVENTS = "/apis/events.k8s.io/v1/namespaces/default/events"
+OLD = "/api/v1/namespaces/default/events"
 V2 = "/apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers"
 V1 = V2.replace("v2", "v1")
 
 
 def happened(name="e1"):
     return {
-        "apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": name, "namespace": "default"},
-        "eventTime": "2026-01-01T00:00:00.000000Z", "action": "Binding", "reason": "Scheduled", "type": "Normal",
-        "note": "assigned", "reportingController": "example.com/s", "reportingInstance": "s-1",
+        "apiVersion": "events.k8s.io/v1",
+        "kind": "Event",
+        "metadata": {"name": name, "namespace": "default"},
+        "eventTime": "2026-01-01T00:00:00.000000Z",
+        "action": "Binding",
+        "reason": "Scheduled",
+        "type": "Normal",
+        "note": "assigned",
+        "reportingController": "example.com/s",
+        "reportingInstance": "s-1",
         "regarding": {"kind": "Pod", "name": "p", "namespace": "default"},
-    }  # fmt: skip
+    }
 
 
 async def test_events_in_both_groups(api):
@@ -44,10 +52,16 @@ async def test_a_watch_of_the_newer_group(api):
     events = await api.watch(
         f"{EVENTS}?watch=true&timeoutSeconds=5&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true"
     )
-    await api.post(OLD, {
-        "metadata": {"name": "e", "namespace": "default"}, "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"},
-        "message": "hello", "reason": "R", "type": "Normal",
-    })  # fmt: skip
+    await api.post(
+        OLD,
+        {
+            "metadata": {"name": "e", "namespace": "default"},
+            "involvedObject": {"kind": "Pod", "name": "p", "namespace": "default"},
+            "message": "hello",
+            "reason": "R",
+            "type": "Normal",
+        },
+    )
     async for batch in events:
         added = [event.raw for event in batch if event.type == "ADDED"]
         if added:
@@ -59,10 +73,15 @@ async def test_a_watch_of_the_newer_group(api):
 
 async def test_autoscalers_in_both_versions(api):
     target = {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"}
-    made = await api.post(V1, {
-        "apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "web"},
-        "spec": {"scaleTargetRef": target, "maxReplicas": 5, "targetCPUUtilizationPercentage": 60},
-    })  # fmt: skip
+    made = await api.post(
+        V1,
+        {
+            "apiVersion": "autoscaling/v1",
+            "kind": "HorizontalPodAutoscaler",
+            "metadata": {"name": "web"},
+            "spec": {"scaleTargetRef": target, "maxReplicas": 5, "targetCPUUtilizationPercentage": 60},
+        },
+    )
     assert made["spec"]["targetCPUUtilizationPercentage"] == 60
     newer = await api.get(f"{V2}/web")
     assert newer["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"] == 60
@@ -78,25 +97,62 @@ async def test_autoscalers_in_both_versions(api):
     assert groups["preferredVersion"]["version"] == "v2"
 
 
-@pytest.mark.parametrize(("tree", "other"), [
-    (happened(), "v1"),
-    ({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "x", "annotations": {"a": "b"}},
-      "spec": {"maxReplicas": 3, "behavior": {"scaleUp": {"selectPolicy": "Min"}}, "metrics": [
-          {"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 9}}},
-          {"type": "Resource", "resource": {"name": "memory", "target": {"type": "AverageValue", "averageValue": "1Gi"}}}]},
-      "status": {"currentReplicas": 1, "desiredReplicas": 2, "conditions": [{"type": "AbleToScale", "status": "True"}],
-                 "currentMetrics": [{"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 3}}}]}},
-     "autoscaling/v1"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("tree", "other"),
+    [
+        (happened(), "v1"),
+        (
+            {
+                "apiVersion": "autoscaling/v2",
+                "kind": "HorizontalPodAutoscaler",
+                "metadata": {"name": "x", "annotations": {"a": "b"}},
+                "spec": {
+                    "maxReplicas": 3,
+                    "behavior": {"scaleUp": {"selectPolicy": "Min"}},
+                    "metrics": [
+                        {
+                            "type": "Resource",
+                            "resource": {
+                                "name": "cpu",
+                                "target": {"type": "Utilization", "averageUtilization": 9},
+                            },
+                        },
+                        {
+                            "type": "Resource",
+                            "resource": {
+                                "name": "memory",
+                                "target": {"type": "AverageValue", "averageValue": "1Gi"},
+                            },
+                        },
+                    ],
+                },
+                "status": {
+                    "currentReplicas": 1,
+                    "desiredReplicas": 2,
+                    "conditions": [{"type": "AbleToScale", "status": "True"}],
+                    "currentMetrics": [
+                        {
+                            "type": "Resource",
+                            "resource": {"name": "cpu", "current": {"averageUtilization": 3}},
+                        }
+                    ],
+                },
+            },
+            "autoscaling/v1",
+        ),
+    ],
+)
 def test_there_and_back_again(tree, other):
     assert convert(convert(tree, other), tree["apiVersion"]) == tree
 
 
 def test_annotations_somebody_wrote_by_hand_are_no_trouble():
     tree = {
-        "apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler", "spec": {},
+        "apiVersion": "autoscaling/v1",
+        "kind": "HorizontalPodAutoscaler",
+        "spec": {},
         "metadata": {"annotations": {"autoscaling.alpha.kubernetes.io/metrics": "{"}},
-    }  # fmt: skip
+    }
     assert convert(tree, "autoscaling/v2")["spec"] == {}
 
 
@@ -107,5 +163,11 @@ async def test_new_events_tell_more_than_core_ones(api):
     )
     assert status["message"].startswith('Event.events.k8s.io "b" is invalid: ')
     assert {cause["field"] for cause in status["details"]["causes"]} == {
-        "eventTime", "reportingController", "reportingInstance", "action", "reason", "type", "count",
-    }  # fmt: skip
+        "eventTime",
+        "reportingController",
+        "reportingInstance",
+        "action",
+        "reason",
+        "type",
+        "count",
+    }

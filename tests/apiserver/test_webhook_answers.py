@@ -22,12 +22,18 @@ from apiserver.test_webhooks import (
 
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 DEPLOYMENT = {
-    "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"},
+    "apiVersion": "apps/v1",
+    "kind": "Deployment",
+    "metadata": {"name": "d"},
     "spec": {
-        "replicas": 1, "selector": {"matchLabels": {"a": "b"}},
-        "template": {"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "x"}]}},
+        "replicas": 1,
+        "selector": {"matchLabels": {"a": "b"}},
+        "template": {
+            "metadata": {"labels": {"a": "b"}},
+            "spec": {"containers": [{"name": "c", "image": "x"}]},
+        },
     },
-}  # fmt: skip
+}
 
 
 def of(*resources):
@@ -103,11 +109,18 @@ async def test_redirects_are_not_followed(api, judge):
     assert [path for path, _ in judge.asked] == ["/v"]
 
 
-@pytest.mark.parametrize("answer", [
-    {"allowed": True, "warnings": 5}, {"allowed": True, "patch": 5, "patchType": "JSONPatch"}, {"allowed": False, "status": "x"},
-    {"allowed": "false", "status": 1}, patched(b'[{"op":"replace","path":"","value":{}}]'),
-    patched(b'[{"op":"replace","path":"/metadata","value":null}]'), patched(b'[{"op":"replace","path":"/data","value":7}]'),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "answer",
+    [
+        {"allowed": True, "warnings": 5},
+        {"allowed": True, "patch": 5, "patchType": "JSONPatch"},
+        {"allowed": False, "status": "x"},
+        {"allowed": "false", "status": 1},
+        patched(b'[{"op":"replace","path":"","value":{}}]'),
+        patched(b'[{"op":"replace","path":"/metadata","value":null}]'),
+        patched(b'[{"op":"replace","path":"/data","value":7}]'),
+    ],
+)
 async def test_nonsense_names_the_webhook(api, judge, answer):
     await register(api, "Mutating", "m", judge.hook("/m", lambda _wish: answer))
     status = await api.post(MAPS, config(a="1"), 500)
@@ -124,20 +137,36 @@ async def test_a_dry_run_in_the_body_of_a_delete_is_one(api, judge):
 async def test_match_conditions_that_cannot_be_compiled_are_refused(api, judge):
     hook = judge.hook("/v", allow, matchConditions=[{"name": "x", "expression": "object.(("}])
     tree = {
-        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration", "metadata": {"name": "v"},
+        "apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "ValidatingWebhookConfiguration",
+        "metadata": {"name": "v"},
         "webhooks": [hook],
-    }  # fmt: skip
+    }
     status = await api.post(f"{CONFIGS}/validatingwebhookconfigurations", tree, 422)
     assert status["details"]["causes"][0]["field"] == "webhooks[0].matchConditions[0].expression"
 
 
-@pytest.mark.parametrize(("spec", "field"), [
-    ({"validations": [{"expression": "object.(("}]}, "spec.validations[0].expression"),
-    ({"validations": [{"expression": "true", "messageExpression": "nope("}]}, "spec.validations[0].messageExpression"),
-    ({"variables": [{"name": "v", "expression": "((("}], "validations": [{"expression": "variables.v"}]},
-     "spec.variables[0].expression"),
-    ({"auditAnnotations": [{"key": "k", "valueExpression": "((("}]}, "spec.auditAnnotations[0].valueExpression"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("spec", "field"),
+    [
+        ({"validations": [{"expression": "object.(("}]}, "spec.validations[0].expression"),
+        (
+            {"validations": [{"expression": "true", "messageExpression": "nope("}]},
+            "spec.validations[0].messageExpression",
+        ),
+        (
+            {
+                "variables": [{"name": "v", "expression": "((("}],
+                "validations": [{"expression": "variables.v"}],
+            },
+            "spec.variables[0].expression",
+        ),
+        (
+            {"auditAnnotations": [{"key": "k", "valueExpression": "((("}]},
+            "spec.auditAnnotations[0].valueExpression",
+        ),
+    ],
+)
 async def test_policies_that_cannot_be_compiled_are_refused(api, spec, field):
     status = await api.post(f"{CONFIGS}/validatingadmissionpolicies", policy(**spec), 422)
     assert [cause["field"] for cause in status["details"]["causes"]] == [field]

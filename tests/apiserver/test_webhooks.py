@@ -113,16 +113,50 @@ async def test_one_that_takes_too_long(api, judge):
     assert '/slow?timeout=1s": context deadline exceeded' in status["message"]
 
 
-@pytest.mark.parametrize(("more", "asked"), [
-    ({"objectSelector": {"matchLabels": {"watch": "me"}}}, False), ({"objectSelector": {"matchLabels": {"a": "b"}}}, True),
-    ({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}}}, True),
-    ({"namespaceSelector": {"matchExpressions": [{"key": "x", "operator": "Exists"}]}}, False),
-    ({"matchConditions": [{"name": "big", "expression": "size(object.data) > 1"}]}, False),
-    ({"matchConditions": [{"name": "admin", "expression": "request.userInfo.username == 'admin'"}]}, True),
-    ({"rules": [{"operations": ["UPDATE"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*"]}]}, False),
-    ({"rules": [{"operations": ["CREATE"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*/*"]}]}, True),
-    ({"rules": [{"operations": ["CREATE"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*"], "scope": "Cluster"}]}, False),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("more", "asked"),
+    [
+        ({"objectSelector": {"matchLabels": {"watch": "me"}}}, False),
+        ({"objectSelector": {"matchLabels": {"a": "b"}}}, True),
+        ({"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}}}, True),
+        ({"namespaceSelector": {"matchExpressions": [{"key": "x", "operator": "Exists"}]}}, False),
+        ({"matchConditions": [{"name": "big", "expression": "size(object.data) > 1"}]}, False),
+        (
+            {"matchConditions": [{"name": "admin", "expression": "request.userInfo.username == 'admin'"}]},
+            True,
+        ),
+        (
+            {
+                "rules": [
+                    {"operations": ["UPDATE"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*"]}
+                ]
+            },
+            False,
+        ),
+        (
+            {
+                "rules": [
+                    {"operations": ["CREATE"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*/*"]}
+                ]
+            },
+            True,
+        ),
+        (
+            {
+                "rules": [
+                    {
+                        "operations": ["CREATE"],
+                        "apiGroups": ["*"],
+                        "apiVersions": ["*"],
+                        "resources": ["*"],
+                        "scope": "Cluster",
+                    }
+                ]
+            },
+            False,
+        ),
+    ],
+)
 async def test_whom_it_wants_to_see(api, judge, more, asked):
     await register(api, "Validating", "v", judge.hook("/check", allow, **more))
     await api.post(MAPS, config(labels={"a": "b"}, a="1"))
@@ -161,21 +195,39 @@ async def test_status_writes_are_seen_when_asked_for(api, judge):
 
 
 POLICY = {
-    "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicy", "metadata": {"name": "few"},
+    "apiVersion": "admissionregistration.k8s.io/v1",
+    "kind": "ValidatingAdmissionPolicy",
+    "metadata": {"name": "few"},
     "spec": {
         "failurePolicy": "Fail",
-        "matchConstraints": {"resourceRules": [{"operations": ["CREATE", "UPDATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}]},
+        "matchConstraints": {
+            "resourceRules": [
+                {
+                    "operations": ["CREATE", "UPDATE"],
+                    "apiGroups": [""],
+                    "apiVersions": ["v1"],
+                    "resources": ["configmaps"],
+                }
+            ]
+        },
         "variables": [{"name": "count", "expression": "size(object.data)"}],
-        "validations": [{"expression": "variables.count <= 1", "messageExpression": "'too many: ' + string(variables.count)"}],
+        "validations": [
+            {
+                "expression": "variables.count <= 1",
+                "messageExpression": "'too many: ' + string(variables.count)",
+            }
+        ],
     },
-}  # fmt: skip
+}
 
 
 def binding(*actions, **more):
     return {
-        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingAdmissionPolicyBinding", "metadata": {"name": "b"},
+        "apiVersion": "admissionregistration.k8s.io/v1",
+        "kind": "ValidatingAdmissionPolicyBinding",
+        "metadata": {"name": "b"},
         "spec": {"policyName": "few", "validationActions": list(actions), **more},
-    }  # fmt: skip
+    }
 
 
 async def bind(api, policy, bound):
@@ -253,14 +305,25 @@ async def test_versions_that_only_a_webhook_converts(api, judge):
     judge.answers["/convert"] = convert
     free = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
     client = {"url": f"{judge.url}/convert", "caBundle": judge.bundle}
-    await api.post("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", {
-        "metadata": {"name": "things.example.com"},
-        "spec": {
-            "group": "example.com", "scope": "Namespaced", "names": {"plural": "things", "kind": "Thing"},
-            "conversion": {"strategy": "Webhook", "webhook": {"clientConfig": client, "conversionReviewVersions": ["v1"]}},
-            "versions": [{"name": "v1", "served": True, "storage": True, "schema": free}, {"name": "v2", "served": True, "storage": False, "schema": free}],
+    await api.post(
+        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
+        {
+            "metadata": {"name": "things.example.com"},
+            "spec": {
+                "group": "example.com",
+                "scope": "Namespaced",
+                "names": {"plural": "things", "kind": "Thing"},
+                "conversion": {
+                    "strategy": "Webhook",
+                    "webhook": {"clientConfig": client, "conversionReviewVersions": ["v1"]},
+                },
+                "versions": [
+                    {"name": "v1", "served": True, "storage": True, "schema": free},
+                    {"name": "v2", "served": True, "storage": False, "schema": free},
+                ],
+            },
         },
-    })  # fmt: skip
+    )
     path = "/apis/example.com/{}/namespaces/default/things"
     async with asyncio.timeout(10):
         while (await api.send("GET", path.format("v2"))).code != 200:

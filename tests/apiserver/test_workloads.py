@@ -18,12 +18,13 @@ KINDS = {
     ("batch/v1", "Job"): {"template": ONCE},
     ("batch/v1", "CronJob"): {"schedule": "*/5 * * * *", "jobTemplate": {"spec": {"template": ONCE}}},
     ("autoscaling/v2", "HorizontalPodAutoscaler"): {
-        "maxReplicas": 3, "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"},
+        "maxReplicas": 3,
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "a"},
     },
     ("policy/v1", "PodDisruptionBudget"): {"maxUnavailable": "50%", "selector": {}},
     ("v1", "ResourceQuota"): {"hard": {"pods": "4"}},
     ("v1", "LimitRange"): {"limits": [{"type": "Container", "max": {"cpu": "1"}}]},
-}  # fmt: skip
+}
 WIDE = "application/json;as=Table;v=v1;g=meta.k8s.io"
 JOBS = "/apis/batch/v1/namespaces/default/jobs"
 
@@ -64,13 +65,20 @@ async def test_a_job_gets_its_selector(api):
     uid = job["metadata"]["uid"]
     assert job["spec"]["selector"] == {"matchLabels": {"batch.kubernetes.io/controller-uid": uid}}
     assert job["spec"]["template"]["metadata"]["labels"] == {
-        "batch.kubernetes.io/controller-uid": uid, "batch.kubernetes.io/job-name": "a", "controller-uid": uid,
+        "batch.kubernetes.io/controller-uid": uid,
+        "batch.kubernetes.io/job-name": "a",
+        "controller-uid": uid,
         "job-name": "a",
-    }  # fmt: skip
+    }
     filled = {
-        "completions": 1, "parallelism": 1, "backoffLimit": 6, "completionMode": "NonIndexed", "suspend": False,
-        "manualSelector": False, "podReplacementPolicy": "TerminatingOrFailed",
-    }  # fmt: skip
+        "completions": 1,
+        "parallelism": 1,
+        "backoffLimit": 6,
+        "completionMode": "NonIndexed",
+        "suspend": False,
+        "manualSelector": False,
+        "podReplacementPolicy": "TerminatingOrFailed",
+    }
     assert {name: job["spec"][name] for name in filled} == filled
 
 
@@ -88,13 +96,16 @@ async def test_a_job_may_choose_for_itself(api):
     assert [c["field"] for c in refused["details"]["causes"]] == ["spec.template.metadata.labels[job-name]"]
 
 
-@pytest.mark.parametrize(("change", "field"), [
-    ({"completions": 4}, "spec.completions"),
-    ({"template": {"spec": {"restartPolicy": "OnFailure"}}}, "spec.template"),
-    ({"completionMode": "Indexed"}, "spec.completionMode"),
-    ({"selector": {"matchLabels": {"batch.kubernetes.io/controller-uid": "x"}}}, "spec.selector"),
-    ({"parallelism": -1}, "spec.parallelism"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("change", "field"),
+    [
+        ({"completions": 4}, "spec.completions"),
+        ({"template": {"spec": {"restartPolicy": "OnFailure"}}}, "spec.template"),
+        ({"completionMode": "Indexed"}, "spec.completionMode"),
+        ({"selector": {"matchLabels": {"batch.kubernetes.io/controller-uid": "x"}}}, "spec.selector"),
+        ({"parallelism": -1}, "spec.parallelism"),
+    ],
+)
 async def test_what_may_not_change_in_a_job(api, change, field):
     await api.post(JOBS, made(("batch/v1", "Job")))
     refused = await api.patch(f"{JOBS}/a", {"spec": change}, code=422)
@@ -115,23 +126,34 @@ async def test_a_suspended_job_may_be_placed_elsewhere(api):
     await api.patch(f"{JOBS}/a", {"spec": {"template": {"spec": {"nodeSelector": {"disk": "sd"}}}}}, code=422)
 
 
-@pytest.mark.parametrize(("kind", "spec", "field"), [
-    (("batch/v1", "Job"), {"template": TEMPLATE}, "spec.template.spec.restartPolicy"),
-    (("batch/v1", "Job"), {"completionMode": "Indexed", "completions": None, "parallelism": 2}, "spec.completions"),
-    (("batch/v1", "Job"), {"backoffLimitPerIndex": 1}, "spec.backoffLimitPerIndex"),
-    (("batch/v1", "Job"), {"successPolicy": {"rules": []}}, "spec.successPolicy"),
-    (("batch/v1", "Job"), {"podFailurePolicy": {"rules": [{"action": "Ignore"}]}}, "spec.podFailurePolicy.rules[0]"),
-    (("batch/v1", "CronJob"), {"schedule": "61 * * * *"}, "spec.schedule"),
-    (("batch/v1", "CronJob"), {"schedule": "TZ=UTC 0 * * * *"}, "spec.schedule"),
-    (("batch/v1", "CronJob"), {"timeZone": "Mars/Olympus"}, "spec.timeZone"),
-    (("batch/v1", "CronJob"), {"timeZone": "Local"}, "spec.timeZone"),
-    (("apps/v1", "StatefulSet"), {"podManagementPolicy": "Quick"}, "spec.podManagementPolicy"),
-    (("apps/v1", "DaemonSet"), {"updateStrategy": {"type": "Slow"}}, "spec.updateStrategy.type"),
-    (("v1", "ReplicationController"), {"selector": {"app": "b"}}, "spec.template.metadata.labels"),
-    (("autoscaling/v2", "HorizontalPodAutoscaler"), {"maxReplicas": 0}, "spec.maxReplicas"),
-    (("policy/v1", "PodDisruptionBudget"), {"minAvailable": 1}, "spec"),
-    (("v1", "ResourceQuota"), {"hard": {"bananas": "1"}}, "spec.hard[bananas]"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("kind", "spec", "field"),
+    [
+        (("batch/v1", "Job"), {"template": TEMPLATE}, "spec.template.spec.restartPolicy"),
+        (
+            ("batch/v1", "Job"),
+            {"completionMode": "Indexed", "completions": None, "parallelism": 2},
+            "spec.completions",
+        ),
+        (("batch/v1", "Job"), {"backoffLimitPerIndex": 1}, "spec.backoffLimitPerIndex"),
+        (("batch/v1", "Job"), {"successPolicy": {"rules": []}}, "spec.successPolicy"),
+        (
+            ("batch/v1", "Job"),
+            {"podFailurePolicy": {"rules": [{"action": "Ignore"}]}},
+            "spec.podFailurePolicy.rules[0]",
+        ),
+        (("batch/v1", "CronJob"), {"schedule": "61 * * * *"}, "spec.schedule"),
+        (("batch/v1", "CronJob"), {"schedule": "TZ=UTC 0 * * * *"}, "spec.schedule"),
+        (("batch/v1", "CronJob"), {"timeZone": "Mars/Olympus"}, "spec.timeZone"),
+        (("batch/v1", "CronJob"), {"timeZone": "Local"}, "spec.timeZone"),
+        (("apps/v1", "StatefulSet"), {"podManagementPolicy": "Quick"}, "spec.podManagementPolicy"),
+        (("apps/v1", "DaemonSet"), {"updateStrategy": {"type": "Slow"}}, "spec.updateStrategy.type"),
+        (("v1", "ReplicationController"), {"selector": {"app": "b"}}, "spec.template.metadata.labels"),
+        (("autoscaling/v2", "HorizontalPodAutoscaler"), {"maxReplicas": 0}, "spec.maxReplicas"),
+        (("policy/v1", "PodDisruptionBudget"), {"minAvailable": 1}, "spec"),
+        (("v1", "ResourceQuota"), {"hard": {"bananas": "1"}}, "spec.hard[bananas]"),
+    ],
+)
 async def test_what_is_refused(api, kind, spec, field):
     body = made(kind, **spec)
     body["spec"] = {name: value for name, value in body["spec"].items() if value is not None}
@@ -166,9 +188,18 @@ async def test_columns(api):
     await api.post("/apis/apps/v1/namespaces/default/daemonsets", made(("apps/v1", "DaemonSet")))
     daemons = await shown(api, ("apps/v1", "DaemonSet"))
     assert list(daemons) == [
-        "Name", "Desired", "Current", "Ready", "Up-to-date", "Available", "Node Selector", "Age", "Containers",
-        "Images", "Selector",
-    ]  # fmt: skip
+        "Name",
+        "Desired",
+        "Current",
+        "Ready",
+        "Up-to-date",
+        "Available",
+        "Node Selector",
+        "Age",
+        "Containers",
+        "Images",
+        "Selector",
+    ]
     assert (daemons["Desired"], daemons["Node Selector"]) == (0, "<none>")
 
 

@@ -5,12 +5,29 @@ import sys
 
 SPARED = (
     # Of other programs: the server, joining, the command line's other verbs.
-    "aiocoap", "aiohttp", "cryptography", "edgekube.apiserver", "edgekube.controllers", "edgekube.store", "grpc", "uvloop",
+    "aiocoap",
+    "aiohttp",
+    "cryptography",
+    "edgekube.apiserver",
+    "edgekube.controllers",
+    "edgekube.store",
+    "grpc",
+    "uvloop",
     # Optional parts of podman-py, requests and pyroute2.
-    "pyroute2.iwutil", "unittest", "chardet", "charset_normalizer", "rich",
+    "pyroute2.iwutil",
+    "unittest",
+    "chardet",
+    "charset_normalizer",
+    "rich",
     # Loaded when they are needed: to pull an image, to probe by gRPC, to erase Secrets, to read manifests.
-    "edgekube.runtime.podman.images.pull", "edgekube.lib.formats.protobuf", "grpclib", "edgekube.node.volumes.network", "h2", "sqlite3", "yaml",
-)  # fmt: skip
+    "edgekube.runtime.podman.images.pull",
+    "edgekube.lib.formats.protobuf",
+    "grpclib",
+    "edgekube.node.volumes.network",
+    "h2",
+    "sqlite3",
+    "yaml",
+)
 START = f"""
 import sys
 import edgekube.cli.main, edgekube.cli.machine.agent

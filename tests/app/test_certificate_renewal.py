@@ -32,17 +32,25 @@ async def shown(port, paths, authority):
 @pytest.fixture
 async def server(tmp_path):
     """Files of a server, its broker, and a port that serves as the API does."""
-    paths, port = ServerPaths(tmp_path), free_port()
+    paths = ServerPaths(tmp_path)
+    port = free_port()
     options = ServerOptions(data_dir=tmp_path)
     credentials.prepare(options, paths)
     tls = paths.tls
     for stem in ("apiserver", "broker"):
         (tls / f"{stem}.crt").unlink()
     assert credentials.renew(options, paths, NOW - pki.LEAF_LIFETIME * 0.6), "made long ago"
-    broker = Broker(BrokerOptions(
-        directory=paths.broker, cluster="c", port=port, bind="127.0.0.1",
-        authority=tls / "broker-ca.crt", certificate=tls / "broker.crt", key=tls / "broker.key",
-    ))  # fmt: skip
+    broker = Broker(
+        BrokerOptions(
+            directory=paths.broker,
+            cluster="c",
+            port=port,
+            bind="127.0.0.1",
+            authority=tls / "broker-ca.crt",
+            certificate=tls / "broker.crt",
+            key=tls / "broker.key",
+        )
+    )
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serve_with(context, paths)
     api = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context)
@@ -89,7 +97,8 @@ def valid(paths, now):
 
 @pytest.mark.parametrize("first", [True, False], ids=["the first start", "a later start"])
 def test_a_start_with_the_clock_ahead_locks_nobody_out(tmp_path, first):
-    paths, options = ServerPaths(tmp_path), ServerOptions(data_dir=tmp_path)
+    paths = ServerPaths(tmp_path)
+    options = ServerOptions(data_dir=tmp_path)
     for now in (NOW + AHEAD,) if first else (NOW, NOW + AHEAD):
         credentials.renew(options, paths, now)
         assert valid(paths, now)
@@ -97,7 +106,8 @@ def test_a_start_with_the_clock_ahead_locks_nobody_out(tmp_path, first):
 
 
 def test_a_certificate_that_has_not_begun_is_renewed(tmp_path):
-    paths, options = ServerPaths(tmp_path), ServerOptions(data_dir=tmp_path)
+    paths = ServerPaths(tmp_path)
+    options = ServerOptions(data_dir=tmp_path)
     credentials.renew(options, paths, NOW)
     later = pki.new_authority("x", NOW + AHEAD)
     authority = pki.KeyPair.load(paths.tls / "client-ca.crt", paths.tls / "client-ca.key")
@@ -110,7 +120,8 @@ def test_a_certificate_that_has_not_begun_is_renewed(tmp_path):
 
 @pytest.mark.parametrize("off", [AHEAD, -AHEAD])
 def test_a_clock_that_cannot_be_true_renews_nothing_and_is_named(tmp_path, caplog, off):
-    paths, options = ServerPaths(tmp_path), ServerOptions(data_dir=tmp_path)
+    paths = ServerPaths(tmp_path)
+    options = ServerOptions(data_dir=tmp_path)
     credentials.renew(options, paths, NOW)
     paths.store.touch()
     assert not credentials.renew(options, paths, NOW + off)
@@ -122,7 +133,8 @@ def test_a_clock_that_cannot_be_true_renews_nothing_and_is_named(tmp_path, caplo
 
 
 def test_a_server_that_stores_nothing_for_a_year_renews_all_the_same(tmp_path):
-    paths, options = ServerPaths(tmp_path), ServerOptions(data_dir=tmp_path)
+    paths = ServerPaths(tmp_path)
+    options = ServerOptions(data_dir=tmp_path)
     paths.store.touch()
     for days in range(0, AHEAD.days, 50):
         credentials.renew(options, paths, NOW + timedelta(days=days))
@@ -130,7 +142,8 @@ def test_a_server_that_stores_nothing_for_a_year_renews_all_the_same(tmp_path):
 
 
 def test_a_failed_write_puts_the_renewal_off_and_does_not_end_the_server(tmp_path, caplog):
-    paths, options = ServerPaths(tmp_path), ServerOptions(data_dir=tmp_path)
+    paths = ServerPaths(tmp_path)
+    options = ServerOptions(data_dir=tmp_path)
     credentials.renew(options, paths, NOW)
     reloads = []
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -153,9 +166,11 @@ def test_a_node_s_certificate_is_due_at_half_of_its_life():
 
 
 async def test_a_node_has_its_key_certified_anew(tmp_path):
-    authority, paths = pki.new_authority("ca", NOW), AgentPaths(tmp_path)
+    authority = pki.new_authority("ca", NOW)
+    paths = AgentPaths(tmp_path)
     pki.issue(authority, SUBJECT, NOW).save(paths.broker_certificate, paths.key)
-    before, key = paths.broker_certificate.read_bytes(), paths.key.read_bytes()
+    before = paths.broker_certificate.read_bytes()
+    key = paths.key.read_bytes()
 
     class Link:
         async def certificate(self, request):

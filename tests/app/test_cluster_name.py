@@ -103,7 +103,8 @@ def test_up_takes_no_cluster_of_another_directory_for_its_own(tmp_path):
 def test_up_refuses_what_a_running_cluster_would_not_get(tmp_path, change, said):
     first = UpOptions(data_dir=tmp_path, run_dir=tmp_path)
     saved_options.save_options(first)
-    wanted, saved = replace(first, **change), saved_options.load_options(tmp_path)
+    wanted = replace(first, **change)
+    saved = saved_options.load_options(tmp_path)
     with pytest.raises(
         EdgekubeError, match=f"^{said}: .*run `sudo edgekube down --data-dir {tmp_path}` first"
     ):

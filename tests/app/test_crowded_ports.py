@@ -26,7 +26,8 @@ from ports import free_port
 
 @contextlib.asynccontextmanager
 async def serving(server, port):
-    task, writers = asyncio.create_task(server), []
+    task = asyncio.create_task(server)
+    writers = []
 
     async def connect(source="127.0.0.1"):
         while True:
@@ -48,13 +49,15 @@ async def serving(server, port):
 async def test_servers_reach_each_other(tmp_path, monkeypatch):
     monkeypatch.setattr("edgekube.ha.peer_service.CONNECT_SECONDS", 60)
     options = ServerOptions(data_dir=tmp_path, advertise="127.0.0.1", port=free_port() - 1)
-    tls, now = peer_tls(ServerPaths(tmp_path)), datetime.now(UTC)
+    tls = peer_tls(ServerPaths(tmp_path))
+    now = datetime.now(UTC)
     authority = pki.new_authority("peers", now)
     authority.save(tls.authority, tmp_path / "ca.key")
     pki.issue(authority, pki.Subject(name="a", hosts=("127.0.0.1",), is_peer=True), now).save(
         tls.certificate, tls.key
     )
-    service, heard = PeerService(options), asyncio.Queue()
+    service = PeerService(options)
+    heard = asyncio.Queue()
     methods = {"say": (str, lambda _connection, text: heard.put(text))}
 
     async def crowd():
@@ -75,7 +78,9 @@ async def test_servers_reach_each_other(tmp_path, monkeypatch):
 
 
 async def test_a_load_balancer_gets_its_health_check():
-    checks, port, key = HealthCheckServer(hosts=["127.0.0.1"]), free_port(), Key("a", "web")
+    checks = HealthCheckServer(hosts=["127.0.0.1"])
+    port = free_port()
+    key = Key("a", "web")
     checks.put(key, ServiceHealthCheck(key, port, 1))
     async with serving(checks.run(), port) as connect:
         for _ in range(80):
@@ -98,7 +103,8 @@ async def test_the_dashboard_keeps_no_large_heads():
 async def test_the_kubelets_port_passes_few_guessed_tokens_on(tmp_path):
     async with HttpsTransport(ClientConfig("http://127.0.0.1:1")) as nobody:
         http = MeteredServer(KubeletApi(nobody, "pi", summary=tmp_path, configz=b"{}").serve)
-        server, codes = await asyncio.get_running_loop().create_server(http, "127.0.0.1", 0), []
+        server = await asyncio.get_running_loop().create_server(http, "127.0.0.1", 0)
+        codes = []
         async with serving(server.serve_forever(), server.sockets[0].getsockname()[1]) as connect:
             for source in [*["127.0.1.1"] * 25, "127.0.0.1"]:
                 reader, writer = await connect(source)

@@ -62,13 +62,18 @@ def server(tmp_path):
         (None, (200, b"[]"), "its answer is malformed: it is no edgekube server of this version"),
         (None, (403, b"\x1b[2Jno\nway"), "?[2Jno?way"),
         ((404, b"no such page"), None, "no such page"),
-        (None, (409, json.dumps({"kind": "Status", "message": "the name belongs to another board"}).encode()), "the name belongs to another board"),
+        (
+            None,
+            (409, json.dumps({"kind": "Status", "message": "the name belongs to another board"}).encode()),
+            "the name belongs to another board",
+        ),
     ],
-)  # fmt: skip
+)
 def test_why_a_board_cannot_join(server, tmp_path, authority, join, said):
     server.answers = {
-        "/edgekube/v1/ca": authority or (200, server.authority), "/edgekube/v1/join": join,
-    }  # fmt: skip
+        "/edgekube/v1/ca": authority or (200, server.authority),
+        "/edgekube/v1/join": join,
+    }
     assert attempt(server, tmp_path, server.authority).endswith(f"{server.server_port}: {said}")
 
 
@@ -101,10 +106,24 @@ def test_a_false_master_gets_no_token_by_showing(server, tmp_path, shown, said):
 )
 def test_a_token_file_that_cannot_be_read_ends_joining(tmp_path, file, said):
     done = subprocess.run(
-        [sys.executable, "-m", "edgekube.joining.node.enroll", "--server", "https://127.0.0.1:1", "--token-file", tmp_path / file,
-         "--node-name", "pi", "--data-dir", tmp_path],
-        capture_output=True, text=True, check=False, timeout=50,
-    )  # fmt: skip
+        [
+            sys.executable,
+            "-m",
+            "edgekube.joining.node.enroll",
+            "--server",
+            "https://127.0.0.1:1",
+            "--token-file",
+            tmp_path / file,
+            "--node-name",
+            "pi",
+            "--data-dir",
+            tmp_path,
+        ],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=50,
+    )
     assert (done.returncode, done.stderr) == (1, f"join: --token-file {tmp_path / file}: {said}\n")
 
 
@@ -116,10 +135,8 @@ def test_who_takes_the_address_while_a_board_waits_needs_its_pin(server, tmp_pat
     }
     joined = {"type": "joined", "nodeName": "pi", "certificates": "", "brokerAuthority": "", "facts": facts}
     for answer in ({"type": "pending", "nonce": "", "message": ""}, joined):
-        authority, files = (
-            pki.new_authority("ca", datetime.now(UTC)),
-            (tmp_path / "x.crt", tmp_path / "x.key"),
-        )
+        authority = pki.new_authority("ca", datetime.now(UTC))
+        files = (tmp_path / "x.crt", tmp_path / "x.key")
         pki.issue(authority, pki.Subject(name="x", hosts=("127.0.0.1",)), datetime.now(UTC)).save(*files)
         server.socket.context.load_cert_chain(*files)
         server.answers = {

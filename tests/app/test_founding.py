@@ -21,7 +21,8 @@ from edgekube.security import credentials
 from edgekube.security.join_tokens import JoinToken
 from ports import free_port
 
-ADDRESS, GENERATION = "127.0.0.1", 7
+ADDRESS = "127.0.0.1"
+GENERATION = 7
 
 
 @pytest.fixture

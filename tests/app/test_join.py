@@ -12,9 +12,13 @@ from edgekube.security import credentials
 from edgekube.security.join_tokens import InvalidToken, JoinToken, secret_of
 
 FACTS = ClusterFacts(
-    cluster="c", brokers=("mqtts://10.0.0.1:8883",), cluster_dns="10.96.0.10", cluster_domain="cluster.local",
-    cluster_cidr="10.244.0.0/16", service_cidr="10.96.0.0/16",
-)  # fmt: skip
+    cluster="c",
+    brokers=("mqtts://10.0.0.1:8883",),
+    cluster_dns="10.96.0.10",
+    cluster_domain="cluster.local",
+    cluster_cidr="10.244.0.0/16",
+    service_cidr="10.96.0.0/16",
+)
 
 
 def test_a_board_gets_a_certificate_for_each_audience(tmp_path):

@@ -54,7 +54,10 @@ class Board:
     """A card in a board with a serial number."""
 
     def __init__(self, folder, url, name, serial):
-        self.paths, self.root, self.url, self.name = AgentPaths(folder / "agent"), folder, url, name
+        self.paths = AgentPaths(folder / "agent")
+        self.root = folder
+        self.url = url
+        self.name = name
         (folder / "proc/device-tree").mkdir(parents=True)
         (folder / "proc/device-tree/serial-number").write_text(f"{serial}\0")
         (folder / "proc/device-tree/model").write_text("Raspberry Pi 4\0")
@@ -105,10 +108,12 @@ class Fleet(SimpleNamespace):
 async def fleet(schemas, api_config, api_store, tmp_path, capsys):
     listener = socket.create_server(("127.0.0.1", 0))
     listener.setblocking(False)
-    port, paths = listener.getsockname()[1], ServerPaths(tmp_path / "server")
+    port = listener.getsockname()[1]
+    paths = ServerPaths(tmp_path / "server")
     options = ServerOptions(data_dir=paths.root, external_port=port)
     secret = credentials.prepare(options, paths)
-    authorities, audited = secret.authorities, []
+    authorities = secret.authorities
+    audited = []
 
     def client_for(token):
         return Client(
@@ -121,9 +126,12 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
         return 200, "text/plain", authorities.server.certificate
 
     handler = JoinHandler(
-        client_for=client_for, authority=authorities.server.certificate, broker_authority=b"CA", facts=FACTS,
+        client_for=client_for,
+        authority=authorities.server.certificate,
+        broker_authority=b"CA",
+        facts=FACTS,
         admitted=lambda _node: asyncio.sleep(0),
-    )  # fmt: skip
+    )
     routes = {f"POST {membership.JOIN_PATH}": handler.route, f"GET {membership.AUTHORITY_PATH}": authority}
     api = ApiServer(api_store, schemas, api_config, extra_routes=routes)
     api.handler._auditor = Auditor(EVERYTHING, SimpleNamespace(put=audited.append))
@@ -131,15 +139,22 @@ async def fleet(schemas, api_config, api_store, tmp_path, capsys):
         paths.tls / "apiserver.crt", paths.tls / "apiserver.key", authority=paths.tls / "client-ca.crt"
     )
     client = Client(api.local(User("admin", ("system:masters",))))
-    informers, chosen = Informers(client), ControllerOptions(sign_board=board_signer(authorities))
+    informers = Informers(client)
+    chosen = ControllerOptions(sign_board=board_signer(authorities))
     context = ControllerContext(client, informers, chosen, EventBroadcaster(client, chosen.clock))
     tasks = [asyncio.create_task(api.run()), asyncio.create_task(api.serve([listener], tls))]
     await api.ready.wait()
     tasks += [asyncio.create_task(part.run()) for part in (signer.build(context), informers)]
     yield Fleet(
-        folder=tmp_path, url=f"https://127.0.0.1:{port}", kubeconfig=paths.kubeconfig, capsys=capsys, client=client,
-        handler=handler, authorities=authorities, audited=audited,
-    )  # fmt: skip
+        folder=tmp_path,
+        url=f"https://127.0.0.1:{port}",
+        kubeconfig=paths.kubeconfig,
+        capsys=capsys,
+        client=client,
+        handler=handler,
+        authorities=authorities,
+        audited=audited,
+    )
     await drop(*tasks)
     listener.close()
 
@@ -150,7 +165,8 @@ def application(name="stranger", **more):
 
 
 async def test_a_board_without_a_token_gets_in_only_by_its_code(fleet):
-    board, twin = fleet.board("pi", "10000000aa"), fleet.board("pi", "10000000aa")
+    board = fleet.board("pi", "10000000aa")
+    twin = fleet.board("pi", "10000000aa")
     (code,) = (await board.ask()).codes
     assert re.fullmatch(r"[2-9A-HJ-NP-Z]{4}-[2-9A-HJ-NP-Z]{4}", code)
     listed = " ".join((await fleet.type("board list --waiting")).split())
@@ -190,7 +206,8 @@ def test_a_code_cannot_be_known_before_the_server_has_the_key():
 
 
 async def test_expired_unknown_and_foreign_tokens_get_three_messages_and_no_node(fleet):
-    board, good = fleet.board("pi", "aa"), await fleet.token()
+    board = fleet.board("pi", "aa")
+    good = await fleet.token()
     expired = JoinToken.new(good.authority)
     await fleet.client.create(SECRETS, secret_of(expired, description="", expiration="2020-03-04T05:06:07Z"))
     message = f"join token {expired.id} expired on 2020-03-04 05:06 UTC"
@@ -222,7 +239,8 @@ async def test_a_stolen_token_gets_no_more_than_its_uses_and_boards(fleet):
 
 
 async def test_a_taken_name_stays_with_the_first_of_boards_that_ask_at_once(fleet):
-    token, three = await fleet.token(), [fleet.board("raspberrypi", f"1000000{n}") for n in range(3)]
+    token = await fleet.token()
+    three = [fleet.board("raspberrypi", f"1000000{n}") for n in range(3)]
     answers = await asyncio.gather(*(board.ask(token) for board in three))
     (second, waits), (third, too) = [pair for pair in zip(three, answers, strict=True) if pair[1]]
     assert "the name raspberrypi belongs to another board; approve it as raspberrypi-1000000" in waits.text
@@ -242,7 +260,8 @@ async def test_a_taken_name_stays_with_the_first_of_boards_that_ask_at_once(flee
     ids=["new card", "new board"],
 )
 async def test_a_node_is_taken_over_only_by_approval_and_keeps_labels_and_taints(fleet, name, serial, flags):
-    old, new = await fleet.member("shed", "aa"), fleet.board(name, serial)
+    old = await fleet.member("shed", "aa")
+    new = fleet.board(name, serial)
     patch = {
         "metadata": {"labels": {"room": "shed"}},
         "spec": {"taints": [{"key": "damp", "effect": "NoSchedule"}]},
@@ -262,7 +281,8 @@ async def test_a_node_is_taken_over_only_by_approval_and_keeps_labels_and_taints
 
 
 async def test_a_copied_card_gets_neither_the_node_nor_its_pods(fleet):
-    first, copy = await fleet.member("shed", "aa"), fleet.board("shed", "bb")
+    first = await fleet.member("shed", "aa")
+    copy = fleet.board("shed", "bb")
     first.paths.desired_state.mkdir()
     shutil.copytree(first.paths.root, copy.paths.root)
     assert "moved or copied from the board shed" in (await copy.ask()).text
@@ -279,7 +299,8 @@ async def test_a_copied_card_gets_neither_the_node_nor_its_pods(fleet):
 
 
 async def test_a_removed_board_and_its_replayed_request_stay_out(fleet):
-    board, token = fleet.board("fence", "aa"), await fleet.token("--uses 1")
+    board = fleet.board("fence", "aa")
+    token = await fleet.token("--uses 1")
     assert await board.ask(token) is None
     await fleet.client.patch(NODES, Key("", "fence"), {"metadata": {"finalizers": ["example.com/slow"]}})
     assert f"edgekube token delete {token.id}" in await fleet.type("board remove fence")
@@ -294,7 +315,8 @@ async def test_a_removed_board_and_its_replayed_request_stay_out(fleet):
 
 async def test_an_expired_certificate_is_renewed_for_the_old_key_only_by_approval(fleet):
     board = await fleet.member("drawer", "aa")
-    keys, long_ago = await fleet.keys(), datetime.now(UTC) - timedelta(days=400)
+    keys = await fleet.keys()
+    long_ago = datetime.now(UTC) - timedelta(days=400)
     csr = base64.b64encode(board.applicant.csr.encode()).decode()
     expired = pki.sign_as_requested(fleet.authorities.broker, csr, usages=(), now=long_ago, seconds=600)
     board.paths.broker_certificate.write_bytes(expired)
@@ -308,7 +330,8 @@ async def test_an_expired_certificate_is_renewed_for_the_old_key_only_by_approva
 
 async def test_a_user_s_request_with_forged_annotations_is_not_listed_and_takes_no_node(fleet):
     await fleet.member("shed", "aa")
-    before, desk = await fleet.keys(), Desk(fleet.client)
+    before = await fleet.keys()
+    desk = Desk(fleet.client)
     subject = pki.Subject(name="system:node:harmless", organizations=("system:nodes",), serial="aa")
     await fleet.client.create(REQUESTS, request("forged", subject, boards.SIGNER, CLIENT))
     notes = {
@@ -339,7 +362,8 @@ async def test_a_stranger_leaves_few_applications_and_none_from_the_internet(fle
 
 
 def test_strangers_neither_wear_the_card_out_nor_command_the_screen(tmp_path, capsys):
-    boot, paths = tmp_path / "boot/firmware", AgentPaths(tmp_path / "agent")
+    boot = tmp_path / "boot/firmware"
+    paths = AgentPaths(tmp_path / "agent")
     boot.mkdir(parents=True)
     for name in ("config.txt", "cmdline.txt", "start4.elf"):
         (boot / name).write_text("x=1\n")

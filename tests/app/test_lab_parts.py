@@ -103,9 +103,16 @@ def test_no_state_and_a_damaged_one_are_told_apart(tmp_path, content, says):
 
 
 @pytest.mark.parametrize(
-    "state", [MachineState(loss=-1), MachineState(loss=100.5), MachineState(latency=-1), MachineState(latency=60001),
-              MachineState(loss=float("nan")), MachineState(latency=float("inf"))],
-)  # fmt: skip
+    "state",
+    [
+        MachineState(loss=-1),
+        MachineState(loss=100.5),
+        MachineState(latency=-1),
+        MachineState(latency=60001),
+        MachineState(loss=float("nan")),
+        MachineState(latency=float("inf")),
+    ],
+)
 def test_impossible_cables_are_refused(state):
     with pytest.raises(LabError, match="not"):
         link_faults.check(state)
@@ -130,7 +137,10 @@ def test_netem_is_told_both_or_to_leave():
 @given(st.lists(st.tuples(st.integers(0, 50), st.booleans()), max_size=40))
 def test_a_delay_line_keeps_order_and_time(steps):
     """Times are in seconds; each frame comes out at the first look a delay after it went in."""
-    line, now, went, out = DelayLine(10.0), 0.0, [], []
+    line = DelayLine(10.0)
+    now = 0.0
+    went = []
+    out = []
     for number, (pause, look) in enumerate(steps):
         now += pause
         line.put(str(number).encode(), now)

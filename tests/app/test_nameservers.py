@@ -26,7 +26,8 @@ def test_reads_what_can_be_asked(tmp_path, text, servers):
 
 @pytest.mark.looptime
 async def test_tells_of_others_and_keeps_the_last(tmp_path):
-    settings, told = tmp_path / "resolv.conf", []
+    settings = tmp_path / "resolv.conf"
+    told = []
     settings.write_text("nameserver 192.168.1.1\n")
     following = asyncio.create_task(follow(OWN, told.append, settings=settings))
     await asyncio.sleep(11)

@@ -7,7 +7,10 @@ import pytest
 from edgekube.config.options import FAMILIES, ServerOptions, UpOptions, family_flags
 from edgekube.config.paths import ServerPaths
 
-PODS, PODS6, SERVICES, SERVICES6 = "10.244.0.0/14", "fd00:10:244::/48", "10.96.0.0/16", "fd00:10:96::/112"
+PODS = "10.244.0.0/14"
+PODS6 = "fd00:10:244::/48"
+SERVICES = "10.96.0.0/16"
+SERVICES6 = "fd00:10:96::/112"
 
 
 @pytest.mark.parametrize(

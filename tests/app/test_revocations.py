@@ -31,9 +31,11 @@ async def test_only_boards_that_were_removed_and_did_not_join_anew_are_deleted(a
 
 async def test_tokens_that_were_deleted_or_used_up_are_deleted(api_client, tmp_path):
     kept, used, _deleted, used_before = [
-        await api_client.create(SECRETS, secret_of(JoinToken.new(""), description="", terms={"uses": "1", "used-by": by}))
+        await api_client.create(
+            SECRETS, secret_of(JoinToken.new(""), description="", terms={"uses": "1", "used-by": by})
+        )
         for by in ("", "", "", "a")
-    ]  # fmt: skip
+    ]
     before = spent_tokens(tmp_path)
     await before.delete_restored(api_client)
     before.update([kept, replace(used, data=used_before.data), used_before])
@@ -46,7 +48,8 @@ async def test_tokens_that_were_deleted_or_used_up_are_deleted(api_client, tmp_p
 async def test_a_new_machine_revives_no_token_nor_a_board_that_it_is_told_of(
     api_client, tmp_path, capsys, flags
 ):
-    store, paths = SqliteStore(tmp_path / "old"), ServerPaths(tmp_path / "new")
+    store = SqliteStore(tmp_path / "old")
+    paths = ServerPaths(tmp_path / "new")
     nodes = (
         core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, annotations={KEY_ANNOTATION: name}))
         for name in ("kept", "stolen")

@@ -143,7 +143,8 @@ async def test_a_snapshot_brings_the_authorities_and_undo_the_former_ones(paths,
         return found.authorities, found.service_account_key
 
     other = ServerPaths(tmp_path / "other")
-    ours, theirs = start(paths), start(other)
+    ours = start(paths)
+    theirs = start(other)
     await begin(other).store.close()
     encryption = begin(paths)
     (tmp_path / "saved").write_bytes((await Snapshots(encryption, paths.snapshot_key).get(b"", {}, ADMIN))[2])

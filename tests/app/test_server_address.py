@@ -20,7 +20,8 @@ LAN = "10.9.0.1/24", "10.9.0.7/24"
 
 async def test_a_move_that_fails_is_tried_again_to_the_newest_address(monkeypatch):
     monkeypatch.setattr(server_address, "RETRY_SECONDS", 0.01)
-    around, moves = MemoryHostAddresses([NodeAddress("eth0", "10.0.0.2")]), []
+    around = MemoryHostAddresses([NodeAddress("eth0", "10.0.0.2")])
+    moves = []
 
     async def move(address):
         moves.append(address)
@@ -67,10 +68,17 @@ async def test_clients_and_pods_find_a_server_that_moved(machine, tmp_path):
         """Ask at an address where the API says it is."""
         host = address.partition("/")[0]
         process = await asyncio.create_subprocess_exec(
-            *there, str(BIN / "kubectl"), f"--kubeconfig={tmp_path}/admin.kubeconfig", f"--server=https://{host}:6443",
-            "get", "endpointslice", "kubernetes", "-o=jsonpath={.endpoints[0].addresses[0]}",
-            stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
+            *there,
+            str(BIN / "kubectl"),
+            f"--kubeconfig={tmp_path}/admin.kubeconfig",
+            f"--server=https://{host}:6443",
+            "get",
+            "endpointslice",
+            "kubernetes",
+            "-o=jsonpath={.endpoints[0].addresses[0]}",
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+        )
         return (await process.communicate())[0].decode() == host
 
     try:

@@ -50,7 +50,8 @@ def test_a_member_has_its_clusters_settings_and_keeps_its_address():
 
 
 def test_an_agent_learns_the_brokers_of_later_servers():
-    slices, transport = ObjectCache(), open_transport(TransportOptions(brokers=(), client_id="n"))
+    slices = ObjectCache()
+    transport = open_transport(TransportOptions(brokers=(), client_id="n"))
     BrokerList(["mqtts://10.0.0.2:8883"], slices, transport=transport)
     slices.set(endpoint_slice("of-a-user", ["10.6.6.6"], ports={"mqtts": 8883}))
     slices.set(
@@ -64,7 +65,8 @@ async def test_the_newest_snapshots_stay_whatever_the_clock_said(tmp_path):
     async def take():
         return b"state"
 
-    snapshots, admin = ScheduledSnapshots(take, tmp_path, retention=2), User("admin", (MASTERS,))
+    snapshots = ScheduledSnapshots(take, tmp_path, retention=2)
+    admin = User("admin", (MASTERS,))
     (tmp_path / "by-hand").touch()
     for year in (2030, 2031, 1970):
         await snapshots.save(datetime(year, 1, 1, tzinfo=UTC))

@@ -34,7 +34,8 @@ from edgekube.security.join_tokens import JoinToken
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
 STRANGER = (sys.executable, str(Path(__file__).with_name("lan_stranger.py")))
-SERVER, SPARE = "https://10.50.0.2:6443", ("node3", "node5", "client1", "client2", "router")
+SERVER = "https://10.50.0.2:6443"
+SPARE = ("node3", "node5", "client1", "client2", "router")
 WITH_SERIAL = 'mount -t tmpfs x /sys/firmware; d=/sys/firmware/devicetree/base; mkdir -p $d; echo $0 > $d/serial-number; exec "$@"'
 
 
@@ -198,7 +199,8 @@ def test_a_board_whose_cable_and_address_come_late_joins(site):
 
 
 def test_expired_stolen_and_deleted_tokens_make_no_node(site, record_property):
-    file, once = site.token("--ttl", "1s"), site.token("--uses", "1")
+    file = site.token("--ttl", "1s")
+    once = site.token("--uses", "1")
     eventually(lambda: "Expired" in site.type("token", "list"), "it has expired")
     card = site.enroll("client1", "late", "--server", SERVER, "--token-file", str(file))
     said = shown(card, "join token .* expired on .*")
@@ -215,7 +217,8 @@ def test_expired_stolen_and_deleted_tokens_make_no_node(site, record_property):
 
 def test_a_second_board_with_a_taken_name_gets_no_pod_and_the_first_notices_nothing(site, record_property):
     run_pod(site, "default", "db-0", "node1")
-    before, lost = site.containers("node1"), site.log("master", "server").count("node1 disconnected")
+    before = site.containers("node1")
+    lost = site.log("master", "server").count("node1 disconnected")
     card = site.boot_agent(
         "node3",
         "--server",
@@ -235,10 +238,8 @@ def test_a_second_board_with_a_taken_name_gets_no_pod_and_the_first_notices_noth
 
 @pytest.mark.parametrize("serials", [("aaaa", "bbbb"), ("0", "0")], ids=["with serial numbers", "without"])
 def test_a_cloned_card_does_not_share_the_node(site, record_property, serials):
-    flags, pod = (
-        ("--server", SERVER, "--token-file", str(site.token()), "--node-name", "pi"),
-        f"db-{serials[0]}x",
-    )
+    flags = ("--server", SERVER, "--token-file", str(site.token()), "--node-name", "pi")
+    pod = f"db-{serials[0]}x"
     first = site.boot_agent("node3", *flags, serial=serials[0])
     site.ready("pi")
     run_pod(site, "default", pod, "pi")
@@ -247,11 +248,13 @@ def test_a_cloned_card_does_not_share_the_node(site, record_property, serials):
         status = site.json("get", "pod", pod)["status"]
         return status["hostIP"], status["phase"], status["containerStatuses"][0].get("containerID")
 
-    before, status = site.containers("node3"), reported()
+    before = site.containers("node3")
+    status = reported()
     shutil.copytree(
         first.root, site.card("node5").root, ignore=shutil.ignore_patterns("podman", "pods", "*.sock")
     )
-    begun, copy = time.monotonic(), site.boot_agent("node5", *flags, serial=serials[1])
+    begun = time.monotonic()
+    copy = site.boot_agent("node5", *flags, serial=serials[1])
     said = shown(copy, "this card was moved or copied.*")
     record_property(f"clone got, {time.monotonic() - begun:.0f} s after its start", said)
     assert site.containers("node5") == []
@@ -268,7 +271,8 @@ def test_a_cloned_card_does_not_share_the_node(site, record_property, serials):
 def test_false_masters_and_other_clusters_get_no_board_over_two_lossy_lans(site, record_property):
     file = site.token()
     token = JoinToken.parse(file.read_text())
-    neighbour, impostor = site.boot_server("client2"), site.boot_server("node3")
+    neighbour = site.boot_server("client2")
+    impostor = site.boot_server("node3")
     site.boot("node5")
     overheard = site.folder("node5") / "overheard"
     with overheard.open("w") as output:
@@ -314,7 +318,8 @@ def test_a_member_follows_its_server_to_a_new_address_and_not_another_cluster(si
     token = site.folder("client1") / "server/node-token"
     card = site.boot_agent("node3", "--server", "https://10.50.0.250:6443", "--token-file", str(token))
     eventually(lambda: " Ready" in there("get", "nodes"), "it is Ready", 120)
-    agent, begun = site.lab.run("node3", ["pgrep", "-f", "main agent"]).stdout, time.monotonic()
+    agent = site.lab.run("node3", ["pgrep", "-f", "main agent"]).stdout
+    begun = time.monotonic()
     site.lab.run("client1", ["sh", "-c", "ip -4 address flush eth0; ip address add 10.50.0.77/24 dev eth0"])
     eventually(lambda: joined(card).server == "https://10.50.0.77:6443", "it has found its server", 180)
     eventually(lambda: "10.50.0.77:8883" in site.lab.run("node3", ["ss", "-Htn"]).stdout, "it is connected")
@@ -327,13 +332,12 @@ def test_a_member_follows_its_server_to_a_new_address_and_not_another_cluster(si
 def test_an_expired_certificate_is_refused_until_one_approval(site, record_property):
     run_pod(site, "default", "db-0", "node1")
     site.lab.cut_power("node1")
-    card, tls = site.card("node1"), site.paths.tls
+    card = site.card("node1")
+    tls = site.paths.tls
     key = card.key.read_bytes()
     request = pki.request(key, pki.Subject(name=pki.key_fingerprint(key)[:32]))
-    authority, long_ago = (
-        pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key"),
-        datetime.now(UTC) - timedelta(days=400),
-    )
+    authority = pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key")
+    long_ago = datetime.now(UTC) - timedelta(days=400)
     card.broker_certificate.write_bytes(
         pki.sign_as_requested(
             authority, base64.b64encode(request).decode(), usages=["client auth"], now=long_ago, seconds=600
@@ -357,16 +361,20 @@ def test_coap_is_not_answered_beyond_the_link(site):
 
 @pytest.mark.parametrize("addresses", [1, 200], ids=["one address", "200 forged addresses"])
 def test_ten_thousand_applications_keep_no_board_out(site, record_property, addresses):
-    early, file = site.enroll("router", "early", "--server=auto"), site.token()
-    line, before = shown(early, "board approve .*"), server_memory(site)
+    early = site.enroll("router", "early", "--server=auto")
+    file = site.token()
+    line = shown(early, "board approve .*")
+    before = server_memory(site)
     with subprocess.Popen(
         site.lab.command("client1", [*STRANGER, "flood", "10.50.0.2", "10000", str(addresses)])
     ) as flood:
         eventually(lambda: len(site.waiting()) > 1, "the flood has begun")
         joined(site.enroll("router", "invited", "--server=auto", "--token-file", str(file)))
-    listed, grown = len(site.waiting()) - 1, server_memory(site) - before
+    listed = len(site.waiting()) - 1
+    grown = server_memory(site) - before
     assert (flood.returncode, listed < MAX_WAITING, grown < 30) == (0, True, True)
-    begun, late = time.monotonic(), site.enroll("router", "late", "--server=auto")
+    begun = time.monotonic()
+    late = site.enroll("router", "late", "--server=auto")
     eventually(lambda: "board approve" in join_status.read(late), "a board that came after it is listed", 200)
     record_property(
         "flood got",

@@ -13,10 +13,19 @@ from edgekube.config import membership
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 MIRROR = {
-    "apiVersion": "v1", "kind": "Pod",
-    "metadata": {"name": "bait-node1", "namespace": "shop", "annotations": {"kubernetes.io/config.mirror": "x"}},
-    "spec": {"nodeName": "node1", "imagePullSecrets": [{"name": "db"}], "containers": [{"name": "x", "image": IMAGE}]},
-}  # fmt: skip
+    "apiVersion": "v1",
+    "kind": "Pod",
+    "metadata": {
+        "name": "bait-node1",
+        "namespace": "shop",
+        "annotations": {"kubernetes.io/config.mirror": "x"},
+    },
+    "spec": {
+        "nodeName": "node1",
+        "imagePullSecrets": [{"name": "db"}],
+        "containers": [{"name": "x", "image": IMAGE}],
+    },
+}
 NESTED = bytes([0x91]) * 3000 + b"\xc0"
 
 
@@ -27,12 +36,29 @@ def call(cluster, board):
     url = f"https://{cluster.lab.address('master')}:6443"
 
     def ask(verb, path, body=None):
-        said = run([
-            "curl", "-s", "-m", "20", "-X", verb, "-w", "\n%{http_code}", "--cacert", str(paths.api_authority),
-            "--cert", str(paths.api_certificate), "--key", str(paths.key), "-H", "Content-Type: "
-            + ("application/merge-patch+json" if verb == "PATCH" else "application/json"),
-            *(("-d", json.dumps(body)) if body else ()), url + path,
-        ]).stdout  # fmt: skip
+        said = run(
+            [
+                "curl",
+                "-s",
+                "-m",
+                "20",
+                "-X",
+                verb,
+                "-w",
+                "\n%{http_code}",
+                "--cacert",
+                str(paths.api_authority),
+                "--cert",
+                str(paths.api_certificate),
+                "--key",
+                str(paths.key),
+                "-H",
+                "Content-Type: "
+                + ("application/merge-patch+json" if verb == "PATCH" else "application/json"),
+                *(("-d", json.dumps(body)) if body else ()),
+                url + path,
+            ]
+        ).stdout
         text, _, code = said.rpartition("\n")
         return int(code), text
 
@@ -45,10 +71,24 @@ def mqtt(cluster, board):
     paths, run = board
 
     def speak(program, *words):
-        return run([
-            program, "-h", cluster.lab.address("master"), "-p", "8883", "-V", "5", "--cafile",
-            str(paths.broker_authority), "--cert", str(paths.broker_certificate), "--key", str(paths.key), *words,
-        ])  # fmt: skip
+        return run(
+            [
+                program,
+                "-h",
+                cluster.lab.address("master"),
+                "-p",
+                "8883",
+                "-V",
+                "5",
+                "--cafile",
+                str(paths.broker_authority),
+                "--cert",
+                str(paths.broker_certificate),
+                "--key",
+                str(paths.key),
+                *words,
+            ]
+        )
 
     return speak
 

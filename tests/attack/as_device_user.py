@@ -16,9 +16,13 @@ mount -t tmpfs -o mode=755 x /mnt; cp -ax /dev/. /mnt
 mount --rbind /dev/pts /mnt/pts; mount --rbind /dev/shm /mnt/shm; mount --make-rprivate /dev; mount --rbind /mnt /dev; touch /dev/own; exec "$@"
 """
 RESTRICTED = {
-    "runAsUser": 1000, "runAsGroup": 1000, "runAsNonRoot": True, "allowPrivilegeEscalation": False,
-    "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"},
-}  # fmt: skip
+    "runAsUser": 1000,
+    "runAsGroup": 1000,
+    "runAsNonRoot": True,
+    "allowPrivilegeEscalation": False,
+    "capabilities": {"drop": ["ALL"]},
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
 
 
 def boot(site):

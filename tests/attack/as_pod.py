@@ -60,12 +60,31 @@ def test_sends_yaml_that_grows(cluster, nobody, works):
     lines += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 9)]
     before = server_memory(cluster)
     for kind in ("selfsubjectaccessreviews.authorization.k8s.io", "pods"):
-        said = cluster.lab.run("client1", [
-            "curl", "-sk", "-m", "20", "-w", "%{http_code}", "-o", "/dev/null", "-H", f"Authorization: Bearer {nobody.flags[3][8:]}",
-            "-H", "Content-Type: application/yaml", "--data-binary", "\n".join(lines),
-            f"https://{cluster.lab.address('master')}:6443/"
-            + ("api/v1/namespaces/nobody/pods" if kind == "pods" else "apis/authorization.k8s.io/v1/selfsubjectaccessreviews"),
-        ]).stdout  # fmt: skip
+        said = cluster.lab.run(
+            "client1",
+            [
+                "curl",
+                "-sk",
+                "-m",
+                "20",
+                "-w",
+                "%{http_code}",
+                "-o",
+                "/dev/null",
+                "-H",
+                f"Authorization: Bearer {nobody.flags[3][8:]}",
+                "-H",
+                "Content-Type: application/yaml",
+                "--data-binary",
+                "\n".join(lines),
+                f"https://{cluster.lab.address('master')}:6443/"
+                + (
+                    "api/v1/namespaces/nobody/pods"
+                    if kind == "pods"
+                    else "apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+                ),
+            ],
+        ).stdout
         assert said in {"400", "403", "413", "415"}
     assert server_memory(cluster) < before + 64
     works()
@@ -112,11 +131,16 @@ def oci_archive(name, config, annotations):
         }
 
     layer = blob("layer.v1.tar", _tar(_busybox(Path("/bin/busybox"), ["sleep"])))
-    image = blob("config.v1+json", {
-        "architecture": goarch(), "os": "linux", "history": [{}],
-        "config": {"User": "1", "Cmd": ["/bin/sleep", "1000"], **config},
-        "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
-    })  # fmt: skip
+    image = blob(
+        "config.v1+json",
+        {
+            "architecture": goarch(),
+            "os": "linux",
+            "history": [{}],
+            "config": {"User": "1", "Cmd": ["/bin/sleep", "1000"], **config},
+            "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
+        },
+    )
     manifest = blob(
         "manifest.v1+json",
         {"schemaVersion": 2, "config": image, "layers": [layer], "annotations": annotations},

@@ -75,10 +75,25 @@ def test_asks_without_a_name(cluster, hidden):
 
 
 def test_speaks_to_the_broker_without_a_certificate(cluster):
-    said = cluster.lab.run("client1", [
-        "mosquitto_sub", "-h", cluster.lab.address("master"), "-p", "8883", "-V", "5", "-W", "3", "-t", "#",
-        "--insecure", "--cafile", str(cluster.lab.options.directory / "node2" / "agent" / "tls" / "broker-ca.crt"),
-    ])  # fmt: skip
+    said = cluster.lab.run(
+        "client1",
+        [
+            "mosquitto_sub",
+            "-h",
+            cluster.lab.address("master"),
+            "-p",
+            "8883",
+            "-V",
+            "5",
+            "-W",
+            "3",
+            "-t",
+            "#",
+            "--insecure",
+            "--cafile",
+            str(cluster.lab.options.directory / "node2" / "agent" / "tls" / "broker-ca.crt"),
+        ],
+    )
     assert said.returncode not in {0, 27}
 
 

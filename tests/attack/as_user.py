@@ -74,19 +74,40 @@ def test_a_planted_hole_is_found(cluster, mallory, hidden):
 def test_speaks_to_the_broker_with_an_approved_certificate(cluster, tmp_path):
     for name in ("mallory", "hub", "system:node:node2", "node2"):
         request = tmp_path / "r.csr"
-        key, subject = tmp_path / "k.pem", f"/CN={name}"
+        key = tmp_path / "k.pem"
+        subject = f"/CN={name}"
         subprocess.run(
-            ["openssl", "req", "-new", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-subj", subject, "-out", request],
-            check=True, capture_output=True, timeout=30,
-        )  # fmt: skip
+            [
+                "openssl",
+                "req",
+                "-new",
+                "-newkey",
+                "rsa:2048",
+                "-nodes",
+                "-keyout",
+                key,
+                "-subj",
+                subject,
+                "-out",
+                request,
+            ],
+            check=True,
+            capture_output=True,
+            timeout=30,
+        )
         encoded = base64.b64encode(request.read_bytes()).decode()
         csr = name.replace(":", "-")
-        cluster.kubectl("create", "-f", "-", stdin=f"""
+        cluster.kubectl(
+            "create",
+            "-f",
+            "-",
+            stdin=f"""
 apiVersion: certificates.k8s.io/v1
 kind: CertificateSigningRequest
 metadata: {{name: {csr}}}
 spec: {{request: {encoded}, signerName: kubernetes.io/kube-apiserver-client, usages: [client auth]}}
-""")  # fmt: skip
+""",
+        )
         cluster.kubectl("certificate", "approve", csr)
         signed = eventually(
             lambda csr=csr: cluster.json("get", "csr", csr)["status"].get("certificate"),
@@ -95,10 +116,29 @@ spec: {{request: {encoded}, signerName: kubernetes.io/kube-apiserver-client, usa
         certificate = tmp_path / "c.pem"
         certificate.write_bytes(base64.b64decode(signed))
         authority = cluster.lab.options.directory / "node2" / "agent" / "tls" / "broker-ca.crt"
-        said = cluster.lab.run("client1", [
-            "mosquitto_sub", "-h", cluster.lab.address("master"), "-p", "8883", "-V", "5", "-W", "3", "-t", "#", "-v",
-            "--cafile", str(authority), "--cert", str(certificate), "--key", str(key),
-        ])  # fmt: skip
+        said = cluster.lab.run(
+            "client1",
+            [
+                "mosquitto_sub",
+                "-h",
+                cluster.lab.address("master"),
+                "-p",
+                "8883",
+                "-V",
+                "5",
+                "-W",
+                "3",
+                "-t",
+                "#",
+                "-v",
+                "--cafile",
+                str(authority),
+                "--cert",
+                str(certificate),
+                "--key",
+                str(key),
+            ],
+        )
         assert said.returncode not in {0, 27}
         assert said.stdout == ""
 

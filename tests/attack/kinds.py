@@ -2,7 +2,10 @@
 
 from pathlib import Path
 
-BOARD, POD, USER, STRANGER = "stolen board", "pod", "user", "stranger"
+BOARD = "stolen board"
+POD = "pod"
+USER = "user"
+STRANGER = "stranger"
 LAB = {
     "as_applicant": "joining",
     "as_board": BOARD,

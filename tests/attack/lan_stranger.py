@@ -26,8 +26,10 @@ def flood(server, count, sources):
         subject = pki.Subject(name=f"system:node:x{number}", organizations=("system:nodes",))
         body = json.dumps({"csr": pki.request(pki.new_key(), subject).decode()}).encode()
         message = aiocoap.Message(code=aiocoap.POST, uri_path=link.JOIN_PATH, payload=body)
-        message.mtype, message.mid = aiocoap.NON, number
-        sock, datagram = sockets[number % len(sockets)], message.encode()
+        message.mtype = aiocoap.NON
+        message.mid = number
+        sock = sockets[number % len(sockets)]
+        datagram = message.encode()
         sock.sendto(datagram, (server, link.PORT))
         if number % 10 == 0:
             sock.sendto(datagram[: random.randrange(30)] + random.randbytes(20), (server, link.PORT))

@@ -26,7 +26,8 @@ class Connection:
     """One keep-alive connection that does as little as possible."""
 
     def __init__(self, reader, writer):
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     async def send(self, method, path, body=b""):
         head = f"{method} {path} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -50,7 +51,8 @@ def pod(number):
 
 async def timed(what, requests):
     """Send and print microseconds of CPU a request, the best of five parts: other programs' work is not ours."""
-    size, best = max(1, len(requests) // 5), float("inf")
+    size = max(1, len(requests) // 5)
+    best = float("inf")
     for at in range(0, len(requests), size):
         part = requests[at : at + size]
         begun = time.process_time()

@@ -45,10 +45,13 @@ class Floor(asyncio.Protocol):
     """Answers with fixed bytes: as many as a pod has, or for `GET /NUMBER` that many pieces of a list; a POST once they are stored."""
 
     def __init__(self, store, tasks):
-        self.store, self.tasks = store, tasks
+        self.store = store
+        self.tasks = tasks
 
     def connection_made(self, transport):
-        self.transport, self.left, self.paused = transport, 0, False
+        self.transport = transport
+        self.left = 0
+        self.paused = False
 
     def data_received(self, data):
         if data.startswith(b"GET /api"):
@@ -79,13 +82,18 @@ class Stopwatch:
     """In the server: prints the longest turn of the loop between two SIGUSR1, and the longest collection so far."""
 
     def __init__(self):
-        self.timer, self.last, self.turn, self.begun, self.collection = None, 0, 0, 0, 0
+        self.timer = None
+        self.last = 0
+        self.turn = 0
+        self.begun = 0
+        self.collection = 0
 
     def toggle(self):
         if self.collecting not in gc.callbacks:
             gc.callbacks.append(self.collecting)
         if self.timer is None:
-            self.last, self.turn = time.thread_time(), 0
+            self.last = time.thread_time()
+            self.turn = 0
             self.tick()
         else:
             self.timer.cancel()
@@ -116,7 +124,8 @@ def serve(folder, port):
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGUSR1, Stopwatch().toggle)
         loop.add_signal_handler(signal.SIGUSR2, collect)
-        store, tasks = SqliteStore(folder / "floor.db"), asyncio.TaskGroup()
+        store = SqliteStore(folder / "floor.db")
+        tasks = asyncio.TaskGroup()
         floor = await loop.create_server(
             lambda: Floor(store, tasks), "127.0.0.1", port + 3, ssl=tls_context(paths)
         )
@@ -131,7 +140,8 @@ class Connection:
     """One keep-alive connection that does as little as possible."""
 
     def __init__(self, reader, writer):
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     async def send(self, method, path, body=b"", accept="application/json"):
         head = (
@@ -149,8 +159,13 @@ class Connection:
 
 class Server:
     def __init__(self, process, folder, port):
-        self.process, self.folder, self.port = process, folder, port
-        self.clock, self.made, self.clients, self.floor = ctypes.c_int(), 0, [], []
+        self.process = process
+        self.folder = folder
+        self.port = port
+        self.clock = ctypes.c_int()
+        self.made = 0
+        self.clients = []
+        self.floor = []
         self.watchers = []
         ctypes.CDLL(None).clock_getcpuclockid(process.pid, ctypes.byref(self.clock))
 
@@ -159,7 +174,8 @@ class Server:
 
     async def connect(self, count, offset=0):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         context.load_cert_chain(self.folder / "tls/admin.crt", self.folder / "tls/admin.key")
         address = ("127.0.0.1", self.port + offset)
         return [
@@ -178,7 +194,8 @@ class Server:
         await self.held(PODS, PROTOBUF)
 
     async def cost(self, requests, clients):
-        left, begun = iter(requests), self.cpu()
+        left = iter(requests)
+        begun = self.cpu()
 
         async def work(client):
             for request in left:
@@ -243,7 +260,8 @@ class Server:
     async def answered_beside(self, work):
         """Return the longest time by the clock that a GET takes meanwhile."""
         (client,) = await self.connect(1)
-        task, longest = asyncio.create_task(work), 0
+        task = asyncio.create_task(work)
+        longest = 0
         while not task.done():
             begun = time.perf_counter()
             await client.send("GET", f"{PODS}/p0")
@@ -269,13 +287,15 @@ class Server:
     async def fan_out(self, name, accept):
         """Return CPU and wall time from a PUT to the last of 100 watchers, each as p50 and p99."""
         await self.clients[0].send("POST", MAPS, b'{"metadata":{"name":"%b"}}' % name.encode())
-        watchers, taken = await self.connect(100), []
+        watchers = await self.connect(100)
+        taken = []
         for watcher in watchers:
             await watcher.send("GET", f"{MAPS}?watch=1&fieldSelector=metadata.name%3D{name}", accept=accept)
             await watcher.event()
         for number in range(200):
             await asyncio.sleep(0.02)
-            cpu, wall = self.cpu(), time.perf_counter()
+            cpu = self.cpu()
+            wall = time.perf_counter()
             await self.clients[0].send("PUT", f"{MAPS}/{name}", b'{"data":{"n":"%d"}}' % number)
             for watcher in watchers:
                 await watcher.event()
@@ -304,16 +324,22 @@ def config_map(keys, length):
 
 
 def huge_protobuf():
-    identity, spec = write_bytes(1, b"v1") + write_bytes(2, b"Pod"), write_bytes(2, b"") * 140_000
+    identity = write_bytes(1, b"v1") + write_bytes(2, b"Pod")
+    spec = write_bytes(2, b"") * 140_000
     return b"k8s\0" + write_bytes(1, identity) + write_bytes(2, write_bytes(2, spec))
 
 
 def definition():
     rules = [[{"rule": f"self.startsWith('a') || self == 'b{number}'"}] for number in range(200)]
     fields = {
-        f"f{number}": {"type": "string", "maxLength": 9, "description": "d" * 1000, "x-kubernetes-validations": rule}
+        f"f{number}": {
+            "type": "string",
+            "maxLength": 9,
+            "description": "d" * 1000,
+            "x-kubernetes-validations": rule,
+        }
         for number, rule in enumerate(rules)
-    }  # fmt: skip
+    }
     schema = {"openAPIV3Schema": {"type": "object", "properties": fields}}
     version = {"name": "v1", "served": True, "storage": True, "schema": schema}
     spec = {

@@ -37,9 +37,10 @@ def furnish(api):
         api.json("POST", f"/api/{SPACE}/configmaps", settings(name))
         spec = {
             "containers": [{"name": "main", "image": demo.IMAGE, "command": ["sh", "-c", SCRIPT]}],
-            "volumes": [{"name": "settings", "configMap": {"name": name}}], "nodeSelector": {"kubernetes.io/hostname": "node1"},
+            "volumes": [{"name": "settings", "configMap": {"name": name}}],
+            "nodeSelector": {"kubernetes.io/hostname": "node1"},
             "tolerations": [{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 5}],
-        }  # fmt: skip
+        }
         template = {"metadata": {"labels": {"app": name}}, "spec": spec}
         api.json(
             "POST",
@@ -109,7 +110,8 @@ if __name__ == "__main__":
         tempfile.TemporaryDirectory(prefix="ekb-") as folder,
         socket.create_server(("127.0.0.1", 0)) as probe,
     ):
-        port, _ = probe.getsockname()[1], probe.close()
+        port = probe.getsockname()[1]
+        _ = probe.close()
         demo.place_image(Path(folder, "images"))
         lab = Lab(
             LabOptions(

@@ -16,7 +16,8 @@ from edgekube.api.types import core_v1, meta_v1
 from edgekube.node_state.cluster_cache import ClusterCache
 from edgekube.proxy.dns.server import DnsServer
 
-QUESTIONS, WINDOW = 20000, 32
+QUESTIONS = 20000
+WINDOW = 32
 ADDRESS = ("127.0.0.53", 5399)
 TICKS = 100
 

@@ -44,7 +44,8 @@ async def measure(machine, runs):
     print(f"{runs} times `true` in a container, {busy()}")
     ways = {"OCI runtime": runtime.sessions.exec_sync, "podman": partial(exec_in_session, runtime.sessions)}
     for name, execute in ways.items():
-        before, seconds = spent(), []
+        before = spent()
+        seconds = []
         for _ in range(runs):
             begun = time.perf_counter()
             await execute(container, ["true"])

@@ -42,7 +42,8 @@ REPLACED_PER_MINUTE = 100
 
 class Server:
     def __init__(self, options, folder):
-        self.folder, self.process = folder, None
+        self.folder = folder
+        self.process = None
         self.command = [
             options.program,
             "server",
@@ -64,10 +65,14 @@ class Server:
     def counters(self):
         process = psutil.Process(self.process.pid)
         return {
-            "seconds": time.monotonic(), "cpu": cpu_seconds(process.pid), "disk": process.io_counters().write_bytes,
-            "broker": sum(cpu_seconds(child.pid) for child in process.children()), "boards": time.process_time(),
-            "up": hollow.traffic["up"], "down": hollow.traffic["down"],
-        }  # fmt: skip
+            "seconds": time.monotonic(),
+            "cpu": cpu_seconds(process.pid),
+            "disk": process.io_counters().write_bytes,
+            "broker": sum(cpu_seconds(child.pid) for child in process.children()),
+            "boards": time.process_time(),
+            "up": hollow.traffic["up"],
+            "down": hollow.traffic["down"],
+        }
 
     def since(self, before):
         return argparse.Namespace(**{name: now - before[name] for name, now in self.counters().items()})
@@ -85,7 +90,9 @@ async def until(condition):
 
 class Fleet:
     def __init__(self, options, server, client):
-        self.options, self.server, self.client = options, server, client
+        self.options = options
+        self.server = server
+        self.client = client
         self.boards = [
             hollow.HollowBoard(number, server.folder / "tls", 8883) for number in range(options.boards)
         ]
@@ -136,7 +143,8 @@ class Fleet:
         self.say("join", self.cost(self.server.since(before)))
 
     async def roll_out(self, name, replicas):
-        before, labels = self.server.counters(), {"app": name}
+        before = self.server.counters()
+        labels = {"app": name}
         template = {
             "metadata": {"labels": labels},
             "spec": {"containers": [{"name": "main", "image": "web:1"}]},
@@ -173,7 +181,8 @@ class Fleet:
         self.say("churn", self.rates(self.server.since(before)))
 
     async def kubectl(self, *words):
-        folder, results = self.server.folder, []
+        folder = self.server.folder
+        results = []
         command = [
             "kubectl",
             "--kubeconfig",
@@ -183,7 +192,8 @@ class Fleet:
             *words,
         ]
         for _ in range(2):
-            before, own = self.server.counters(), sum(os.times()[2:4])
+            before = self.server.counters()
+            own = sum(os.times()[2:4])
             lines = (await asyncio.to_thread(subprocess.check_output, command)).count(b"\n")
             used = self.server.since(before)
             results.append(

@@ -25,7 +25,8 @@ from edgekube.apiserver.server import ApiServer, ApiServerConfig
 from edgekube.client.typed import Client
 from edgekube.store.sqlite.store import SqliteStore
 
-AT_ONCE, TURNS = 64, 20
+AT_ONCE = 64
+TURNS = 20
 SYNCED_BYTES = {"50 bytes": (50, 50, 50, 100), "whole pods": (50, 2400, 2600, 4400 + 4480)}
 """Of a replaced pod: removed, created, bound; its status goes with the next sync, which marks a pod as deleted."""
 

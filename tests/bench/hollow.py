@@ -33,7 +33,13 @@ from edgekube.transport.topics import Topics
 CLUSTER = "edgekube"
 STATS_SECONDS = 60
 AGENT = TransportOptions(brokers=(), client_id="")
-CONNECT, CONNACK, PUBLISH, PUBACK, SUBSCRIBE, SUBACK, PINGREQ = 1, 2, 3, 4, 8, 9, 12
+CONNECT = 1
+CONNACK = 2
+PUBLISH = 3
+PUBACK = 4
+SUBSCRIBE = 8
+SUBACK = 9
+PINGREQ = 12
 traffic = Counter()
 """Bytes of MQTT, "up" and "down", of all boards."""
 
@@ -46,7 +52,8 @@ def hollow_out():
         return True
 
     desired_state_writer.DesiredStateWriter._write = written
-    digest.checksum_of, digest.bucket_of = cache(digest.checksum_of), cache(digest.bucket_of)
+    digest.checksum_of = cache(digest.checksum_of)
+    digest.bucket_of = cache(digest.bucket_of)
     desired_state.bucket_of = digest.bucket_of
     for path in desired_state.KINDS.keys() - {"v1/pods"}:
         del desired_state.KINDS[path]
@@ -60,8 +67,13 @@ class LightTransport(asyncio.Protocol):
     """As little of MQTT 5 as a board uses, at a tenth of paho's cost."""
 
     def __init__(self, name, port, context):
-        self.name, self.port, self.context = name, port, context
-        self.handlers, self.listeners, self.socket, self.number = {}, [], None, 0
+        self.name = name
+        self.port = port
+        self.context = context
+        self.handlers = {}
+        self.listeners = []
+        self.socket = None
+        self.number = 0
 
     def subscribe(self, topic, handler):
         self.handlers[topic] = handler
@@ -96,7 +108,9 @@ class LightTransport(asyncio.Protocol):
             self.socket.write(bytes([head, *digits[:-1], digits[-1] & 127]) + body)
 
     def connection_made(self, transport):
-        self.socket, self.buffer, self.lost = transport, bytearray(), asyncio.Future()
+        self.socket = transport
+        self.buffer = bytearray()
+        self.lost = asyncio.Future()
         head = text("MQTT") + struct.pack(">BBHB", 5, 0b1110, AGENT.keep_alive_seconds, 0)
         self.write(
             CONNECT << 4,
@@ -121,7 +135,8 @@ class LightTransport(asyncio.Protocol):
             )
             if len(self.buffer) < end:
                 return
-            head, body = self.buffer[0], bytes(self.buffer[1 + digits : end])
+            head = self.buffer[0]
+            body = bytes(self.buffer[1 + digits : end])
             del self.buffer[:end]
             self.take(head, body)
 
@@ -144,11 +159,9 @@ class HollowBoard:
     """One agent; its certificate is signed with the brokers' CA in the folder `tls`."""
 
     def __init__(self, number, tls, port):
-        self.number, self.name, self.address = (
-            number,
-            f"board{number:05}",
-            f"10.9.{number // 250}.{number % 250 + 1}",
-        )
+        self.number = number
+        self.name = f"board{number:05}"
+        self.address = f"10.9.{number // 250}.{number % 250 + 1}"
         self.key = hashlib.sha256(self.name.encode()).hexdigest()
         authority = pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key")
         pair = pki.issue(authority, pki.Subject(name=self.key[:32]), datetime.now(UTC))
@@ -159,7 +172,8 @@ class HollowBoard:
         self.link.service_usage.used_services(())
         self.link.cache.pods.subscribe(self.pod_changed)
         self.pod_cidr = ""
-        self.since, self.started = format_time(time.time()), 0
+        self.since = format_time(time.time())
+        self.started = 0
 
     @property
     def is_settled(self):
@@ -180,7 +194,8 @@ class HollowBoard:
     def pod_changed(self, old, pod):
         if pod is None:
             return
-        key, uid = key_of(pod), pod.metadata.uid
+        key = key_of(pod)
+        uid = pod.metadata.uid
         if pod.metadata.deletion_timestamp:
             self.link.reporter.event(
                 NodeEvent("v1/pods", key, uid, "Normal", "Killing", "Stopping container main")
@@ -195,22 +210,32 @@ class HollowBoard:
 
     def status(self, pod):
         self.started += 1
-        now, own = format_time(time.time()), f"{self.pod_cidr.rpartition('.')[0]}.{self.started % 250 + 2}"
+        now = format_time(time.time())
+        own = f"{self.pod_cidr.rpartition('.')[0]}.{self.started % 250 + 2}"
         address = self.address if pod.spec.host_network else own
         kinds = ("PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady")
         return {
-            "phase": "Running", "hostIP": self.address, "hostIPs": [{"ip": self.address}], "podIP": address,
-            "podIPs": [{"ip": address}], "startTime": now,
+            "phase": "Running",
+            "hostIP": self.address,
+            "hostIPs": [{"ip": self.address}],
+            "podIP": address,
+            "podIPs": [{"ip": address}],
+            "startTime": now,
             "conditions": [{"type": kind, "status": "True", "lastTransitionTime": now} for kind in kinds],
             "containerStatuses": [
                 {
-                    "name": each.name, "ready": True, "started": True, "restartCount": 0, "image": each.image,
-                    "imageID": f"sha256:{'1' * 64}", "containerID": f"podman://{secrets.token_hex(32)}",
+                    "name": each.name,
+                    "ready": True,
+                    "started": True,
+                    "restartCount": 0,
+                    "image": each.image,
+                    "imageID": f"sha256:{'1' * 64}",
+                    "containerID": f"podman://{secrets.token_hex(32)}",
                     "state": {"running": {"startedAt": now}},
                 }
                 for each in pod.spec.containers
             ],
-        }  # fmt: skip
+        }
 
     def node(self):
         labels = {
@@ -225,29 +250,37 @@ class HollowBoard:
         times = {"lastHeartbeatTime": self.since, "lastTransitionTime": self.since}
         facts = "bootID machineID systemUUID kernelVersion osImage containerRuntimeVersion kubeletVersion kubeProxyVersion"
         status = {
-            "addresses": [{"type": "InternalIP", "address": self.address}, {"type": "Hostname", "address": self.name}],
-            "capacity": amounts, "allocatable": amounts,
+            "addresses": [
+                {"type": "InternalIP", "address": self.address},
+                {"type": "Hostname", "address": self.name},
+            ],
+            "capacity": amounts,
+            "allocatable": amounts,
             "conditions": [
                 {"type": kind, "status": verdict, "reason": "Hollow", "message": "a hollow board", **times}
                 for kind, verdict in (verdicts | {"Ready": "True"}).items()
             ],
-            "nodeInfo": dict.fromkeys(facts.split(), self.name) | {"architecture": "arm64", "operatingSystem": "linux"},
-        }  # fmt: skip
+            "nodeInfo": dict.fromkeys(facts.split(), self.name)
+            | {"architecture": "arm64", "operatingSystem": "linux"},
+        }
         return {"metadata": {"name": self.name, "labels": labels}, "status": status}
 
     def summary(self):
-        now, count = format_time(time.time()), random.randrange(10**9)
+        now = format_time(time.time())
+        count = random.randrange(10**9)
         usage = {
             "cpu": {"time": now, "usageNanoCores": count // 100, "usageCoreNanoSeconds": count},
             "memory": {"time": now, "usageBytes": count, "workingSetBytes": count},
         }
         pods = [
             {
-                "podRef": {"name": meta.name, "namespace": meta.namespace, "uid": meta.uid}, "startTime": self.since,
-                "containers": [{"name": "main", "startTime": self.since, **usage}], **usage,
+                "podRef": {"name": meta.name, "namespace": meta.namespace, "uid": meta.uid},
+                "startTime": self.since,
+                "containers": [{"name": "main", "startTime": self.since, **usage}],
+                **usage,
                 "network": {"time": now, "name": "eth0", "rxBytes": 1, "txBytes": 1},
             }
             for meta in (pod.metadata for pod in self.link.cache.pods if not pod.spec.host_network)
-        ]  # fmt: skip
+        ]
         disk = {"time": now, "capacityBytes": 2, "availableBytes": 1, "usedBytes": 1}
         return {"node": {"nodeName": self.name, **usage, "fs": disk}, "pods": pods}

@@ -84,7 +84,8 @@ async def measure(options, pods, seconds, *, metered):
         found = {part: pids(words, folder) for part, words in PARTS.items()}
         before = {pid: cpu_seconds(pid) for group in found.values() for pid in group}
         agent = max(found["agent"], key=resident)
-        link, disk = link_counters(agent), {pid: written(pid) for pid in before}
+        link = link_counters(agent)
+        disk = {pid: written(pid) for pid in before}
         begun = time.time()
         await asyncio.sleep(seconds)
         payload, segments = (

@@ -62,7 +62,8 @@ def carried(source: Path, target: Path, address: str, seconds: float) -> float:
     ready.wait(10)
 
     def send() -> float:
-        sent, data = 0, bytes(CHUNK)
+        sent = 0
+        data = bytes(CHUNK)
         with socket.create_connection((address, 9000), timeout=10) as client:
             start = time.perf_counter()
             while time.perf_counter() - start < seconds:
@@ -82,7 +83,8 @@ def asked(source: Path, target: Path, address: str, seconds: float) -> float:
     with server, client:
         server.bind(("0.0.0.0", 9001))
         client.connect((address, 9001))
-        count, start = 0, time.perf_counter()
+        count = 0
+        start = time.perf_counter()
         while time.perf_counter() - start < seconds:
             client.send(b"?")
             _, peer = server.recvfrom(10)
@@ -147,7 +149,8 @@ async def carry(one: Path, two: Path, state: Path, seconds: float) -> None:
             await network.set_peers(
                 {"other": Peer(f"10.60.0.{other}", f"10.244.{other}.0/24")}, own=f"10.60.0.{number}"
             )
-        source, target = Path(pods[0].netns), Path(pods[1].netns)
+        source = Path(pods[0].netns)
+        target = Path(pods[1].netns)
         if mode is RoutingMode.ROUTES:
             here = Path(near.netns)
             rows.append(
@@ -200,7 +203,8 @@ def inside(where: Path) -> Iterator[None]:
 
 
 def main() -> None:
-    peers, seconds = int((sys.argv[1:] or ["1000"])[0]), float((sys.argv[2:] or ["2"])[0])
+    peers = int((sys.argv[1:] or ["1000"])[0])
+    seconds = float((sys.argv[2:] or ["2"])[0])
     with namespaces("many", "a", "b") as (many, one, two), tempfile.TemporaryDirectory() as state:
         netns.run_inside(many, lambda: asyncio.run(keep(many, Path(state), peers)))
         netns.in_thread(lambda: asyncio.run(carry(one, two, Path(state), seconds)))

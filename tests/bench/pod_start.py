@@ -59,13 +59,19 @@ async def serve_floor(machine):
     for script in (machine.paths.data / "conmon", *(machine.paths.data / "oci").iterdir()):
         script.unlink()
         script.symlink_to(shutil.which(script.name))
-    runtime, podman = open_runtime(machine.service.url), PodmanClientPool(machine.paths.socket)
+    runtime = open_runtime(machine.service.url)
+    podman = PodmanClientPool(machine.paths.socket)
     await runtime.images.load(make_image(machine.root))
     while name := (await asyncio.to_thread(sys.stdin.readline)).strip():
         spec = ContainerSpec(
-            name=name, image=IMAGE, command=("sh", "-c", SCRIPT), labels={}, log_path=machine.root / "log",
-            cgroup_parent=f"{machine.cgroup}/{name}", security=ContainerSecurityContext(seccomp="unconfined"),
-        )  # fmt: skip
+            name=name,
+            image=IMAGE,
+            command=("sh", "-c", SCRIPT),
+            labels={},
+            log_path=machine.root / "log",
+            cgroup_parent=f"{machine.cgroup}/{name}",
+            security=ContainerSecurityContext(seccomp="unconfined"),
+        )
         begun = time.perf_counter()
         await podman.send(ApiRequest("POST", "/containers/create", body=create_body(spec)))
         await podman.send(ApiRequest("POST", f"/containers/{name}/start"))

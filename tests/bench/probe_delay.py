@@ -38,7 +38,8 @@ REGISTRY = "version: 0.1\nstorage: {inmemory: {}}\nhttp: {addr: '127.0.0.1:5000'
 
 
 def measure(options, seconds):
-    folder, machine = options.data_dir, sandbox.find(options.run_dir, options.name)
+    folder = options.data_dir
+    machine = sandbox.find(options.run_dir, options.name)
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = os.environ | {"KUBECONFIG": str(folder / "server/admin.kubeconfig"), "PATH": path}
 
@@ -52,7 +53,8 @@ def measure(options, seconds):
     (folder / "registry.yaml").write_text(REGISTRY)
     sh(f"{inside} docker-registry serve {folder}/registry.yaml >/dev/null 2>&1 &")
     sh("kubectl apply -f - && kubectl wait --for=condition=Ready pod/web --timeout=120s", input=PODS)
-    image, files = "127.0.0.1:5000/big:1", {"big": random.randbytes(30 << 20)}
+    image = "127.0.0.1:5000/big:1"
+    files = {"big": random.randbytes(30 << 20)}
     write_archive(folder / "big.tar", image, binary=Path("/bin/busybox"), applets=("true",), files=files)
     sh(f"{podman} load -q -i {folder}/big.tar && {podman} push -q --tls-verify=false {image}")
     loads = {
@@ -66,7 +68,8 @@ def measure(options, seconds):
     }
     print(f"how far probes are from one a second ({busy()})")
     for name, line in loads.items():
-        begun, runs = time.time(), 0
+        begun = time.time()
+        runs = 0
         while time.time() < begun + seconds:
             sh(line)
             runs += 1

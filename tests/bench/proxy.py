@@ -69,7 +69,8 @@ async def rules(services: int, count: int) -> None:
         for number in range(services)
     }
     for _again in range(3):
-        sent, start = made.kernel.sent_bytes, time.perf_counter()
+        sent = made.kernel.sent_bytes
+        start = time.perf_counter()
         await made.replace(wish)
         print(
             f"full {services}x{count}: {(time.perf_counter() - start) * 1e3:.0f} ms, {made.kernel.sent_bytes - sent} bytes"
@@ -78,7 +79,8 @@ async def rules(services: int, count: int) -> None:
     timings = []
     for turn in range(50):
         changed = ForwardingRule("bench/svc-0", (Backend("10.244.9.9", 8080 + turn),))
-        sent, start = made.kernel.sent_bytes, time.perf_counter()
+        sent = made.kernel.sent_bytes
+        start = time.perf_counter()
         await made.change({frontend: changed}, [])
         timings.append((time.perf_counter() - start) * 1e3)
     print(f"one change: median {sorted(timings)[25]:.2f} ms, {made.kernel.sent_bytes - sent} bytes")
@@ -124,7 +126,8 @@ async def loop(services: int, count: int) -> None:
     while not made.kernel.sent_bytes:
         await asyncio.sleep(0.001)
     print(f"proxy, plan and program {services}x{count}: {(time.perf_counter() - start) * 1e3:.0f} ms")
-    sent, used = made.kernel.sent_bytes, time.process_time()
+    sent = made.kernel.sent_bytes
+    used = time.process_time()
     for turn in range(1000):
         cache.endpoint_slices.set(endpoints(turn % services, count, shift=turn % 7 + 1))
         await asyncio.sleep(0.002)

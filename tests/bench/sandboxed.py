@@ -36,8 +36,14 @@ def cluster(**more):
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     options = UpOptions(
-        data_dir=folder / "data", run_dir=folder / "run", name=f"ekb-{os.getpid()}", port=port, node_name="edge1", patience=90, **more
-    )  # fmt: skip
+        data_dir=folder / "data",
+        run_dir=folder / "run",
+        name=f"ekb-{os.getpid()}",
+        port=port,
+        node_name="edge1",
+        patience=90,
+        **more,
+    )
     # Ended by a signal, it tidies up all the same.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     demo.place_image(options.data_dir / "agent" / "images")
@@ -83,7 +89,8 @@ class Watcher:
             await self._seen(event)
 
     async def _seen(self, event):
-        pod, now = event.object, time.perf_counter()
+        pod = event.object
+        now = time.perf_counter()
         if not isinstance(pod, core_v1.Pod):
             return
         times = self._times.setdefault(pod.metadata.name, {})
@@ -108,8 +115,12 @@ class Watcher:
 
 def pod(name, **container):
     main = core_v1.Container(
-        name="main", image=demo.IMAGE, image_pull_policy="IfNotPresent", command=("sh", "-c", SCRIPT), **container
-    )  # fmt: skip
+        name="main",
+        image=demo.IMAGE,
+        image_pull_policy="IfNotPresent",
+        command=("sh", "-c", SCRIPT),
+        **container,
+    )
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(name=name, namespace=SPACE),
         spec=core_v1.PodSpec(containers=(main,), termination_grace_period_seconds=1),

@@ -48,11 +48,14 @@ def pod(number, uid=""):
 
 
 def pure(pods, nodes):
-    cache, plugins, memory = SchedulerCache(), Plugins(), EquivalenceCache()
+    cache = SchedulerCache()
+    plugins = Plugins()
+    memory = EquivalenceCache()
     for number in range(nodes):
         cache.set_node(node(number))
     infos = [pod_info(pod(number, f"uid{number}")) for number in range(pods)]
-    start, first = time.perf_counter(), 0
+    start = time.perf_counter()
+    first = 0
     for info in infos:
         found = schedule_pod(info, cache.snapshot(), plugins, start=first, memory=memory)
         cache.assume(info, found.node)
@@ -104,13 +107,16 @@ async def bound(pods, nodes):
 
     cache.subscribe(seen)
     await cache.synced.wait()
-    start, cpu = time.perf_counter(), time.process_time()
+    start = time.perf_counter()
+    cpu = time.process_time()
     tasks.append(asyncio.create_task(scheduler.run()))
     await done.wait()
-    took, used = time.perf_counter() - start, time.process_time() - cpu
+    took = time.perf_counter() - start
+    used = time.process_time() - cpu
     print(f"bound by API:   {pods / took:8.0f} pods/s, {used / pods * 1e6:6.0f} µs CPU a pod, {nodes} nodes")
     begun = time.perf_counter()
-    count, pods = 0, 1
+    count = 0
+    pods = 1
     done.clear()
     await client.create(core.PODS, pod("last"))
     await done.wait()

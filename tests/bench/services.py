@@ -23,7 +23,8 @@ from edgekube.network.nftables.service_layout import ClusterCidrs
 from edgekube.network.nftables.service_rules import NftablesServiceRules
 
 Rules = Mapping[Frontend, ForwardingRule]
-FULL, CHANGES = 5, 50
+FULL = 5
+CHANGES = 50
 
 
 def wish(services: int, count: int) -> dict[Frontend, ForwardingRule]:
@@ -59,7 +60,8 @@ def timed(work: Callable[[], object]) -> float:
 async def ours(rules: Rules) -> str:
     """Measure our own; return the rules as nft lists them."""
     made = NftablesServiceRules(ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16"))
-    full, change = [], []
+    full = []
+    change = []
     for _again in range(FULL):
         start = time.perf_counter()
         await made.replace(rules)
@@ -102,7 +104,8 @@ def nft(rules: Rules, listed: str) -> None:
 
 def iptables(program: str, rules: Rules) -> None:
     """Measure iptables-restore with chains like kube-proxy's."""
-    chains, lines = ["KUBE-SERVICES"], ["-A PREROUTING -j KUBE-SERVICES", "-A OUTPUT -j KUBE-SERVICES"]
+    chains = ["KUBE-SERVICES"]
+    lines = ["-A PREROUTING -j KUBE-SERVICES", "-A OUTPUT -j KUBE-SERVICES"]
     for number, (frontend, forwarding) in enumerate(rules.items()):
         lines.append(
             f'-A KUBE-SERVICES -d {frontend.address}/32 -p tcp -m comment --comment "{forwarding.name} cluster IP"'
@@ -123,7 +126,8 @@ def iptables(program: str, rules: Rules) -> None:
 
 def of_service(number: int, forwarding: ForwardingRule) -> tuple[list[str], list[str]]:
     """Return the chains and rules of one service."""
-    chains, lines = [f"KUBE-SVC-{number}"], []
+    chains = [f"KUBE-SVC-{number}"]
+    lines = []
     count = len(forwarding.backends)
     for index, backend in enumerate(forwarding.backends):
         chain = f"KUBE-SEP-{number}-{index}"

@@ -59,7 +59,9 @@ async def measure(
             record = await store.put(name, value(size), expected=revisions[name], durability=sure)
             revisions[name] = record.revision
 
-    bytes_before, commits, synced = written(), store.counters.commits, store.counters.synced
+    bytes_before = written()
+    commits = store.counters.commits
+    synced = store.counters.synced
     start = time.perf_counter()
     await asyncio.gather(*(write(index) for index in range(writers)))
     seconds = time.perf_counter() - start

@@ -18,7 +18,8 @@ from edgekube.machine.preflight import run_checks
 from edgekube.provision import fixes
 from edgekube.provision.steps import ProvisionError
 
-CMDLINE, BOOT_ID = "boot/firmware/cmdline.txt", "proc/sys/kernel/random/boot_id"
+CMDLINE = "boot/firmware/cmdline.txt"
+BOOT_ID = "proc/sys/kernel/random/boot_id"
 ON_CARD = {"proc/mounts": "/dev/mmcblk0p2 / ext4 rw,noatime 0 0\n"}
 
 
@@ -58,10 +59,13 @@ def test_the_same_reboot_is_never_advised_twice(tmp_path):
     assert check(tmp_path) == []
 
 
-@pytest.mark.parametrize(("before", "after"), [
-    ("a cgroup_enable=memory cgroup_disable=memory", "a cgroup_enable=memory"),
-    ("cgroup_disable=io,memory -- single", "cgroup_disable=io cgroup_enable=memory -- single"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("a cgroup_enable=memory cgroup_disable=memory", "a cgroup_enable=memory"),
+        ("cgroup_disable=io,memory -- single", "cgroup_disable=io cgroup_enable=memory -- single"),
+    ],
+)
 def test_the_kernel_command_line_is_words(before, after):
     assert with_memory(before.split()) == after.split()
 
@@ -95,26 +99,37 @@ def test_no_kernel_is_named_that_is_not_there(tmp_path):
     assert fixes.plan_fixes(check(tmp_path, page_size=16384), tmp_path) == []
 
 
-@pytest.mark.parametrize(("files", "inputs", "expected"), [
-    ({"proc/uptime": "30.0 1"}, {"is_clock_synchronized": False}, ""),
-    ({"proc/uptime": "900.0 1"}, {"is_clock_synchronized": False}, "NoTimeSource"),
-    ({"proc/uptime": "900.0 1", "run/edgekube-node/time-synchronized": ""}, {"is_clock_synchronized": False}, ""),
-    ({"proc/uptime": "junk"}, {"is_clock_synchronized": False}, "CheckFailed"),
-    ({"proc/swaps": "Filename\n/var/swap file 1 0 -2"}, {}, "SwapOnFlash"),
-    ({"proc/swaps": "Filename\n/dev/zram0 partition 1 0 -2"}, {}, ""),
-    ({"proc/mounts": "/dev/mmcblk0p2 / ext4 ro 0 0"}, {}, "ReadOnlyFileSystem"),
-    ({"proc/mounts": "overlayroot / overlay rw 0 0"}, {}, "UnsuitableFileSystem"),
-    ({"proc/mounts": "/dev/a / ext4 ro 0 0\n/dev/b /usr ext4 rw,errors=remount-ro 0 0"}, {"data_dir": "/usr/x"}, ""),
-    ({"sys/fs/ext4/mmcblk0p2/errors_count": "3"}, {}, "FileSystemErrors"),
-    ({"sys/class/watchdog/watchdog0/state": "inactive"}, {}, "WatchdogInactive"),
-    ({"proc/net/ip_tables_names": "nat\n"}, {}, "LegacyIptables"),
-    ({"usr/local/bin/k3s-agent-uninstall.sh": ""}, {}, "OtherPlatform"),
-    ({"sys/fs/cgroup/cgroup.controllers": "io"}, {"agent": False}, ""),
-    ({}, {"certificates": {"a": (0, NOW + 1e7)}}, ""),
-    ({}, {"certificates": {"a": (0, NOW + 9)}}, "CertificateExpiring"),
-    ({}, {"certificates": {"a": (0, NOW - 9)}}, "CertificateExpired"),
-    ({}, {"certificates": {"a": (NOW + 9, NOW + 1e7)}}, "CertificateNotYetValid"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("files", "inputs", "expected"),
+    [
+        ({"proc/uptime": "30.0 1"}, {"is_clock_synchronized": False}, ""),
+        ({"proc/uptime": "900.0 1"}, {"is_clock_synchronized": False}, "NoTimeSource"),
+        (
+            {"proc/uptime": "900.0 1", "run/edgekube-node/time-synchronized": ""},
+            {"is_clock_synchronized": False},
+            "",
+        ),
+        ({"proc/uptime": "junk"}, {"is_clock_synchronized": False}, "CheckFailed"),
+        ({"proc/swaps": "Filename\n/var/swap file 1 0 -2"}, {}, "SwapOnFlash"),
+        ({"proc/swaps": "Filename\n/dev/zram0 partition 1 0 -2"}, {}, ""),
+        ({"proc/mounts": "/dev/mmcblk0p2 / ext4 ro 0 0"}, {}, "ReadOnlyFileSystem"),
+        ({"proc/mounts": "overlayroot / overlay rw 0 0"}, {}, "UnsuitableFileSystem"),
+        (
+            {"proc/mounts": "/dev/a / ext4 ro 0 0\n/dev/b /usr ext4 rw,errors=remount-ro 0 0"},
+            {"data_dir": "/usr/x"},
+            "",
+        ),
+        ({"sys/fs/ext4/mmcblk0p2/errors_count": "3"}, {}, "FileSystemErrors"),
+        ({"sys/class/watchdog/watchdog0/state": "inactive"}, {}, "WatchdogInactive"),
+        ({"proc/net/ip_tables_names": "nat\n"}, {}, "LegacyIptables"),
+        ({"usr/local/bin/k3s-agent-uninstall.sh": ""}, {}, "OtherPlatform"),
+        ({"sys/fs/cgroup/cgroup.controllers": "io"}, {"agent": False}, ""),
+        ({}, {"certificates": {"a": (0, NOW + 1e7)}}, ""),
+        ({}, {"certificates": {"a": (0, NOW + 9)}}, "CertificateExpiring"),
+        ({}, {"certificates": {"a": (0, NOW - 9)}}, "CertificateExpired"),
+        ({}, {"certificates": {"a": (NOW + 9, NOW + 1e7)}}, "CertificateNotYetValid"),
+    ],
+)
 def test_what_is_found(tmp_path, files, inputs, expected):
     trees.write(trees.pi4(tmp_path), ON_CARD | files)
     assert reasons(tmp_path, **inputs) == expected.split()
@@ -136,8 +151,11 @@ def test_ports_and_brokers_of_this_machine():
 def test_a_fleets_problem_is_printed_once_and_cannot_steer_the_terminal():
     failure = PreflightFailure("bad\x1b[2J\nother:", "mend", reason="Bad")
     assert list(summary({"a": [failure], "b": [failure], "c": []})) == [
-        "a, b:", "  WARN Bad: bad[2J other:", "       fix:  mend", "1 of 3 nodes have no problems.",
-    ]  # fmt: skip
+        "a, b:",
+        "  WARN Bad: bad[2J other:",
+        "       fix:  mend",
+        "1 of 3 nodes have no problems.",
+    ]
 
 
 def test_a_board_offers_no_command_to_paste():

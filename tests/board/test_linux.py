@@ -83,7 +83,8 @@ def test_images_on_the_same_file_system_are_not_told_of_twice(tmp_path):
 
 @pytest.mark.root
 def test_images_on_a_file_system_of_their_own(tmp_path):
-    root, images = trees.pi4(tmp_path / "root"), tmp_path / "images"
+    root = trees.pi4(tmp_path / "root")
+    images = tmp_path / "images"
     images.mkdir()
     subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=1m,nr_inodes=100", "ek-test", str(images)], check=True
@@ -223,7 +224,8 @@ def test_big_pages_and_rights_are_noted(tmp_path):
 
 def test_this_machines_numbers_agree_with_an_independent_witness():
     real = LinuxBoard()
-    facts, usage = real.facts(), real.stats()
+    facts = real.facts()
+    usage = real.stats()
     assert facts.cpus == psutil.cpu_count()
     assert facts.memory == psutil.virtual_memory().total
     assert usage.disk_capacity == psutil.disk_usage("/").total

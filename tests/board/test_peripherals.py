@@ -28,10 +28,18 @@ def test_a_pi_with_everything(tmp_path):
     trees.plug(tmp_path, "1-1", "video9", serial="A/1")
     trees.plug(tmp_path, "1-1", "video11", serial="A/1", index=1)
     assert found(tmp_path) == {
-        "camera-046d-0825-a-1": "video9 video11", "camera-csi": "video0 video10", "video-codec": "video10",
-        "coral-2-1": "bus/usb/002/014", "coral-apex-0": "apex_0", "hailo-hailo0": "hailo0", "gpio": "gpiochip0 gpiomem",
-        "gpu": "dri/renderD128", "i2c": "i2c-1", "spi": "spidev0.0", "serial-uart-ttyama1": "ttyAMA1",
-    }  # fmt: skip
+        "camera-046d-0825-a-1": "video9 video11",
+        "camera-csi": "video0 video10",
+        "video-codec": "video10",
+        "coral-2-1": "bus/usb/002/014",
+        "coral-apex-0": "apex_0",
+        "hailo-hailo0": "hailo0",
+        "gpio": "gpiochip0 gpiomem",
+        "gpu": "dri/renderD128",
+        "i2c": "i2c-1",
+        "spi": "spidev0.0",
+        "serial-uart-ttyama1": "ttyAMA1",
+    }
     files = SystemFiles(tmp_path)
     true = "camera coral gpio hailo i2c serial spi video-codec storage-nvme usb-046d_0825"
     expected = {f"edgekube.io/{name}": "true" for name in true.split()} | {"edgekube.io/gpu": "v3d"}
@@ -42,6 +50,7 @@ def test_names_do_not_depend_on_the_order_of_plugging(tmp_path):
     for root, nodes in ((tmp_path / "a", "0123"), (tmp_path / "b", "3210")):
         for port, (number, serial) in enumerate(zip(nodes, ("", "same", "same", "x" * 200), strict=True)):
             trees.plug(root, f"1-{port}", f"ttyUSB{number}", serial=serial)
-    first, second = found(tmp_path / "a"), found(tmp_path / "b")
+    first = found(tmp_path / "a")
+    second = found(tmp_path / "b")
     assert [int(first[name][-1]) + int(second[name][-1]) for name in first] == [3] * 4
     assert max(map(len, first)) == 63

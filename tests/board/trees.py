@@ -5,9 +5,15 @@ from collections.abc import Mapping
 from pathlib import Path
 
 PROGRAMS = (
-    "usr/bin/podman", "usr/bin/conmon", "usr/bin/crun", "usr/lib/podman/netavark", "usr/sbin/mosquitto",
-    "usr/sbin/ip", "usr/bin/setpriv", "usr/sbin/nft",
-)  # fmt: skip
+    "usr/bin/podman",
+    "usr/bin/conmon",
+    "usr/bin/crun",
+    "usr/lib/podman/netavark",
+    "usr/sbin/mosquitto",
+    "usr/sbin/ip",
+    "usr/bin/setpriv",
+    "usr/sbin/nft",
+)
 MODULES = ("fs/overlayfs/overlay", "net/netfilter/nf_tables", "net/netfilter/nft_masq", "drivers/net/veth")
 MODULES += ("net/bridge/bridge", "drivers/net/vxlan/vxlan")
 COMMON: Mapping[str, str] = {
@@ -115,7 +121,8 @@ def plug(
     root: Path, port: str, node: str, *, ids: str = "046d:0825", serial: str = "", index: int = 0
 ) -> None:
     """Plug a USB camera (`node` is videoN) or serial adapter (ttyUSBN) into a port such as 1-1.2."""
-    usb, kind = f"sys/devices/usb1/{port}", "video4linux" if node.startswith("video") else "tty"
+    usb = f"sys/devices/usb1/{port}"
+    kind = "video4linux" if node.startswith("video") else "tty"
     folder = f"{usb}/{port}:1.0/{kind}/{node}"
     said = {"idVendor": ids[:4], "idProduct": ids[5:], "serial": serial, "product": "Gadget"}
     write(root, {f"{usb}/{name}": text for name, text in said.items()})

@@ -16,11 +16,29 @@ ADDRESS = f"{NETWORK}.{HOST}"
 CMDLINE = f"console=ttyAMA0 root=/dev/vda quiet mitigations=off cryptomgr.notests audit=0 systemd.journald.forward_to_console=1 address={ADDRESS}/24 gateway={LAPTOP}\n"
 # One processor: on a busy machine two spend their time waiting for each other.
 QEMU = (
-    *("setpriv", "--pdeathsig", "KILL", "qemu-system-aarch64", "-M", "virt", "-cpu", "cortex-a72", "-accel", "tcg"),
+    *(
+        "setpriv",
+        "--pdeathsig",
+        "KILL",
+        "qemu-system-aarch64",
+        "-M",
+        "virt",
+        "-cpu",
+        "cortex-a72",
+        "-accel",
+        "tcg",
+    ),
     *("-smp", "1", "-m", "1024", "-nodefaults", "-display", "none", "-no-reboot", "-rtc", "base=1970-01-02"),
-    *("-device", "i6300esb", "-device", "virtio-rng-pci", "-netdev", "tap,id=lan,ifname=board,script=no,downscript=no"),
+    *(
+        "-device",
+        "i6300esb",
+        "-device",
+        "virtio-rng-pci",
+        "-netdev",
+        "tap,id=lan,ifname=board,script=no,downscript=no",
+    ),
     *("-device", f"virtio-net-pci,netdev=lan,romfile=,mac={mac(HOST)}"),
-)  # fmt: skip
+)
 # On a Pi the kernel hands this argument of reboot(2) to the firmware.
 TRYBOOT = "Restarting system with command '0 tryboot'"
 

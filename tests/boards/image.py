@@ -10,20 +10,48 @@ from fleet.images import Image, cached, remove, run
 from tools.deb.runtime import LIBRARIES
 
 PACKAGES = (
-    *("base-files", "bash", "dash", "coreutils", "findutils", "grep", "sed", "mawk", "tar", "hostname", "libc-bin"),
+    *(
+        "base-files",
+        "bash",
+        "dash",
+        "coreutils",
+        "findutils",
+        "grep",
+        "sed",
+        "mawk",
+        "tar",
+        "hostname",
+        "libc-bin",
+    ),
     *("mount", "util-linux", "kmod", "procps", "iproute2", "nftables", "dosfstools", "tzdata", "diffutils"),
     *("systemd-sysv", "dbus", "udev", "openssh-server", "sudo"),
     *("podman", "crun", "conmon", "netavark", "busybox-static", "linux-image-arm64"),
     *(name.split()[0] for name in LIBRARIES),
-)  # fmt: skip
+)
 UNUSED = "usr/share/{doc,man,locale} usr/lib/linux-image-* usr/lib/modules/*/kernel/{sound,drivers/{gpu,media,iio,scsi,usb,infiniband,net/{wireless,ethernet}}}"
 MODULES = ("virtio_blk", "virtio_net", "virtio_rng", "ext4", "vfat", "nls_cp437", "nls_ascii", "i6300esb")
 # Each of these costs seconds of every emulated boot, and nothing here needs it.
 MASKED = (
-    *("getty.target", "timers.target", "ldconfig.service", "e2scrub_reap.service", "systemd-hwdb-update.service"),
-    *("systemd-journal-catalog-update.service", "systemd-sysusers.service", "systemd-binfmt.service", "modprobe@.service"),
-    *("sys-kernel-debug.mount", "sys-kernel-tracing.mount", "dev-hugepages.mount", "systemd-firstboot.service"),
-)  # fmt: skip
+    *(
+        "getty.target",
+        "timers.target",
+        "ldconfig.service",
+        "e2scrub_reap.service",
+        "systemd-hwdb-update.service",
+    ),
+    *(
+        "systemd-journal-catalog-update.service",
+        "systemd-sysusers.service",
+        "systemd-binfmt.service",
+        "modprobe@.service",
+    ),
+    *(
+        "sys-kernel-debug.mount",
+        "sys-kernel-tracing.mount",
+        "dev-hugepages.mount",
+        "systemd-firstboot.service",
+    ),
+)
 GENERATORS = ("systemd-fstab-generator", "systemd-run-generator", "systemd-debug-generator")
 FILES = {
     "etc/fstab": "/dev/vdb /boot/firmware vfat defaults,x-systemd.device-timeout=0 0 0\n",
@@ -74,7 +102,8 @@ def initramfs() -> Path:
     """Return an initramfs that mounts the disk, and takes `address=` and `gateway=` from the kernel command line."""
 
     def build(folder: Path) -> None:
-        tree, release = folder / "tree", kernel().name.removeprefix("vmlinuz-")
+        tree = folder / "tree"
+        release = kernel().name.removeprefix("vmlinuz-")
         for name in ("bin", "dev", "modules", "proc", "root"):
             (tree / name).mkdir(parents=True)
         lines = run(
@@ -110,7 +139,8 @@ def write_disk(disk: Path, package: Path) -> None:
         if generator.name not in GENERATORS:
             generator.unlink()
     run("dpkg-deb", "--extract", package, root)
-    archive, busybox = root / "var/lib/edgekube/agent/images/demo.tar", root / "usr/bin/busybox"
+    archive = root / "var/lib/edgekube/agent/images/demo.tar"
+    busybox = root / "usr/bin/busybox"
     write_archive(archive, demo.IMAGE, binary=busybox, applets=demo.APPLETS.split(), architecture="arm64")
     run("mke2fs", "-q", "-t", "ext4", "-E", "lazy_itable_init=0", "-d", root, disk, "4G")
     remove(root)

@@ -18,10 +18,16 @@ def node(name, address, **labels):
 @pytest.mark.parametrize(
     ("name", "address"),
     [
-        ("thief", "10.0.0.1"), ("thief", "10.0.0.2"), ("thief", "127.0.0.1"), ("thief", "::ffff:10.0.0.1"),
-        ("thief", "-oProxyCommand=x"), ("server", "10.0.0.9"), ("localhost", "10.0.0.9"), ("10.0.0.2", "10.0.0.9"),
+        ("thief", "10.0.0.1"),
+        ("thief", "10.0.0.2"),
+        ("thief", "127.0.0.1"),
+        ("thief", "::ffff:10.0.0.1"),
+        ("thief", "-oProxyCommand=x"),
+        ("server", "10.0.0.9"),
+        ("localhost", "10.0.0.9"),
+        ("10.0.0.2", "10.0.0.9"),
     ],
-)  # fmt: skip
+)
 def test_the_inventory_leaves_out_who_passes_for_another_machine(name, address):
     nodes = [
         node("pi0", "10.0.0.1", **{CLAIMS["CONTROL_PLANE"]: "true"}),

@@ -44,8 +44,11 @@ def test_a_new_file_is_its_owners_alone(data_dir, tmp_path, capsys):
 def test_other_contexts_stay_and_links_are_followed(data_dir, tmp_path, capsys):
     real = tmp_path / "dotfiles" / "kube"
     real.parent.mkdir()
-    theirs = {"current-context": "pis", "contexts": [{"name": "pis", "context": {"cluster": "pis"}}],
-              "clusters": [{"name": "pis", "cluster": {"server": "https://pis"}}]}  # fmt: skip
+    theirs = {
+        "current-context": "pis",
+        "contexts": [{"name": "pis", "context": {"cluster": "pis"}}],
+        "clusters": [{"name": "pis", "cluster": {"server": "https://pis"}}],
+    }
     real.write_text(yaml.safe_dump(theirs))
     (tmp_path / "home" / ".kube").mkdir(parents=True)
     link = tmp_path / "home" / ".kube" / "config"
@@ -107,7 +110,8 @@ def test_under_sudo_no_module_is_loaded_as_the_caller(data_dir, their_file):
 
 
 def test_another_machines_kubeconfig_is_merged_once_and_a_copy_is_kept(data_dir, tmp_path, capsys):
-    file, source = tmp_path / "mine", data_dir / "server" / "admin.kubeconfig"
+    file = tmp_path / "mine"
+    source = data_dir / "server" / "admin.kubeconfig"
     before = "# mine\n" + kubeconfig.render(kubeconfig.ClientConfig(server="https://work"), name="work")
     file.write_text(before)
     words = ["kubeconfig", f"--from={source}", f"--into={file}", "--name=shed", "--server=https://pi:6443"]

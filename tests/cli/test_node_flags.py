@@ -22,12 +22,29 @@ def test_without_flags_the_kubelets_defaults():
 
 def test_the_kubelets_notations():
     found = options(
-        "--eviction-hard", "memory.available<50Mi,nodefs.available<5%",
-        "--eviction-soft", "memory.available<20%", "--eviction-soft-grace-period", "memory.available=1m30s",
-        "--eviction-minimum-reclaim", "nodefs.available=1Gi", "--eviction-pressure-transition-period", "30s",
-        "--kube-reserved", "cpu=100m, memory=64Mi", "--pin-image", "registry.local/*", "--pin-image", "busybox",
-        "--image-gc-high-threshold", "70", "--image-gc-low-threshold", "60", "--shutdown-grace-period", "1m",
-    )  # fmt: skip
+        "--eviction-hard",
+        "memory.available<50Mi,nodefs.available<5%",
+        "--eviction-soft",
+        "memory.available<20%",
+        "--eviction-soft-grace-period",
+        "memory.available=1m30s",
+        "--eviction-minimum-reclaim",
+        "nodefs.available=1Gi",
+        "--eviction-pressure-transition-period",
+        "30s",
+        "--kube-reserved",
+        "cpu=100m, memory=64Mi",
+        "--pin-image",
+        "registry.local/*",
+        "--pin-image",
+        "busybox",
+        "--image-gc-high-threshold",
+        "70",
+        "--image-gc-low-threshold",
+        "60",
+        "--shutdown-grace-period",
+        "1m",
+    )
     eviction = found.eviction
     assert eviction.hard == {"memory.available": "50Mi", "nodefs.available": "5%"}
     assert (eviction.soft_grace, eviction.transition) == ({"memory.available": 90.0}, 30.0)

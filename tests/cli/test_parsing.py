@@ -149,12 +149,24 @@ def test_ordinary_mistakes_print_one_line(tmp_path):
         "{current-context: a, contexts: [{name: a, context: {cluster: a}}], clusters: [{name: a, cluster: {server: 'https://127.0.0.1:1'}}]}"
     )
     for words, env, text in (
-        (["get", "pods"], closed, "The connection to the server 127.0.0.1:1 was refused - did you specify the right host or port?\n"),
-        (["apply", "-f", tmp_path / "latin"], closed, f"error: {tmp_path}/latin: not a UTF-8 text: unexpected end of data at byte 3\n"),
+        (
+            ["get", "pods"],
+            closed,
+            "The connection to the server 127.0.0.1:1 was refused - did you specify the right host or port?\n",
+        ),
+        (
+            ["apply", "-f", tmp_path / "latin"],
+            closed,
+            f"error: {tmp_path}/latin: not a UTF-8 text: unexpected end of data at byte 3\n",
+        ),
         (["get", "pods"], {"KUBECONFIG": str(tmp_path / "latin")}, f"error: {tmp_path}/latin: "),
         (["get", "pods"], {"KUBECONFIG": str(tmp_path)}, f"error: {tmp_path}: Is a directory\n"),
-        (["get", "pods"], {"HOME": str(tmp_path), "KUBECONFIG": str(tmp_path / "no")}, f"error: no kubeconfig at {tmp_path}/no\n"),
-    ):  # fmt: skip
+        (
+            ["get", "pods"],
+            {"HOME": str(tmp_path), "KUBECONFIG": str(tmp_path / "no")},
+            f"error: no kubeconfig at {tmp_path}/no\n",
+        ),
+    ):
         said = program(*words, env=env)
         assert (said.returncode, said.stdout) == (1, "")
         assert said.stderr.startswith(text)
@@ -173,9 +185,14 @@ def test_completion_of_verbs(typed, verb, tmp_path):
     line = f"edgekube --context x {typed}"
     answer = tmp_path / "answer"
     env = {
-        "_ARGCOMPLETE": "1", "_ARGCOMPLETE_IFS": " ", "COMP_LINE": line, "COMP_POINT": str(len(line)),
-        "_ARGCOMPLETE_STDOUT_FILENAME": str(answer), "COMP_TYPE": "9", "_ARGCOMPLETE_SUPPRESS_SPACE": "1",
-    }  # fmt: skip
+        "_ARGCOMPLETE": "1",
+        "_ARGCOMPLETE_IFS": " ",
+        "COMP_LINE": line,
+        "COMP_POINT": str(len(line)),
+        "_ARGCOMPLETE_STDOUT_FILENAME": str(answer),
+        "COMP_TYPE": "9",
+        "_ARGCOMPLETE_SUPPRESS_SPACE": "1",
+    }
     said = program(env=env)
     assert (said.returncode, said.stderr) == (0, "")
     assert answer.read_text() == verb

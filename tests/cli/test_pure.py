@@ -73,5 +73,9 @@ def test_common_resources_are_known_without_a_question(kind):
     for word in (kind.plural, kind.kind, *kind.short_names):
         row = discovery.resolve(word)
         assert (row.plural, row.kind, row.short_names, row.categories, row.namespaced) == (
-            kind.plural, kind.kind, kind.short_names, kind.categories, kind.namespaced,
-        )  # fmt: skip
+            kind.plural,
+            kind.kind,
+            kind.short_names,
+            kind.categories,
+            kind.namespaced,
+        )

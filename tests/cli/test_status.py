@@ -35,11 +35,13 @@ def problem_of(tmp_path, capsys):
     return check
 
 
-def test_refused_connection_is_distinguished_from_a_timeout(problem_of):
+def test_refused_connection_is_distinguished_from_a_timeout(problem_of, monkeypatch):
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _host, *arguments: resolve("127.0.0.1", *arguments))
     port = free_port()
-    assert problem_of(f"https://127.0.0.2:{port}")["reason"] == "ConnectionRefused"
-    with socket.create_server(("127.0.0.2", port)):
-        problem = problem_of(f"https://127.0.0.2:{port}")
+    assert problem_of(f"https://pi.invalid:{port}")["reason"] == "ConnectionRefused"
+    with socket.create_server(("127.0.0.1", port)):
+        problem = problem_of(f"https://pi.invalid:{port}")
     assert problem["reason"] == "Timeout"
     assert f"TCP port {port}" in problem["fix"]
 

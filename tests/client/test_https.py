@@ -54,9 +54,12 @@ async def access(api_server, authority, admin, tmp_path):
     sock = socket.create_server(("127.0.0.1", 0))
     task = asyncio.create_task(api_server.serve([sock], context))
     yield ClientConfig(
-        server=f"https://127.0.0.1:{sock.getsockname()[1]}", authority=authority.certificate,
-        server_name="edgekube.test", certificate=admin.certificate, key=admin.key,
-    )  # fmt: skip
+        server=f"https://127.0.0.1:{sock.getsockname()[1]}",
+        authority=authority.certificate,
+        server_name="edgekube.test",
+        certificate=admin.certificate,
+        key=admin.key,
+    )
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
@@ -203,9 +206,14 @@ async def test_words_that_are_no_json_are_a_fault_of_the_line():
 
 @pytest.mark.parametrize(
     ("code", "body", "expected"),
-    [(503, b"upstream", ServiceUnavailable), (429, b"", TooManyRequests), (401, b"{}", Unauthorized),
-     (502, b"<html>", InternalError), (409, b'{"kind":"Status","reason":"AlreadyExists"}', Conflict)],
-)  # fmt: skip
+    [
+        (503, b"upstream", ServiceUnavailable),
+        (429, b"", TooManyRequests),
+        (401, b"{}", Unauthorized),
+        (502, b"<html>", InternalError),
+        (409, b'{"kind":"Status","reason":"AlreadyExists"}', Conflict),
+    ],
+)
 def test_answers_without_a_status_go_by_their_code(code, body, expected):
     error = error_of(code, body)
     assert isinstance(error, expected) or error.reason == "AlreadyExists"
@@ -220,8 +228,10 @@ def test_an_exec_plugin_gives_credentials(tmp_path):
     script.chmod(0o755)
     plugin = {"command": "./plug", "env": [{"name": "WHO", "value": "me"}]}
     assert run_plugin(plugin, {}, folder=tmp_path) == {
-        "token": "t0", "client-certificate-data": "Qw==", "client-key-data": "Sw==",
-    }  # fmt: skip
+        "token": "t0",
+        "client-certificate-data": "Qw==",
+        "client-key-data": "Sw==",
+    }
     with pytest.raises(KubeconfigError, match="plug"):
         run_plugin({"command": "./plug"}, {}, folder=tmp_path)
     with pytest.raises(KubeconfigError, match="get one"):

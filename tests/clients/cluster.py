@@ -41,7 +41,10 @@ class Cluster:
     """A served API: where it is, how to come in, and the commands that talk to it."""
 
     def __init__(self, server, url, ca, folder):
-        self.server, self.url, self.ca, self.folder = server, url, ca, folder
+        self.server = server
+        self.url = url
+        self.ca = ca
+        self.folder = folder
         self.client = Client(server.local(ADMIN))
         self.config = folder / "config"
         self.config.write_text(yaml.safe_dump(self.kubeconfig("admin-token")))
@@ -49,11 +52,17 @@ class Cluster:
     def kubeconfig(self, token):
         authority = base64.b64encode(self.ca.certificate).decode()
         return {
-            "apiVersion": "v1", "kind": "Config", "current-context": "test",
-            "clusters": [{"name": "test", "cluster": {"server": self.url, "certificate-authority-data": authority}}],
+            "apiVersion": "v1",
+            "kind": "Config",
+            "current-context": "test",
+            "clusters": [
+                {"name": "test", "cluster": {"server": self.url, "certificate-authority-data": authority}}
+            ],
             "users": [{"name": "admin", "user": {"token": token}}],
-            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin", "namespace": "default"}}],
-        }  # fmt: skip
+            "contexts": [
+                {"name": "test", "context": {"cluster": "test", "user": "admin", "namespace": "default"}}
+            ],
+        }
 
     async def call(self, *command, stdin="", seconds=50, env=None):
         """Run a command to its end; return its exit code and what it printed."""

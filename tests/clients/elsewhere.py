@@ -51,7 +51,8 @@ def run(words):
 
 
 def main():
-    platform, barred = sys.argv[1], sys.argv[2].split(",")
+    platform = sys.argv[1]
+    barred = sys.argv[2].split(",")
     sys.modules.update(dict.fromkeys(barred))
     if platform == "win32":
         for name in UNIX_ONLY:

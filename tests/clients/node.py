@@ -82,10 +82,16 @@ async def start_pod(cluster):
     status = {
         "phase": "Running",
         "conditions": [{"type": kind, "status": "True"} for kind in ("Ready", "ContainersReady")],
-        "containerStatuses": [{
-            "name": "main", "ready": True, "restartCount": 0, "image": "x", "imageID": "",
-            "state": {"running": {"startedAt": "2026-01-01T00:00:00Z"}},
-        }],
-    }  # fmt: skip
+        "containerStatuses": [
+            {
+                "name": "main",
+                "ready": True,
+                "restartCount": 0,
+                "image": "x",
+                "imageID": "",
+                "state": {"running": {"startedAt": "2026-01-01T00:00:00Z"}},
+            }
+        ],
+    }
     await cluster.client.patch(core.PODS, Key("default", "p"), {"status": status}, subresource="status")
     await asyncio.sleep(0)

@@ -43,7 +43,8 @@ def installed(platform):
         "platform_system": platform,
         "extra": "",
     }
-    found, left = set(), ["edgekube"]
+    found = set()
+    left = ["edgekube"]
     while left:
         name = canonicalize_name(left.pop())
         if name not in found:
@@ -77,7 +78,8 @@ async def test_verbs_on_computers_without_linux(world, tmp_path, platform):
     manifest = tmp_path / "app.yaml"
     manifest.write_text(APP)
     answers = await elsewhere(
-        world, platform,
+        world,
+        platform,
         ["apply", "-f", str(manifest)],
         ["get", "deploy", "web", "-o", "yaml"],
         ["token", "create"],
@@ -86,11 +88,15 @@ async def test_verbs_on_computers_without_linux(world, tmp_path, platform):
         ["delete", "-f", str(manifest), "--wait=false"],
         ["up"],
         ["port-forward", "pod/x", "80"],
-    )  # fmt: skip
+    )
     expected = (
-        "deployment.apps/web created\nconfigmap/settings created\n", "kind: Deployment",
-        "edge1::", "made by edgekube token create", "Server Version:", 'configmap "settings" deleted',
-    )  # fmt: skip
+        "deployment.apps/web created\nconfigmap/settings created\n",
+        "kind: Deployment",
+        "edge1::",
+        "made by edgekube token create",
+        "Server Version:",
+        'configmap "settings" deleted',
+    )
     for (code, out, err), text in zip(answers[:-2], expected, strict=True):
         assert (code, err) == (0, ""), (code, out, err)
         assert text in out
@@ -103,8 +109,12 @@ async def test_streams_on_computers_without_linux(schemas, tmp_path, platform):
     async with connected() as gateway, serving(schemas, tmp_path, gateway=gateway) as cluster:
         await start_pod(cluster)
         logs, hello, fail = await elsewhere(
-            cluster, platform, ["logs", "p"], ["exec", "p", "--", "hello", "there"], ["exec", "p", "--", "fail"]
-        )  # fmt: skip
+            cluster,
+            platform,
+            ["logs", "p"],
+            ["exec", "p", "--", "hello", "there"],
+            ["exec", "p", "--", "fail"],
+        )
     assert logs == [0, "one\ntwo\n", ""]
     assert hello == [0, "hello there\n", ""]
     assert fail[0] == 3

@@ -63,7 +63,9 @@ def lamps(seen):
 
     @kopf.timer(*kinds, interval=0.2, registry=registry, id="tick")
     def tick(name, status, patch, **_):
-        patch.status["ticks"] = status.get("ticks", 0) + 1
+        # On a busy machine, endless updates would keep kopf from removing its finalizer without a conflict.
+        if (ticks := status.get("ticks", 0)) < 2:
+            patch.status["ticks"] = ticks + 1
 
     @kopf.on.delete(*kinds, registry=registry)
     def delete(name, **_):
@@ -79,15 +81,20 @@ def lamps(seen):
 @pytest.fixture
 async def operator(cluster):
     """The operator, running; yields the list of its deeds."""
-    seen, ready, stop = [], threading.Event(), threading.Event()
+    seen = []
+    ready = threading.Event()
+    stop = threading.Event()
     registry = lamps(seen)
 
     @kopf.on.login(registry=registry)
     def login(**_):
         return kopf.ConnectionInfo(
-            server=cluster.url, ca_data=cluster.ca.certificate.decode(), scheme="Bearer", token="admin-token",
+            server=cluster.url,
+            ca_data=cluster.ca.certificate.decode(),
+            scheme="Bearer",
+            token="admin-token",
             default_namespace="default",
-        )  # fmt: skip
+        )
 
     await cluster.kubectl("create", "-f", "-", stdin=DEFINITION)
     await cluster.kubectl("wait", "--for=condition=Established", "crd/lamps.example.com")
@@ -104,7 +111,8 @@ async def operator(cluster):
 
 
 async def test_an_operator_lives_here(cluster, operator):
-    run, seen = cluster.kubectl, operator
+    run = cluster.kubectl
+    seen = operator
 
     async def lamp(path):
         return await run("get", "lamp", "red", "-o", f"jsonpath={path}")

@@ -12,15 +12,18 @@ from kr8s.asyncio import objects  # noqa: E402 - after the question whether it i
 pytestmark = pytest.mark.filterwarnings("ignore:Kubernetes version .* is not supported:UserWarning")
 
 DEPLOYMENT = {
-    "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web", "namespace": "default"},
+    "apiVersion": "apps/v1",
+    "kind": "Deployment",
+    "metadata": {"name": "web", "namespace": "default"},
     "spec": {
-        "replicas": 1, "selector": {"matchLabels": {"app": "web"}},
+        "replicas": 1,
+        "selector": {"matchLabels": {"app": "web"}},
         "template": {
             "metadata": {"labels": {"app": "web"}},
             "spec": {"containers": [{"name": "c", "image": "localhost/x:1"}]},
         },
     },
-}  # fmt: skip
+}
 
 
 @pytest.fixture

@@ -33,8 +33,11 @@ def deployment(replicas=1):
         selector=LabelSelector(matchLabels={"app": "web"}), template=template, replicas=replicas
     )
     return Deployment(
-        apiVersion="apps/v1", kind="Deployment", metadata=ObjectMeta(name="web", namespace="default"), spec=spec
-    )  # fmt: skip
+        apiVersion="apps/v1",
+        kind="Deployment",
+        metadata=ObjectMeta(name="web", namespace="default"),
+        spec=spec,
+    )
 
 
 async def test_crud(api, in_thread):
@@ -64,13 +67,20 @@ async def test_patches_and_apply(api, in_thread):
         scaled = api.patch(Deployment, "web", {"spec": {"replicas": 2}}, namespace="default")
         assert scaled.spec.replicas == 2
         merged = api.patch(
-            Deployment, "web", {"metadata": {"labels": {"a": "b"}}}, namespace="default", patch_type=PatchType.MERGE,
-        )  # fmt: skip
+            Deployment,
+            "web",
+            {"metadata": {"labels": {"a": "b"}}},
+            namespace="default",
+            patch_type=PatchType.MERGE,
+        )
         assert merged.metadata.labels == {"a": "b"}
         paused = api.patch(
-            Deployment, "web", [{"op": "add", "path": "/spec/paused", "value": True}], namespace="default",
+            Deployment,
+            "web",
+            [{"op": "add", "path": "/spec/paused", "value": True}],
+            namespace="default",
             patch_type=PatchType.JSON,
-        )  # fmt: skip
+        )
         assert paused.spec.paused
         with pytest.raises(lightkube.ApiError) as conflict:
             api.apply(deployment(replicas=4), field_manager="other")
@@ -85,7 +95,8 @@ async def test_patches_and_apply(api, in_thread):
 
 async def test_watch(api, in_thread):
     def go():
-        seen, ready = [], threading.Event()
+        seen = []
+        ready = threading.Event()
 
         def follow():
             for event, item in api.watch(ConfigMap, namespace="default", server_timeout=20):

@@ -117,10 +117,17 @@ async def test_every_kind_of_patch(api, in_thread):
         scale = apps.patch_namespaced_deployment_scale("web", "default", {"spec": {"replicas": 5}})
         assert scale.spec.replicas == 5
         applied = apps.patch_namespaced_deployment(
-            "web", "default",
-            {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": {"paused": True}},
-            _content_type="application/apply-patch+yaml", field_manager="me",
-        )  # fmt: skip
+            "web",
+            "default",
+            {
+                "apiVersion": "apps/v1",
+                "kind": "Deployment",
+                "metadata": {"name": "web"},
+                "spec": {"paused": True},
+            },
+            _content_type="application/apply-patch+yaml",
+            field_manager="me",
+        )
         assert applied.spec.paused
         assert "me" in {entry.manager for entry in applied.metadata.managed_fields}
 
@@ -131,7 +138,8 @@ async def test_watch(api, in_thread):
     def go():
         v1 = k8s.CoreV1Api(api)
         start = v1.list_namespaced_config_map("default").metadata.resource_version
-        seen, reached = [], threading.Event()
+        seen = []
+        reached = threading.Event()
 
         def follow():
             stream = watch.Watch()
@@ -195,8 +203,12 @@ async def test_the_dynamic_client_finds_kinds_by_itself(api, in_thread):
         )
         assert patched.status.ready is True
         applied = widgets.server_side_apply(
-            body={**body, "spec": {"size": 7}}, name="w", namespace="default", field_manager="me", force_conflicts=True,
-        )  # fmt: skip
+            body={**body, "spec": {"size": 7}},
+            name="w",
+            namespace="default",
+            field_manager="me",
+            force_conflicts=True,
+        )
         assert applied.spec.size == 7
         events = [
             (event["type"], event["object"].metadata.name)

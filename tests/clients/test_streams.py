@@ -80,9 +80,16 @@ async def test_the_python_client(cluster, in_thread):
     def go():
         assert core.read_namespaced_pod_log("p", "default") == "one\ntwo\n"
         running = stream.stream(
-            core.connect_get_namespaced_pod_exec, "p", "default", command=["fail"], stderr=True, stdout=True,
-            stdin=False, tty=False, _preload_content=False,
-        )  # fmt: skip
+            core.connect_get_namespaced_pod_exec,
+            "p",
+            "default",
+            command=["fail"],
+            stderr=True,
+            stdout=True,
+            stdin=False,
+            tty=False,
+            _preload_content=False,
+        )
         carrier = running.sock.sock
         running.run_forever(timeout=20)
         carrier.close()  # The client forgets to.

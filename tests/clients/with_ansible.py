@@ -21,11 +21,13 @@ def collections(tmp_path):
 @pytest.mark.timeout(600)
 async def test_a_deployment_from_creation_to_deletion(world, collections):
     env = {
-        **os.environ, "K8S_AUTH_KUBECONFIG": str(world.config), "ANSIBLE_COLLECTIONS_PATH": str(collections),
-        "ANSIBLE_HOME": str(collections), "TMPDIR": str(collections), "LC_ALL": "C.UTF-8",
-    }  # fmt: skip
-    program, playbook = (
-        Path(sys.executable).with_name("ansible-playbook"),
-        Path(__file__).with_name("kubernetes_core.yml"),
-    )
+        **os.environ,
+        "K8S_AUTH_KUBECONFIG": str(world.config),
+        "ANSIBLE_COLLECTIONS_PATH": str(collections),
+        "ANSIBLE_HOME": str(collections),
+        "TMPDIR": str(collections),
+        "LC_ALL": "C.UTF-8",
+    }
+    program = Path(sys.executable).with_name("ansible-playbook")
+    playbook = Path(__file__).with_name("kubernetes_core.yml")
     assert "ok=7    changed=5" in await world.run(program, playbook, env=env, seconds=550)

@@ -14,7 +14,8 @@ from edgekube.lib import pki
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(400)]
 
-GROUP, MERGE = "/apis/certificates.k8s.io/v1", "application/merge-patch+json"
+GROUP = "/apis/certificates.k8s.io/v1"
+MERGE = "application/merge-patch+json"
 REQUESTS = f"{GROUP}/namespaces/default/podcertificaterequests"
 SOURCES = [
     {"clusterTrustBundle": {"name": "barn", "path": "ca"}},

@@ -42,9 +42,13 @@ HTTP = frozenset({("TCP", 80)})
 def wish(uid="u", *, wanted="", ports=HTTP, families=("IPv4",), **annotations):
     names = {"pool": POOL_ANNOTATION, "key": SHARING_ANNOTATION}
     return LoadBalancer(
-        uid=uid, name=f"default/{uid}", ports=ports, requested_ip=wanted, ip_families=families,
+        uid=uid,
+        name=f"default/{uid}",
+        ports=ports,
+        requested_ip=wanted,
+        ip_families=families,
         annotations={names[name]: value for name, value in annotations.items()},
-    )  # fmt: skip
+    )
 
 
 def held(*addresses, ports=HTTP, key=""):
@@ -146,7 +150,8 @@ def test_without_pools_the_nodes_own_addresses():
 
 
 def test_without_pools_nodes_keep_the_ports_they_need():
-    ssh, http = ("TCP", 22), ("TCP", 80)
+    ssh = ("TCP", 22)
+    http = ("TCP", 80)
     nodes = (NODES[0], replace(NODES[1], reserved_ports=frozenset({ssh})))
     assert assign_addresses(wish(), nodes, parse_config({}), {}).addresses
     with pytest.raises(
@@ -170,10 +175,15 @@ def test_a_pool_gives_no_machines_address_away():
 @pytest.mark.parametrize(
     "data",
     [
-        {"pool.a": ""}, {"pool.a": "x"}, {"pool.a": "192.0.2.9-192.0.2.1"}, {"pool.a": "10.0.0.0/8"}, {"pool.a": "192.0.2.1/24"},
-        {"pools": "192.0.2.1"}, {"zone.z": "1.2.3"},
+        {"pool.a": ""},
+        {"pool.a": "x"},
+        {"pool.a": "192.0.2.9-192.0.2.1"},
+        {"pool.a": "10.0.0.0/8"},
+        {"pool.a": "192.0.2.1/24"},
+        {"pools": "192.0.2.1"},
+        {"zone.z": "1.2.3"},
     ],
-)  # fmt: skip
+)
 def test_nonsense_is_named(data):
     (name,) = data
     with pytest.raises(BadCloudConfig, match=f"^{name}: "):

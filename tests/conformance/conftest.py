@@ -21,10 +21,13 @@ NUMBERS = itertools.count(1)
 @pytest.fixture(scope="package")
 def cluster(schemas, tmp_path_factory):
     """Run it in a thread of its own: one for all tests, which keep apart by namespaces and names."""
-    folder, ready, found = tmp_path_factory.mktemp("conformance"), threading.Event(), SimpleNamespace()
+    folder = tmp_path_factory.mktemp("conformance")
+    ready = threading.Event()
+    found = SimpleNamespace()
 
     async def run():
-        found.loop, found.stop = asyncio.get_running_loop(), asyncio.Event()
+        found.loop = asyncio.get_running_loop()
+        found.stop = asyncio.Event()
         async with serving(schemas, folder) as served, controlled(served) as running:
             # Without TLS: what it is for is tested elsewhere.
             plain = await found.loop.create_server(running.server.http.protocols, "127.0.0.1", 0)
@@ -45,7 +48,8 @@ class Api:
     """What tests ask of the API. `base` is the path of a namespace of their own."""
 
     def __init__(self, session, namespace):
-        self.session, self.namespace = session, namespace
+        self.session = session
+        self.namespace = namespace
         self.base = f"/api/v1/namespaces/{namespace}"
 
     def within(self, group_version, plural):

@@ -30,10 +30,16 @@ async def test_opting_out_of_api_token_automount(api, pod):
         await api.post(path, {"metadata": {"name": name}, "automountServiceAccountToken": value})
     gate = {"schedulingGates": [{"name": "x.io/wait"}]}
     for account, asked, mounted in (
-        ("default", None, True), ("mount", None, True), ("nomount", None, False), ("default", True, True),
-        ("mount", True, True), ("nomount", True, True), ("default", False, False), ("mount", False, False),
+        ("default", None, True),
+        ("mount", None, True),
+        ("nomount", None, False),
+        ("default", True, True),
+        ("mount", True, True),
+        ("nomount", True, True),
+        ("default", False, False),
+        ("mount", False, False),
         ("nomount", False, False),
-    ):  # fmt: skip
+    ):
         spec = {} if asked is None else {"automountServiceAccountToken": asked}
         tree = pod(f"p-{account}-{asked}".lower(), serviceAccountName=account, **gate, **spec)
         made = await api.post(f"{api.base}/pods", tree)
@@ -139,17 +145,28 @@ async def test_certificates_api_operations(api, unique, signing_request):
 
 def core_event(name, namespace):
     return {
-        "metadata": {"name": name, "labels": {"testevent": "yes"}}, "message": "This is a test event", "reason": "Test",
-        "type": "Normal", "count": 1, "involvedObject": {"namespace": namespace}, "source": {"component": "e2e"},
-    }  # fmt: skip
+        "metadata": {"name": name, "labels": {"testevent": "yes"}},
+        "message": "This is a test event",
+        "reason": "Test",
+        "type": "Normal",
+        "count": 1,
+        "involvedObject": {"namespace": namespace},
+        "source": {"component": "e2e"},
+    }
 
 
 def new_event(name, namespace):
     return {
-        "metadata": {"name": name, "labels": {"testevent": "yes"}}, "regarding": {"kind": "Pod", "namespace": namespace, "name": "p"},
-        "eventTime": "2026-01-01T00:00:00.000000Z", "note": "This is a test event", "type": "Normal", "reason": "Test",
-        "action": "Do", "reportingController": "test-controller", "reportingInstance": "test-node",
-    }  # fmt: skip
+        "metadata": {"name": name, "labels": {"testevent": "yes"}},
+        "regarding": {"kind": "Pod", "namespace": namespace, "name": "p"},
+        "eventTime": "2026-01-01T00:00:00.000000Z",
+        "note": "This is a test event",
+        "type": "Normal",
+        "reason": "Test",
+        "action": "Do",
+        "reportingController": "test-controller",
+        "reportingInstance": "test-node",
+    }
 
 
 @pytest.mark.parametrize(

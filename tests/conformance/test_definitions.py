@@ -23,12 +23,18 @@ class Custom:
     """A definition that is established, and the path of its objects."""
 
     def __init__(self, api, tree):
-        self.api, self.tree = api, tree
+        self.api = api
+        self.tree = tree
         self.path = api.within("mygroup.example.com/v1", tree["spec"]["names"]["plural"])
         self.definition = f"{DEFINITIONS}/{tree['metadata']['name']}"
 
     def object(self, name, **content):
-        return {"apiVersion": "mygroup.example.com/v1", "kind": self.tree["spec"]["names"]["kind"], "metadata": {"name": name}, **content}  # fmt: skip
+        return {
+            "apiVersion": "mygroup.example.com/v1",
+            "kind": self.tree["spec"]["names"]["kind"],
+            "metadata": {"name": name},
+            **content,
+        }
 
 
 @pytest.fixture
@@ -66,8 +72,16 @@ async def test_creating_and_deleting_definitions_works(api, custom):
 
 async def test_listing_definitions_works(api, unique):
     for number in range(3):
-        await api.post(DEFINITIONS, definition(f"{unique}n{number}") | {"metadata": {
-            "name": f"noxu{unique}n{number}s.mygroup.example.com", "labels": {"e2e-list": unique}}})  # fmt: skip
+        await api.post(
+            DEFINITIONS,
+            definition(f"{unique}n{number}")
+            | {
+                "metadata": {
+                    "name": f"noxu{unique}n{number}s.mygroup.example.com",
+                    "labels": {"e2e-list": unique},
+                }
+            },
+        )
     listed = await api.items(f"{DEFINITIONS}?labelSelector=e2e-list={unique}")
     assert len(listed) == 3
     await api.delete(f"{DEFINITIONS}?labelSelector=e2e-list={unique}")
@@ -254,10 +268,13 @@ async def test_a_policy_validates_against_a_deployment(api, unique, pod):
             {"name": "oddReplicas", "expression": "variables.replicas % 2 == 1"},
         ],
         "validations": [
-            {"expression": "variables.replicas > 1", "messageExpression": "'wants more than ' + string(variables.replicas)"},
+            {
+                "expression": "variables.replicas > 1",
+                "messageExpression": "'wants more than ' + string(variables.replicas)",
+            },
             {"expression": "variables.oddReplicas", "reason": "Forbidden"},
         ],
-    }  # fmt: skip
+    }
     made = await api.post(
         f"{POLICIES}/validatingadmissionpolicies", {"metadata": {"name": unique}, "spec": spec}
     )
@@ -270,7 +287,10 @@ async def test_a_policy_validates_against_a_deployment(api, unique, pod):
 
     def deployment(name, replicas):
         template = {"metadata": {"labels": {"a": "b"}}, "spec": pod("t")["spec"]}
-        return {"metadata": {"name": name}, "spec": {"replicas": replicas, "selector": {"matchLabels": {"a": "b"}}, "template": template}}  # fmt: skip
+        return {
+            "metadata": {"name": name},
+            "spec": {"replicas": replicas, "selector": {"matchLabels": {"a": "b"}}, "template": template},
+        }
 
     try:
         assert "wants more than 1" in (await api.post(path, deployment("one", 1), 422))["message"]

@@ -89,9 +89,16 @@ async def test_patch_status_update_and_finalize_a_namespace(api, unique):
 # ---- ResourceQuota ----
 
 QUOTA = {
-    "pods": "3", "services": "3", "replicationcontrollers": "3", "secrets": "10", "configmaps": "10",
-    "persistentvolumeclaims": "2", "requests.storage": "5Gi", "count/replicasets.apps": "3", "requests.cpu": "1",
-}  # fmt: skip
+    "pods": "3",
+    "services": "3",
+    "replicationcontrollers": "3",
+    "secrets": "10",
+    "configmaps": "10",
+    "persistentvolumeclaims": "2",
+    "requests.storage": "5Gi",
+    "count/replicasets.apps": "3",
+    "requests.cpu": "1",
+}
 
 
 async def quota(api, hard, **spec):
@@ -116,10 +123,17 @@ THINGS = {
     "secrets": ("v1", "secrets", {"data": {"a": "Yg=="}}),
     "configmaps": ("v1", "configmaps", {"data": {"a": "b"}}),
     "persistentvolumeclaims": (
-        "v1", "persistentvolumeclaims",
-        {"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "storageClassName": "none"}},
+        "v1",
+        "persistentvolumeclaims",
+        {
+            "spec": {
+                "accessModes": ["ReadWriteOnce"],
+                "resources": {"requests": {"storage": "1Gi"}},
+                "storageClassName": "none",
+            }
+        },
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", THINGS)
@@ -183,10 +197,12 @@ async def test_a_quota_captures_the_life_of_a_pod(api, pod):
 @pytest.mark.parametrize(
     ("scope", "inside", "outside"),
     [
-        ("Terminating", {"activeDeadlineSeconds": 3600}, {}), ("NotTerminating", {}, {"activeDeadlineSeconds": 3600}),
-        ("BestEffort", {}, None), ("NotBestEffort", None, {}),
+        ("Terminating", {"activeDeadlineSeconds": 3600}, {}),
+        ("NotTerminating", {}, {"activeDeadlineSeconds": 3600}),
+        ("BestEffort", {}, None),
+        ("NotBestEffort", None, {}),
     ],
-)  # fmt: skip
+)
 async def test_quotas_with_scopes(api, pod, scope, inside, outside):
     await quota(api, {"pods": "5"}, scopes=[scope])
     pods = f"{api.base}/pods"
@@ -217,10 +233,12 @@ async def test_update_and_delete_a_quota(api):
 
 async def test_limit_ranges_give_defaults_and_bounds(api, pod):
     limit = {
-        "type": "Container", "default": {"cpu": "500m", "memory": "500Mi"},
-        "defaultRequest": {"cpu": "100m", "memory": "200Mi"}, "min": {"cpu": "50m", "memory": "100Mi"},
+        "type": "Container",
+        "default": {"cpu": "500m", "memory": "500Mi"},
+        "defaultRequest": {"cpu": "100m", "memory": "200Mi"},
+        "min": {"cpu": "50m", "memory": "100Mi"},
         "max": {"cpu": "500m", "memory": "500Mi"},
-    }  # fmt: skip
+    }
     path = f"{api.base}/limitranges"
     await api.post(path, {"metadata": {"name": "l"}, "spec": {"limits": [limit]}})
     made = await api.post(f"{api.base}/pods", pod("a", schedulingGates=[{"name": "x.io/wait"}]))
@@ -349,7 +367,8 @@ async def test_a_pod_that_gets_a_deadline_moves_to_the_other_quota(api, pod):
 
 
 async def test_a_claim_counts_for_its_attributes_classes_and_keeps_them(api, unique):
-    gold, silver = f"{unique}-gold", f"{unique}-silver"
+    gold = f"{unique}-gold"
+    silver = f"{unique}-silver"
     uses = {
         name: await scoped_quota(
             api,
@@ -361,7 +380,8 @@ async def test_a_claim_counts_for_its_attributes_classes_and_keeps_them(api, uni
         )
         for name in (gold, silver)
     }
-    classes, claims = "/apis/storage.k8s.io/v1/volumeattributesclasses", f"{api.base}/persistentvolumeclaims"
+    classes = "/apis/storage.k8s.io/v1/volumeattributesclasses"
+    claims = f"{api.base}/persistentvolumeclaims"
     await api.post(classes, {"metadata": {"name": gold}, "driverName": "a.io", "parameters": {"a": "b"}})
     both = {"accessModes": ["ReadWriteOnce"], "storageClassName": unique, "volumeAttributesClassName": gold}
     volume = {**both, "capacity": {"storage": "1Gi"}, "csi": {"driver": "a.io", "volumeHandle": "h"}}

@@ -16,13 +16,19 @@ ONCE = {**TEMPLATE, "spec": {**TEMPLATE["spec"], "restartPolicy": "Never"}}
 SELECTOR = {"matchLabels": {"app": "x"}}
 RULES = [{"operations": ["CREATE"], "apiGroups": ["x.io"], "apiVersions": ["v1"], "resources": ["things"]}]
 HOOK = {
-    "name": "h.example.com", "rules": RULES, "sideEffects": "None", "admissionReviewVersions": ["v1"],
+    "name": "h.example.com",
+    "rules": RULES,
+    "sideEffects": "None",
+    "admissionReviewVersions": ["v1"],
     "clientConfig": {"url": "https://127.0.0.1:1/never"},
-}  # fmt: skip
+}
 CONDITION = {
-    "type": "StatusPatched", "status": "True", "reason": "E2E", "message": "set by a test",
+    "type": "StatusPatched",
+    "status": "True",
+    "reason": "E2E",
+    "message": "set by a test",
     "lastTransitionTime": "2026-01-01T00:00:00Z",
-}  # fmt: skip
+}
 CONDITIONS = {"conditions": [CONDITION]}
 DEVICES = {"devices": {"requests": [{"name": "a", "exactly": {"deviceClassName": "x.io"}}]}}
 ROLE = [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]
@@ -32,23 +38,35 @@ CLAIM = {
     "storageClassName": "none",
 }
 VOLUME = {
-    "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/x"},
-    "persistentVolumeReclaimPolicy": "Retain", "storageClassName": "none",
-}  # fmt: skip
+    "capacity": {"storage": "1Gi"},
+    "accessModes": ["ReadWriteOnce"],
+    "hostPath": {"path": "/x"},
+    "persistentVolumeReclaimPolicy": "Retain",
+    "storageClassName": "none",
+}
 POLICY = {
-    "matchConstraints": {"resourceRules": RULES}, "validations": [{"expression": "true"}], "failurePolicy": "Ignore",
-}  # fmt: skip
+    "matchConstraints": {"resourceRules": RULES},
+    "validations": [{"expression": "true"}],
+    "failurePolicy": "Ignore",
+}
 MUTATION = {
-    "matchConstraints": {"resourceRules": RULES}, "failurePolicy": "Ignore", "reinvocationPolicy": "Never",
+    "matchConstraints": {"resourceRules": RULES},
+    "failurePolicy": "Ignore",
+    "reinvocationPolicy": "Never",
     "mutations": [{"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": "Object{}"}}],
-}  # fmt: skip
+}
 FLOW = {
-    "matchingPrecedence": 9000, "priorityLevelConfiguration": {"name": "global-default"},
-    "rules": [{
-        "subjects": [{"kind": "User", "user": {"name": "nobody"}}],
-        "resourceRules": [{"verbs": ["get"], "apiGroups": ["x.io"], "resources": ["things"], "namespaces": ["*"]}],
-    }],
-}  # fmt: skip
+    "matchingPrecedence": 9000,
+    "priorityLevelConfiguration": {"name": "global-default"},
+    "rules": [
+        {
+            "subjects": [{"kind": "User", "user": {"name": "nobody"}}],
+            "resourceRules": [
+                {"verbs": ["get"], "apiGroups": ["x.io"], "resources": ["things"], "namespaces": ["*"]}
+            ],
+        }
+    ],
+}
 LEVEL = {"type": "Limited", "limited": {"nominalConcurrencyShares": 1, "limitResponse": {"type": "Reject"}}}
 SCALER = {"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "none"}, "maxReplicas": 3}
 
@@ -66,68 +84,134 @@ NAMESPACED = {
     ("v1", "podtemplates"): ({"template": TEMPLATE}, None),
     ("v1", "limitranges"): ({"spec": {"limits": [{"type": "Container", "default": {"cpu": "1"}}]}}, None),
     ("v1", "resourcequotas"): ({"spec": {"hard": {"count/x.io": "5"}}}, {"hard": {"count/x.io": "5"}}),
-    ("v1", "replicationcontrollers"): ({"spec": {"replicas": 0, "selector": {"app": "x"}, "template": TEMPLATE}}, CONDITIONS),
+    ("v1", "replicationcontrollers"): (
+        {"spec": {"replicas": 0, "selector": {"app": "x"}, "template": TEMPLATE}},
+        CONDITIONS,
+    ),
     ("v1", "services"): ({"spec": {"ports": [{"port": 80}]}}, CONDITIONS),
     ("v1", "endpoints"): ({"subsets": [{"addresses": [{"ip": "192.0.2.1"}], "ports": [{"port": 80}]}]}, None),
-    ("v1", "pods"): ({"spec": {"containers": TEMPLATE["spec"]["containers"], "schedulingGates": [{"name": "x.io/wait"}]}}, CONDITIONS),
+    ("v1", "pods"): (
+        {"spec": {"containers": TEMPLATE["spec"]["containers"], "schedulingGates": [{"name": "x.io/wait"}]}},
+        CONDITIONS,
+    ),
     ("v1", "persistentvolumeclaims"): ({"spec": CLAIM}, CONDITIONS),
-    ("apps/v1", "deployments"): ({"spec": {"replicas": 0, "selector": SELECTOR, "template": TEMPLATE}}, CONDITIONS),
-    ("apps/v1", "replicasets"): ({"spec": {"replicas": 0, "selector": SELECTOR, "template": TEMPLATE}}, CONDITIONS),
-    ("apps/v1", "statefulsets"): ({"spec": {"replicas": 0, "selector": SELECTOR, "template": TEMPLATE, "serviceName": "x"}}, CONDITIONS),
+    ("apps/v1", "deployments"): (
+        {"spec": {"replicas": 0, "selector": SELECTOR, "template": TEMPLATE}},
+        CONDITIONS,
+    ),
+    ("apps/v1", "replicasets"): (
+        {"spec": {"replicas": 0, "selector": SELECTOR, "template": TEMPLATE}},
+        CONDITIONS,
+    ),
+    ("apps/v1", "statefulsets"): (
+        {"spec": {"replicas": 0, "selector": SELECTOR, "template": TEMPLATE, "serviceName": "x"}},
+        CONDITIONS,
+    ),
     ("apps/v1", "daemonsets"): (
-        {"spec": {"selector": SELECTOR, "template": {**TEMPLATE, "spec": {**TEMPLATE["spec"], "nodeSelector": {"no": "where"}}}}}, CONDITIONS
+        {
+            "spec": {
+                "selector": SELECTOR,
+                "template": {**TEMPLATE, "spec": {**TEMPLATE["spec"], "nodeSelector": {"no": "where"}}},
+            }
+        },
+        CONDITIONS,
     ),
     ("apps/v1", "controllerrevisions"): ({"data": {"spec": {}}, "revision": 1}, None),
     ("batch/v1", "jobs"): ({"spec": {"suspend": True, "template": ONCE}}, None),
-    ("batch/v1", "cronjobs"): ({"spec": {"schedule": "0 0 1 1 *", "suspend": True, "jobTemplate": {"spec": {"template": ONCE}}}},
-                               {"lastScheduleTime": "2026-01-01T00:00:00Z"}),
+    ("batch/v1", "cronjobs"): (
+        {"spec": {"schedule": "0 0 1 1 *", "suspend": True, "jobTemplate": {"spec": {"template": ONCE}}}},
+        {"lastScheduleTime": "2026-01-01T00:00:00Z"},
+    ),
     ("autoscaling/v2", "horizontalpodautoscalers"): ({"spec": SCALER}, None),
     ("autoscaling/v1", "horizontalpodautoscalers"): ({"spec": SCALER}, None),
     ("policy/v1", "poddisruptionbudgets"): ({"spec": {"minAvailable": 1, "selector": SELECTOR}}, None),
-    ("networking.k8s.io/v1", "ingresses"): (ingress(""), {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}),
-    ("networking.k8s.io/v1", "networkpolicies"): ({"spec": {"podSelector": {}, "policyTypes": ["Ingress"]}}, None),
-    ("discovery.k8s.io/v1", "endpointslices"): ({"addressType": "IPv4", "endpoints": [{"addresses": ["192.0.2.1"]}]}, None),
-    ("coordination.k8s.io/v1", "leases"): ({"spec": {"holderIdentity": "me", "leaseDurationSeconds": 30}}, None),
+    ("networking.k8s.io/v1", "ingresses"): (
+        ingress(""),
+        {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}},
+    ),
+    ("networking.k8s.io/v1", "networkpolicies"): (
+        {"spec": {"podSelector": {}, "policyTypes": ["Ingress"]}},
+        None,
+    ),
+    ("discovery.k8s.io/v1", "endpointslices"): (
+        {"addressType": "IPv4", "endpoints": [{"addresses": ["192.0.2.1"]}]},
+        None,
+    ),
+    ("coordination.k8s.io/v1", "leases"): (
+        {"spec": {"holderIdentity": "me", "leaseDurationSeconds": 30}},
+        None,
+    ),
     ("rbac.authorization.k8s.io/v1", "roles"): ({"rules": ROLE}, None),
     ("rbac.authorization.k8s.io/v1", "rolebindings"): (
-        {"roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "none"},
-         "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "nobody"}]}, None),
+        {
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "none"},
+            "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "nobody"}],
+        },
+        None,
+    ),
     ("resource.k8s.io/v1", "resourceclaims"): ({"spec": DEVICES}, None),
     ("resource.k8s.io/v1", "resourceclaimtemplates"): ({"spec": {"spec": DEVICES}}, None),
     ("storage.k8s.io/v1", "csistoragecapacities"): ({"storageClassName": "none", "capacity": "1Gi"}, None),
-}  # fmt: skip
+}
 CLUSTER = {
     ("v1", "persistentvolumes"): ({"spec": VOLUME}, {"message": "patched"}),
     ("v1", "nodes"): ({"spec": {"unschedulable": True}}, None),
     ("networking.k8s.io/v1", "ingressclasses"): ({"spec": {"controller": "x.io/y"}}, None),
     ("node.k8s.io/v1", "runtimeclasses"): ({"handler": "crun"}, None),
-    ("resource.k8s.io/v1", "devicetaintrules"): ({"spec": {"taint": {"key": "hot", "effect": "None"}}}, CONDITIONS),
+    ("resource.k8s.io/v1", "devicetaintrules"): (
+        {"spec": {"taint": {"key": "hot", "effect": "None"}}},
+        CONDITIONS,
+    ),
     ("resource.k8s.io/v1", "deviceclasses"): ({"spec": {}}, None),
     ("resource.k8s.io/v1", "resourceslices"): (
-        {"spec": {"driver": "x.io", "allNodes": True, "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1}}}, None),
+        {
+            "spec": {
+                "driver": "x.io",
+                "allNodes": True,
+                "pool": {"name": "p", "generation": 1, "resourceSliceCount": 1},
+            }
+        },
+        None,
+    ),
     ("scheduling.k8s.io/v1", "priorityclasses"): ({"value": 7}, None),
     ("storage.k8s.io/v1", "storageclasses"): ({"provisioner": "x.io/y"}, None),
-    ("storage.k8s.io/v1", "volumeattributesclasses"): ({"driverName": "x.io", "parameters": {"a": "b"}}, None),
+    ("storage.k8s.io/v1", "volumeattributesclasses"): (
+        {"driverName": "x.io", "parameters": {"a": "b"}},
+        None,
+    ),
     ("storage.k8s.io/v1", "csidrivers"): ({"spec": {"attachRequired": False}}, None),
     ("storage.k8s.io/v1", "csinodes"): ({"spec": {"drivers": [{"name": "x.io", "nodeID": "n"}]}}, None),
     ("storage.k8s.io/v1", "volumeattachments"): (
-        {"spec": {"attacher": "x.io", "nodeName": "n", "source": {"persistentVolumeName": "none"}}}, {"attached": True}),
+        {"spec": {"attacher": "x.io", "nodeName": "n", "source": {"persistentVolumeName": "none"}}},
+        {"attached": True},
+    ),
     ("certificates.k8s.io/v1", "certificatesigningrequests"): (
-        {"spec": {"request": None, "signerName": "x.io/y", "usages": ["client auth"]}}, None),
+        {"spec": {"request": None, "signerName": "x.io/y", "usages": ["client auth"]}},
+        None,
+    ),
     ("rbac.authorization.k8s.io/v1", "clusterroles"): ({"rules": ROLE}, None),
     ("rbac.authorization.k8s.io/v1", "clusterrolebindings"): (
-        {"roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "none"},
-         "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "nobody"}]}, None),
+        {
+            "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "none"},
+            "subjects": [{"kind": "User", "apiGroup": "rbac.authorization.k8s.io", "name": "nobody"}],
+        },
+        None,
+    ),
     ("admissionregistration.k8s.io/v1", "validatingwebhookconfigurations"): ({"webhooks": [HOOK]}, None),
     ("admissionregistration.k8s.io/v1", "mutatingwebhookconfigurations"): ({"webhooks": [HOOK]}, None),
     ("admissionregistration.k8s.io/v1", "validatingadmissionpolicies"): ({"spec": POLICY}, CONDITIONS),
     ("admissionregistration.k8s.io/v1", "validatingadmissionpolicybindings"): (
-        {"spec": {"policyName": "none", "validationActions": ["Deny"]}}, None),
+        {"spec": {"policyName": "none", "validationActions": ["Deny"]}},
+        None,
+    ),
     ("admissionregistration.k8s.io/v1", "mutatingadmissionpolicies"): ({"spec": MUTATION}, None),
-    ("admissionregistration.k8s.io/v1", "mutatingadmissionpolicybindings"): ({"spec": {"policyName": "none"}}, None),
+    ("admissionregistration.k8s.io/v1", "mutatingadmissionpolicybindings"): (
+        {"spec": {"policyName": "none"}},
+        None,
+    ),
     ("flowcontrol.apiserver.k8s.io/v1", "flowschemas"): ({"spec": FLOW}, CONDITIONS),
     ("flowcontrol.apiserver.k8s.io/v1", "prioritylevelconfigurations"): ({"spec": LEVEL}, CONDITIONS),
-}  # fmt: skip
+}
 
 
 async def discovered(api, group_version, plural, *, status):
@@ -188,7 +272,8 @@ async def changed(api, path, following):
 
     updated = await api.update(path, update)
     assert updated["metadata"]["annotations"]["updated"] == "true"
-    seen, last = set(), None
+    seen = set()
+    last = None
     while not {"patched", "updated"} <= seen:
         sort, tree = await following()
         assert sort == "MODIFIED"
@@ -219,8 +304,12 @@ async def released(api, path):
 
 
 STATUS_ALONE = (
-    "devicetaintrules", "volumeattachments", "validatingadmissionpolicies", "flowschemas", "prioritylevelconfigurations",
-)  # fmt: skip
+    "devicetaintrules",
+    "volumeattachments",
+    "validatingadmissionpolicies",
+    "flowschemas",
+    "prioritylevelconfigurations",
+)
 """Resources whose metadata no write to the status changes."""
 
 

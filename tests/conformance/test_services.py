@@ -36,8 +36,13 @@ async def test_a_service_status_lifecycle(api, unique):
         patch = {"metadata": {"annotations": {"patchedstatus": "true"}}, **balancer}
         patched = await api.patch(f"{path}/{unique}/status", patch)
         assert patched["status"]["loadBalancer"]["ingress"] == [{"ip": "203.0.113.1", "ipMode": "VIP"}]
-        condition = {"type": "StatusUpdate", "status": "True", "reason": "E2E", "message": "m",
-                     "lastTransitionTime": "2026-01-01T00:00:00Z"}  # fmt: skip
+        condition = {
+            "type": "StatusUpdate",
+            "status": "True",
+            "reason": "E2E",
+            "message": "m",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        }
         await api.update(
             f"{path}/{unique}/status", lambda tree: tree["status"].update(conditions=[condition])
         )
@@ -192,8 +197,10 @@ async def test_service_cidr_and_ip_address_api_operations(api, unique):
     assert address["spec"]["parentRef"]["name"] == "s"
     await api.delete(f"{api.base}/services/s")
     await api.get(f"{root}/ipaddresses/10.77.0.5", 404)
-    by_hand = {"metadata": {"name": "10.77.0.6", "labels": {"special": unique}},
-               "spec": {"parentRef": {"resource": "services", "name": "t", "namespace": api.namespace}}}  # fmt: skip
+    by_hand = {
+        "metadata": {"name": "10.77.0.6", "labels": {"special": unique}},
+        "spec": {"parentRef": {"resource": "services", "name": "t", "namespace": api.namespace}},
+    }
     await api.post(f"{root}/ipaddresses", by_hand)
     await api.post(f"{root}/ipaddresses", {**by_hand, "metadata": {"name": "10.77.0.06"}}, 422)
     assert len(await api.items(f"{root}/ipaddresses?labelSelector=special={unique}")) == 1

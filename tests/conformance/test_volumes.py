@@ -2,7 +2,8 @@
 
 import pytest
 
-MODES, SIZE = {"accessModes": ["ReadWriteOnce"]}, {"storage": "1Gi"}
+MODES = {"accessModes": ["ReadWriteOnce"]}
+SIZE = {"storage": "1Gi"}
 SOURCE = {"apiGroup": "", "kind": "PersistentVolumeClaim", "name": "other"}
 ANYWHERE = {"nodeSelectorTerms": [{"matchExpressions": [{"key": "a", "operator": "DoesNotExist"}]}]}
 HOST_PATH = {"hostPath": {"path": "/a"}}
@@ -21,7 +22,8 @@ HOST_PATH = {"hostPath": {"path": "/a"}}
 async def test_an_empty_string_that_may_not_change_hinders_neither_binding_nor_deletion(
     api, of_volume, of_claim
 ):
-    name, common = api.namespace, {**MODES, "storageClassName": api.namespace}
+    name = api.namespace
+    common = {**MODES, "storageClassName": api.namespace}
     objects = {
         f"{api.base}/persistentvolumeclaims": {**common, "resources": {"requests": SIZE}, **of_claim},
         "/api/v1/persistentvolumes": {**common, "capacity": SIZE, **of_volume},

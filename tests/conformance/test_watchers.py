@@ -120,7 +120,9 @@ async def templates(api, count):
 async def test_chunks_of_results_for_list_calls(api):
     path = await templates(api, 40)
     for limit in (17, 40, 7):
-        found, token, version = [], "", None
+        found = []
+        token = ""
+        version = None
         while True:
             listed = await api.get(f"{path}?limit={limit}&continue={token}")
             meta = listed["metadata"]
@@ -155,8 +157,11 @@ async def test_a_list_goes_on_consistently_while_objects_change(api):
 
 
 async def test_a_406_for_a_backend_which_does_not_implement_metadata(api):
-    body = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview",
-            "spec": {"nonResourceAttributes": {"path": "/", "verb": "get"}}}  # fmt: skip
+    body = {
+        "apiVersion": "authorization.k8s.io/v1",
+        "kind": "SelfSubjectAccessReview",
+        "spec": {"nonResourceAttributes": {"path": "/", "verb": "get"}},
+    }
     path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
     answer, _ = await api.send("POST", path, body, accept=TABLE)
     assert answer.status == 406
@@ -216,9 +221,25 @@ async def test_aggregated_discovery_and_preferred_versions(api):
         for version in group["versions"]:
             listed = await api.get(f"/apis/{version['groupVersion']}")
             assert listed["resources"], version
-    wanted = {"admissionregistration.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io", "apps", "authentication.k8s.io",
-              "authorization.k8s.io", "autoscaling", "batch", "certificates.k8s.io", "coordination.k8s.io", "discovery.k8s.io",
-              "events.k8s.io", "networking.k8s.io", "node.k8s.io", "policy", "scheduling.k8s.io", "storage.k8s.io"}  # fmt: skip
+    wanted = {
+        "admissionregistration.k8s.io",
+        "apiextensions.k8s.io",
+        "apiregistration.k8s.io",
+        "apps",
+        "authentication.k8s.io",
+        "authorization.k8s.io",
+        "autoscaling",
+        "batch",
+        "certificates.k8s.io",
+        "coordination.k8s.io",
+        "discovery.k8s.io",
+        "events.k8s.io",
+        "networking.k8s.io",
+        "node.k8s.io",
+        "policy",
+        "scheduling.k8s.io",
+        "storage.k8s.io",
+    }
     assert wanted <= aggregated.keys()
     core = (await api.get("/api", accept=accept))["items"]
     assert [v["version"] for v in core[0]["versions"]] == ["v1"]

@@ -8,7 +8,10 @@ SELECTOR = {"matchLabels": LABELS}
 
 def workload(pod, replicas=1, **spec):
     template = {"metadata": {"labels": LABELS}, "spec": pod("t")["spec"]}
-    return {"metadata": {"name": "w", "labels": LABELS}, "spec": {"replicas": replicas, "selector": SELECTOR, "template": template, **spec}}  # fmt: skip
+    return {
+        "metadata": {"name": "w", "labels": LABELS},
+        "spec": {"replicas": replicas, "selector": SELECTOR, "template": template, **spec},
+    }
 
 
 async def test_the_lifecycle_of_a_replication_controller(api, pod):
@@ -259,9 +262,15 @@ async def test_runtime_classes(api, pod, unique):
 
 
 async def test_the_lifecycle_of_a_volume_and_a_claim(api, unique):
-    volumes, claims = "/api/v1/persistentvolumes", f"{api.base}/persistentvolumeclaims"
-    spec = {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"}, "hostPath": {"path": "/x"},
-            "persistentVolumeReclaimPolicy": "Retain", "storageClassName": unique}  # fmt: skip
+    volumes = "/api/v1/persistentvolumes"
+    claims = f"{api.base}/persistentvolumeclaims"
+    spec = {
+        "accessModes": ["ReadWriteOnce"],
+        "capacity": {"storage": "2Gi"},
+        "hostPath": {"path": "/x"},
+        "persistentVolumeReclaimPolicy": "Retain",
+        "storageClassName": unique,
+    }
     made = await api.post(volumes, {"metadata": {"name": unique, "labels": {"e2e": unique}}, "spec": spec})
     assert made["metadata"]["finalizers"] == ["kubernetes.io/pv-protection"]
     wanted = {

@@ -22,7 +22,9 @@ from edgekube.network.nftables.service_rules import NftablesServiceRules
 from edgekube.network.peer_routes import RoutingMode
 from edgekube.network.pods.linux import LinuxPodNetwork
 
-TCP, UDP, SCTP = Transport.TCP, Transport.UDP, Transport.SCTP
+TCP = Transport.TCP
+UDP = Transport.UDP
+SCTP = Transport.SCTP
 ADDRESSING = NodeNetworkConfig(
     pod_cidr="10.244.1.0/28",
     cluster_cidr="10.244.0.0/16",
@@ -87,7 +89,8 @@ class Dialect:
         )
 
 
-FOUR, SIX = Dialect(), Dialect("ip6", six=True)
+FOUR = Dialect()
+SIX = Dialect("ip6", six=True)
 
 
 class SaidRules(NftablesServiceRules):
@@ -210,7 +213,8 @@ class Node:
         """A machine at 10.50.0.2 on a LAN with this node (10.50.0.1), by which it sends to `routes`."""
         other = Path(f"{self.namespace}-lan")
         netns.create(other)
-        ours, theirs = self.dialect.at("10.50.0.1"), self.dialect.at("10.50.0.2")
+        ours = self.dialect.at("10.50.0.1")
+        theirs = self.dialect.at("10.50.0.2")
         size, nodad = (120, " nodad") if self.dialect.six else (24, "")
         routes = tuple(map(self.dialect.at, routes))
         try:

@@ -18,11 +18,16 @@ from edgekube.network.policy import DesiredPolicies
 from edgekube.testing.network_policy import MemoryPolicyRules
 
 SCTP = Transport.SCTP
-A, B, C = "10.244.1.2", "10.244.1.3", "10.244.1.4"
-NEAR, FAR = "192.0.2.7", "192.0.2.200"
+A = "10.244.1.2"
+B = "10.244.1.3"
+C = "10.244.1.4"
+NEAR = "192.0.2.7"
+FAR = "192.0.2.200"
 """Two clients outside."""
-WEB, ADMIN = 8080, 9090
-LONG, SHORT = 10.0, 0.4
+WEB = 8080
+ADMIN = 9090
+LONG = 10.0
+SHORT = 0.4
 """Seconds to wait for an answer that should come, and for one that should not."""
 PREFIX = "fd00:244:0:1::"
 """Of the node's pods, and here of the clients outside, too: an IPv4 address makes the rest."""

@@ -18,7 +18,8 @@ from edgekube.network.neighbors.announce import AddressAnnouncer, MemoryLan
 from edgekube.network.neighbors.packet_socket import DualStackSocket, dual_stack_socket
 from edgekube.proxy.services.address_announcer import announced_addresses
 
-ADDRESS, ADDRESS6 = "192.0.2.200", "2001:db8::200"
+ADDRESS = "192.0.2.200"
+ADDRESS6 = "2001:db8::200"
 
 
 class MemoryWorld:
@@ -45,7 +46,9 @@ class MemoryWorld:
 class ArpWorld:
     """A bridge, two machines and a client that asks, each in its namespace."""
 
-    address, prefix, kind = ADDRESS, "192.0.2.{}/24", arp.ETHERTYPE
+    address = ADDRESS
+    prefix = "192.0.2.{}/24"
+    kind = arp.ETHERTYPE
 
     def __init__(self):
         self.tag = uuid.uuid4().hex[:6]
@@ -114,7 +117,9 @@ class ArpWorld:
 class NdpWorld(ArpWorld):
     """The same with IPv6, where a switch that listens to MLD passes on only what was asked for."""
 
-    address, prefix, kind = ADDRESS6, "2001:db8::{}/64 nodad", ndp.ETHERTYPE
+    address = ADDRESS6
+    prefix = "2001:db8::{}/64 nodad"
+    kind = ndp.ETHERTYPE
 
     def __init__(self):
         super().__init__()
@@ -322,7 +327,8 @@ class TestNdp:
 
 
 async def test_ipv6_is_listened_to_only_for_an_address_of_it():
-    four, six = MemoryLan(), MemoryLan()
+    four = MemoryLan()
+    six = MemoryLan()
     announcer = AddressAnnouncer(DualStackSocket(four.line("one"), six.line("one")))
     task = asyncio.ensure_future(announcer.run())
     try:

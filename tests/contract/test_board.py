@@ -56,7 +56,8 @@ def test_usage(board: Board) -> None:
 
 
 def test_usage_goes_on(board: Board) -> None:
-    first, second = board.stats(), board.stats()
+    first = board.stats()
+    second = board.stats()
     assert second.cpu_ns >= first.cpu_ns
     assert second.time >= first.time
 

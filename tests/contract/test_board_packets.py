@@ -18,7 +18,11 @@ from edgekube.app.server.broker_access import BoardAccess
 from edgekube.control.informer import Informers
 from edgekube.transport.base import Message
 
-CONNECT, PUBLISH_QOS_1, SUBSCRIBE, SUBACK, DISCONNECT = 0x10, 0x32, 0x82, 0x90, 0xE0
+CONNECT = 0x10
+PUBLISH_QOS_1 = 0x32
+SUBSCRIBE = 0x82
+SUBACK = 0x90
+DISCONNECT = 0xE0
 UP = "ek/c/n/n1/up"
 
 
@@ -32,7 +36,8 @@ def sized(data):
 
 class Thief:
     def __init__(self, reader, writer):
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     async def ask(self, kind, body):
         """Send a packet; return type and body of the next one."""
@@ -83,8 +88,11 @@ async def thief(lab):
 
 
 async def test_properties_of_a_message_neither_end_nor_stall_the_hub(lab, thief):
-    byte_order_mark, unknown_format, many = b"\3" + text("\ufeff"), b"\1\7", b"\x26\0\0\0\0" * 20_000
-    hub, states = lab.open("hub"), []
+    byte_order_mark = b"\3" + text("\ufeff")
+    unknown_format = b"\1\7"
+    many = b"\x26\0\0\0\0" * 20_000
+    hub = lab.open("hub")
+    states = []
     heard = inbox(hub, "ek/c/n/+/up")
     async with running(hub):
         hub.on_connection_change(states.append)
@@ -115,7 +123,8 @@ async def test_subscriptions_do_not_take_the_machines_memory(lab, thief):
 
 
 async def others_are_heard(lab):
-    hub, other = lab.open("hub"), lab.open("n2")
+    hub = lab.open("hub")
+    other = lab.open("n2")
     heard = inbox(hub, "ek/c/n/+/up")
     async with running(hub, other):
         await other.publish(Message("ek/c/n/n2/up", bytes(1 << 20)))
@@ -123,7 +132,8 @@ async def others_are_heard(lab):
 
 
 async def test_the_event_loop_does_not_wait_for_the_disk_when_boards_change(lab, api_client, monkeypatch):
-    informers, threads = Informers(api_client), set()
+    informers = Informers(api_client)
+    threads = set()
     access = BoardAccess(lab.broker, informers, lab.authority, lambda _user: None)
     monkeypatch.setattr(os, "fsync", lambda _descriptor: threads.add(threading.current_thread()))
     for name, identity in (("n1", ONE), ("n2", TWO), ("n3", "c" * len(ONE))):

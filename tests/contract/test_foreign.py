@@ -72,7 +72,8 @@ table inet mine {
 """
 WEB = Frontend("10.96.7.1", TCP, 80)
 RANGES = ClusterCidrs(service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16")
-FOUR, SIX = sample_packets("10.244.1.2", "10.96.0.10"), sample_packets("fd00:10:244:1::2", "fd96::a")
+FOUR = sample_packets("10.244.1.2", "10.96.0.10")
+SIX = sample_packets("fd00:10:244:1::2", "fd96::a")
 
 
 async def packets():
@@ -139,7 +140,8 @@ async def test_rules_that_let_pods_through(node):
 async def test_what_is_read(node):
     load(FIREWALLD)
     chains = {chain.name: chain for chain in await NftablesForeignRules().chains()}
-    forward, entrance = chains["filter_FORWARD"], chains["filter_INPUT"]
+    forward = chains["filter_FORWARD"]
+    entrance = chains["filter_INPUT"]
     assert (forward.family, forward.hook, forward.drops) == ("inet", Hook.FORWARD, False)
     # A rule for each element of a set.
     states = {Rule((Match(Field.STATE, struct.pack("=I", bit)),), Verdict.ACCEPT) for bit in (2, 4)}

@@ -56,7 +56,8 @@ def first_heard(node, where: Path, sources: list[str]) -> str:
 async def test_a_machine_on_the_lan_does_not_pass_for_a_pod(each_node):
     with each_node.outsider() as lan:
         forged = [address(each_node, 1), each_node.dialect.at(SERVICE)]
-        honest, size = each_node.dialect.at("10.50.0.2"), 128 if each_node.dialect.six else 32
+        honest = each_node.dialect.at("10.50.0.2")
+        size = 128 if each_node.dialect.six else 32
         run(lan, f"ip route add {address(each_node, 0)} via {each_node.dialect.at('10.50.0.1')}")
         for claimed in forged:
             run(lan, f"ip addr add {claimed}/{size} dev lo")
@@ -67,7 +68,8 @@ async def test_a_machine_on_the_lan_does_not_pass_for_a_pod(each_node):
 async def test_a_pod_does_not_pass_for_another(each_node):
     """Though the kernel's own check is loose for all interfaces, as Ubuntu has it."""
     Path("/proc/sys/net/ipv4/conf/all/rp_filter").write_text("2")
-    thief, (victim, honest) = Path(each_node.pods[2].netns), (address(each_node, pod) for pod in (1, 2))
+    thief = Path(each_node.pods[2].netns)
+    (victim, honest) = (address(each_node, pod) for pod in (1, 2))
     run(thief, f"ip addr add {victim}/{128 if each_node.dialect.six else 32} dev lo")
     assert first_heard(each_node, thief, [victim, honest]) == honest
 

@@ -71,7 +71,8 @@ class TestPodNetwork:
         assert sorted(await network.list(), key=lambda pod: pod.uid) == pods
 
     async def test_what_is_reserved_is_attached_or_given_back(self, network):
-        first, _ = await network.reserve("a"), await network.reserve("b")
+        first = await network.reserve("a")
+        _ = await network.reserve("b")
         assert await network.attach("a", "web", sysctls={}) == first
         await network.detach("b")
         assert list(await network.list()) == [first]
@@ -313,7 +314,8 @@ class TestTraffic:
             dict.fromkeys(frontends, plain) | {PORT: sticky, WEB._replace(port=81): ForwardingRule("x", ())}
         )
         listed = each_node.nft("list", "ruleset")
-        said, frontend = each_node.dialect, each_node.dialect.front(frontends[2])
+        said = each_node.dialect
+        frontend = each_node.dialect.front(frontends[2])
         backend = said.at(each_node.pods[0].address)
         assert 'comment "a/web:http"' in listed
         assert f"{frontend.address} . sctp . 80 : goto {chain_of(frontend)}" in listed
@@ -376,9 +378,14 @@ class TestLinuxPodNetwork:
         ):
             subprocess.run(command.split(), check=True, timeout=10)
         addressing = NodeNetworkConfig(
-            pod_cidr="", cluster_cidr="", service_cidr="", pod_cidr6="fd00:244:0:1::/64", cluster_cidr6="fd00:244::/48",
-            service_cidr6="fd96::/112", addresses=("fd96::a",),
-        )  # fmt: skip
+            pod_cidr="",
+            cluster_cidr="",
+            service_cidr="",
+            pod_cidr6="fd00:244:0:1::/64",
+            cluster_cidr6="fd00:244::/48",
+            service_cidr6="fd96::/112",
+            addresses=("fd96::a",),
+        )
         network = LinuxPodNetwork(addressing, tmp_path, prefix=f"{namespace.name}-")
         await network.prepare()
         try:
@@ -586,7 +593,9 @@ def routes(family: str = "-4") -> dict[str, str]:
 @asynccontextmanager
 async def proxied(node, *, gather, check):
     """The node's proxy with a Service at WEB that leads to pod 0."""
-    cache, said, rules = ClusterCache(), node.dialect, nftables(node.dialect)
+    cache = ClusterCache()
+    said = node.dialect
+    rules = nftables(node.dialect)
     rules.dialect = FOUR  # The proxy says what it means.
     address = said.at(WEB.address)
     port = core_v1.ServicePort(name="http", port=80)
@@ -630,11 +639,13 @@ async def test_the_proxy_programs_the_kernel_and_keeps_it_so(each_node):
 
 @pytest.mark.root
 async def test_five_hundred_changes_a_second_are_a_few_batches(each_node):
-    gather, loop = 0.1, asyncio.get_running_loop()
+    gather = 0.1
+    loop = asyncio.get_running_loop()
     async with proxied(each_node, gather=gather, check=60) as (cache, rules):
         await answered(each_node, 0)
         # The rules answer a moment before the batch that brought them is counted: ask in its thread.
-        steps, start = await rules.kernel.do(lambda: rules.kernel.sent_steps), loop.time()
+        steps = await rules.kernel.do(lambda: rules.kernel.sent_steps)
+        start = loop.time()
         for number in range(500):
             cache.endpoint_slices.set(endpoint_slice(each_node.dialect.at(f"10.244.9.{number % 250 + 1}")))
             await asyncio.sleep(0.002)

@@ -106,13 +106,18 @@ class World:
 
     async def add(self, name: str, *, mode: RoutingMode, mtu: int = 1500, dual: bool = False) -> None:
         namespace = Path(f"/run/netns/{self.prefix}{name}")
-        address, lan = PLACES[name], PLACES[name].split(".")[2]
+        address = PLACES[name]
+        lan = PLACES[name].split(".")[2]
         netns.create(namespace)
         number = 1 + list(PLACES).index(name)
         addressing = NodeNetworkConfig(
-            pod_cidr=f"10.244.{number}.0/24", cluster_cidr="10.244.0.0/16", service_cidr="10.96.0.0/16", mode=mode,
-            pod_cidr6=f"fd00:244:0:{number}::/64" if dual else "", cluster_cidr6="fd00:244::/48" if dual else "",
-        )  # fmt: skip
+            pod_cidr=f"10.244.{number}.0/24",
+            cluster_cidr="10.244.0.0/16",
+            service_cidr="10.96.0.0/16",
+            mode=mode,
+            pod_cidr6=f"fd00:244:0:{number}::/64" if dual else "",
+            cluster_cidr6="fd00:244::/48" if dual else "",
+        )
         network = LinuxPodNetwork(addressing, self.folder / name, prefix=f"{namespace.name}-")
         self.on_router(
             f"ip link add p{name} mtu {mtu} type veth peer name eth0 mtu {mtu} netns {namespace.name}"
@@ -213,7 +218,8 @@ async def test_only_nodes_send_by_vxlan(world):
     for name in "ab":
         await world.add(name, mode=RoutingMode.AUTO)
     await world.meet()
-    a, b = world.machines["a"], world.machines["b"]
+    a = world.machines["a"]
+    b = world.machines["b"]
     with netns.run_inside(
         Path(b.pod.netns), lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     ) as inbox:
@@ -254,12 +260,14 @@ async def test_services_lead_through_the_tunnel(world):
     for name in "ab":
         await world.add(name, mode=RoutingMode.AUTO)
     await world.meet()
-    a, b = world.machines["a"], world.machines["b"]
+    a = world.machines["a"]
+    b = world.machines["b"]
     netns.enter(a.namespace)
     try:
         rules = nftables()
         behind = (Backend(b.pod.address, 8080),)
-        web, port = Frontend("10.96.7.1", TCP, 80), Frontend(ANY_IPV4, TCP, 30080)
+        web = Frontend("10.96.7.1", TCP, 80)
+        port = Frontend(ANY_IPV4, TCP, 30080)
         await rules.replace(
             {web: ForwardingRule("a/web", behind), port: ForwardingRule("a/web", behind, masquerade=True)}
         )
@@ -281,7 +289,8 @@ async def test_a_way_can_be_forced_between_neighbours(world, mode):
     for name in "ac":
         await world.add(name, mode=mode)
     await world.meet()
-    a, c = world.machines["a"], world.machines["c"]
+    a = world.machines["a"]
+    c = world.machines["c"]
     assert bool(tunnelled(a)) == (mode is RoutingMode.VXLAN)
     everybody_reaches_everybody(world)
     assert a.ask(c, from_node=True).startswith("c ")
@@ -299,7 +308,8 @@ async def test_routes_alone_do_not_reach_other_lans(world):
 async def test_pods_packets_fit_into_the_tunnel(world):
     for name in "ab":
         await world.add(name, mode=RoutingMode.AUTO, mtu=1400)
-    a, b = world.machines["a"], world.machines["b"]
+    a = world.machines["a"]
+    b = world.machines["b"]
     assert " mtu 1400 " in in_namespace(Path(a.pod.netns), "ip link show eth0")
     await world.meet()
     for machine in (a, b):
@@ -317,7 +327,8 @@ async def test_mends_what_others_take_away(world):
     for name in "ab":
         await world.add(name, mode=RoutingMode.AUTO)
     await world.meet()
-    a, b = world.machines["a"], world.machines["b"]
+    a = world.machines["a"]
+    b = world.machines["b"]
     for damage in (
         "ip route del 10.244.2.0/24",
         "ip neigh del 10.244.2.1 dev ekvx",
@@ -347,7 +358,8 @@ async def test_dying_anywhere_between_two_plans_is_mended(world, monkeypatch):
         await world.add(name, mode=RoutingMode.AUTO)
     await world.meet()
     a, b, c = (world.machines[name] for name in "abc")
-    near, far = c.peer(), b.peer()
+    near = c.peer()
+    far = b.peer()
     # Each step turns a route into a tunnel or back, or takes one away.
     plans = [{"b": far, "c": replace(near, address=b.address)}, {"c": near}, {"b": far, "c": near}]
     real = Rtnetlink.request
@@ -519,7 +531,8 @@ class TestDualStack:
         for name in "ab":
             await world.add(name, mode=RoutingMode.AUTO, dual=True)
         await world.meet()
-        a, b = world.machines["a"], world.machines["b"]
+        a = world.machines["a"]
+        b = world.machines["b"]
         listen6(world.servers, Path(b.pod.netns), "b")
         for damage in (
             "ip -6 route del fd00:244:0:2::/64",
@@ -544,7 +557,8 @@ class TestDualStack:
         for name in "ab":
             await world.add(name, mode=RoutingMode.AUTO, dual=True)
         await world.meet()
-        a, b = world.machines["a"], world.machines["b"]
+        a = world.machines["a"]
+        b = world.machines["b"]
         table = a.run("nft list table ip6 edgekube-pods")
         assert 'iifname "ek*" iifname != "ekvx" fib saddr . iif oif missing counter' in table
         in_namespace(Path(a.pod.netns), "ip -6 addr add fd00:244:0:1::af4:163/128 dev eth0 nodad")

@@ -39,7 +39,8 @@ from edgekube.network.policy import (
     PortRange,
 )
 
-IN, OUT = Direction.INGRESS, Direction.EGRESS
+IN = Direction.INGRESS
+OUT = Direction.EGRESS
 ADAPTERS = ["memory", *(pytest.param(name, marks=pytest.mark.root) for name in ("nftables", "nftables-ipv6"))]
 
 
@@ -140,7 +141,8 @@ class TestPolicyRules:
         await check(world, [(A, B)], [(A, C), (A, B, UDP)])
 
     async def test_any_grant_and_any_policy_is_enough(self, world):
-        first, second = Policy(IN, "a/first"), Policy(IN, "a/second")
+        first = Policy(IN, "a/first")
+        second = Policy(IN, "a/second")
         wish = DesiredPolicies(
             isolated={IsolatedPod(IN, A): (first, second), IsolatedPod(IN, B): (second,)},
             policies={
@@ -153,7 +155,8 @@ class TestPolicyRules:
         await check(world, [(C, A), (NEAR, A), (FAR, A), (FAR, B)], [(B, A), (C, B), (NEAR, B)])
 
     async def test_both_ends_have_to_agree(self, world):
-        inward, outward = Policy(IN, "a/in"), Policy(OUT, "a/out")
+        inward = Policy(IN, "a/in")
+        outward = Policy(OUT, "a/out")
         wish = DesiredPolicies(
             isolated={IsolatedPod(IN, B): (inward,), IsolatedPod(OUT, A): (outward,)},
             policies={inward: (AllowRule(peers=("a",)),), outward: (AllowRule(peers=("b",)),)},
@@ -349,7 +352,8 @@ class TestNftables:
         wish = policing(AllowRule(peers=("app",)), who=(A, B), addresses={"app": many})
         await kernel.rules.replace(wish)
         for changed, messages in ((many | {B}, 1), ((many | {C}) - {B, "10.244.4.1"}, 2), (many, 2)):
-            steps, sent = kernel.rules.kernel.sent_steps, kernel.rules.kernel.sent_bytes
+            steps = kernel.rules.kernel.sent_steps
+            sent = kernel.rules.kernel.sent_bytes
             await kernel.rules.change(
                 policing(AllowRule(peers=("app",)), who=(A, B), addresses={"app": changed})
             )

@@ -5,7 +5,8 @@ import pytest
 from contract.netlab import TCP, names
 from edgekube.network.base import ForwardingRule, Frontend
 
-NODE, MASTER = "10.50.0.1", "10.50.0.2"
+NODE = "10.50.0.1"
+MASTER = "10.50.0.2"
 
 
 @pytest.mark.root

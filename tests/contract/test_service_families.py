@@ -21,7 +21,8 @@ from edgekube.network.nftables.service_rules import NftablesServiceRules
 
 pytestmark = pytest.mark.root
 
-TCP, UDP = Transport.TCP, Transport.UDP
+TCP = Transport.TCP
+UDP = Transport.UDP
 FOUR = {Frontend("10.96.0.1", TCP, 80): ForwardingRule("a/web", (Backend("10.244.1.2", 8080, local=True),))}
 SIX = {
     Frontend("fd96::1", TCP, 80): ForwardingRule("a/web", (Backend("fd00:1::2", 8080, local=True),)),
@@ -119,7 +120,9 @@ async def test_ipv4_goes_on_where_the_kernel_refuses_ipv6(rules, caplog):
 
 def own(netlink: NetfilterSocket, name: str) -> None:
     """Add an ip6 table that goes with the socket."""
-    subsystem, family, owner = 10, 10, 2
+    subsystem = 10
+    family = 10
+    owner = 2
     begin = struct.pack("=IHHIIBBH", 20, 0x10, 1, 1, 0, 0, 0, struct.unpack("=H", b"\0\x0a")[0])
     body = bytes([family, 0, 0, 0]) + text(1, name) + attribute(2, struct.pack(">I", owner))
     add = struct.pack("=IHHII", 16 + len(body), subsystem << 8, 1 | 4 | 0x400, 2, 0) + body
@@ -142,7 +145,8 @@ async def test_pods_come_and_go_from_both_sets_of_hairpins(rules):
 
 async def test_maps_have_names_of_their_own(rules):
     """Thousands of changes later too: the kernel refuses two of one name."""
-    dual, many = rules[1], [Frontend(f"fd96::{n:x}", TCP, 80) for n in range(2, 40)]
+    dual = rules[1]
+    many = [Frontend(f"fd96::{n:x}", TCP, 80) for n in range(2, 40)]
     await dual.replace(FOUR | SIX)
     for turn in range(5):
         backends = tuple(Backend(f"fd00:1::{n + turn}", 80) for n in (1, 2, 3))

@@ -37,7 +37,8 @@ class TestInMemory:
 
     async def test_pods_have_backends_of_their_own(self):
         rules = MemoryServiceRules("10.244.0.0/16")
-        far, near = Backend("10.244.2.2", 80), Backend("10.244.1.2", 80, local=True)
+        far = Backend("10.244.2.2", 80)
+        near = Backend("10.244.1.2", 80, local=True)
         await rules.replace({WEB: ForwardingRule("x", (near,), internal_backends=(far,))})
         assert rules.connect(WEB, client="10.244.1.7") == far
         assert rules.connect(WEB, client="10.50.0.2") == near
@@ -412,7 +413,8 @@ async def test_sctp_packets_are_translated_there_and_back(each_node):
     frontend = WEB._replace(transport=SCTP)
     await each_node.rules.replace({frontend: ForwardingRule("a/sctp", each_node.backends(1))})
 
-    said, pods = each_node.dialect, each_node.pods
+    said = each_node.dialect
+    pods = each_node.pods
     # Raw IPv4 sockets are given the IP header too.
     header = 0 if said.six else 20
 
@@ -510,7 +512,8 @@ async def test_who_meets_changing_rules_is_not_refused(each_node, affinity):
 async def test_another_address_costs_two_messages_however_many_services_there_are(each_node):
     """No chain is touched, so the kernel need not look through them all."""
     others = {Frontend(f"10.96.8.{n}", TCP, 80): ForwardingRule("a/b", (ABSENT,) * 3) for n in range(1, 100)}
-    first, then = each_node.backends(0, 1, 2), each_node.backends(0, 2, 2)
+    first = each_node.backends(0, 1, 2)
+    then = each_node.backends(0, 2, 2)
     local = ForwardingRule("a/local", each_node.backends(0), internal_backends=first)
     await each_node.rules.replace(others | {WEB: ForwardingRule("a/web", first), PORT: local})
     kernel = each_node.rules.kernel
@@ -532,15 +535,18 @@ async def test_another_address_costs_two_messages_however_many_services_there_ar
 
 @pytest.mark.root
 async def test_connections_to_watched_frontends_are_reported_and_go_on(each_node):
-    reported, rule = asyncio.Queue(), ForwardingRule("a/web", each_node.backends(0), watched=True)
+    reported = asyncio.Queue()
+    rule = ForwardingRule("a/web", each_node.backends(0), watched=True)
     names_port = WEB._replace(transport=UDP, port=53)
     await each_node.rules.watch(reported.put_nowait)
     await each_node.rules.replace({WEB: rule, names_port: rule, PORT: rule})
     await each_node.rules.change({WEB: replace(rule, watched=False)}, [])
     with each_node.outsider() as lan:
         answers = [
-            *each_node.ask(WEB, pod=1), *each_node.ask(names_port, pod=1), *each_node.ask(PORT, where=lan, address="10.50.0.1"),
-        ]  # fmt: skip
+            *each_node.ask(WEB, pod=1),
+            *each_node.ask(names_port, pod=1),
+            *each_node.ask(PORT, where=lan, address="10.50.0.1"),
+        ]
     assert names(answers) == {"pod-0": 3}
     for frontend in (names_port, PORT._replace(address="10.50.0.1")):
         assert await asyncio.wait_for(reported.get(), 10) == each_node.dialect.front(frontend)

@@ -290,7 +290,8 @@ async def test_watch_can_be_cancelled(store):
 
 async def test_concurrent_writers_are_told_in_order(store):
     """Every change is seen once, in order of revision, and answers agree with the events."""
-    seen, start = [], await store.revision()
+    seen = []
+    start = await store.revision()
 
     async def watch():
         async for batch in store.watch("/a/", after=start):
@@ -531,14 +532,16 @@ class SqliteMachine(StoreMachine):
     @rule()
     def restart(self):
         self.runner.run(self.store.close())
-        before, wrote = self.revision, bool(self.log)
+        before = self.revision
+        wrote = bool(self.log)
         self.store = self.runner.run(self.opened())
         self.revision = self.start = self.runner.run(self.store.revision())
         assert self.revision > before if wrote else self.revision == before
         records = self.runner.run(self.store.list("")).records
         assert list(records) == [self.stored[key] for key in sorted(self.stored)]
         self.model = dict(self.stored)
-        self.states, self.log = {self.revision: dict(self.model)}, []
+        self.states = {self.revision: dict(self.model)}
+        self.log = []
         with pytest.raises(Compacted):
             self.runner.run(self.collect("", self.revision - 1, 1))
 

@@ -27,7 +27,8 @@ from edgekube.transport.options import TransportOptions
 from ports import free_port
 
 WAIT = 20
-ONE, TWO = "1" * 32, "2" * 32
+ONE = "1" * 32
+TWO = "2" * 32
 
 
 class MemoryLab:
@@ -56,7 +57,8 @@ class MqttLab:
 
     def issue(self, name, hosts=(), authority=None):
         subject = pki.Subject(name=name, hosts=hosts)
-        key, number = pki.new_key(), int(name, 16) if name in {ONE, TWO} else None
+        key = pki.new_key()
+        number = int(name, 16) if name in {ONE, TWO} else None
         certificate = pki.sign_request(
             authority or self.authority,
             pki.request(key, subject),
@@ -69,20 +71,27 @@ class MqttLab:
 
     def options(self):
         return BrokerOptions(
-            directory=self.folder / "mosquitto", cluster="c", port=self.port, bind="127.0.0.1",
-            authority=self.folder / "ca.crt", certificate=self.folder / "broker.crt",
+            directory=self.folder / "mosquitto",
+            cluster="c",
+            port=self.port,
+            bind="127.0.0.1",
+            authority=self.folder / "ca.crt",
+            certificate=self.folder / "broker.crt",
             key=self.folder / "broker.key",
-        )  # fmt: skip
+        )
 
     def open(self, name, will=None, brokers=None, client_id="", authority=None):
         """Return a client; "n1" is the board of the Node of that name."""
         name = {"n1": ONE, "n2": TWO}.get(name, name)
         self.issue(name, authority=authority)
         options = TransportOptions(
-            brokers=brokers or (f"mqtts://127.0.0.1:{self.port}",), client_id=client_id or name, will=will,
-            ca_certificate=self.folder / "ca.crt", certificate=self.folder / f"{name}.crt",
+            brokers=brokers or (f"mqtts://127.0.0.1:{self.port}",),
+            client_id=client_id or name,
+            will=will,
+            ca_certificate=self.folder / "ca.crt",
+            certificate=self.folder / f"{name}.crt",
             key=self.folder / f"{name}.key",
-        )  # fmt: skip
+        )
         return mqtt.open_transport(options)
 
     async def start_broker(self, boards=MappingProxyType({ONE: "n1", TWO: "n2"})):
@@ -133,8 +142,10 @@ async def take(queue, count=1):
 
 
 async def test_messages_arrive_in_order_at_every_subscriber_that_wants_them(lab):
-    hub, node = lab.open("hub"), lab.open("n1")
-    own, everyone = inbox(node, "ek/c/n/n1/down"), inbox(node, "ek/c/all/#")
+    hub = lab.open("hub")
+    node = lab.open("n1")
+    own = inbox(node, "ek/c/n/n1/down")
+    everyone = inbox(node, "ek/c/all/#")
     upward = inbox(hub, "ek/c/n/+/up")
     async with running(hub, node):
         sends = [hub.publish(Message("ek/c/n/n1/down", b"%d" % n)) for n in range(300)]
@@ -148,7 +159,9 @@ async def test_messages_arrive_in_order_at_every_subscriber_that_wants_them(lab)
 
 
 async def test_a_busy_subscriber_reads_more_than_one_message_a_turn(tmp_path):
-    lab, this_turn, caught_up = MqttLab(tmp_path), [], asyncio.Event()
+    lab = MqttLab(tmp_path)
+    this_turn = []
+    caught_up = asyncio.Event()
 
     def take_slowly(message):
         if this_turn:
@@ -159,7 +172,8 @@ async def test_a_busy_subscriber_reads_more_than_one_message_a_turn(tmp_path):
         asyncio.get_running_loop().call_soon(this_turn.clear)
 
     await lab.start_broker()
-    hub, node = lab.open("hub"), lab.open("n1")
+    hub = lab.open("hub")
+    node = lab.open("n1")
     hub.subscribe("ek/c/n/+/up", take_slowly)
     try:
         async with running(hub, node):
@@ -170,7 +184,8 @@ async def test_a_busy_subscriber_reads_more_than_one_message_a_turn(tmp_path):
 
 
 async def test_a_subscription_made_while_connected_works(lab):
-    hub, node = lab.open("hub"), lab.open("n1")
+    hub = lab.open("hub")
+    node = lab.open("n1")
     async with running(hub, node):
         late = inbox(node, "ek/c/n/n1/late")
         for _ in range(200):
@@ -188,7 +203,8 @@ async def test_publishing_without_a_connection_says_so(lab):
 
 
 async def test_the_will_is_sent_when_a_client_ends(lab):
-    hub, node = lab.open("hub"), lab.open("n1", will=Message("ek/c/n/n1/gone", b"run-1"))
+    hub = lab.open("hub")
+    node = lab.open("n1", will=Message("ek/c/n/n1/gone", b"run-1"))
     wills = inbox(hub, "ek/c/n/+/gone")
     async with running(hub):
         async with running(node):
@@ -197,7 +213,8 @@ async def test_the_will_is_sent_when_a_client_ends(lab):
 
 
 async def test_a_second_connection_of_a_name_ends_the_first(lab):
-    hub, old = lab.open("hub"), lab.open("n1", will=Message("ek/c/n/n1/gone", b"old"))
+    hub = lab.open("hub")
+    old = lab.open("n1", will=Message("ek/c/n/n1/gone", b"old"))
     wills = inbox(hub, "ek/c/n/+/gone")
     async with running(hub, old) as tasks:
         new = lab.open("n1", will=Message("ek/c/n/n1/gone", b"new"))
@@ -210,9 +227,11 @@ async def test_a_second_connection_of_a_name_ends_the_first(lab):
 
 
 async def test_clients_come_back_after_the_broker_did(lab):
-    hub, node = lab.open("hub"), lab.open("n1")
+    hub = lab.open("hub")
+    node = lab.open("n1")
     own = inbox(node, "ek/c/n/n1/down")
-    states, hub_states = asyncio.Queue(), asyncio.Queue()
+    states = asyncio.Queue()
+    hub_states = asyncio.Queue()
     async with running(hub, node):
         node.on_connection_change(states.put_nowait)
         hub.on_connection_change(hub_states.put_nowait)
@@ -226,8 +245,10 @@ async def test_clients_come_back_after_the_broker_did(lab):
 
 
 async def test_a_handler_that_fails_loses_its_message_and_no_other(lab, caplog):
-    hub, node = lab.open("hub"), lab.open("n1")
-    seen, states = inbox(hub, "ek/c/n/+/up"), asyncio.Queue()
+    hub = lab.open("hub")
+    node = lab.open("n1")
+    seen = inbox(hub, "ek/c/n/+/up")
+    states = asyncio.Queue()
 
     def fail(message):
         if message.payload == b"bad":
@@ -245,7 +266,8 @@ async def test_a_handler_that_fails_loses_its_message_and_no_other(lab, caplog):
 
 
 async def test_large_messages_pass(lab):
-    hub, node = lab.open("hub"), lab.open("n1")
+    hub = lab.open("hub")
+    node = lab.open("n1")
     own = inbox(node, "ek/c/n/n1/down")
     async with running(hub, node):
         payload = bytes(range(256)) * 8000
@@ -270,8 +292,11 @@ async def test_a_message_that_is_too_large_costs_no_connection(real):
 
 
 async def test_a_node_cannot_hear_or_say_what_is_another_nodes(real):
-    hub, one, two = real.open("hub"), real.open("n1"), real.open("n2")
-    spied, everything = inbox(two, "ek/c/n/n1/#"), inbox(two, "#")
+    hub = real.open("hub")
+    one = real.open("n1")
+    two = real.open("n2")
+    spied = inbox(two, "ek/c/n/n1/#")
+    everything = inbox(two, "#")
     forged = inbox(hub, "ek/c/#")
     own = inbox(one, "ek/c/n/n1/down")
     async with running(hub, one, two):
@@ -301,7 +326,8 @@ async def test_the_board_of_a_deleted_node_is_refused_also_by_a_new_broker(real)
 
 
 def test_a_board_whose_removal_could_not_be_written_is_removed_at_the_next_try(tmp_path):
-    lab, revoked = MqttLab(tmp_path), tmp_path / "mosquitto" / "revoked.crl"
+    lab = MqttLab(tmp_path)
+    revoked = tmp_path / "mosquitto" / "revoked.crl"
     broker = Broker(lab.options())
     broker.set_boards({ONE: "n1"}, lab.authority)
     revoked.unlink()
@@ -321,7 +347,8 @@ async def test_brokers_are_tried_in_turn(real):
 
 
 async def test_a_node_cannot_take_another_ones_session_by_its_client_id(real):
-    hub, thief = real.open("hub"), real.open("n1", client_id="hub")
+    hub = real.open("hub")
+    thief = real.open("n1", client_id="hub")
     lost = []
     heard = inbox(hub, "ek/c/n/+/up")
     async with running(hub):
@@ -351,11 +378,9 @@ async def test_only_the_brokers_own_authority_names_its_clients(real, name):
 @pytest.mark.parametrize("size", ["retained", "properties"])
 async def test_who_fills_the_brokers_memory_is_disconnected(real, size):
     real.issue(ONE)
-    client, ended, accepted = (
-        paho.Client(paho.CallbackAPIVersion.VERSION2, protocol=paho.MQTTv5),
-        threading.Event(),
-        threading.Event(),
-    )
+    client = paho.Client(paho.CallbackAPIVersion.VERSION2, protocol=paho.MQTTv5)
+    ended = threading.Event()
+    accepted = threading.Event()
     client.on_connect = lambda *_: accepted.set()
     client.on_disconnect = lambda *_: ended.set()
     client.tls_set(*(str(real.folder / name) for name in ("ca.crt", f"{ONE}.crt", f"{ONE}.key")))
@@ -419,7 +444,8 @@ async def test_a_broker_that_dies_while_we_publish_leaves_no_errors_behind(real)
 
 
 async def test_connects_anew_when_told_to(lab):
-    mine, other = lab.open("mine"), lab.open("other")
+    mine = lab.open("mine")
+    other = lab.open("other")
     states = []
     mine.on_connection_change(states.append)
     got = inbox(mine, "ek/c/all/down")
@@ -478,7 +504,8 @@ async def test_a_frozen_broker_is_left_for_one_that_answers(tmp_path, monkeypatc
     monkeypatch.setattr("edgekube.transport.broker_watch.PATIENCE_SECONDS", 0.05)
     first = MqttLab(tmp_path)
     second = copy.copy(first)
-    second.folder, second.port = shutil.copytree(tmp_path, tmp_path / "second"), free_port()
+    second.folder = shutil.copytree(tmp_path, tmp_path / "second")
+    second.port = free_port()
     async with AsyncExitStack() as stack:
         for lab in (first, second):
             await lab.start_broker()

@@ -108,7 +108,8 @@ class Together:
     """A transport that lets nobody through before `parties` are there."""
 
     def __init__(self, transport, parties):
-        self.transport, self.barrier = transport, asyncio.Barrier(parties)
+        self.transport = transport
+        self.barrier = asyncio.Barrier(parties)
 
     async def do(self, call):
         await self.barrier.wait()

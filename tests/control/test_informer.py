@@ -23,8 +23,12 @@ class Faulty:
     """A transport with a bad line: `faults` are raised by watches, `deaf` ones deliver nothing."""
 
     def __init__(self, transport):
-        self.transport, self.faults, self.ends, self.deaf = transport, [], 0, False
-        self.lists, self.watches = 0, []
+        self.transport = transport
+        self.faults = []
+        self.ends = 0
+        self.deaf = False
+        self.lists = 0
+        self.watches = []
 
     async def do(self, call):
         self.lists += call.verb == "list"

@@ -19,20 +19,23 @@ def replica(number):
     }
     tree = {
         "metadata": {"name": f"web-{number}", "generateName": "web-", "labels": {"half": str(number % 2)}},
-        "spec": {"containers": [container]}, "status": {"phase": "Running"},
-    }  # fmt: skip
+        "spec": {"containers": [container]},
+        "status": {"phase": "Running"},
+    }
     return msgspec.convert(tree, core_v1.Pod)
 
 
 def test_replicas_share_what_is_equal_and_stay_what_they_are():
-    pods, numbers = Informer(None, core.PODS), range(PAGE_SIZE + 10)
+    pods = Informer(None, core.PODS)
+    numbers = range(PAGE_SIZE + 10)
     pods.replace(map(replica, numbers))
     assert list(pods) == list(map(replica, numbers))
     assert len({id(pod.spec.containers[0].env) for pod in list(pods)[PAGE_SIZE:]}) == 1
 
 
 async def test_changes_of_a_large_owner_wait_for_each_other_and_those_of_a_small_one_do_not():
-    pods, controller = ObjectCache(), Controller("owners", None)
+    pods = ObjectCache()
+    controller = Controller("owners", None)
     controller.watch(pods, lambda _pod: (101, 100), size=lambda key: key)
     pods.replace(map(replica, range(3)))
     assert len(controller.queue) == 1

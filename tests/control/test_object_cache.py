@@ -6,7 +6,8 @@ from edgekube.control.object_cache import ObjectCache
 
 
 def test_an_object_that_a_handler_cannot_read_stops_nobody(caplog):
-    cache, seen = ObjectCache(), []
+    cache = ObjectCache()
+    seen = []
 
     def picky(_old, new):
         if new is not None and new.metadata.name == "bad":

@@ -63,7 +63,10 @@ steps = st.lists(st.tuples(st.sampled_from(["add", "get", "done"]), st.sampled_f
 @settings(max_examples=500, deadline=None)
 @given(steps)
 def test_no_order_of_calls_breaks_the_promises(script):
-    queue, working, owed, runs = WorkQueue[str](), set(), set(), Counter()
+    queue = WorkQueue[str]()
+    working = set()
+    owed = set()
+    runs = Counter()
     for step, key in script:
         if step == "add":
             queue.add(key)

@@ -19,7 +19,8 @@ class Script:
     """A reconciler that replays answers and notes when it was asked."""
 
     def __init__(self, *answers):
-        self.answers, self.calls = list(answers), []
+        self.answers = list(answers)
+        self.calls = []
 
     async def reconcile(self, key):
         self.calls.append(asyncio.get_running_loop().time())
@@ -73,7 +74,8 @@ async def test_one_bad_object_does_not_stop_the_others():
 
 
 async def test_it_waits_for_its_caches():
-    script, reader = Script(), ObjectCache()
+    script = Script()
+    reader = ObjectCache()
     controller = Controller("test", script)
     controller.watch(reader, lambda _: [POD])
     controller.queue.add(POD)
@@ -88,7 +90,9 @@ async def test_it_waits_for_its_caches():
 
 async def test_a_key_is_never_worked_on_twice_at_once():
     class Slow:
-        active, most, total = 0, 0, 0
+        active = 0
+        most = 0
+        total = 0
 
         async def reconcile(self, _key):
             self.active += 1

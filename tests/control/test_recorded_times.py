@@ -11,7 +11,8 @@ NOW = 1_800_000_000.0
 
 class Clocks:
     def __init__(self):
-        self.ticks, self.ahead = 100.0, 0.0
+        self.ticks = 100.0
+        self.ahead = 0.0
         self.times = RecordedTimes(self.wall, lambda: self.ticks)
 
     def wall(self):
@@ -48,7 +49,8 @@ def test_what_others_wrote_stays_as_it_is():
 def test_drift_is_no_step_and_steps_without_number_cost_nothing():
     clocks = Clocks()
     for _ in range(1000):
-        clocks.ticks, clocks.ahead = clocks.ticks + 10, clocks.ahead + 0.1
+        clocks.ticks = clocks.ticks + 10
+        clocks.ahead = clocks.ahead + 0.1
         clocks.age("")
         clocks.times.place(NOW)
     assert len(clocks.times._eras) == 1

@@ -32,10 +32,14 @@ class Make:
         if owner is not None:
             owners = (
                 meta_v1.OwnerReference(
-                    api_version=owner.api_version, kind=owner.kind, name=owner.metadata.name,
-                    uid=owner.metadata.uid, controller=True, block_owner_deletion=True,
+                    api_version=owner.api_version,
+                    kind=owner.kind,
+                    name=owner.metadata.name,
+                    uid=owner.metadata.uid,
+                    controller=True,
+                    block_owner_deletion=True,
                 ),
-            )  # fmt: skip
+            )
         fields = {"generation": 1, "resource_version": "1", "namespace": "default", **fields}
         return meta_v1.ObjectMeta(
             name=name,
@@ -57,12 +61,15 @@ class Make:
         return apps_v1.Deployment(
             metadata=meta or self.meta(name),
             spec=apps_v1.DeploymentSpec(
-                replicas=replicas, selector=meta_v1.LabelSelector(match_labels={"app": "web"}),
-                template=self.template(image), strategy=strategy, progress_deadline_seconds=spec.pop("deadline", 600),
+                replicas=replicas,
+                selector=meta_v1.LabelSelector(match_labels={"app": "web"}),
+                template=self.template(image),
+                strategy=strategy,
+                progress_deadline_seconds=spec.pop("deadline", 600),
                 **spec,
             ),
             status=status or apps_v1.DeploymentStatus(),
-        )  # fmt: skip
+        )
 
     def replica_set(
         self, name="web-1", *, replicas=3, image="web:1", owner=None, status=None, created=0.0, **meta
@@ -70,11 +77,12 @@ class Make:
         return apps_v1.ReplicaSet(
             metadata=self.meta(name, owner=owner, created=created, labels={"app": "web"}, **meta),
             spec=apps_v1.ReplicaSetSpec(
-                replicas=replicas, selector=meta_v1.LabelSelector(match_labels={"app": "web"}),
+                replicas=replicas,
+                selector=meta_v1.LabelSelector(match_labels={"app": "web"}),
                 template=self.template(image),
             ),
             status=status or apps_v1.ReplicaSetStatus(replicas=0),
-        )  # fmt: skip
+        )
 
     def pod(
         self,
@@ -94,8 +102,10 @@ class Make:
                 core_v1.PodCondition(type="Ready", status="True", last_transition_time=format_time(ready)),
             )
         statuses = (
-            core_v1.ContainerStatus(name="web", image="web:1", image_id="", ready=ready is not None, restart_count=restarts),
-        )  # fmt: skip
+            core_v1.ContainerStatus(
+                name="web", image="web:1", image_id="", ready=ready is not None, restart_count=restarts
+            ),
+        )
         meta = {"labels": {"app": "web"}, **meta}
         return core_v1.Pod(
             metadata=self.meta(name, owner=owner, created=created, **meta),
@@ -129,7 +139,10 @@ class World:
     """A cluster without machines: API server, controllers and scheduler; `kubelet` plays the nodes."""
 
     def __init__(self, client, transport, informers, options):
-        self.client, self.transport, self.informers, self.options = client, transport, informers, options
+        self.client = client
+        self.transport = transport
+        self.informers = informers
+        self.options = options
         self.broken = set()
         self.dual = False
         """Whether pods get an IPv6 address too."""
@@ -153,11 +166,13 @@ class World:
             apps_v1.Deployment(
                 metadata=meta_v1.ObjectMeta(name=name, namespace="default"),
                 spec=apps_v1.DeploymentSpec(
-                    replicas=replicas, selector=meta_v1.LabelSelector(match_labels=labels),
-                    template=Make().template(image, labels), **spec,
+                    replicas=replicas,
+                    selector=meta_v1.LabelSelector(match_labels=labels),
+                    template=Make().template(image, labels),
+                    **spec,
                 ),
             ),
-        )  # fmt: skip
+        )
 
     async def mirror_pod(self, node, labels):
         """Show a static pod, and wait until controllers know it."""
@@ -216,7 +231,8 @@ class World:
     async def rolled_out(self, name="web"):
         async def check():
             deployment = await self.client.get(apps.DEPLOYMENTS, Key("default", name))
-            status, goal = deployment.status, deployment.spec.replicas
+            status = deployment.status
+            goal = deployment.spec.replicas
             done = status.observed_generation == deployment.metadata.generation and (
                 (status.replicas or 0)
                 == (status.updated_replicas or 0)

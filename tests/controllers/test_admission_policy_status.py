@@ -12,9 +12,11 @@ KEY = Key("", "p")
 
 def rule(groups=("apps",), versions=("v1",), resources=("deployments",)):
     return {
-        "apiGroups": list(groups), "apiVersions": list(versions), "resources": list(resources),
+        "apiGroups": list(groups),
+        "apiVersions": list(versions),
+        "resources": list(resources),
         "operations": ["CREATE"],
-    }  # fmt: skip
+    }
 
 
 def policy(*expressions, rules=(), **spec):
@@ -41,25 +43,35 @@ async def status_of(world, generation=1):
 
 async def test_expressions_that_are_wrong_about_their_kinds_are_told_of(world):
     tree = policy(
-        "object.spec.replicas > 1", "object.replicas > 1", "variables.n == 'a'",
+        "object.spec.replicas > 1",
+        "object.replicas > 1",
+        "variables.n == 'a'",
         variables=[{"name": "n", "expression": "object.spec.replicas"}],
-    )  # fmt: skip
+    )
     tree["spec"]["validations"][0]["messageExpression"] = "'no ' + object.spec.replicas"
     await world.client.create(VALIDATING_POLICIES, tree)
     kind = "apps/v1, Kind=Deployment"
     assert await status_of(world) == {
         "observedGeneration": 1,
-        "typeChecking": {"expressionWarnings": [
-            {"fieldRef": "spec.validations[0].messageExpression", "warning":
-             f"{kind}: ERROR: <input>:1:7: found no matching overload for '_+_' applied to '(string, int)'\n"
-             " | 'no ' + object.spec.replicas\n | ......^\n"},
-            {"fieldRef": "spec.validations[1].expression", "warning":
-             f"{kind}: ERROR: <input>:1:7: undefined field 'replicas'\n | object.replicas > 1\n | ......^\n"},
-            {"fieldRef": "spec.validations[2].expression", "warning":
-             f"{kind}: ERROR: <input>:1:13: found no matching overload for '_==_' applied to '(int, string)'\n"
-             " | variables.n == 'a'\n | ............^\n"},
-        ]},
-    }  # fmt: skip
+        "typeChecking": {
+            "expressionWarnings": [
+                {
+                    "fieldRef": "spec.validations[0].messageExpression",
+                    "warning": f"{kind}: ERROR: <input>:1:7: found no matching overload for '_+_' applied to '(string, int)'\n"
+                    " | 'no ' + object.spec.replicas\n | ......^\n",
+                },
+                {
+                    "fieldRef": "spec.validations[1].expression",
+                    "warning": f"{kind}: ERROR: <input>:1:7: undefined field 'replicas'\n | object.replicas > 1\n | ......^\n",
+                },
+                {
+                    "fieldRef": "spec.validations[2].expression",
+                    "warning": f"{kind}: ERROR: <input>:1:13: found no matching overload for '_==_' applied to '(int, string)'\n"
+                    " | variables.n == 'a'\n | ............^\n",
+                },
+            ]
+        },
+    }
     await world.client.patch(
         VALIDATING_POLICIES, KEY, {"spec": {"validations": [{"expression": "object.spec.replicas > 1"}]}}
     )
@@ -69,9 +81,10 @@ async def test_expressions_that_are_wrong_about_their_kinds_are_told_of(world):
 async def test_parameters_have_a_type_and_every_kind_is_looked_at(world):
     rules = [rule(), rule([""], resources=["pods", "services"])]
     tree = policy(
-        "object.spec.replicas == params.data.x && params.most == 1", rules=rules,
+        "object.spec.replicas == params.data.x && params.most == 1",
+        rules=rules,
         paramKind={"apiVersion": "v1", "kind": "ConfigMap"},
-    )  # fmt: skip
+    )
     await world.client.create(VALIDATING_POLICIES, tree)
     (warning,) = (await status_of(world))["typeChecking"]["expressionWarnings"]
     assert [line for line in warning["warning"].split("\n") if "ERROR" in line] == [
@@ -84,11 +97,17 @@ async def test_parameters_have_a_type_and_every_kind_is_looked_at(world):
     ]
 
 
-@pytest.mark.parametrize(("rules", "kinds"), [
-    ([], []), ([rule(), rule(versions=["*"])], ["Deployment"]), ([rule(resources=["*"])], []),
-    ([rule(resources=["deployments/*", "deployments/scale"])], []), ([rule(["", "apps"], resources=["pods", "deployments"])], ["Pod", "Deployment"]),
-    ([rule(["nowhere"])], []),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("rules", "kinds"),
+    [
+        ([], []),
+        ([rule(), rule(versions=["*"])], ["Deployment"]),
+        ([rule(resources=["*"])], []),
+        ([rule(resources=["deployments/*", "deployments/scale"])], []),
+        ([rule(["", "apps"], resources=["pods", "deployments"])], ["Pod", "Deployment"]),
+        ([rule(["nowhere"])], []),
+    ],
+)
 def test_kinds_that_are_named(rules, kinds):
     found = matched_resources({"matchConstraints": {"resourceRules": rules}}, Scheme())
     assert [row.kind for row in found] == kinds

@@ -10,7 +10,8 @@ from edgekube.controllers.context import ControllerContext, ControllerOptions
 
 async def test_each_waits_for_the_caches_it_reads(api_client):
     """After a server's start an object that is not listed yet would be taken for one that does not exist."""
-    options, unawaited = ControllerOptions(cloud=open_cloud("fake://")), []
+    options = ControllerOptions(cloud=open_cloud("fake://"))
+    unawaited = []
     for build in CONTROLLERS:
         informers = Informers(api_client)
         made = build(

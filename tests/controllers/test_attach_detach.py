@@ -26,7 +26,8 @@ async def test_an_iscsi_disk_goes_to_the_next_node_when_the_first_pod_is_gone(wo
     async def is_told():
         return any("Multi-Attach" in event.message for event in await world.list(core.EVENTS))
 
-    size, once = {"storage": "1Gi"}, {"accessModes": ["ReadWriteOnce"], "storageClassName": "nas"}
+    size = {"storage": "1Gi"}
+    once = {"accessModes": ["ReadWriteOnce"], "storageClassName": "nas"}
     disk = {"targetPortal": "nas", "iqn": "iqn.2000-01.com.example:disk", "lun": 1}
     await create(core.PERSISTENT_VOLUMES, "disk", capacity=size, iscsi=disk, **once)
     await create(core.PERSISTENT_VOLUME_CLAIMS, "disk", resources={"requests": size}, **once)

@@ -94,7 +94,8 @@ class Desk:
     """The loop beside an API server, with a clock to turn."""
 
     def __init__(self, client):
-        self.client, self.ahead = client, 0.0
+        self.client = client
+        self.ahead = 0.0
 
     def clock(self):
         return datetime.now(UTC).timestamp() + self.ahead

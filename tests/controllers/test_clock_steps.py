@@ -32,7 +32,9 @@ class Server:
     """Controllers that look when told, under a clock that can be set."""
 
     def __init__(self, client):
-        self.client, self.ahead, self.spent = client, 0.0, 0.0
+        self.client = client
+        self.ahead = 0.0
+        self.spent = 0.0
         self.informers = Informers(client)
         options = ControllerOptions(clock=self.clock, tick=lambda: 1000.0 + self.spent)
         self.context = ControllerContext(

@@ -55,9 +55,12 @@ def test_which_services_are_ours(made, true):
 
 def test_nodes_that_may_be_sent_to():
     nodes = [
-        node("well"), node("lost", ready=False), node("going", deletion_timestamp="2030-01-01T00:00:00Z"), node("busy"),
+        node("well"),
+        node("lost", ready=False),
+        node("going", deletion_timestamp="2030-01-01T00:00:00Z"),
+        node("busy"),
         node("excluded", labels={"node.kubernetes.io/exclude-from-external-load-balancers": ""}),
-    ]  # fmt: skip
+    ]
     ends = (
         discovery_v1.Endpoint(addresses=("10.0.0.1",), node_name="busy"),
         discovery_v1.Endpoint(

@@ -30,10 +30,12 @@ def cron_job(make, *, last=None, created=NOW - 86400, active=(), schedule=HOURLY
             **spec,
         ),
         status=batch_v1.CronJobStatus(
-            active=tuple(core_v1.ObjectReference(name=job.metadata.name, uid=job.metadata.uid) for job in active),
+            active=tuple(
+                core_v1.ObjectReference(name=job.metadata.name, uid=job.metadata.uid) for job in active
+            ),
             last_schedule_time="" if last is None else format_time(last),
         ),
-    )  # fmt: skip
+    )
 
 
 def job(make, owner, due, *, how="", ended=None):
@@ -49,27 +51,42 @@ def job(make, owner, due, *, how="", ended=None):
     )
 
 
-@pytest.mark.parametrize(("fields", "running", "starts", "stops", "reasons"), [
-    ({"last": TEN - 3600}, False, TEN, False, set()),
-    ({"last": TEN}, False, None, False, set()),
-    ({"last": None, "created": NOW - 60}, False, None, False, set()),
-    ({"last": TEN - 3600, "suspend": True}, False, None, False, set()),
-    # A night without power: one run, the latest, and not one for each hour.
-    ({"last": TEN - NIGHT}, False, TEN, False, set()),
-    ({"last": TEN - NIGHT, "starting_deadline_seconds": 600}, False, None, False, set()),
-    ({"last": TEN - NIGHT, "starting_deadline_seconds": 3600}, False, TEN, False, set()),
-    ({"last": TEN - 3600, "concurrency_policy": "Allow"}, True, TEN, False, set()),
-    ({"last": TEN - 3600, "concurrency_policy": "Forbid"}, True, None, False, {"JobAlreadyActive"}),
-    ({"last": TEN - 3600, "concurrency_policy": "Replace"}, True, TEN, True, set()),
-    ({"last": TEN - 3600, "schedule": "bad"}, False, None, False, {"UnparseableSchedule"}),
-    ({"last": TEN - 3600, "time_zone": "Mars/Olympus"}, False, None, False, {"UnknownTimeZone"}),
-    ({"last": NOW - NIGHT, "schedule": "* * * * *"}, False, NOW // 60 * 60, False, {"TooManyMissedTimes"}),
-    # Berlin is an hour ahead: its eleven o'clock is ten here.
-    ({"last": TEN - NIGHT, "schedule": "0 11 * * *", "time_zone": "Europe/Berlin"}, False, TEN, False, set()),
-    # Written under a clock that was years ahead.
-    ({"last": NOW + 1e8, "schedule": "0 10 * * *"}, False, None, False, set()),
-    ({"last": NOW + 1e8, "schedule": "30 10 * * *"}, False, NOW - 20, False, set()),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("fields", "running", "starts", "stops", "reasons"),
+    [
+        ({"last": TEN - 3600}, False, TEN, False, set()),
+        ({"last": TEN}, False, None, False, set()),
+        ({"last": None, "created": NOW - 60}, False, None, False, set()),
+        ({"last": TEN - 3600, "suspend": True}, False, None, False, set()),
+        # A night without power: one run, the latest, and not one for each hour.
+        ({"last": TEN - NIGHT}, False, TEN, False, set()),
+        ({"last": TEN - NIGHT, "starting_deadline_seconds": 600}, False, None, False, set()),
+        ({"last": TEN - NIGHT, "starting_deadline_seconds": 3600}, False, TEN, False, set()),
+        ({"last": TEN - 3600, "concurrency_policy": "Allow"}, True, TEN, False, set()),
+        ({"last": TEN - 3600, "concurrency_policy": "Forbid"}, True, None, False, {"JobAlreadyActive"}),
+        ({"last": TEN - 3600, "concurrency_policy": "Replace"}, True, TEN, True, set()),
+        ({"last": TEN - 3600, "schedule": "bad"}, False, None, False, {"UnparseableSchedule"}),
+        ({"last": TEN - 3600, "time_zone": "Mars/Olympus"}, False, None, False, {"UnknownTimeZone"}),
+        (
+            {"last": NOW - NIGHT, "schedule": "* * * * *"},
+            False,
+            NOW // 60 * 60,
+            False,
+            {"TooManyMissedTimes"},
+        ),
+        # Berlin is an hour ahead: its eleven o'clock is ten here.
+        (
+            {"last": TEN - NIGHT, "schedule": "0 11 * * *", "time_zone": "Europe/Berlin"},
+            False,
+            TEN,
+            False,
+            set(),
+        ),
+        # Written under a clock that was years ahead.
+        ({"last": NOW + 1e8, "schedule": "0 10 * * *"}, False, None, False, set()),
+        ({"last": NOW + 1e8, "schedule": "30 10 * * *"}, False, NOW - 20, False, set()),
+    ],
+)
 def test_what_it_starts(make, fields, running, starts, stops, reasons):
     owner = cron_job(make, **fields)
     jobs = [job(make, owner, TEN - 3600)] if running else []
@@ -110,10 +127,12 @@ def test_history_and_what_it_tells_of_ended_jobs(make):
     owner = msgspec.structs.replace(
         owner,
         status=batch_v1.CronJobStatus(
-            active=tuple(core_v1.ObjectReference(name=j.metadata.name, uid=j.metadata.uid) for j in (good[0], gone)),
+            active=tuple(
+                core_v1.ObjectReference(name=j.metadata.name, uid=j.metadata.uid) for j in (good[0], gone)
+            ),
             last_schedule_time=format_time(TEN),
         ),
-    )  # fmt: skip
+    )
     decided = plan(owner, [*good, *bad], NOW)
     assert decided.delete_finished == (good[4], good[3], bad[2], bad[1])
     assert decided.status.active == ()
@@ -128,10 +147,15 @@ def test_history_and_what_it_tells_of_ended_jobs(make):
 )
 def test_every_run_starts_once_however_it_is_interrupted(make_any, steps, policy):
     owner = cron_job(
-        make_any, schedule="*/20 * * * *", concurrency_policy=policy, created=NOW,
+        make_any,
+        schedule="*/20 * * * *",
+        concurrency_policy=policy,
+        created=NOW,
         successful_jobs_history_limit=100,
-    )  # fmt: skip
-    jobs, now, ever = {}, NOW, []
+    )
+    jobs = {}
+    now = NOW
+    ever = []
     for step, dies, ends in steps:
         now += step
         decided = plan(owner, list(jobs.values()), now)
@@ -149,7 +173,10 @@ def test_every_run_starts_once_however_it_is_interrupted(make_any, steps, policy
         unfinished = [found for found in jobs.values() if not found.status.conditions]
         assert policy == "Allow" or len(unfinished) <= 1
         for found in unfinished if ends else ():
-            done = batch_v1.JobStatus(conditions=(batch_v1.JobCondition(type="Complete", status="True"),), start_time=found.status.start_time)  # fmt: skip
+            done = batch_v1.JobStatus(
+                conditions=(batch_v1.JobCondition(type="Complete", status="True"),),
+                start_time=found.status.start_time,
+            )
             jobs[found.metadata.name] = msgspec.structs.replace(found, status=done)
     if policy == "Allow" and sum(step for step, _, _ in steps) > 1200:
         assert ever
@@ -171,7 +198,7 @@ async def test_the_loop_starts_what_was_missed_and_writes_it_down(world):
                 ),
             ),
         ),
-    )  # fmt: skip
+    )
 
     async def made():
         return await world.list(batch.JOBS, namespace="default") or None

@@ -23,18 +23,20 @@ def daemon(make, *, surge=None, unavailable=None, kind="RollingUpdate", **spec):
     return apps_v1.DaemonSet(
         metadata=make.meta("logs"),
         spec=apps_v1.DaemonSetSpec(
-            selector=meta_v1.LabelSelector(match_labels={"app": "web"}), template=make.template(),
+            selector=meta_v1.LabelSelector(match_labels={"app": "web"}),
+            template=make.template(),
             update_strategy=apps_v1.DaemonSetUpdateStrategy(
                 type=kind, rolling_update=rolling if kind == "RollingUpdate" else None
             ),
             **spec,
         ),
-    )  # fmt: skip
+    )
 
 
 def facts_of(make, owner, text):
     """`a:r b: c:r'` are nodes with their pods: r(eady), u(nready), f(ailed), t(erminating); `'` of the old template."""
-    nodes, pods = [], []
+    nodes = []
+    pods = []
     for word in text.split():
         name, letters = word.split(":")
         taints = {"T": (TAINT,), "E": (EVICT,)}.get(letters[:1], ())
@@ -52,33 +54,43 @@ def facts_of(make, owner, text):
             meta = {"labels": {"app": "web", REVISION_LABEL: "old" if mark.endswith("'") else "new"}}
             if mark[0] == "t":
                 meta["deletion_timestamp"] = format_time(NOW)
-            pods.append(make.pod(
-                f"logs-{name}{number}", owner=owner, node=name, ready=0.0 if mark[0] in "rt" else None,
-                phase="Failed" if mark[0] == "f" else "Running", created=number, **meta,
-            ))  # fmt: skip
+            pods.append(
+                make.pod(
+                    f"logs-{name}{number}",
+                    owner=owner,
+                    node=name,
+                    ready=0.0 if mark[0] in "rt" else None,
+                    phase="Failed" if mark[0] == "f" else "Running",
+                    created=number,
+                    **meta,
+                )
+            )
     return ObservedDaemonSet(owner=owner, nodes=nodes, pods=pods, revision_hash="new", now=NOW)
 
 
-@pytest.mark.parametrize(("spec", "text", "wanted"), [
-    ({}, "a: b:", "+a +b"),
-    ({}, "a:r b:r", ""),
-    ({}, "a:rr", "-a1"),
-    ({}, "a:T", ""),
-    ({}, "a:Tr", ""),
-    ({}, "a:Er", "-a0"),
-    ({}, "a:t", ""),
-    ({}, "a:f", "!a0"),
-    ({}, "a:r' b:r' c:r'", "-a0"),
-    ({}, "a:r' b:u c:r'", ""),
-    ({}, "a:u' b:u' c:r'", "-a0 -b0"),
-    ({"unavailable": 2}, "a:r' b:r' c:r'", "-a0 -b0"),
-    ({"unavailable": "50%"}, "a:r' b:r' c:r' d:r", "-a0 -b0"),
-    ({"kind": "OnDelete"}, "a:r' b:r'", ""),
-    ({"surge": 1, "unavailable": 0}, "a:r' b:r'", "+a"),
-    ({"surge": 1, "unavailable": 0}, "a:r'u b:r'", ""),
-    ({"surge": 1, "unavailable": 0}, "a:r'r b:r'", "-a0"),
-    ({"surge": 1, "unavailable": 0}, "a:r b:r'", "+b"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("spec", "text", "wanted"),
+    [
+        ({}, "a: b:", "+a +b"),
+        ({}, "a:r b:r", ""),
+        ({}, "a:rr", "-a1"),
+        ({}, "a:T", ""),
+        ({}, "a:Tr", ""),
+        ({}, "a:Er", "-a0"),
+        ({}, "a:t", ""),
+        ({}, "a:f", "!a0"),
+        ({}, "a:r' b:r' c:r'", "-a0"),
+        ({}, "a:r' b:u c:r'", ""),
+        ({}, "a:u' b:u' c:r'", "-a0 -b0"),
+        ({"unavailable": 2}, "a:r' b:r' c:r'", "-a0 -b0"),
+        ({"unavailable": "50%"}, "a:r' b:r' c:r' d:r", "-a0 -b0"),
+        ({"kind": "OnDelete"}, "a:r' b:r'", ""),
+        ({"surge": 1, "unavailable": 0}, "a:r' b:r'", "+a"),
+        ({"surge": 1, "unavailable": 0}, "a:r'u b:r'", ""),
+        ({"surge": 1, "unavailable": 0}, "a:r'r b:r'", "-a0"),
+        ({"surge": 1, "unavailable": 0}, "a:r b:r'", "+b"),
+    ],
+)
 def test_the_next_step(make, spec, text, wanted):
     decided = plan(facts_of(make, daemon(make, **spec), text))
     made = [f"+{node}" for node in decided.create]
@@ -133,8 +145,10 @@ async def test_every_node_gets_one_and_templates_roll(world):
             found = await world.client.get(apps.DAEMON_SETS, Key("default", "logs"))
             status = found.status
             return status is not None and (
-                status.observed_generation, status.number_available, status.updated_number_scheduled
-            ) == (generation, nodes, nodes)  # fmt: skip
+                status.observed_generation,
+                status.number_available,
+                status.updated_number_scheduled,
+            ) == (generation, nodes, nodes)
 
         return world.eventually(check)
 

@@ -36,10 +36,13 @@ def workload(dice, number):
         return apps.STATEFUL_SETS, apps_v1.StatefulSet(metadata=meta, spec=spec)
     indexed = dice.random() < 0.5
     spec = batch_v1.JobSpec(
-        template=template("Never"), completions=2, parallelism=2,
+        template=template("Never"),
+        completions=2,
+        parallelism=2,
         completion_mode="Indexed" if indexed else "NonIndexed",
-        backoff_limit_per_index=2 if indexed else None, pod_replacement_policy=dice.choice(("", "Failed")),
-    )  # fmt: skip
+        backoff_limit_per_index=2 if indexed else None,
+        pod_replacement_policy=dice.choice(("", "Failed")),
+    )
     return batch.JOBS, batch_v1.Job(metadata=meta, spec=spec)
 
 

@@ -24,16 +24,21 @@ class Cluster:
     """Applies plans; pods appear and become ready when told."""
 
     def __init__(self, make, deployment):
-        self.make, self.deployment, self.sets, self.now = make, deployment, [], NOW
+        self.make = make
+        self.deployment = deployment
+        self.sets = []
+        self.now = NOW
 
     def reconcile(self):
         running = {rs.metadata.uid: rs.status.replicas for rs in self.sets}
         decided = plan(self.deployment, self.sets, running, self.now)
         if decided.create is not None:
             meta = replace(
-                decided.create.metadata, uid=f"uid-{len(self.sets)}-{self.now}", generation=1,
+                decided.create.metadata,
+                uid=f"uid-{len(self.sets)}-{self.now}",
+                generation=1,
                 creation_timestamp=self.make.meta("x", created=self.now).creation_timestamp,
-            )  # fmt: skip
+            )
             created = replace(decided.create, metadata=meta, status=apps_v1.ReplicaSetStatus(replicas=0))
             self.sets.append(created)
         updated = {old.metadata.name: new for old, new in decided.updates}
@@ -100,9 +105,12 @@ amount = st.one_of(st.integers(0, 5), st.integers(0, 100).map(lambda n: f"{n}%")
 
 @settings(max_examples=150, deadline=None)
 @given(
-    replicas=st.integers(0, 12), surge=amount, unavailable=amount,
-    readiness=st.lists(st.integers(0, 4), max_size=12), images=st.lists(st.sampled_from("abc"), min_size=1, max_size=3),
-)  # fmt: skip
+    replicas=st.integers(0, 12),
+    surge=amount,
+    unavailable=amount,
+    readiness=st.lists(st.integers(0, 4), max_size=12),
+    images=st.lists(st.sampled_from("abc"), min_size=1, max_size=3),
+)
 def test_no_step_of_a_rollout_exceeds_surge_or_drops_below_availability(
     make_any, replicas, surge, unavailable, readiness, images
 ):

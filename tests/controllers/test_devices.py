@@ -44,7 +44,8 @@ async def pod(client, name, *, limit="", claim=None, **spec):
 
 
 async def plug(world, **kinds):
-    inventory, key = json.dumps({name: {"kind": kind} for name, kind in kinds.items()}), Key("", "pi")
+    inventory = json.dumps({name: {"kind": kind} for name, kind in kinds.items()})
+    key = Key("", "pi")
     await world.client.patch(NODES, key, {"metadata": {"annotations": {INVENTORY_ANNOTATION: inventory}}})
     amounts = {"edgekube.io/camera": str(list(kinds.values()).count("camera")), "edgekube.io/gpio": "100"}
     await world.client.patch(NODES, key, {"status": {"allocatable": amounts}}, subresource="status")

@@ -49,8 +49,10 @@ def test_evicted_pods_are_not_healthy_until_they_are_late(make):
     assert found.requeue_after == 110.0
     (condition,) = found.status.conditions
     assert (condition.type, condition.status, condition.reason) == (
-        "DisruptionAllowed", "True", "SufficientPods",
-    )  # fmt: skip
+        "DisruptionAllowed",
+        "True",
+        "SufficientPods",
+    )
 
 
 def test_the_successor_of_an_evicted_pod_is_another_pod(make):

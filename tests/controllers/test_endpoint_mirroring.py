@@ -56,9 +56,11 @@ def test_a_slice_for_each_family_and_set_of_ports():
         endpoints(subset("192.0.2.1", "fd00::1", unready=["192.0.2.2"]), subset("192.0.2.1", port=81)), []
     )
     assert held(found.create) == {
-        ("IPv4", 80, "192.0.2.1", True), ("IPv4", 80, "192.0.2.2", False), ("IPv6", 80, "fd00::1", True),
+        ("IPv4", 80, "192.0.2.1", True),
+        ("IPv4", 80, "192.0.2.2", False),
+        ("IPv6", 80, "fd00::1", True),
         ("IPv4", 81, "192.0.2.1", True),
-    }  # fmt: skip
+    }
     assert len(found.create) == 3
     for piece in found.create:
         assert piece.metadata.labels == {"own": "x", SERVICE_NAME_LABEL: "s", MANAGED_BY_LABEL: MANAGER}
@@ -71,7 +73,8 @@ ADDRESSES = st.sets(st.integers(1, 250), max_size=250)
 @given(st.lists(ADDRESSES, min_size=1, max_size=4))
 def test_slices_hold_what_endpoints_say_however_they_change(states):
     """Applied, a plan leads to exactly the wished endpoints, and to no more to do."""
-    numbers, pieces = count(), {}
+    numbers = count()
+    pieces = {}
     for state in states:
         wish = endpoints(subset(*(f"192.0.2.{number}" for number in sorted(state))))
         decided = plan(wish, list(pieces.values()))

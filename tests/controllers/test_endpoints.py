@@ -110,7 +110,8 @@ def applied(pieces, decided, make):
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.sets(st.integers(0, 400), max_size=320), min_size=1, max_size=4))
 def test_slices_hold_exactly_the_endpoints_and_settle(make_any, histories):
-    web, pieces = service(make_any), []
+    web = service(make_any)
+    pieces = []
     for addresses in histories:
         wanted = many(addresses)
         pieces = applied(pieces, plan(web, wanted, pieces, "IPv4"), make_any)
@@ -123,7 +124,8 @@ def test_slices_hold_exactly_the_endpoints_and_settle(make_any, histories):
 
 
 def test_one_new_pod_changes_one_slice(make):
-    web, wanted = service(make), many(range(250))
+    web = service(make)
+    wanted = many(range(250))
     pieces = applied([], plan(web, wanted, [], "IPv4"), make)
     decided = plan(web, many(range(251)), pieces, "IPv4")
     assert (len(decided.create), len(decided.update), len(decided.delete)) == (0, 1, 0)

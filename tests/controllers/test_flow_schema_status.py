@@ -7,13 +7,20 @@ from edgekube.controllers.flow_schema_status import FlowControlObject, condition
 API = "flowcontrol.apiserver.k8s.io/v1"
 KEY = Key("", "mine")
 LEVEL = {
-    "apiVersion": API, "kind": "PriorityLevelConfiguration", "metadata": {"name": "own"},
-    "spec": {"type": "Limited", "limited": {"nominalConcurrencyShares": 1, "limitResponse": {"type": "Reject"}}},
-}  # fmt: skip
+    "apiVersion": API,
+    "kind": "PriorityLevelConfiguration",
+    "metadata": {"name": "own"},
+    "spec": {
+        "type": "Limited",
+        "limited": {"nominalConcurrencyShares": 1, "limitResponse": {"type": "Reject"}},
+    },
+}
 SCHEMA = {
-    "apiVersion": API, "kind": "FlowSchema", "metadata": {"name": "mine"},
+    "apiVersion": API,
+    "kind": "FlowSchema",
+    "metadata": {"name": "mine"},
     "spec": {"matchingPrecedence": 500, "priorityLevelConfiguration": {"name": "own"}},
-}  # fmt: skip
+}
 
 
 async def test_a_schema_dangles_while_its_level_is_missing(world):

@@ -91,7 +91,8 @@ links = st.lists(
 
 @given(links)
 def test_the_graph_knows_the_dependents_after_any_history(script):
-    graph, model = OwnershipGraph(), {}
+    graph = OwnershipGraph()
+    model = {}
     for step, uid, owners in script:
         if step == "set":
             graph.set(item(uid, *owners))
@@ -113,7 +114,8 @@ def test_only_blocking_dependents_hold_up():
 
 
 def test_nobody_holds_up_a_deletion_from_another_namespace():
-    graph, own = OwnershipGraph(), item("own", "owner")
+    graph = OwnershipGraph()
+    own = item("own", "owner")
     foreign = ObjectNode(core.CONFIG_MAPS, Key("other", "foreign"), item("foreign", "owner").meta)
     for each in (item("owner"), own, foreign):
         graph.set(each)

@@ -49,8 +49,11 @@ def pod(make, owner, name, *, phase="Running", index=None, failures=0, ago=1000.
         name="c", image="i", image_id="", ready=False, restart_count=0, state=state
     )
     fields = {
-        "labels": made.metadata.labels, "annotations": made.metadata.annotations, "finalizers": (TRACKING_FINALIZER,), **meta
-    }  # fmt: skip
+        "labels": made.metadata.labels,
+        "annotations": made.metadata.annotations,
+        "finalizers": (TRACKING_FINALIZER,),
+        **meta,
+    }
     return core_v1.Pod(
         metadata=make.meta(name, owner=owner, created=NOW - 2000, **fields),
         spec=made.spec,
@@ -67,18 +70,21 @@ def test_indexes_as_kubernetes_writes_them():
     assert format_indexes([1, 3, 4, 5, 7, 9, 10]) == "1,3-5,7,9,10"
 
 
-@pytest.mark.parametrize(("spec", "phases", "creates"), [
-    ({}, "", 1),
-    ({"completions": 5, "parallelism": 2}, "", 2),
-    ({"completions": 5, "parallelism": 2}, "R", 1),
-    ({"completions": 5, "parallelism": 9}, "RS", 3),
-    ({"completions": 2, "parallelism": 2}, "SS", 0),
-    ({"completions": None, "parallelism": 3}, "", 3),
-    ({"completions": None, "parallelism": 3}, "SR", 0),
-    ({"completions": 2, "parallelism": 0}, "", 0),
-    ({"completions": 2, "suspend": True}, "", 0),
-    ({"completions": 2, "parallelism": 2}, "F", 2),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("spec", "phases", "creates"),
+    [
+        ({}, "", 1),
+        ({"completions": 5, "parallelism": 2}, "", 2),
+        ({"completions": 5, "parallelism": 2}, "R", 1),
+        ({"completions": 5, "parallelism": 9}, "RS", 3),
+        ({"completions": 2, "parallelism": 2}, "SS", 0),
+        ({"completions": None, "parallelism": 3}, "", 3),
+        ({"completions": None, "parallelism": 3}, "SR", 0),
+        ({"completions": 2, "parallelism": 0}, "", 0),
+        ({"completions": 2, "suspend": True}, "", 0),
+        ({"completions": 2, "parallelism": 2}, "F", 2),
+    ],
+)
 def test_how_many_pods_come(make, spec, phases, creates):
     owner = job(make, **spec)
     names = {"R": "Running", "S": "Succeeded", "F": "Failed"}
@@ -108,13 +114,16 @@ def test_deleted_pod_of_an_index_is_replaced_once_it_has_stopped(make, grace_sec
     assert len(plan(owner, [deleted], NOW).create) == replacements
 
 
-@pytest.mark.parametrize(("spec", "failures", "reason"), [
-    ({"backoff_limit": 0}, 1, "BackoffLimitExceeded"),
-    ({"backoff_limit": 2}, 2, ""),
-    ({"backoff_limit": 2}, 3, "BackoffLimitExceeded"),
-    ({"active_deadline_seconds": 100}, 0, "DeadlineExceeded"),
-    ({"active_deadline_seconds": 101}, 0, ""),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("spec", "failures", "reason"),
+    [
+        ({"backoff_limit": 0}, 1, "BackoffLimitExceeded"),
+        ({"backoff_limit": 2}, 2, ""),
+        ({"backoff_limit": 2}, 3, "BackoffLimitExceeded"),
+        ({"active_deadline_seconds": 100}, 0, "DeadlineExceeded"),
+        ({"active_deadline_seconds": 101}, 0, ""),
+    ],
+)
 def test_how_it_fails(make, spec, failures, reason):
     owner = job(make, **spec)
     pods = [pod(make, owner, f"p{n}", phase="Failed") for n in range(failures)]
@@ -134,12 +143,15 @@ def rules(*found):
     )
 
 
-@pytest.mark.parametrize(("rule", "code", "verdict", "failed"), [
-    ({"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}}, 42, "PodFailurePolicy", 1),
-    ({"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}}, 1, "", 1),
-    ({"action": "Ignore", "onExitCodes": {"operator": "NotIn", "values": [42]}}, 1, "", 0),
-    ({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}, 1, "", 1),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("rule", "code", "verdict", "failed"),
+    [
+        ({"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}}, 42, "PodFailurePolicy", 1),
+        ({"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}}, 1, "", 1),
+        ({"action": "Ignore", "onExitCodes": {"operator": "NotIn", "values": [42]}}, 1, "", 0),
+        ({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}, 1, "", 1),
+    ],
+)
 def test_what_a_failed_pod_means(make, rule, code, verdict, failed):
     owner = job(make, pod_failure_policy=rules(rule), backoff_limit=3)
     decided = plan(owner, [pod(make, owner, "p", phase="Failed", code=code)], NOW)
@@ -171,8 +183,15 @@ def test_indexed_pods_have_an_index_and_each_index_succeeds_once(make):
 
 
 def test_failures_are_limited_index_by_index(make):
-    owner = job(make, completions=3, parallelism=3, completion_mode="Indexed", backoff_limit_per_index=1,
-                backoff_limit=100, max_failed_indexes=5)  # fmt: skip
+    owner = job(
+        make,
+        completions=3,
+        parallelism=3,
+        completion_mode="Indexed",
+        backoff_limit_per_index=1,
+        backoff_limit=100,
+        max_failed_indexes=5,
+    )
     pods = [
         pod(make, owner, "a", phase="Failed", index=0, failures=0),
         pod(make, owner, "b", phase="Failed", index=1, failures=1),
@@ -223,16 +242,28 @@ def test_suspending_stops_the_pods_and_resuming_starts_the_clock_anew(make):
 
 
 @given(
-    completions=st.integers(1, 4), parallelism=st.integers(1, 4), indexed=st.booleans(),
-    outcomes=st.lists(st.booleans(), min_size=30, max_size=30), crashes=st.lists(st.booleans(), min_size=60, max_size=60),
-)  # fmt: skip
+    completions=st.integers(1, 4),
+    parallelism=st.integers(1, 4),
+    indexed=st.booleans(),
+    outcomes=st.lists(st.booleans(), min_size=30, max_size=30),
+    crashes=st.lists(st.booleans(), min_size=60, max_size=60),
+)
 @settings(max_examples=200, deadline=None)
 def test_every_pod_counts_once_whenever_the_controller_dies(
     make_any, completions, parallelism, indexed, outcomes, crashes
 ):
-    owner = job(make_any, completions=completions, parallelism=parallelism, backoff_limit=8,
-                completion_mode="Indexed" if indexed else "NonIndexed", status=batch_v1.JobStatus())  # fmt: skip
-    pods, now, results, dies = {}, NOW, iter(outcomes), iter(crashes)
+    owner = job(
+        make_any,
+        completions=completions,
+        parallelism=parallelism,
+        backoff_limit=8,
+        completion_mode="Indexed" if indexed else "NonIndexed",
+        status=batch_v1.JobStatus(),
+    )
+    pods = {}
+    now = NOW
+    results = iter(outcomes)
+    dies = iter(crashes)
     failed = succeeded = 0
     for _ in range(60):
         decided = plan(owner, list(pods.values()), now)
@@ -260,7 +291,8 @@ def test_every_pod_counts_once_whenever_the_controller_dies(
         for name, found in list(pods.items()):
             if found.status.phase == "Running" and not found.metadata.deletion_timestamp:
                 success = next(results, True)
-                failed, succeeded = failed + (not success), succeeded + success
+                failed = failed + (not success)
+                succeeded = succeeded + success
                 made = pod(make_any, owner, name, phase="Succeeded" if success else "Failed", ago=NOW - now)
                 pods[name] = msgspec.structs.replace(found, status=made.status)
                 break
@@ -339,10 +371,15 @@ async def with_its_namespace(world, key):
     await world.client.delete(core.NAMESPACES, Key("", "batch"))
 
 
-@pytest.mark.parametrize(("delete", "spec"), [
-    (without_labels, {}), (without_job, {}), (never_started, {"pod_replacement_policy": "Failed"}),
-    (with_its_namespace, {"completions": 1, "completion_mode": "Indexed", "backoff_limit_per_index": 2}),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("delete", "spec"),
+    [
+        (without_labels, {}),
+        (without_job, {}),
+        (never_started, {"pod_replacement_policy": "Failed"}),
+        (with_its_namespace, {"completions": 1, "completion_mode": "Indexed", "backoff_limit_per_index": 2}),
+    ],
+)
 async def test_a_deleted_pod_goes_whatever_became_of_its_job(world, delete, spec):
     if delete is not never_started:
         await world.node("n1")
@@ -389,10 +426,16 @@ def test_failures_are_told_to_the_successor(make):
     assert new_pod(owner, 0, failures=2).metadata.annotations[INDEX_FAILURE_COUNT] == "2"
 
 
-@pytest.mark.parametrize(("how", "ttl", "deleted", "expected"), [
-    ("Complete", 60, "", NOW + 60), ("Failed", 0, "", NOW), ("Suspended", 60, "", None), ("Complete", None, "", None),
-    ("Complete", 60, "2026-01-01T00:00:00Z", None),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("how", "ttl", "deleted", "expected"),
+    [
+        ("Complete", 60, "", NOW + 60),
+        ("Failed", 0, "", NOW),
+        ("Suspended", 60, "", None),
+        ("Complete", None, "", None),
+        ("Complete", 60, "2026-01-01T00:00:00Z", None),
+    ],
+)
 def test_when_an_ended_job_goes(make, how, ttl, deleted, expected):
     ended_job = job(make, ttl_seconds_after_finished=ttl)
     condition = batch_v1.JobCondition(type=how, status="True", last_transition_time=format_time(NOW))

@@ -27,7 +27,8 @@ class CountedRange:
 
     def __init__(self, *limits):
         self._range = range(*limits)
-        self.start, self.stop = self._range.start, self._range.stop
+        self.start = self._range.start
+        self.stop = self._range.stop
 
     def __contains__(self, number):
         return number in self._range
@@ -94,14 +95,16 @@ def test_a_success_policy_counts_without_listing(make):
 
 
 def test_pods_that_wait_for_a_node_hold_back_more(make):
-    waiting, running = [make.pod(str(n)) for n in range(BURST - 1)], [make.pod("a", node="n1")] * 1000
+    waiting = [make.pod(str(n)) for n in range(BURST - 1)]
+    running = [make.pod("a", node="n1")] * 1000
     assert creatable(MOST, [*waiting, *running]) == 1
     assert creatable(MOST, [*waiting, make.pod("last"), make.pod("more")]) == 0
     assert creatable(-5, []) == 0
 
 
 async def test_what_the_api_refuses_is_tried_once(make):
-    tried, owner = [], job(make)
+    tried = []
+    owner = job(make)
 
     async def create(item):
         tried.append(item)
@@ -114,7 +117,8 @@ async def test_what_the_api_refuses_is_tried_once(make):
 
 @pytest.mark.parametrize("change", [None, {"deletion_timestamp": "2026-01-01T00:00:00Z"}, {"uid": "another"}])
 async def test_a_burst_ends_with_its_owner(make, change):
-    made, owner = [], job(make)
+    made = []
+    owner = job(make)
     owners = {key_of(owner): owner}
 
     async def create(item):

@@ -27,7 +27,10 @@ class Lab:
     """Two nodes, their leases, and a clock; reconciles when told."""
 
     def __init__(self, client, transport):
-        self.now, self.tick, self.client, self.transport = time.time(), 1000.0, client, transport
+        self.now = time.time()
+        self.tick = 1000.0
+        self.client = client
+        self.transport = transport
         self.connected = set()
         informers = Informers(client)
         self.context = ControllerContext(
@@ -40,10 +43,8 @@ class Lab:
             ),
             EventBroadcaster(client, lambda: self.now),
         )
-        self.lifecycle, self.eviction = (
-            NodeLifecycleReconciler(self.context),
-            TaintEvictionReconciler(self.context),
-        )
+        self.lifecycle = NodeLifecycleReconciler(self.context)
+        self.eviction = TaintEvictionReconciler(self.context)
         self.informers = informers
 
     async def node(self, name):
@@ -68,7 +69,8 @@ class Lab:
     async def spend(self, seconds):
         """Let time pass, looking as often as the loop would."""
         for _ in range(seconds):
-            self.now, self.tick = self.now + 1, self.tick + 1
+            self.now = self.now + 1
+            self.tick = self.tick + 1
             await self.lifecycle.reconcile(ALL)
 
     async def look(self):
@@ -170,7 +172,8 @@ async def test_when_all_are_silent_the_master_is_cut_off(lab):
 
 
 async def test_the_loop_finds_out_by_itself(api_client):
-    names, now = ("n1", "n2"), time.time()
+    names = ("n1", "n2")
+    now = time.time()
     informers = Informers(api_client)
     clock = [now]
     options = ControllerOptions(clock=lambda: clock[0], tick=lambda: clock[0], node_monitor_grace_seconds=40)

@@ -120,9 +120,15 @@ def tolerate(seconds=None, key=UNREACHABLE):
 
 @pytest.mark.parametrize(
     ("tolerations", "expected"),
-    [((), NOW), ((tolerate(300),), NOW + 200), ((tolerate(),), None), ((tolerate(300), tolerate(150)), NOW + 50),
-     ((tolerate(300, key="other"),), NOW), ((tolerate(-5),), NOW - 100)],
-)  # fmt: skip
+    [
+        ((), NOW),
+        ((tolerate(300),), NOW + 200),
+        ((tolerate(),), None),
+        ((tolerate(300), tolerate(150)), NOW + 50),
+        ((tolerate(300, key="other"),), NOW),
+        ((tolerate(-5),), NOW - 100),
+    ],
+)
 def test_eviction_honours_tolerations(make, tolerations, expected):
     pod = make.pod(node="n1")
     pod = msgspec.structs.replace(pod, spec=msgspec.structs.replace(pod.spec, tolerations=tolerations))
@@ -132,7 +138,8 @@ def test_eviction_honours_tolerations(make, tolerations, expected):
 
 @given(st.lists(st.one_of(st.none(), st.integers(0, 40)), max_size=60))
 def test_addresses_are_never_given_twice(script):
-    cluster, given_away = ip_network("10.42.0.0/19"), []
+    cluster = ip_network("10.42.0.0/19")
+    given_away = []
     for step in script:
         if step is not None and step < len(given_away):
             given_away.pop(step)

@@ -45,20 +45,24 @@ def sample(amount, ago=30.0):
 
 
 # The rows are named after those in the Kubernetes replica calculator's own table of behaviours.
-@pytest.mark.parametrize(("current", "percent", "usage", "states", "expected"), [
-    (3, 30, [300, 500, 700], "RRR", 5),  # scale up
-    (3, 30, [300, 500, 700], "URR", 4),  # one is not ready, its sample is left out: (500+700)/2
-    (3, 30, [400, 500, 700], "UUR", 3),  # two are not ready: the rest does not tell enough
-    (5, 50, [100, 300, 500, 250, 250], "RRRRR", 3),  # scale down
-    (3, 100, [1010, 1030, 1020], "RRR", 3),  # near enough
-    (4, 100, [1000, 1900], "RRMM", 4),  # missing samples count as idle when growing
-    (4, 100, [400, 500], "RRMM", 3),  # and as fully loaded when shrinking
-    (2, 100, [2000, 2000, 500], "RRF", 4),  # failed pods do not count
-    (2, 100, [2000, 2000, 500], "RRD", 4),  # nor do those on their way out
-    (3, 100, [2000, 2200], "RRP", 5),  # pending ones count as idle
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("current", "percent", "usage", "states", "expected"),
+    [
+        (3, 30, [300, 500, 700], "RRR", 5),  # scale up
+        (3, 30, [300, 500, 700], "URR", 4),  # one is not ready, its sample is left out: (500+700)/2
+        (3, 30, [400, 500, 700], "UUR", 3),  # two are not ready: the rest does not tell enough
+        (5, 50, [100, 300, 500, 250, 250], "RRRRR", 3),  # scale down
+        (3, 100, [1010, 1030, 1020], "RRR", 3),  # near enough
+        (4, 100, [1000, 1900], "RRMM", 4),  # missing samples count as idle when growing
+        (4, 100, [400, 500], "RRMM", 3),  # and as fully loaded when shrinking
+        (2, 100, [2000, 2000, 500], "RRF", 4),  # failed pods do not count
+        (2, 100, [2000, 2000, 500], "RRD", 4),  # nor do those on their way out
+        (3, 100, [2000, 2200], "RRP", 5),  # pending ones count as idle
+    ],
+)
 def test_the_calculator(make, current, percent, usage, states, expected):
-    pods, samples = [], {}
+    pods = []
+    samples = {}
     for number, state in enumerate(states):
         name = f"p{number}"
         phase = {"P": "Pending", "F": "Failed"}.get(state, "Running")
@@ -94,9 +98,10 @@ def test_amounts_instead_of_percents(make):
 
 
 @given(
-    usage=st.lists(st.integers(0, 4000), min_size=1, max_size=8), percent=st.integers(1, 200),
+    usage=st.lists(st.integers(0, 4000), min_size=1, max_size=8),
+    percent=st.integers(1, 200),
     missing=st.integers(0, 4),
-)  # fmt: skip
+)
 def test_unknown_pods_never_turn_the_direction(make_any, usage, percent, missing):
     pods = [pod(make_any, f"p{n}") for n in range(len(usage) + missing)]
     samples = {f"p{n}": sample(amount) for n, amount in enumerate(usage)}
@@ -110,27 +115,37 @@ def test_unknown_pods_never_turn_the_direction(make_any, usage, percent, missing
 def rules(direction, *policies, select="Max", window=0):
     made = v2.HPAScalingRules(
         policies=tuple(v2.HPAScalingPolicy(type=t, value=v, period_seconds=p) for t, v, p in policies),
-        select_policy=select, stabilization_window_seconds=window,
-    )  # fmt: skip
+        select_policy=select,
+        stabilization_window_seconds=window,
+    )
     return scaling_rules(v2.HorizontalPodAutoscalerBehavior(**{direction: made}))
 
 
-@pytest.mark.parametrize(("given_rules", "current", "wanted", "changes", "expected"), [
-    (scaling_rules(None), 2, 50, [], (6, "ScaleUpLimit")),
-    (scaling_rules(None), 10, 50, [], (20, "ScaleUpLimit")),
-    (scaling_rules(None), 10, 50, [ReplicaSample(NOW - 5, 5)], (10, "ScaleUpLimit")),
-    (scaling_rules(None), 10, 50, [ReplicaSample(NOW - 20, 5)], (20, "ScaleUpLimit")),
-    (scaling_rules(None), 10, 1, [], (1, "")),
-    (scaling_rules(None), 60, 100, [], (80, "TooManyReplicas")),
-    (scaling_rules(None), 10, 0, [], (1, "TooFewReplicas")),
-    (rules("scale_up", ("Pods", 2, 60)), 10, 50, [], (12, "ScaleUpLimit")),
-    (rules("scale_up", ("Pods", 2, 60), ("Percent", 50, 60), select="Min"), 10, 50, [], (12, "ScaleUpLimit")),
-    (rules("scale_up", ("Pods", 2, 60), select="Disabled"), 10, 50, [], (10, "ScaleUpLimit")),
-    (rules("scale_down", ("Percent", 10, 60)), 10, 1, [], (9, "ScaleDownLimit")),
-    (rules("scale_down", ("Pods", 4, 60)), 10, 1, [ReplicaSample(NOW - 30, -3)], (9, "ScaleDownLimit")),
-    (rules("scale_down", ("Pods", 4, 60), ("Percent", 10, 60)), 10, 1, [], (6, "ScaleDownLimit")),
-    (rules("scale_down", ("Pods", 4, 60), select="Disabled"), 10, 1, [], (10, "ScaleDownLimit")),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("given_rules", "current", "wanted", "changes", "expected"),
+    [
+        (scaling_rules(None), 2, 50, [], (6, "ScaleUpLimit")),
+        (scaling_rules(None), 10, 50, [], (20, "ScaleUpLimit")),
+        (scaling_rules(None), 10, 50, [ReplicaSample(NOW - 5, 5)], (10, "ScaleUpLimit")),
+        (scaling_rules(None), 10, 50, [ReplicaSample(NOW - 20, 5)], (20, "ScaleUpLimit")),
+        (scaling_rules(None), 10, 1, [], (1, "")),
+        (scaling_rules(None), 60, 100, [], (80, "TooManyReplicas")),
+        (scaling_rules(None), 10, 0, [], (1, "TooFewReplicas")),
+        (rules("scale_up", ("Pods", 2, 60)), 10, 50, [], (12, "ScaleUpLimit")),
+        (
+            rules("scale_up", ("Pods", 2, 60), ("Percent", 50, 60), select="Min"),
+            10,
+            50,
+            [],
+            (12, "ScaleUpLimit"),
+        ),
+        (rules("scale_up", ("Pods", 2, 60), select="Disabled"), 10, 50, [], (10, "ScaleUpLimit")),
+        (rules("scale_down", ("Percent", 10, 60)), 10, 1, [], (9, "ScaleDownLimit")),
+        (rules("scale_down", ("Pods", 4, 60)), 10, 1, [ReplicaSample(NOW - 30, -3)], (9, "ScaleDownLimit")),
+        (rules("scale_down", ("Pods", 4, 60), ("Percent", 10, 60)), 10, 1, [], (6, "ScaleDownLimit")),
+        (rules("scale_down", ("Pods", 4, 60), select="Disabled"), 10, 1, [], (10, "ScaleDownLimit")),
+    ],
+)
 def test_the_pace(given_rules, current, wanted, changes, expected):
     found = limit_rate(wanted, given_rules, changes, current=current, low=1, high=80, now=NOW)
     assert (found.replicas, found.reason) == expected
@@ -146,28 +161,33 @@ def autoscaler(make, *, low=1, high=10, behavior=None):
     return v2.HorizontalPodAutoscaler(
         metadata=make.meta("web"),
         spec=v2.HorizontalPodAutoscalerSpec(
-            scale_target_ref=v2.CrossVersionObjectReference(kind="Deployment", name="web", api_version="apps/v1"),
-            min_replicas=low, max_replicas=high, behavior=behavior,
+            scale_target_ref=v2.CrossVersionObjectReference(
+                kind="Deployment", name="web", api_version="apps/v1"
+            ),
+            min_replicas=low,
+            max_replicas=high,
+            behavior=behavior,
         ),
-    )  # fmt: skip
+    )
 
 
-GOOD, BAD = (
-    "cpu resource utilization (percentage of request)",
-    MetricUnavailable("no", "FailedGetResourceMetric"),
+GOOD = "cpu resource utilization (percentage of request)"
+BAD = MetricUnavailable("no", "FailedGetResourceMetric")
+
+
+@pytest.mark.parametrize(
+    ("current", "wishes", "desired", "conditions"),
+    [
+        (2, [4], 4, {"ScalingActive": "True", "ScalingLimited": "False"}),
+        (2, [4, 3], 4, {"ScalingActive": "True"}),
+        (2, [4, None], 4, {"ScalingActive": "True"}),
+        (5, [2, None], 5, {"ScalingActive": "False"}),
+        (5, [None], 5, {"ScalingActive": "False"}),
+        (12, [3], 10, {}),
+        (0, [3], 0, {"ScalingActive": "False"}),
+        (9, [30], 10, {"ScalingLimited": "True"}),
+    ],
 )
-
-
-@pytest.mark.parametrize(("current", "wishes", "desired", "conditions"), [
-    (2, [4], 4, {"ScalingActive": "True", "ScalingLimited": "False"}),
-    (2, [4, 3], 4, {"ScalingActive": "True"}),
-    (2, [4, None], 4, {"ScalingActive": "True"}),
-    (5, [2, None], 5, {"ScalingActive": "False"}),
-    (5, [None], 5, {"ScalingActive": "False"}),
-    (12, [3], 10, {}),
-    (0, [3], 0, {"ScalingActive": "False"}),
-    (9, [30], 10, {"ScalingLimited": "True"}),
-])  # fmt: skip
 def test_what_it_decides(make, current, wishes, desired, conditions):
     readings = [BAD if wish is None else MetricResult(wish, GOOD, METRIC) for wish in wishes]
     decided = plan(autoscaler(make), current, readings, ScalingHistory(), NOW)
@@ -206,7 +226,8 @@ def test_events_name_the_metric_that_is_missing(make):
 
 
 def test_a_new_process_does_not_shrink_at_once(make):
-    owner, memory = autoscaler(make), ScalingHistory()
+    owner = autoscaler(make)
+    memory = ScalingHistory()
     for elapsed in range(0, 300, 15):
         decided = plan(owner, 8, [MetricResult(2, GOOD, METRIC)], memory, NOW + elapsed)
         assert decided.desired == 8
@@ -215,10 +236,15 @@ def test_a_new_process_does_not_shrink_at_once(make):
 
 
 @given(
-    st.lists(st.tuples(st.integers(0, 40), st.integers(1, 60)), max_size=30), st.integers(1, 5), st.integers(5, 20)
-)  # fmt: skip
+    st.lists(st.tuples(st.integers(0, 40), st.integers(1, 60)), max_size=30),
+    st.integers(1, 5),
+    st.integers(5, 20),
+)
 def test_it_stays_within_bounds_and_pace(make_any, looks, low, high):
-    owner, memory, current, now = autoscaler(make_any, low=low, high=high), ScalingHistory(), low, NOW
+    owner = autoscaler(make_any, low=low, high=high)
+    memory = ScalingHistory()
+    current = low
+    now = NOW
     for wish, elapsed in looks:
         now += elapsed
         decided = plan(owner, current, [MetricResult(wish, GOOD, METRIC)], memory, now)
@@ -227,7 +253,8 @@ def test_it_stays_within_bounds_and_pace(make_any, looks, low, high):
         if decided.desired != current:
             decided = after_rescale(decided, current, now)
             current = decided.desired
-        memory, owner = decided.history, msgspec.structs.replace(owner, status=decided.status)
+        memory = decided.history
+        owner = msgspec.structs.replace(owner, status=decided.status)
         kinds = [c.type for c in owner.status.conditions]
         assert len(kinds) == len(set(kinds))
 
@@ -272,18 +299,24 @@ async def test_the_loop_scales_a_deployment(world, summaries):
     summaries[found.spec.node_name] = json.dumps({"node": usage, "pods": [measured | usage]}).encode()
     metric = v2.MetricSpec(
         type="Resource",
-        resource=v2.ResourceMetricSource(name="cpu", target=v2.MetricTarget(type="Utilization", average_utilization=100)),
-    )  # fmt: skip
+        resource=v2.ResourceMetricSource(
+            name="cpu", target=v2.MetricTarget(type="Utilization", average_utilization=100)
+        ),
+    )
     await world.client.create(
         autoscaling.HORIZONTAL_POD_AUTOSCALERS,
         v2.HorizontalPodAutoscaler(
             metadata=meta,
             spec=v2.HorizontalPodAutoscalerSpec(
-                scale_target_ref=v2.CrossVersionObjectReference(kind="Deployment", name="hot", api_version="apps/v1"),
-                min_replicas=1, max_replicas=5, metrics=(metric,),
+                scale_target_ref=v2.CrossVersionObjectReference(
+                    kind="Deployment", name="hot", api_version="apps/v1"
+                ),
+                min_replicas=1,
+                max_replicas=5,
+                metrics=(metric,),
             ),
         ),
-    )  # fmt: skip
+    )
 
     async def grown():
         deployment = await world.client.get(apps.DEPLOYMENTS, Key("default", "hot"))
@@ -298,5 +331,7 @@ async def test_the_loop_scales_a_deployment(world, summaries):
     status = await world.eventually(told)
     assert status.current_metrics[0].resource.current.average_utilization == 250
     assert {c.type: c.status for c in status.conditions} == {
-        "AbleToScale": "True", "ScalingActive": "True", "ScalingLimited": "False",
-    }  # fmt: skip
+        "AbleToScale": "True",
+        "ScalingActive": "True",
+        "ScalingLimited": "False",
+    }

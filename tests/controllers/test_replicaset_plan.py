@@ -104,8 +104,10 @@ def test_failure_condition_comes_and_goes():
 
 
 def test_claim_sorts_adopts_and_releases(make):
-    rs, other = make.replica_set(), make.replica_set("other")
-    mine, stray = make.pod("mine", owner=rs), make.pod("stray")
+    rs = make.replica_set()
+    other = make.replica_set("other")
+    mine = make.pod("mine", owner=rs)
+    stray = make.pod("stray")
     left = make.pod("left", owner=rs, labels={"app": "db"})
     foreign = make.pod("foreign", owner=other)
     going = make.pod("going", deletion_timestamp=GONE)
@@ -115,7 +117,8 @@ def test_claim_sorts_adopts_and_releases(make):
 
 def test_a_nodes_static_pods_are_no_replicas(make):
     """A stolen node could otherwise have a ReplicaSet delete the pods that do the work."""
-    rs, pod = make.replica_set(), make.pod("static")
+    rs = make.replica_set()
+    pod = make.pod("static")
     mirror = replace(pod, metadata=replace(pod.metadata, annotations={MIRROR_ANNOTATION: "x"}))
     assert plan_ownership(rs, rs.spec.selector, [mirror]).adopt == ()
 

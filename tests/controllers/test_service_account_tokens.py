@@ -19,7 +19,8 @@ from edgekube.controllers.context import ControllerContext, ControllerOptions
 from edgekube.lib import pki
 from edgekube.store.memory import MemoryStore
 
-ROBOT, KEY = Key("default", "robot"), Key("default", "robot-token")
+ROBOT = Key("default", "robot")
+KEY = Key("default", "robot-token")
 
 
 @pytest.fixture

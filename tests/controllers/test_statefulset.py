@@ -29,8 +29,11 @@ def stateful(
     return apps_v1.StatefulSet(
         metadata=make.meta("db"),
         spec=apps_v1.StatefulSetSpec(
-            replicas=replicas, service_name="db", selector=meta_v1.LabelSelector(match_labels={"app": "web"}),
-            template=make.template(), pod_management_policy=policy,
+            replicas=replicas,
+            service_name="db",
+            selector=meta_v1.LabelSelector(match_labels={"app": "web"}),
+            template=make.template(),
+            pod_management_policy=policy,
             ordinals=apps_v1.StatefulSetOrdinals(start=start) if start is not None else None,
             update_strategy=apps_v1.StatefulSetUpdateStrategy(
                 type=strategy, rolling_update=rolling if strategy == "RollingUpdate" else None
@@ -38,7 +41,7 @@ def stateful(
             **spec,
         ),
         status=apps_v1.StatefulSetStatus(replicas=0),
-    )  # fmt: skip
+    )
 
 
 def pods_of(make, owner, text):
@@ -66,39 +69,42 @@ def decide(make, owner, text, *, current="new"):
     return " ".join(made + gone)
 
 
-@pytest.mark.parametrize(("spec", "pods", "wanted"), [
-    ({}, "", "+0"),
-    ({}, "0:p", ""),
-    ({}, "0:u", ""),
-    ({}, "0:r", "+1"),
-    ({}, "0:r 1:r 2:r", ""),
-    ({}, "0:r 2:r", "+1"),
-    ({}, "0:f", "-0"),
-    ({}, "0:t", ""),
-    ({"start": 5}, "", "+5"),
-    ({"start": 1}, "0:r 1:r 2:r 3:r", "-0"),
-    ({"policy": "Parallel"}, "1:p", "+0 +2"),
-    ({"policy": "Parallel", "replicas": 0}, "0:r 1:u 2:r", "-2 -1 -0"),
-    ({"replicas": 1}, "0:r 1:r 2:r", "-2"),
-    ({"replicas": 1}, "0:r 1:u 2:r", "-2"),
-    ({"replicas": 1}, "0:r 1:r 2:u", "-2"),
-    ({"replicas": 1}, "0:r 1:u 2:u", ""),
-    ({"replicas": 0}, "0:u 1:u 2:u", ""),
-    ({"replicas": 0}, "0:u", "-0"),
-    ({"replicas": 0}, "0:f 1:f", "-1"),
-    ({"replicas": 0}, "0:f 1:u", "-1"),
-    ({"replicas": 1}, "0:u 1:r 2:u", ""),
-    ({"replicas": 1}, "0:r 1:r 2:t", ""),
-    ({}, "0:r' 1:r' 2:r'", "-2"),
-    ({}, "0:r' 1:r' 2:u", ""),
-    ({}, "0:r' 1:r' 2:r", "-1"),
-    ({"partition": 2}, "0:r' 1:r' 2:r", ""),
-    ({"partition": 2}, "0:r' 2:r", "+1*"),
-    ({"partition": 1}, "0:r' 2:r", "+1"),
-    ({"strategy": "OnDelete"}, "0:r' 1:r' 2:r'", ""),
-    ({"max_unavailable": 2, "policy": "Parallel"}, "0:r' 1:r' 2:r'", "-2 -1"),
-    ({"max_unavailable": "50%", "replicas": 4, "policy": "Parallel"}, "0:r' 1:r' 2:r' 3:t'", "-2"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("spec", "pods", "wanted"),
+    [
+        ({}, "", "+0"),
+        ({}, "0:p", ""),
+        ({}, "0:u", ""),
+        ({}, "0:r", "+1"),
+        ({}, "0:r 1:r 2:r", ""),
+        ({}, "0:r 2:r", "+1"),
+        ({}, "0:f", "-0"),
+        ({}, "0:t", ""),
+        ({"start": 5}, "", "+5"),
+        ({"start": 1}, "0:r 1:r 2:r 3:r", "-0"),
+        ({"policy": "Parallel"}, "1:p", "+0 +2"),
+        ({"policy": "Parallel", "replicas": 0}, "0:r 1:u 2:r", "-2 -1 -0"),
+        ({"replicas": 1}, "0:r 1:r 2:r", "-2"),
+        ({"replicas": 1}, "0:r 1:u 2:r", "-2"),
+        ({"replicas": 1}, "0:r 1:r 2:u", "-2"),
+        ({"replicas": 1}, "0:r 1:u 2:u", ""),
+        ({"replicas": 0}, "0:u 1:u 2:u", ""),
+        ({"replicas": 0}, "0:u", "-0"),
+        ({"replicas": 0}, "0:f 1:f", "-1"),
+        ({"replicas": 0}, "0:f 1:u", "-1"),
+        ({"replicas": 1}, "0:u 1:r 2:u", ""),
+        ({"replicas": 1}, "0:r 1:r 2:t", ""),
+        ({}, "0:r' 1:r' 2:r'", "-2"),
+        ({}, "0:r' 1:r' 2:u", ""),
+        ({}, "0:r' 1:r' 2:r", "-1"),
+        ({"partition": 2}, "0:r' 1:r' 2:r", ""),
+        ({"partition": 2}, "0:r' 2:r", "+1*"),
+        ({"partition": 1}, "0:r' 2:r", "+1"),
+        ({"strategy": "OnDelete"}, "0:r' 1:r' 2:r'", ""),
+        ({"max_unavailable": 2, "policy": "Parallel"}, "0:r' 1:r' 2:r'", "-2 -1"),
+        ({"max_unavailable": "50%", "replicas": 4, "policy": "Parallel"}, "0:r' 1:r' 2:r' 3:t'", "-2"),
+    ],
+)
 def test_the_next_step(make, spec, pods, wanted):
     assert decide(make, stateful(make, **spec), pods, current="old") == wanted
 
@@ -124,9 +130,17 @@ def test_the_status_of_a_finished_update_has_one_revision(make):
         now=NOW,
     )
     found = status(half, 0)
-    assert (found.current_revision, found.update_revision, found.current_replicas, found.updated_replicas) == (
-        "old", "new", 1, 1,
-    )  # fmt: skip
+    assert (
+        found.current_revision,
+        found.update_revision,
+        found.current_replicas,
+        found.updated_replicas,
+    ) == (
+        "old",
+        "new",
+        1,
+        1,
+    )
     done = ObservedStatefulSet(
         owner=owner,
         pods=pods_of(make, owner, "0:r 1:r"),
@@ -138,10 +152,12 @@ def test_the_status_of_a_finished_update_has_one_revision(make):
 
 
 @given(
-    replicas=st.integers(0, 5), policy=st.sampled_from(["OrderedReady", "Parallel"]), partition=st.integers(0, 3),
+    replicas=st.integers(0, 5),
+    policy=st.sampled_from(["OrderedReady", "Parallel"]),
+    partition=st.integers(0, 3),
     first=st.dictionaries(st.integers(0, 7), st.sampled_from(["r", "r'", "p", "f", "u'"]), max_size=6),
     order=st.randoms(use_true_random=False),
-)  # fmt: skip
+)
 @settings(max_examples=60, deadline=None)
 def test_it_converges_one_by_one(make_any, replicas, policy, partition, first, order):
     owner = stateful(make_any, replicas=replicas, policy=policy, partition=partition)
@@ -248,9 +264,11 @@ async def test_pods_come_in_order_with_names_and_claims_and_go_in_order(world):
 async def test_a_replica_is_reset_by_deleting_claim_and_pod(world, first):
     await world.node("n1")
     found = storage_v1.StorageClass(
-        metadata=meta_v1.ObjectMeta(name="lp"), provisioner="edgekube.io/local-path",
-        volume_binding_mode="WaitForFirstConsumer", reclaim_policy="Delete",
-    )  # fmt: skip
+        metadata=meta_v1.ObjectMeta(name="lp"),
+        provisioner="edgekube.io/local-path",
+        volume_binding_mode="WaitForFirstConsumer",
+        reclaim_policy="Delete",
+    )
     await world.client.create(storage.STORAGE_CLASSES, found)
     await create(world, replicas=1, volume_claim_templates=(claim_template("lp"),))
     await settled(world, ready=1)
@@ -281,9 +299,12 @@ async def test_rolling_update_rollback_and_history(world):
     await world.node("n1")
     await create(world, replicas=3)
     first = await settled(world, ready=3)
-    order = [pod.metadata.name for pod in sorted(
-        await world.list(core.PODS, namespace="default"), key=lambda p: int(p.metadata.resource_version)
-    )]  # fmt: skip
+    order = [
+        pod.metadata.name
+        for pod in sorted(
+            await world.list(core.PODS, namespace="default"), key=lambda p: int(p.metadata.resource_version)
+        )
+    ]
     assert sorted(order) == ["db-0", "db-1", "db-2"]
     patch = {"spec": {"template": {"spec": {"containers": [{"name": "db", "image": "db:2"}]}}}}
     await world.client.patch(apps.STATEFUL_SETS, Key("default", "db"), patch)

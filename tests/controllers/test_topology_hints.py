@@ -77,10 +77,12 @@ def node(make, name, zone, cpu, *, ready="True", **labels):
 
 def test_a_zones_share_is_that_of_its_ready_nodes(make):
     nodes = [
-        node(make, "n1", "a", "4"), node(make, "n2", "b", "500m"), node(make, "n3", "b", "500m"),
+        node(make, "n1", "a", "4"),
+        node(make, "n2", "b", "500m"),
+        node(make, "n3", "b", "500m"),
         node(make, "n4", "b", "64", ready="False"),
         node(make, "n5", "c", "8", **{"node-role.kubernetes.io/control-plane": ""}),
-    ]  # fmt: skip
+    ]
     assert zone_cpu_ratios(nodes) == {"a": 0.8, "b": 0.2}
     assert zone_cpu_ratios(nodes[:1]) == {}
     assert zone_cpu_ratios([*nodes, node(make, "n6", "", "4")]) == {}
@@ -105,9 +107,15 @@ def test_hints_are_written_and_taken_away():
         ({"service.kubernetes.io/topology-mode": "Auto"}, True),
         ({"service.kubernetes.io/topology-mode": "Disabled"}, False),
         ({"service.kubernetes.io/topology-aware-hints": "auto"}, True),
-        ({"service.kubernetes.io/topology-mode": "x.io/own", "service.kubernetes.io/topology-aware-hints": "Auto"}, False),
+        (
+            {
+                "service.kubernetes.io/topology-mode": "x.io/own",
+                "service.kubernetes.io/topology-aware-hints": "Auto",
+            },
+            False,
+        ),
     ],
-)  # fmt: skip
+)
 def test_who_wants_it(make, annotations, expected):
     meta = replace(make.meta("web"), annotations=annotations)
     assert is_topology_aware(core_v1.Service(metadata=meta, spec=core_v1.ServiceSpec())) is expected

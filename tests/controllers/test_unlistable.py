@@ -34,7 +34,8 @@ class Unlistable:
 async def loops(api_carrier, monkeypatch):
     monkeypatch.setattr(garbage_collector.controller, "SYNC_SECONDS", 0.2)
     client = Client(Unlistable(api_carrier))
-    informers, options = Informers(client), ControllerOptions()
+    informers = Informers(client)
+    options = ControllerOptions()
     context = ControllerContext(client, informers, options, EventBroadcaster(client, options.clock))
     parts = [resource_quota.controller.build(context), garbage_collector.controller.build(context), informers]
     tasks = [asyncio.create_task(part.run()) for part in parts]

@@ -29,13 +29,18 @@ def claim(name="data", *, kind="fast", bound_to="", complete=None, **marks):
 def volume(name="v", *, size="1Gi", kind="fast", owner="", uid="", policy="Retain", **marks):
     ref = core_v1.ObjectReference(namespace="default", name=owner, uid=uid) if owner else None
     return core_v1.PersistentVolume(
-        metadata=meta_v1.ObjectMeta(name=name, annotations={k.replace("_", "/"): v for k, v in marks.items()}),
+        metadata=meta_v1.ObjectMeta(
+            name=name, annotations={k.replace("_", "/"): v for k, v in marks.items()}
+        ),
         spec=core_v1.PersistentVolumeSpec(
-            capacity={"storage": size}, access_modes=("ReadWriteOnce",), storage_class_name=kind, claim_ref=ref,
+            capacity={"storage": size},
+            access_modes=("ReadWriteOnce",),
+            storage_class_name=kind,
+            claim_ref=ref,
             persistent_volume_reclaim_policy=policy,
         ),
         status=core_v1.PersistentVolumeStatus(phase="Available"),
-    )  # fmt: skip
+    )
 
 
 def classes(mode="Immediate", provisioner="kubernetes.io/no-provisioner"):
@@ -46,24 +51,27 @@ def classes(mode="Immediate", provisioner="kubernetes.io/no-provisioner"):
 NONE = "kubernetes.io/no-provisioner"
 
 
-@pytest.mark.parametrize(("given", "volumes", "kinds", "bound", "reason"), [
-    (claim(), [volume("a", size="3Gi"), volume("b", size="2Gi")], classes(), "b", None),
-    (claim(), [volume(size="1Mi")], classes(), None, "FailedBinding"),
-    (claim(), [volume(kind="slow")], classes(), None, "FailedBinding"),
-    (claim(), [volume(owner="other", uid="x")], classes(), None, "FailedBinding"),
-    (claim(), [volume("a"), volume("kept", size="9Gi", owner="data")], classes(), "kept", None),
-    (claim(), [volume()], classes("WaitForFirstConsumer"), None, "WaitForFirstConsumer"),
-    (claim(), [volume(owner="data", uid="uid-data")], classes("WaitForFirstConsumer"), "v", None),
-    (claim(), [], classes(provisioner="x.example.com"), None, "ExternalProvisioning"),
-    (claim(), [], {}, None, "ProvisioningFailed"),
-    (claim(kind=""), [], {}, None, "FailedBinding"),
-    (claim(kind=""), [volume(kind="")], {}, "v", None),
-    (claim(bound_to="v", complete=False), [volume()], classes(), "v", None),
-    (claim(bound_to="v", complete=False), [volume(owner="other", uid="x")], classes(), None, None),
-    (claim(bound_to="v"), [], classes(), None, "ClaimLost"),
-    (claim(bound_to="v"), [volume(owner="other", uid="x")], classes(), None, "ClaimMisbound"),
-    (claim(bound_to="v"), [volume(owner="data", uid="uid-data")], classes(), "v", None),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("given", "volumes", "kinds", "bound", "reason"),
+    [
+        (claim(), [volume("a", size="3Gi"), volume("b", size="2Gi")], classes(), "b", None),
+        (claim(), [volume(size="1Mi")], classes(), None, "FailedBinding"),
+        (claim(), [volume(kind="slow")], classes(), None, "FailedBinding"),
+        (claim(), [volume(owner="other", uid="x")], classes(), None, "FailedBinding"),
+        (claim(), [volume("a"), volume("kept", size="9Gi", owner="data")], classes(), "kept", None),
+        (claim(), [volume()], classes("WaitForFirstConsumer"), None, "WaitForFirstConsumer"),
+        (claim(), [volume(owner="data", uid="uid-data")], classes("WaitForFirstConsumer"), "v", None),
+        (claim(), [], classes(provisioner="x.example.com"), None, "ExternalProvisioning"),
+        (claim(), [], {}, None, "ProvisioningFailed"),
+        (claim(kind=""), [], {}, None, "FailedBinding"),
+        (claim(kind=""), [volume(kind="")], {}, "v", None),
+        (claim(bound_to="v", complete=False), [volume()], classes(), "v", None),
+        (claim(bound_to="v", complete=False), [volume(owner="other", uid="x")], classes(), None, None),
+        (claim(bound_to="v"), [], classes(), None, "ClaimLost"),
+        (claim(bound_to="v"), [volume(owner="other", uid="x")], classes(), None, "ClaimMisbound"),
+        (claim(bound_to="v"), [volume(owner="data", uid="uid-data")], classes(), "v", None),
+    ],
+)
 def test_what_a_claim_gets(given, volumes, kinds, bound, reason):
     decided = plan_claim(given, {v.metadata.name: v for v in volumes}, kinds)
     assert (decided.bind and decided.bind.metadata.name) == bound
@@ -73,15 +81,20 @@ def test_what_a_claim_gets(given, volumes, kinds, bound, reason):
 MADE = {PROVISIONED_BY.replace("/", "_"): "x"}
 
 
-@pytest.mark.parametrize(("found", "owner", "phase", "delete"), [
-    (volume(), None, "Available", False), (volume(owner="data"), None, "Available", False),
-    (volume(owner="data", uid="u"), claim(bound_to="v"), "Bound", False), (volume(owner="data", uid="u"), None, "Released", False),
-    (volume(owner="data", uid="u", policy="Delete", **MADE), None, "Released", True),
-    (volume(owner="data", uid="u", policy="Delete"), None, "Released", False),
-    (volume(owner="data", uid="u", policy="Recycle"), None, "Failed", False),
-    (volume(owner="data", uid="u"), claim(), "Available", False),
-    (volume(owner="data", uid="u", policy="Delete", **MADE), claim(bound_to="another"), "Released", True),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("found", "owner", "phase", "delete"),
+    [
+        (volume(), None, "Available", False),
+        (volume(owner="data"), None, "Available", False),
+        (volume(owner="data", uid="u"), claim(bound_to="v"), "Bound", False),
+        (volume(owner="data", uid="u"), None, "Released", False),
+        (volume(owner="data", uid="u", policy="Delete", **MADE), None, "Released", True),
+        (volume(owner="data", uid="u", policy="Delete"), None, "Released", False),
+        (volume(owner="data", uid="u", policy="Recycle"), None, "Failed", False),
+        (volume(owner="data", uid="u"), claim(), "Available", False),
+        (volume(owner="data", uid="u", policy="Delete", **MADE), claim(bound_to="another"), "Released", True),
+    ],
+)
 def test_what_becomes_of_a_volume(found, owner, phase, delete):
     decided = plan_volume(found, owner)
     assert (decided.phase, decided.delete) == (phase, delete)
@@ -101,9 +114,12 @@ def user(name="user", claim_name="data"):
 async def make_class(world, mode="WaitForFirstConsumer"):
     meta = meta_v1.ObjectMeta(name="lp")
     found = storage_v1.StorageClass(
-        metadata=meta, provisioner="edgekube.io/local-path", volume_binding_mode=mode, reclaim_policy="Delete",
+        metadata=meta,
+        provisioner="edgekube.io/local-path",
+        volume_binding_mode=mode,
+        reclaim_policy="Delete",
         parameters={"path": "/data"},
-    )  # fmt: skip
+    )
     await world.client.create(storage.STORAGE_CLASSES, found)
 
 

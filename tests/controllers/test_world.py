@@ -92,7 +92,8 @@ async def test_deleting_a_deployment_collects_everything_below_it(world):
     await world.client.delete(apps.DEPLOYMENTS, WEB, propagation="Background")
 
     async def empty():
-        sets, pods = await world.list(apps.REPLICA_SETS), await world.list(core.PODS)
+        sets = await world.list(apps.REPLICA_SETS)
+        pods = await world.list(core.PODS)
         return not sets and not pods
 
     await world.eventually(empty)
@@ -353,7 +354,8 @@ async def test_two_replica_sets_of_one_deployment_never_make_more_than_surge_all
     strategy = apps_v1.DeploymentStrategy(type="RollingUpdate", rolling_update=rolling)
     await world.deploy(replicas=6, strategy=strategy)
     await world.rolled_out()
-    most, least = 0, 99
+    most = 0
+    least = 99
 
     def seen(_old, _new):
         nonlocal most, least
@@ -361,7 +363,8 @@ async def test_two_replica_sets_of_one_deployment_never_make_more_than_surge_all
         ready = [
             p for p in pods if any(c.type == "Ready" and c.status == "True" for c in p.status.conditions)
         ]
-        most, least = max(most, len(pods)), min(least, len(ready))
+        most = max(most, len(pods))
+        least = min(least, len(ready))
 
     world.informers.of(core.PODS).subscribe(seen)
     patch = {"spec": {"template": {"spec": {"containers": [{"name": "web", "image": "web:2"}]}}}}

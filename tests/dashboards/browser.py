@@ -35,7 +35,9 @@ async def visit(browser, link, *, failing_requests=False):
     """Yield the page of a link. It may log nothing and ask no other host; Chromium itself logs `failing_requests`."""
     context = await browser.new_context(viewport=SIZES["laptop"], ignore_https_errors=True)
     context.set_default_timeout(PATIENCE_MS)
-    page, said, hosts = await context.new_page(), [], set()
+    page = await context.new_page()
+    said = []
+    hosts = set()
     page.on("console", lambda message: said.append(message.text))
     page.on("pageerror", lambda error: said.append(error.stack))
     page.on("request", lambda request: hosts.add(urlsplit(request.url).netloc))

@@ -36,16 +36,20 @@ async def until(check, seconds=60):
 
 def summary(*, cpu=1.0, memory=1 << 29, disk=40, received=0, **sensors):
     node = {
-        "cpu": {"usageNanoCores": int(cpu * 1e9)}, "memory": {"workingSetBytes": memory}, "board": sensors,
-        "fs": {"usedBytes": disk, "capacityBytes": 100}, "network": {"rxBytes": received, "txBytes": 0},
+        "cpu": {"usageNanoCores": int(cpu * 1e9)},
+        "memory": {"workingSetBytes": memory},
+        "board": sensors,
+        "fs": {"usedBytes": disk, "capacityBytes": 100},
+        "network": {"rxBytes": received, "txBytes": 0},
         "today": {"dataBytes": received, "flashBytes": 0},
-    }  # fmt: skip
+    }
     return json.dumps({"node": node}).encode()
 
 
 class Fleet:
     def __init__(self, api, client, options):
-        self.client, self.informers = client, Informers(client)
+        self.client = client
+        self.informers = Informers(client)
         self.dashboards = Dashboards(api, self.informers, options=options)
         self.boards = self.dashboards.controller.boards
 
@@ -76,8 +80,9 @@ class Fleet:
         ]
         return {
             "conditions": [{"type": "Ready", "status": ready, "reason": reason, **since}, *conditions],
-            "capacity": {"cpu": "4", "memory": "2Gi"}, "nodeInfo": {"bootID": boot, "kubeletVersion": "v1.37.0"},
-        }  # fmt: skip
+            "capacity": {"cpu": "4", "memory": "2Gi"},
+            "nodeInfo": {"bootID": boot, "kubeletVersion": "v1.37.0"},
+        }
 
 
 @pytest.fixture
@@ -97,9 +102,14 @@ async def background():
 def options(tmp_path):
     port = free_port()
     return ServerOptions(
-        data_dir=tmp_path / "server", cluster="farm", bind=("127.0.0.1",), port=port, external_port=port,
-        dashboard_port=free_port(), dashboard_broker_port=free_port(),
-    )  # fmt: skip
+        data_dir=tmp_path / "server",
+        cluster="farm",
+        bind=("127.0.0.1",),
+        port=port,
+        external_port=port,
+        dashboard_port=free_port(),
+        dashboard_broker_port=free_port(),
+    )
 
 
 @pytest.fixture

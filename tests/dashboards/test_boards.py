@@ -35,7 +35,18 @@ async def test_a_board_says_what_is_wrong_and_what_to_do_until_its_node_goes(fle
     headers = {"accept": "application/json;as=Table;v=v1;g=meta.k8s.io"}
     request = Request(method="GET", path=BOARDS.path(), user=User("a", ("system:masters",)), headers=headers)
     cells = json.loads((await api_server.handler.answer(request)).body)["rows"][0]["cells"]
-    assert cells[:10] == ["pi", "Ready", "UnderVoltage", "Raspberry Pi 4 Model B", "barn", "61C", "25%", "25%", "40%", 0]  # fmt: skip
+    assert cells[:10] == [
+        "pi",
+        "Ready",
+        "UnderVoltage",
+        "Raspberry Pi 4 Model B",
+        "barn",
+        "61C",
+        "25%",
+        "25%",
+        "40%",
+        0,
+    ]
     assert "5.1 V and 3 A" in cells[-1]
     history = ApiRequest(verb="get", resource=BOARDS, name="pi", subresource="history")
     assert json.loads(await fleet.client.transport.do(history))["series"]["temperatureCelsius"] == [61]
@@ -60,7 +71,8 @@ async def test_silence_is_a_fault_unless_it_is_expected_or_a_whole_place_shares_
 
 async def test_the_return_tells_what_an_interruption_was(fleet):
     await fleet.add("pi")
-    lost, stopped = {"ready": "Unknown"}, {"ready": "False", "reason": "KubeletStopped"}
+    lost = {"ready": "Unknown"}
+    stopped = {"ready": "False", "reason": "KubeletStopped"}
     for state in (lost, {}, lost, {}, {"boot": "2"}, stopped, lost, {"boot": "3"}, {"Throttled": "hot"}):
         await settled(fleet)
         await fleet.report("pi", **state)
@@ -76,9 +88,11 @@ async def test_a_board_names_its_workloads_and_why_one_does_not_run(fleet):
     spec = {"nodeName": "pi", "containers": [{"name": "c", "image": "x"}]}
     await fleet.client.post(PODS, Key("default", ""), "", {"metadata": meta, "spec": spec})
     container = {
-        "name": "c", "restartCount": 3, "state": {"waiting": {"reason": "CrashLoopBackOff"}},
+        "name": "c",
+        "restartCount": 3,
+        "state": {"waiting": {"reason": "CrashLoopBackOff"}},
         "lastState": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}},
-    }  # fmt: skip
+    }
     await fleet.client.patch(
         PODS, Key("default", "web-5d-x"), {"status": {"containerStatuses": [container]}}, subresource="status"
     )
@@ -87,7 +101,8 @@ async def test_a_board_names_its_workloads_and_why_one_does_not_run(fleet):
 
 
 async def test_figures_cost_a_watcher_under_a_kilobyte_a_second_and_do_not_hold_up_news(fleet, background):
-    names, sizes = [f"pi{number}" for number in range(20)], []
+    names = [f"pi{number}" for number in range(20)]
+    sizes = []
     for name in names:
         await fleet.add(name)
         fleet.measure(name)
@@ -156,7 +171,14 @@ async def test_interruptions_are_bounded_and_a_flapping_board_displaces_only_its
 
 
 async def test_history_is_one_day_long_and_has_gaps_where_the_board_was_silent(background):
-    usage = BoardUsage(time="", cpu_percent=7, memory_percent=0, disk_percent=0, network_kbps=900_000, wifi_signal_dbm=-(10**9))  # fmt: skip
+    usage = BoardUsage(
+        time="",
+        cpu_percent=7,
+        memory_percent=0,
+        disk_percent=0,
+        network_kbps=900_000,
+        wifi_signal_dbm=-(10**9),
+    )
     board = Board(metadata=ObjectMeta(name="pi"), status="Ready", since="", health="Healthy", usage=usage)
     boards = ObjectCache([board])
     history = UsageHistory(boards)

@@ -17,7 +17,8 @@ from ports import free_port
 
 from .conftest import until
 
-PI, FLEET = "edgekube/farm/node/pi.barn", "edgekube/farm/fleet/all"
+PI = "edgekube/farm/node/pi.barn"
+FLEET = "edgekube/farm/fleet/all"
 CONFIG = "homeassistant/device/edgekube_farm_node_pi_barn/config"
 NODE = Key("", "pi.barn")
 
@@ -44,7 +45,9 @@ class Subscriber(dict):
         options = TransportOptions(
             brokers=(url,), client_id=f"test-{id(self)}", max_reconnect_seconds=0.5, **access
         )
-        self.transport, self.states, self.results = open_transport(options), [], []
+        self.transport = open_transport(options)
+        self.states = []
+        self.results = []
         self.transport.subscribe("#", self._received)
         self.transport.on_connection_change(self.states.append)
 
@@ -139,8 +142,13 @@ async def test_commands_count_only_if_allowed_and_not_retained(seen, outside, fl
     ):
         await seen.send(topic)
     await until(lambda: any(each["command"] == "reboot" for each in seen.results))
-    assert [(each["command"], each["accepted"]) for each in seen.results] == [("restart", True), ("cordon", False), ("reboot", True)]  # fmt: skip
-    node, deployments = await fleet.client.get(NODES, NODE), await fleet.client.list(DEPLOYMENTS)
+    assert [(each["command"], each["accepted"]) for each in seen.results] == [
+        ("restart", True),
+        ("cordon", False),
+        ("reboot", True),
+    ]
+    node = await fleet.client.get(NODES, NODE)
+    deployments = await fleet.client.list(DEPLOYMENTS)
     assert node.metadata.annotations["edgekube.io/reboot"] == "first" and not node.spec.unschedulable
     assert [each.metadata.name for each in deployments.items if each.spec.template.metadata.annotations] == [
         "web"
@@ -164,7 +172,8 @@ async def test_users_of_the_own_broker_may_only_do_what_each_is_allowed(
     fleet, served, options, background, capsys
 ):
     await fleet.add(NODE.name)
-    url, users = f"mqtts://127.0.0.1:{options.dashboard_broker_port}", []
+    url = f"mqtts://127.0.0.1:{options.dashboard_broker_port}"
+    users = []
     for name, *allowed in (("reader",), ("operator", "--allow=cordon,reboot")):
         await served.edgekube("mqtt", "add-user", name, *allowed, "--wait=60s")
         password = capsys.readouterr().out.strip()
@@ -189,9 +198,17 @@ async def test_users_of_the_own_broker_may_only_do_what_each_is_allowed(
 
 
 @pytest.mark.parametrize(
-    "values", [{"url": "http://a"}, {"url": "mqtt://a:x"}, {"url": "mqtt://u:p@a"}, {"url": "mqtt://a..b"}, {"allow": "#"},
-               {"allow": "deployment/web/restart"}, {"discovery-prefix": "+"}]
-)  # fmt: skip
+    "values",
+    [
+        {"url": "http://a"},
+        {"url": "mqtt://a:x"},
+        {"url": "mqtt://u:p@a"},
+        {"url": "mqtt://a..b"},
+        {"allow": "#"},
+        {"allow": "deployment/web/restart"},
+        {"discovery-prefix": "+"},
+    ],
+)
 def test_wrong_settings_are_refused_by_name(values):
     with pytest.raises(InvalidSettings, match=next(iter(values))):
         parse_broker({"url": "mqtt://a"} | values)

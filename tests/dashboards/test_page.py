@@ -49,10 +49,12 @@ async def test_a_link_signs_one_browser_in_as_its_user_until_the_session_is_dele
         index = await ask("/", {})
         assert "default-src 'none'" in index.headers["Content-Security-Policy"]
         assert (await ask("/", {"If-None-Match": index.headers["ETag"]})).status == 304
-        first, second = await ask("/session", code, "POST"), await ask("/session", code, "POST")
+        first = await ask("/session", code, "POST")
+        second = await ask("/session", code, "POST")
         value, *flags = first.headers["Set-Cookie"].split("; ")
         assert second.status == 401 and {"HttpOnly", "Secure", "SameSite=Strict"} <= set(flags)
-        cookie, key = {"Cookie": value}, {"X-Edgekube-Key": (await first.json())["key"]}
+        cookie = {"Cookie": value}
+        key = {"X-Edgekube-Key": (await first.json())["key"]}
         assert [(await ask(BOARDS.path(), each)).status for each in (cookie, key, cookie | key)] == [
             401,
             401,

@@ -145,7 +145,8 @@ async def test_a_log_is_followed_over_a_cut_and_a_restart_and_stands_still_for_a
                     await page.keyboard.press("Tab")
             assert await page.locator(f"{target}:focus").count()
             await page.keyboard.press("Enter")
-        box, lines = page.locator(".lines"), page.locator(".lines time + span")
+        box = page.locator(".lines")
+        lines = page.locator(".lines time + span")
         await expect(lines.nth(40)).to_be_attached()
         await page.keyboard.press("Home")
         await expect(page.locator(".newest")).to_have_text(re.compile(r"1\d new lines"))
@@ -189,7 +190,13 @@ async def test_markup_in_conditions_events_and_logs_is_text(cluster, browser):
     say("True")
     async with visit(browser, link(cluster)) as page:
         pod = "/workload/default/pod/liar"
-        for path, part in (("/", ".overview"), ("/board/node1", ".board"), ("/history", ".events"), (pod, ".lines"), (pod, ".events")):  # fmt: skip
+        for path, part in (
+            ("/", ".overview"),
+            ("/board/node1", ".board"),
+            ("/history", ".events"),
+            (pod, ".lines"),
+            (pod, ".events"),
+        ):
             await go(page, path, "")
             await expect(page.locator(part)).to_contain_text(MARKUP)
             assert await page.locator("img").count() == 0
@@ -213,9 +220,15 @@ async def test_one_board_is_approved_and_one_refused_by_who_may(cluster, browser
     with ExitStack() as stack:
         for name in ("workshop", "stranger"):
             agent = (
-                str(BIN / "edgekube"), "agent", f"--server=https://{lab.address('master')}:6443", f"--node-name={name}",
-                "--insecure-join", f"--data-dir={tmp_path / name}", f"--cgroup-root=/{lab.options.name}-client1", *SHARED_DISK,
-            )  # fmt: skip
+                str(BIN / "edgekube"),
+                "agent",
+                f"--server=https://{lab.address('master')}:6443",
+                f"--node-name={name}",
+                "--insecure-join",
+                f"--data-dir={tmp_path / name}",
+                f"--cgroup-root=/{lab.options.name}-client1",
+                *SHARED_DISK,
+            )
             stack.enter_context(subprocess.Popen(lab.command("client1", agent)))
             stack.callback(lab.power, "client1", "off")
         async with visit(browser, link(cluster, "--as=joe")) as page:

@@ -94,7 +94,12 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
         await go(page, "/board/boat", "boat")
         await expect(page.locator("main")).to_contain_text("12.3 of 50 MB")
         await go(page, "/", "Everything")
-        for name, place, workload in (("attic", "House", "jellyfin"), ("kitchen", "House", "pihole"), ("barn", "Farm", "weather"), ("greenhouse", "Garden", "irrigation")):  # fmt: skip
+        for name, place, workload in (
+            ("attic", "House", "jellyfin"),
+            ("kitchen", "House", "pihole"),
+            ("barn", "Farm", "weather"),
+            ("greenhouse", "Garden", "irrigation"),
+        ):
             await fleet.add(name, place=place)
             await run_on(fleet, name, workload)
             fleet.measure(
@@ -116,11 +121,14 @@ async def test_every_page_of_a_home_says_its_answer_and_is_accessible(fleet, ser
         )
         await run_on(fleet, "barn", "frigate", waiting="CrashLoopBackOff")
         for name, path, heading in (
-            ("home", "/", "frigate keeps restarting, greenhouse is down."), ("board", "/board/attic", "attic"),
-            ("silent", "/board/greenhouse", "greenhouse"), ("place", "/place/House", "House"),
-            ("workloads", "/workloads", "frigate and irrigation are not running."), ("history", "/history", "4 interruptions"),
+            ("home", "/", "frigate keeps restarting, greenhouse is down."),
+            ("board", "/board/attic", "attic"),
+            ("silent", "/board/greenhouse", "greenhouse"),
+            ("place", "/place/House", "House"),
+            ("workloads", "/workloads", "frigate and irrigation are not running."),
+            ("history", "/history", "4 interruptions"),
             ("not-found", "/board/cellar", "cellar was not found."),
-        ):  # fmt: skip
+        ):
             await go(page, path, heading)
             assert heading.rstrip(".") in await page.title()
             await inspect(page, name)
@@ -157,7 +165,8 @@ async def test_a_hidden_page_has_no_watches_and_misses_nothing(fleet, api_server
 
 
 async def test_a_thousand_boards_are_drawn_once_a_frame_and_only_where_they_changed(fleet, link, browser):
-    places, dice = [f"{town}-{number}" for town in TOWNS for number in range(1, 21)], random.Random(7)
+    places = [f"{town}-{number}" for town in TOWNS for number in range(1, 21)]
+    dice = random.Random(7)
     for place in places:
         for role in ROLES:
             name = f"{place.lower()}-{role}"

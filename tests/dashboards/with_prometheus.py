@@ -17,9 +17,13 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 @pytest.fixture
 def prometheus(served, options, tmp_path):
     job = {
-        "job_name": "apiserver", "scheme": "https", "scrape_interval": "1s", "authorization": {"credentials": "admin-token"},
-        "tls_config": {"ca_file": str(served.paths.tls / "server-ca.crt")}, "static_configs": [{"targets": [f"127.0.0.1:{options.port}"]}],
-    }  # fmt: skip
+        "job_name": "apiserver",
+        "scheme": "https",
+        "scrape_interval": "1s",
+        "authorization": {"credentials": "admin-token"},
+        "tls_config": {"ca_file": str(served.paths.tls / "server-ca.crt")},
+        "static_configs": [{"targets": [f"127.0.0.1:{options.port}"]}],
+    }
     (tmp_path / "prometheus.yml").write_text(json.dumps({"scrape_configs": [job]}))
     words = ("--config.file=prometheus.yml", "--storage.tsdb.path=data", "--log.level=error")
     with subprocess.Popen(("prometheus", *words), cwd=tmp_path) as process:

@@ -46,7 +46,8 @@ def live_through(fleet, faults, dice):
 
 def report(evidence):
     """Print what happened and each promise; tell whether all are kept."""
-    counts, broken = Counter(entry.event for entry in evidence.ledger), violations(evidence)
+    counts = Counter(entry.event for entry in evidence.ledger)
+    broken = violations(evidence)
     print("\nledger:", ", ".join(f"{count} {event}" for event, count in sorted(counts.items())))
     for promise in PROMISES:
         print(

@@ -55,7 +55,8 @@ def broker_killed_under_load(fleet, dice):
 
 
 def messages_dropped_doubled_reordered(fleet, dice):
-    board, lab = dice.choice(fleet.boards), fleet.lab
+    board = dice.choice(fleet.boards)
+    lab = fleet.lab
     folders = (lab.server_paths.tls, board.disk / "agent/tls")
     command = lab.command(
         "master", [sys.executable, unreliable_proxy.__file__, *map(str, folders), str(dice.random())]

@@ -9,7 +9,10 @@ import psutil
 from day.fleet import NoRecovery, wait_until_none
 
 DAY = 86400
-SERVER, AGENT, PODMAN, BROKER = "main server", "main agent", "system service", "mosquitto"
+SERVER = "main server"
+AGENT = "main agent"
+PODMAN = "system service"
+BROKER = "mosquitto"
 
 
 def kill(processes):
@@ -26,7 +29,8 @@ def seconds_until_missed(fleet, board, since):
 
 def as_a_container_starts(fleet, board, dice):
     """Start a Job on a board, and return within some milliseconds of its container's start."""
-    name, deadline = fleet.start_job(board), time.monotonic() + 120
+    name = fleet.start_job(board)
+    deadline = time.monotonic() + 120
     # The container's monitor makes its log just before the program is started.
     while not any(board.pod_logs.glob(f"default_{name}-*/main/0.log")):
         if time.monotonic() > deadline:
@@ -155,7 +159,17 @@ def quiet_evening(fleet, _dice):
 
 
 FAULTS = (
-    power_cut_of_each_board, power_cut_of_the_server, power_cut_of_the_house, kills_as_containers_start,
-    kills_as_writes_are_answered, full_disk_of_a_board, full_disk_of_the_server, server_boots_with_yesterdays_time,
-    server_boots_400_days_ahead, boards_boot_years_behind_and_ahead, clocks_jump, drain_and_return, quiet_evening,
-)  # fmt: skip
+    power_cut_of_each_board,
+    power_cut_of_the_server,
+    power_cut_of_the_house,
+    kills_as_containers_start,
+    kills_as_writes_are_answered,
+    full_disk_of_a_board,
+    full_disk_of_the_server,
+    server_boots_with_yesterdays_time,
+    server_boots_400_days_ahead,
+    boards_boot_years_behind_and_ahead,
+    clocks_jump,
+    drain_and_return,
+    quiet_evening,
+)

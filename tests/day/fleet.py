@@ -16,11 +16,15 @@ from edgekube.machine.up import UpError, wait_for
 from ports import free_port
 
 COLLECTIONS = {
-    "Node": "/api/v1/nodes", "Pod": "/api/v1/pods", "ConfigMap": "/api/v1/namespaces/default/configmaps",
-    "PersistentVolume": "/api/v1/persistentvolumes", "PersistentVolumeClaim": "/api/v1/persistentvolumeclaims",
-    "Job": "/apis/batch/v1/namespaces/default/jobs", "Deployment": "/apis/apps/v1/deployments",
+    "Node": "/api/v1/nodes",
+    "Pod": "/api/v1/pods",
+    "ConfigMap": "/api/v1/namespaces/default/configmaps",
+    "PersistentVolume": "/api/v1/persistentvolumes",
+    "PersistentVolumeClaim": "/api/v1/persistentvolumeclaims",
+    "Job": "/apis/batch/v1/namespaces/default/jobs",
+    "Deployment": "/apis/apps/v1/deployments",
     "StatefulSet": "/apis/apps/v1/statefulsets",
-}  # fmt: skip
+}
 PODMAN = ("podman", "--url", "unix:///run/edgekube-node/podman.sock")
 PATIENCE_SECONDS = 240
 
@@ -46,10 +50,13 @@ def wait_until_none(problems):
 
 class Fleet:
     def __init__(self, lab, machines, ledger):
-        self.lab, self.kubectl, self.ledger = lab, LabCluster(lab).kubectl, ledger
+        self.lab = lab
+        self.kubectl = LabCluster(lab).kubectl
+        self.ledger = ledger
         self.server, *self.boards = machines
         self.api = lab.api()
-        self._own_entries, self._numbers = [], itertools.count(1)
+        self._own_entries = []
+        self._numbers = itertools.count(1)
 
     def create(self, manifest):
         self.api.json("POST", COLLECTIONS[manifest["kind"]], manifest)
@@ -133,7 +140,8 @@ class Fleet:
 def running_fleet(folder, *, boards):
     """Start a server, boards and the workloads; the machines' logs and the ledger stay in `folder`."""
     demo.place_image(folder / "images")
-    images, ledger = tuple((folder / "images").iterdir()), folder / "ledger"
+    images = tuple((folder / "images").iterdir())
+    ledger = folder / "ledger"
     ledger.mkdir()
     (ledger / "entries").touch()
     lab = Lab(

@@ -12,7 +12,8 @@ import psutil
 import pytest
 
 DISK_SIZE = "300M"
-EXT4_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
+EXT4_IOC_SHUTDOWN = 0x8004587D
+NO_LOG_FLUSH = 2
 
 
 def run(*command):
@@ -23,7 +24,8 @@ class Machine:
     """One machine of `lab`; its disk's image and its clock are files in `folder`."""
 
     def __init__(self, lab, name, folder):
-        self.lab, self.name = lab, name
+        self.lab = lab
+        self.name = name
         self.disk = lab.options.directory / name
         self.pod_logs = self.disk / "logs/machine/var-log/pods"
         self._image, self._offset, self._library = (

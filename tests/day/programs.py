@@ -20,7 +20,8 @@ from pathlib import Path
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
-LEASE_SECONDS, RENEW_DEADLINE_SECONDS = 15, 10
+LEASE_SECONDS = 15
+RENEW_DEADLINE_SECONDS = 10
 FAILURES = (OSError, http.client.HTTPException)
 
 
@@ -63,10 +64,14 @@ def api(method, path, body=None):
 
 def operator():
     """Take part in an election as client-go's leaderelection does, and record each second in office."""
-    me, seen, seen_at, until = os.environ["POD"], None, 0.0, 0.0
+    me = os.environ["POD"]
+    seen = None
+    seen_at = 0.0
+    until = 0.0
     while True:
         with suppress(*FAILURES):
-            asked, now = time.monotonic(), f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+            asked = time.monotonic()
+            now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
             mine = {"holderIdentity": me, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": now}
             code, body = api("GET", f"{LEASES}/operator")
             won = (
@@ -76,7 +81,8 @@ def operator():
             if code == 200:
                 lease = json.loads(body)
                 if lease["spec"] != seen:
-                    seen, seen_at = lease["spec"], time.monotonic()
+                    seen = lease["spec"]
+                    seen_at = time.monotonic()
                 if seen["holderIdentity"] == me or asked > seen_at + LEASE_SECONDS:
                     won = api("PUT", f"{LEASES}/operator", {**lease, "spec": mine})[0] == 200
             if won:

@@ -23,13 +23,20 @@ def thing(kind, name, condition="Ready", **metadata):
 
 GOOD = Evidence(
     ledger=(
-        Entry(1, "stored", "r1"), Entry(1, "created", "Job j"), Entry(1, "leads", "11", "a"), Entry(17, "leads", "27", "b"),
-        Entry(1, "started", "j", "j-1"), Entry(3, "worked", "j", "j-1", "n"), Entry(3.1, "power cut", node="n"),
-        Entry(20, "started", "j", "j-2"), Entry(22, "worked", "j", "j-2", "n"),
+        Entry(1, "stored", "r1"),
+        Entry(1, "created", "Job j"),
+        Entry(1, "leads", "11", "a"),
+        Entry(17, "leads", "27", "b"),
+        Entry(1, "started", "j", "j-1"),
+        Entry(3, "worked", "j", "j-1", "n"),
+        Entry(3.1, "power cut", node="n"),
+        Entry(20, "started", "j", "j-2"),
+        Entry(22, "worked", "j", "j-2", "n"),
     ),
     objects=(thing("Node", "n"), thing("Pod", "p"), thing("Job", "j", "Complete")),
-    rows=frozenset({"r1"}), on_boards={"a folder": "default_p_uid-p"},
-)  # fmt: skip
+    rows=frozenset({"r1"}),
+    on_boards={"a folder": "default_p_uid-p"},
+)
 PLANTED = (
     ("everything is Ready", thing("Node", "m", "DiskPressure")),
     ("everything is Ready", thing("Job", "k", "Failed")),
@@ -54,9 +61,10 @@ def test_a_good_day_has_no_violation_and_each_promise_is_planted():
 @pytest.mark.parametrize(("promise", "planted"), PLANTED)
 def test_a_planted_violation_is_found(promise, planted):
     changes = {
-        Entry: {"ledger": (*GOOD.ledger, planted)}, dict: {"objects": (*GOOD.objects, planted)},
+        Entry: {"ledger": (*GOOD.ledger, planted)},
+        dict: {"objects": (*GOOD.objects, planted)},
         str: {"on_boards": {"another folder": planted}},
-    }  # fmt: skip
+    }
     assert list(violations(replace(GOOD, **changes[type(planted)]))) == [promise]
 
 

@@ -11,11 +11,15 @@ import sys
 from collections import Counter
 from contextlib import closing, suppress
 
-PORT, PUBLISH, QOS_1, PUBACK = 18883, 0x30, 0x02, b"\x40\x02"
+PORT = 18883
+PUBLISH = 0x30
+QOS_1 = 0x02
+PUBACK = b"\x40\x02"
 
 
 async def read_packet(reader):
-    first, length = (await reader.readexactly(1))[0], 0
+    first = (await reader.readexactly(1))[0]
+    length = 0
     for shift in range(0, 28, 7):
         (byte,) = await reader.readexactly(1)
         length |= (byte & 127) << shift
@@ -25,7 +29,8 @@ async def read_packet(reader):
 
 
 def packet(first, body):
-    head, length = [first], len(body)
+    head = [first]
+    length = len(body)
     while length > 127:
         head.append(length & 127 | 128)
         length >>= 7
@@ -41,7 +46,9 @@ async def carry(source, sink, dice, counts):
                 # Acknowledged here, and passed on without that need: MQTT mends nothing.
                 end = 2 + int.from_bytes(body[:2])
                 source[1].write(PUBACK + body[end : end + 2])
-                first, body, late = PUBLISH, body[:end] + body[end + 2 :], dice.uniform(0.1, 3)
+                first = PUBLISH
+                body = body[:end] + body[end + 2 :]
+                late = dice.uniform(0.1, 3)
                 fate, delays = dice.choice(
                     [("dropped", []), ("doubled", [0, late]), ("delayed", [late]), *[("passed", [0])] * 7]
                 )
@@ -55,7 +62,8 @@ async def main(server, agent, seed):
     as_broker.load_cert_chain(f"{server}/broker.crt", f"{server}/broker.key")
     as_board = ssl.create_default_context(cafile=f"{agent}/broker-ca.crt")
     as_board.load_cert_chain(f"{agent}/broker-client.crt", f"{agent}/node.key")
-    dice, counts = random.Random(seed), Counter()
+    dice = random.Random(seed)
+    counts = Counter()
 
     async def serve(*board):
         with closing(board[1]), suppress(OSError, asyncio.CancelledError):

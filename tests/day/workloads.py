@@ -27,17 +27,27 @@ def template(ledger, name, role, *, mounts=(), restart="Always"):
     }
     folders |= {"day": Path(__file__).parent, "ledger": ledger}
     container = {
-        "name": "main", "image": IMAGE, "command": ["/usr/bin/python3", "-IS", "/day/programs.py", role],
-        "env": [{"name": "LEDGER", "value": "/ledger"}, *({"name": n, "valueFrom": {"fieldRef": {"fieldPath": p}}} for n, p in FIELDS.items())],
-        "volumeMounts": [*({"name": n, "mountPath": f"/{n}", "readOnly": n != "ledger"} for n in folders), *mounts],
+        "name": "main",
+        "image": IMAGE,
+        "command": ["/usr/bin/python3", "-IS", "/day/programs.py", role],
+        "env": [
+            {"name": "LEDGER", "value": "/ledger"},
+            *({"name": n, "valueFrom": {"fieldRef": {"fieldPath": p}}} for n, p in FIELDS.items()),
+        ],
+        "volumeMounts": [
+            *({"name": n, "mountPath": f"/{n}", "readOnly": n != "ledger"} for n in folders),
+            *mounts,
+        ],
         **(PROBES if role == "serve" else {}),
-    }  # fmt: skip
+    }
     spread = {"maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "ScheduleAnyway"}
     spec = {
-        "containers": [container], "restartPolicy": restart, "terminationGracePeriodSeconds": 5,
+        "containers": [container],
+        "restartPolicy": restart,
+        "terminationGracePeriodSeconds": 5,
         "volumes": [{"name": n, "hostPath": {"path": str(path)}} for n, path in folders.items()],
         "topologySpreadConstraints": [{**spread, "labelSelector": {"matchLabels": {"app": name}}}],
-    }  # fmt: skip
+    }
     return {"metadata": {"labels": {"app": name}}, "spec": spec}
 
 
@@ -58,16 +68,44 @@ def lasting(ledger):
     rbac = "rbac.authorization.k8s.io"
     claim = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}}
     return [
-        manifest(f"{rbac}/v1", "Role", "elect", rules=[{"apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": ["get", "create", "update"]}]),
-        manifest(f"{rbac}/v1", "RoleBinding", "elect", roleRef={"apiGroup": rbac, "kind": "Role", "name": "elect"}, subjects=[{"kind": "ServiceAccount", "name": "default"}]),
+        manifest(
+            f"{rbac}/v1",
+            "Role",
+            "elect",
+            rules=[
+                {
+                    "apiGroups": ["coordination.k8s.io"],
+                    "resources": ["leases"],
+                    "verbs": ["get", "create", "update"],
+                }
+            ],
+        ),
+        manifest(
+            f"{rbac}/v1",
+            "RoleBinding",
+            "elect",
+            roleRef={"apiGroup": rbac, "kind": "Role", "name": "elect"},
+            subjects=[{"kind": "ServiceAccount", "name": "default"}],
+        ),
         manifest("v1", "Service", "web", spec={"selector": {"app": "web"}, "ports": PORTS}),
-        manifest("v1", "Service", "db", spec={"selector": {"app": "db"}, "ports": PORTS, "clusterIP": "None"}),
-        manifest("batch/v1", "CronJob", "minutely", spec={"schedule": "* * * * *", "jobTemplate": {"spec": job(ledger, "")["spec"]}}),
+        manifest(
+            "v1", "Service", "db", spec={"selector": {"app": "db"}, "ports": PORTS, "clusterIP": "None"}
+        ),
+        manifest(
+            "batch/v1",
+            "CronJob",
+            "minutely",
+            spec={"schedule": "* * * * *", "jobTemplate": {"spec": job(ledger, "")["spec"]}},
+        ),
         replicated("Deployment", "operator", "operator"),
         replicated("Deployment", "web", "serve", minReadySeconds=2),
         replicated("Deployment", "client", "client"),
         replicated(
-            "StatefulSet", "db", "serve", mounts=[{"name": "data", "mountPath": "/data"}], serviceName="db",
+            "StatefulSet",
+            "db",
+            "serve",
+            mounts=[{"name": "data", "mountPath": "/data"}],
+            serviceName="db",
             volumeClaimTemplates=[{"metadata": {"name": "data"}, "spec": claim}],
         ),
-    ]  # fmt: skip
+    ]

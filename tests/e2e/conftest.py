@@ -23,7 +23,8 @@ def pytest_collection_modifyitems(items):
     Tests that share a cluster of their own run in one process, and before those of the cluster for all:
     these have a namespace each and go to whichever process has time. What takes longest begins first.
     """
-    own, rest = {}, []
+    own = {}
+    rest = []
     for item in items:
         if Path(__file__).parent in item.path.parents and not shares(item):
             sort = (

@@ -42,7 +42,9 @@ class Asker(asyncio.DatagramProtocol):
 
 class Peer:
     def __init__(self, name):
-        self.name, self.kept, self.serving = name, {}, set()
+        self.name = name
+        self.kept = {}
+        self.serving = set()
 
     async def listen(self, places):
         for place in places:

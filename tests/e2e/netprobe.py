@@ -16,7 +16,10 @@ import urllib.request
 from collections import Counter
 
 PATIENCE = 5.0
-A, SRV, PTR, AAAA = 1, 33, 12, 28
+A = 1
+SRV = 33
+PTR = 12
+AAAA = 28
 TYPES = {"": A, "SRV": SRV, "PTR": PTR, "AAAA": AAAA}
 
 
@@ -56,7 +59,8 @@ def spread(url, count):
 
 def steady(url, pause):
     """Requests until the input ends, one connection each; the first answer, then what failed and who answered."""
-    failed, answers = [], Counter()
+    failed = []
+    answers = Counter()
     os.set_blocking(0, False)
     while not ended():
         answer = fetch(url)
@@ -123,9 +127,16 @@ def serve_datagrams(port, answer):
                 line.sendto(answer.encode(), sender)
 
 
-DATA, INIT, INIT_ACK, SACK, COOKIE_ECHO, COOKIE_ACK = 0, 1, 2, 3, 10, 11
+DATA = 0
+INIT = 1
+INIT_ACK = 2
+SACK = 3
+COOKIE_ECHO = 10
+COOKIE_ACK = 11
 """Chunk types of SCTP (RFC 9260, 3.2)."""
-TAG, COOKIE, FIRST_TSN = 0x5EED, b"a cookie", 7
+TAG = 0x5EED
+COOKIE = b"a cookie"
+FIRST_TSN = 7
 
 
 def associate(host, port, count):
@@ -145,7 +156,8 @@ def associated(line, mine, port):
         (COOKIE_ECHO, COOKIE, {COOKIE_ACK}),
         (DATA, struct.pack(">IHHI", FIRST_TSN, 0, 0, 0) + b"who?", {SACK, DATA}),
     )
-    theirs, came = 0, {}
+    theirs = 0
+    came = {}
     for kind, value, wanted in steps:
         line.send(packet(mine, port, theirs, kind, value))
         came = awaited(line, (port, mine), wanted)
@@ -163,7 +175,8 @@ def associated(line, mine, port):
 
 def awaited(line, ports, wanted):
     """The values of the next chunks of these types between these ports, as far as they come in time."""
-    ends, came = time.monotonic() + PATIENCE, {}
+    ends = time.monotonic() + PATIENCE
+    came = {}
     while wanted - came.keys() and (left := ends - time.monotonic()) > 0:
         line.settimeout(left)
         try:
@@ -248,11 +261,13 @@ def ask(server, question):
     _, flags, _, answers, _, _ = struct.unpack(">6H", reply[:12])
     if flags & 15:
         return {3: "NXDOMAIN"}.get(flags & 15, f"rcode {flags & 15}")
-    at, found = len(query), []
+    at = len(query)
+    found = []
     for _ in range(answers):
         _, at = read_name(reply, at)
         (length,) = struct.unpack(">H", reply[at + 8 : at + 10])
-        data, at = at + 10, at + 10 + length
+        data = at + 10
+        at = at + 10 + length
         if number == A:
             found.append(socket.inet_ntoa(reply[data:at]))
         elif number == AAAA:
@@ -268,7 +283,8 @@ def ask(server, question):
 
 def overtake(server, slow, *names):
     """Ask for `slow`, and for the other names meanwhile; the answers to these that came before that to `slow`."""
-    ended, answers = threading.Event(), []
+    ended = threading.Event()
+    answers = []
 
     def wait():
         answers.append(ask(server, slow))
@@ -297,7 +313,8 @@ def serve_names(port, address):
 
 
 def read_name(message, at):
-    labels, end = [], None
+    labels = []
+    end = None
     while message[at]:
         if message[at] >= 0xC0:
             end = end or at + 2

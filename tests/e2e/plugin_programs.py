@@ -71,17 +71,24 @@ def publish(request):
 
 
 def run_driver(name):
-    socket, registrar = ROOT / "plugins" / f"{name}.sock", ROOT / "plugins_registry" / f"{name}-reg.sock"
+    socket = ROOT / "plugins" / f"{name}.sock"
+    registrar = ROOT / "plugins_registry" / f"{name}-reg.sock"
     # As in Kubernetes, no node may label itself below k8s.io; csi-driver-smb has no topology.
     topology = None if name.endswith(".k8s.io") else csi.Topology({f"{name}/room": "cellar"})
     node = {
         "NodeGetInfo": (Message, lambda _: csi.NodeGetInfoResponse("nas-client-1", 9, topology)),
-        "NodeGetCapabilities": (Message, lambda _: csi.NodeGetCapabilitiesResponse((csi.NodeServiceCapability(csi.RPC(1)),))),
+        "NodeGetCapabilities": (
+            Message,
+            lambda _: csi.NodeGetCapabilitiesResponse((csi.NodeServiceCapability(csi.RPC(1)),)),
+        ),
         "NodeStageVolume": (csi.NodeStageVolumeRequest, stage),
         "NodePublishVolume": (csi.NodePublishVolumeRequest, publish),
         "NodeUnpublishVolume": (csi.NodeUnpublishVolumeRequest, lambda request: unmount(request.target_path)),
-        "NodeUnstageVolume": (csi.NodeUnstageVolumeRequest, lambda request: unmount(request.staging_target_path)),
-    }  # fmt: skip
+        "NodeUnstageVolume": (
+            csi.NodeUnstageVolumeRequest,
+            lambda request: unmount(request.staging_target_path),
+        ),
+    }
     fields = enumerate(("CSIPlugin", name, str(socket), "1.0.0"), 1)
     info = b"".join(bytes((number << 3 | 2, len(text))) + text.encode() for number, text in fields)
     registration = {

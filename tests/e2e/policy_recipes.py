@@ -21,7 +21,9 @@ PODS = {
     "monitor": ("prod", "node1", {"type": "monitoring"}, 8080),
 }
 NAMESPACES = {"shop": {"purpose": "testing"}, "prod": {"purpose": "production", "team": "operations"}}
-LAN, CLIENT, SERVICE = "lan", "10.50.0.250", "service"
+LAN = "lan"
+CLIENT = "10.50.0.250"
+SERVICE = "service"
 SERVED = ("web", "api")
 """Pods with a Service of that name."""
 ALL = f"{' '.join(PODS)} {LAN}"
@@ -147,9 +149,7 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
             reach={"web": "page monitor db"},
         ),
     ),
-    "allow from external clients": (
-        Step(put=(DENY, to_web(came())), reach={"api": "", "db": ""}),
-    ),
+    "allow from external clients": (Step(put=(DENY, to_web(came())), reach={"api": "", "db": ""}),),
     "a range of addresses, then one with an exception": (
         Step(put=(to_web(came(block("10.50.0.0/24"))),), reach={"web": LAN}),
         Step(
@@ -181,7 +181,12 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
     ),
     "multiple selectors": (
         Step(
-            put=(policy(podSelector=sel(role="db"), ingress=[came(pods(app="bookstore", role="api"), pods(app="web"))]),),
+            put=(
+                policy(
+                    podSelector=sel(role="db"),
+                    ingress=[came(pods(app="bookstore", role="api"), pods(app="web"))],
+                ),
+            ),
             reach={"db": "api web"},
         ),
     ),
@@ -190,7 +195,14 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
             put=(
                 policy(
                     podSelector=key("role", "In", "db", "cache"),
-                    ingress=[came({"podSelector": key("role", "Exists"), "namespaceSelector": key("team", "DoesNotExist")})],
+                    ingress=[
+                        came(
+                            {
+                                "podSelector": key("role", "Exists"),
+                                "namespaceSelector": key("team", "DoesNotExist"),
+                            }
+                        )
+                    ],
                 ),
             ),
             reach={"db": "api"},
@@ -203,9 +215,7 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
     "deny all egress of a namespace": (
         Step(put=(policy(policyTypes=["Egress"]),), sends=dict.fromkeys(("web", "api", "db"), "")),
     ),
-    "deny external egress": (
-        Step(put=(from_web(goes(EVERYWHERE)),), sends={"web": OTHERS}),
-    ),
+    "deny external egress": (Step(put=(from_web(goes(EVERYWHERE)),), sends={"web": OTHERS}),),
     "egress to a range, then to all but that": (
         Step(put=(from_web(goes(block("10.50.0.0/24"))),), sends={"web": LAN}),
         Step(put=(from_web(goes(block("0.0.0.0/0", "10.50.0.0/24"))),), sends={"web": OTHERS}),
@@ -215,7 +225,10 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
         Step(put=(from_web(goes(pods(role="api"), ports=[at(8080)])),), sends={"web": "api:http"}),
     ),
     "a named port of the peers": (
-        Step(put=(from_web(goes(ports=[at("http")])),), sends={"web": "api:admin db:http page:http monitor:http"}),
+        Step(
+            put=(from_web(goes(ports=[at("http")])),),
+            sends={"web": "api:admin db:http page:http monitor:http"},
+        ),
     ),
     "both ends have to agree": (
         Step(
@@ -257,4 +270,4 @@ RECIPES: Mapping[str, tuple[Step, ...]] = {
     "a policy of another namespace": (
         Step(put=(policy(namespace="prod", policyTypes=["Ingress"]),), reach={"page": "", "monitor": ""}),
     ),
-}  # fmt: skip
+}

@@ -20,7 +20,8 @@ from e2e.two_sites import ALL, two_sites
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
-REGISTRY, LAYER_BYTES = "10.50.0.250:5000", 8_000_000
+REGISTRY = "10.50.0.250:5000"
+LAYER_BYTES = 8_000_000
 HOME = {"node1", "node3"}
 
 
@@ -87,7 +88,8 @@ def test_large_transfers_pass_and_so_do_logs_and_port_forward(world):
 
 
 def test_a_budget_is_charged_for_the_tunnel_and_not_for_the_lan(world):
-    kubectl, names = world.cluster.kubectl, world.pod_names
+    kubectl = world.cluster.kubectl
+    names = world.pod_names
     for node in ("node3", "node2"):
         kubectl("exec", names[node], "--", "sh", "-c", "head -c 30000000 /dev/zero > /www/big")
         kubectl(
@@ -103,7 +105,9 @@ def test_a_budget_is_charged_for_the_tunnel_and_not_for_the_lan(world):
 
 def publish_image(folder):
     """Write an image of one layer as the files of a registry."""
-    root, packed, entry = folder / "v2" / "big", io.BytesIO(), tarfile.TarInfo("data")
+    root = folder / "v2" / "big"
+    packed = io.BytesIO()
+    entry = tarfile.TarInfo("data")
     entry.size = LAYER_BYTES
     with tarfile.open(fileobj=packed, mode="w") as archive:
         archive.addfile(entry, io.BytesIO(Random(1).randbytes(LAYER_BYTES)))

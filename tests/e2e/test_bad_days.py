@@ -25,15 +25,27 @@ def cluster(tmp_path_factory):
 def web(cluster, name, node):
     """Run a web server on a node and return it as a place."""
     tree = {
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": name},
         "spec": {
-            "nodeName": node, "terminationGracePeriodSeconds": 0, "tolerations": [{"operator": "Exists"}],
-            "containers": [{
-                "name": "main", "image": IMAGE, "readinessProbe": {"httpGet": {"path": "/", "port": 8080}, "periodSeconds": 1},
-                "command": ["sh", "-c", f"mkdir /w; echo {name} > /w/index.html; exec httpd -f -p 8080 -h /w"],
-            }],
+            "nodeName": node,
+            "terminationGracePeriodSeconds": 0,
+            "tolerations": [{"operator": "Exists"}],
+            "containers": [
+                {
+                    "name": "main",
+                    "image": IMAGE,
+                    "readinessProbe": {"httpGet": {"path": "/", "port": 8080}, "periodSeconds": 1},
+                    "command": [
+                        "sh",
+                        "-c",
+                        f"mkdir /w; echo {name} > /w/index.html; exec httpd -f -p 8080 -h /w",
+                    ],
+                }
+            ],
         },
-    }  # fmt: skip
+    }
     cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
     cluster.kubectl("wait", "--for=condition=Ready", f"pod/{name}", "--timeout=60s", timeout=70)
     pod = cluster.json("get", "pod", name)
@@ -45,9 +57,11 @@ def test_a_silent_upstream_does_not_hold_up_the_clusters_names(cluster):
     (client,) = lab.clients
     upstream = Place(lab, client)
     tree = {
-        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "edgekube-dns", "namespace": "kube-system"},
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"name": "edgekube-dns", "namespace": "kube-system"},
         "data": {"upstreamNameservers": json.dumps([lab.address(client)])},
-    }  # fmt: skip
+    }
     node = Place(lab, "node1")
     with upstream.serving("serve_names", "53", ELSEWHERE):
         cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
@@ -97,14 +111,18 @@ def told(cluster, reason, node):
 
 def test_all_rules_flushed_are_back_in_seconds(cluster):
     """As `systemctl restart nftables` does it: Services, masquerading and policies, of a node that nothing else happens to."""
-    pod, node = web(cluster, "flushed", "node1"), Place(cluster.lab, "node1")
+    pod = web(cluster, "flushed", "node1")
+    node = Place(cluster.lab, "node1")
     closed = {
-        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "closed"},
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "closed"},
         "spec": {"podSelector": {}, "policyTypes": ["Ingress"]},
-    }  # fmt: skip
+    }
     api = cluster.json("get", "service", "kubernetes")["spec"]["clusterIP"]
     cluster.kubectl("apply", "-f", "-", stdin=json.dumps(closed))
-    other, url = web(cluster, "asking", "node2"), f"http://{pod.address}:8080/"
+    other = web(cluster, "asking", "node2")
+    url = f"http://{pod.address}:8080/"
     try:
         eventually(lambda: other.ask("knock", 0.5, url) == [None], "the policy is in force")
         assert pod.ask("connect", api, 443)
@@ -128,14 +146,19 @@ def test_all_rules_flushed_are_back_in_seconds(cluster):
 
 def test_of_two_nodes_with_one_pod_cidr_the_older_keeps_it(cluster):
     """As when Node objects come from two backups: one node goes on as if nothing were, the other says what is wrong."""
-    older, outside = web(cluster, "older", "node1"), Place(cluster.lab, "node2")
+    older = web(cluster, "older", "node1")
+    outside = Place(cluster.lab, "node2")
     kept = cidr_of(cluster, "node1")
     assert cidr_of(cluster, "node2") not in {"", kept}
     again = {
-        "apiVersion": "v1", "kind": "Node",
-        "metadata": {"name": "node2", "annotations": cluster.json("get", "node", "node2")["metadata"]["annotations"]},
+        "apiVersion": "v1",
+        "kind": "Node",
+        "metadata": {
+            "name": "node2",
+            "annotations": cluster.json("get", "node", "node2")["metadata"]["annotations"],
+        },
         "spec": {"podCIDR": kept, "podCIDRs": [kept]},
-    }  # fmt: skip
+    }
     # Dates have whole seconds; between equal ones the name decides, for node1 too.
     cluster.kubectl("delete", "node", "node2")
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(again))

@@ -35,21 +35,27 @@ class World:
     """The lab with a web server on every node that listens on both families."""
 
     def __init__(self, cluster):
-        self.cluster, self.lab = cluster, cluster.lab
-        self.pods, self.addresses = {}, {}
+        self.cluster = cluster
+        self.lab = cluster.lab
+        self.pods = {}
+        self.addresses = {}
 
     def fill(self):
         pool = {
-            "apiVersion": "v1", "kind": "ConfigMap", "data": {"pool.default": POOL},
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "data": {"pool.default": POOL},
             "metadata": {"name": "cloud-config", "namespace": "kube-system"},
-        }  # fmt: skip
+        }
         trees = [pool] + [
             {
-                "apiVersion": "v1", "kind": "Service", "metadata": {"name": name},
+                "apiVersion": "v1",
+                "kind": "Service",
+                "metadata": {"name": name},
                 "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}], **spec},
             }
             for name, spec in SERVICES.items()
-        ]  # fmt: skip
+        ]
         self.cluster.kubectl("apply", "-f", "-", stdin=NODE_WEB)
         self.cluster.kubectl("apply", "-f", "-", stdin="\n---\n".join(map(json.dumps, trees)))
         self.cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
@@ -148,16 +154,32 @@ def test_node_ports_answer_by_both_from_the_lan(world):
 
 def test_names_have_the_addresses_of_their_families(world):
     suffix = "default.svc.cluster.local"
-    both, six = world.ips("both"), world.ips("six")
+    both = world.ips("both")
+    six = world.ips("six")
     backwards = ipaddress.ip_address(six[0]).reverse_pointer
     found = world.pods["node1"].ask(
-        "resolve", DNS, f"both.{suffix}", f"AAAA:both.{suffix}", f"AAAA:six.{suffix}", f"six.{suffix}",
-        f"AAAA:four.{suffix}", f"each.{suffix}", f"AAAA:each.{suffix}", f"PTR:{backwards}",
-    )  # fmt: skip
+        "resolve",
+        DNS,
+        f"both.{suffix}",
+        f"AAAA:both.{suffix}",
+        f"AAAA:six.{suffix}",
+        f"six.{suffix}",
+        f"AAAA:four.{suffix}",
+        f"each.{suffix}",
+        f"AAAA:each.{suffix}",
+        f"PTR:{backwards}",
+    )
     pods = [sorted(addresses[family] for addresses in world.addresses.values()) for family in (0, 1)]
     assert found == [
-        [both[0]], [both[1]], six, [], [], pods[0], pods[1], [f"six.{suffix}"],
-    ]  # fmt: skip
+        [both[0]],
+        [both[1]],
+        six,
+        [],
+        [],
+        pods[0],
+        pods[1],
+        [f"six.{suffix}"],
+    ]
 
 
 def test_policies_judge_both_families(world):

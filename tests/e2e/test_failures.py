@@ -32,7 +32,9 @@ class Writer(threading.Thread):
 
     def __init__(self, cluster) -> None:
         super().__init__()
-        self.cluster, self.acknowledged, self.refused = cluster, [], 0
+        self.cluster = cluster
+        self.acknowledged = []
+        self.refused = 0
         self.ending = threading.Event()
 
     def run(self) -> None:
@@ -114,7 +116,8 @@ def test_pods_run_on_while_the_master_is_away(victim):
 
 
 def test_a_node_with_an_old_certificate_gets_a_new_one(victim):
-    tls, node = victim.paths.tls, AgentPaths(victim.options.data_dir / "agent")
+    tls = victim.paths.tls
+    node = AgentPaths(victim.options.data_dir / "agent")
     request = pki.request(node.key.read_bytes(), pki.Subject(name="node"))
     identity = board_identity(victim.json("get", "node", "edge1")["metadata"]["annotations"])
     long_ago = datetime.now(UTC) - pki.LEAF_LIFETIME * 0.9

@@ -33,9 +33,19 @@ def controller(cluster, tmp_path_factory):
     tmp_path = tmp_path_factory.mktemp("proxy")  # Short: HAProxy takes 97 characters for a socket.
     handle = sandbox.find(cluster.options.run_dir, cluster.options.name)
     command = [
-        str(BIN / "edgekube"), "ingress", "--kubeconfig", str(inside_kubeconfig(cluster, tmp_path)),
-        "--run-dir", str(tmp_path / "ingress"), "--http", "*:8088", "--https", "*:8443", "--address", "10.50.0.2",
-    ]  # fmt: skip
+        str(BIN / "edgekube"),
+        "ingress",
+        "--kubeconfig",
+        str(inside_kubeconfig(cluster, tmp_path)),
+        "--run-dir",
+        str(tmp_path / "ingress"),
+        "--http",
+        "*:8088",
+        "--https",
+        "*:8443",
+        "--address",
+        "10.50.0.2",
+    ]
     with (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen(sandbox.enter(handle, command), stdout=log, stderr=log)
         yield process

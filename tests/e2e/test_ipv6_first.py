@@ -15,7 +15,8 @@ from e2e.places import Place
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
-DNS, API = "fd00:10:96::a", "fd00:10:96::1"
+DNS = "fd00:10:96::a"
+API = "fd00:10:96::1"
 WEB = f"""{NODE_WEB}---
 apiVersion: v1
 kind: Service
@@ -36,11 +37,13 @@ class World:
     """The lab with a web server on every node."""
 
     def __init__(self, cluster):
-        self.cluster, self.lab = cluster, cluster.lab
+        self.cluster = cluster
+        self.lab = cluster.lab
         cluster.kubectl("apply", "-f", "-", stdin=WEB)
         cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
         self.service = cluster.json("get", "service", "web")
-        self.pods, self.addresses = {}, {}
+        self.pods = {}
+        self.addresses = {}
         for pod in cluster.json("get", "pods", "-l", "app=web")["items"]:
             node = pod["spec"]["nodeName"]
             self.addresses[node] = [entry["ip"] for entry in pod["status"]["podIPs"]]
@@ -121,11 +124,15 @@ def test_the_lan_gets_in_by_ports_and_balancers(world):
 
 def test_a_policy_is_kept(world):
     tree = {
-        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "closed"},
-        "spec": {"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [
-            {"from": [{"ipBlock": {"cidr": f"{world.addresses['node2'][0]}/128"}}]}
-        ]},
-    }  # fmt: skip
+        "apiVersion": "networking.k8s.io/v1",
+        "kind": "NetworkPolicy",
+        "metadata": {"name": "closed"},
+        "spec": {
+            "podSelector": {},
+            "policyTypes": ["Ingress"],
+            "ingress": [{"from": [{"ipBlock": {"cidr": f"{world.addresses['node2'][0]}/128"}}]}],
+        },
+    }
     target = url(world.addresses["node1"][0], 8080)
     world.cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
     try:

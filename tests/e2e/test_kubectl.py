@@ -34,8 +34,10 @@ def test_component_statuses(cluster):
     header, *rows = cluster.kubectl("get", "cs").splitlines()
     assert header.split() == ["NAME", "STATUS", "MESSAGE", "ERROR"]
     assert sorted(row.split() for row in rows) == [
-        ["controller-manager", "Healthy", "ok"], ["etcd-0", "Healthy", "ok"], ["scheduler", "Healthy", "ok"],
-    ]  # fmt: skip
+        ["controller-manager", "Healthy", "ok"],
+        ["etcd-0", "Healthy", "ok"],
+        ["scheduler", "Healthy", "ok"],
+    ]
 
 
 def test_logs_of_the_node_itself(cluster):
@@ -243,9 +245,13 @@ def test_edit(cluster, space, web, tmp_path):
     editor.write_text("#!/bin/sh\nsed -i 's/greeting: hello/greeting: servus/' \"$1\"\n")
     editor.chmod(0o755)
     result = subprocess.run(
-        [str(BIN / "kubectl"), "-n", space, "edit", "configmap", "web"], env={**cluster.env, "KUBE_EDITOR": str(editor)},
-        capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        [str(BIN / "kubectl"), "-n", space, "edit", "configmap", "web"],
+        env={**cluster.env, "KUBE_EDITOR": str(editor)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
     assert "edited" in result.stdout, result.stderr
     assert web("get", "cm", "web", "-o", "jsonpath={.data.greeting}") == "servus"
     eventually(

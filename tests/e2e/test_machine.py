@@ -119,7 +119,8 @@ def as_board(cluster, name, folder):
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(node))
     tls = cluster.paths.tls
     authority = pki.KeyPair.load(tls / "broker-ca.crt", tls / "broker-ca.key")
-    certificate, key = folder / f"{name}.crt", folder / f"{name}.key"
+    certificate = folder / f"{name}.crt"
+    key = folder / f"{name}.key"
     pki.issue(authority, pki.Subject(name=key_digest[:32]), datetime.now(UTC)).save(certificate, key)
     acl = cluster.paths.broker / "acl"
     eventually(lambda: f"/n/{name}/" in acl.read_text(), "the broker knows the board")
@@ -177,19 +178,36 @@ def test_a_thousand_idle_strangers_keep_no_board_and_no_user_out(cluster, tmp_pa
     strangers = [
         subprocess.Popen(
             sandbox.enter(handle, [sys.executable, "-c", STRANGER, port]),
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
         )
         for port in ("6443", "8883")
-    ]  # fmt: skip
+    ]
     try:
         assert [stranger.stdout.readline() for stranger in strangers] == ["connected\n"] * 2
         assert cluster.kubectl("get", "--raw", "/readyz") == "ok"
         # A new connection to the broker, as a board that comes back makes it.
         with as_board(cluster, "back", tmp_path) as board:
             command = (
-                "mosquitto_pub", "-h", "127.0.0.1", "-p", "8883", "-V", "5", "-q", "1", "-i", "back", "--insecure",
-                *board, "-t", f"ek/{cluster.options.name}/n/back/test", "-m", "x",
-            )  # fmt: skip
+                "mosquitto_pub",
+                "-h",
+                "127.0.0.1",
+                "-p",
+                "8883",
+                "-V",
+                "5",
+                "-q",
+                "1",
+                "-i",
+                "back",
+                "--insecure",
+                *board,
+                "-t",
+                f"ek/{cluster.options.name}/n/back/test",
+                "-m",
+                "x",
+            )
             eventually(lambda: cluster.inside(*command).returncode == 0, "a board is heard", seconds=10)
     finally:
         for stranger in strangers:
@@ -198,9 +216,24 @@ def test_a_thousand_idle_strangers_keep_no_board_and_no_user_out(cluster, tmp_pa
 
 def test_the_wire_is_msgpack_and_a_node_reads_only_its_own(cluster, space, tmp_path):
     command = [
-        "mosquitto_sub", "-h", cluster.options.node_address, "-p", "8883", "-V", "5", "-q", "1", "-i", "spy",
-        "-t", "ek/#", "-F", "%t %x", "-W", "8",
-    ]  # fmt: skip
+        "mosquitto_sub",
+        "-h",
+        cluster.options.node_address,
+        "-p",
+        "8883",
+        "-V",
+        "5",
+        "-q",
+        "1",
+        "-i",
+        "spy",
+        "-t",
+        "ek/#",
+        "-F",
+        "%t %x",
+        "-W",
+        "8",
+    ]
     handle = sandbox.find(cluster.options.run_dir, cluster.options.name)
     with as_board(cluster, "spy", tmp_path) as board:
         spy = subprocess.Popen(sandbox.enter(handle, [*command, *board]), stdout=subprocess.PIPE, text=True)

@@ -40,8 +40,13 @@ spec:
     readinessProbe: {{httpGet: {{path: /, port: 8080}}, periodSeconds: 1}}
 """
 KNOWN = (
-    "shop", "shop.SPACE", "shop.SPACE.svc", "shop.SPACE.svc.cluster.local", "shop.SPACE.svc.cluster.local.", "alias",
-)  # fmt: skip
+    "shop",
+    "shop.SPACE",
+    "shop.SPACE.svc",
+    "shop.SPACE.svc.cluster.local",
+    "shop.SPACE.svc.cluster.local.",
+    "alias",
+)
 HEADLESS = ("pets", "rex.pets", "rex.pets.SPACE.svc.cluster.local")
 UNKNOWN = ("dog", "dog.pets", "shop.elsewhere", "shop.SPACE.svc.cluster", "shop.")
 LIBRARY = """
@@ -60,12 +65,24 @@ def test_short_and_long_names_from_a_pod(cluster, space, k, tmp_path):
     """The C library's resolver in the pod's network, with the pod's settings: a static busybox has none to trust."""
     k("apply", "-f", "-", stdin=PETS.replace("SPACE", space))
     k("wait", "--for=condition=Ready", "pod/rex", "--timeout=60s", timeout=70)
-    pod, settings = json.loads(k("get", "pod", "rex", "-o", "json")), tmp_path / "resolv.conf"
+    pod = json.loads(k("get", "pod", "rex", "-o", "json"))
+    settings = tmp_path / "resolv.conf"
     settings.write_text(k("exec", "rex", "--", "cat", "/etc/resolv.conf"))
     inside = (
-        "unshare", "-m", "sh", "-ec", IN_POD, "sh", str(settings),
-        "nsenter", f"--net=/run/netns/ek-{pod['metadata']['uid']}", sys.executable, "-I", "-c", LIBRARY,
-    )  # fmt: skip
+        "unshare",
+        "-m",
+        "sh",
+        "-ec",
+        IN_POD,
+        "sh",
+        str(settings),
+        "nsenter",
+        f"--net=/run/netns/ek-{pod['metadata']['uid']}",
+        sys.executable,
+        "-I",
+        "-c",
+        LIBRARY,
+    )
 
     def ask(*names):
         said = cluster.inside(*inside, *(name.replace("SPACE", space) for name in names))

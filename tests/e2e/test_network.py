@@ -45,15 +45,22 @@ class World:
     """The lab with a web server on every node, and the places traffic starts from."""
 
     def __init__(self, cluster):
-        self.cluster, self.lab = cluster, cluster.lab
-        self.pods, self.services = {}, {}
+        self.cluster = cluster
+        self.lab = cluster.lab
+        self.pods = {}
+        self.services = {}
 
     def fill(self):
         self.cluster.kubectl("apply", "-f", "-", stdin=WEB)
         trees = [
-            {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {"selector": {"app": "web"}, **spec}}
+            {
+                "apiVersion": "v1",
+                "kind": "Service",
+                "metadata": {"name": name},
+                "spec": {"selector": {"app": "web"}, **spec},
+            }
             for name, spec in SERVICES.items()
-        ]  # fmt: skip
+        ]
         self.cluster.kubectl("apply", "-f", "-", stdin="\n---\n".join(map(json.dumps, trees)))
         self.cluster.kubectl("rollout", "status", "daemonset/web", "--timeout=60s", timeout=70)
         for pod in self.cluster.json("get", "pods", "-l", "app=web")["items"]:
@@ -186,15 +193,22 @@ def test_associations_take_turns_too(world):
 
 def test_policies_know_associations(world):
     """Only SCTP is let in, then everything but SCTP."""
-    target, source = world.pods["node1"], world.pods["node2"]
+    target = world.pods["node1"]
+    source = world.pods["node2"]
     url = f"http://{target.address}:8080/"
 
     def let_in(protocol, port):
         rule = {"ports": [{"protocol": protocol, "port": port}]}
         tree = {
-            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "associations"},
-            "spec": {"podSelector": {"matchLabels": {"app": "web"}}, "policyTypes": ["Ingress"], "ingress": [rule]},
-        }  # fmt: skip
+            "apiVersion": "networking.k8s.io/v1",
+            "kind": "NetworkPolicy",
+            "metadata": {"name": "associations"},
+            "spec": {
+                "podSelector": {"matchLabels": {"app": "web"}},
+                "policyTypes": ["Ingress"],
+                "ingress": [rule],
+            },
+        }
         world.cluster.kubectl("apply", "-f", "-", stdin=json.dumps(tree))
 
     with target.serving("serve_associations", "3868", "node1"):
@@ -221,11 +235,17 @@ def test_traffic_stays_near_if_it_can(world):
     zones = {"node1": "shed", "node2": "shed", "node3": "barn"}
     trees = [
         {
-            "apiVersion": "v1", "kind": "Service", "metadata": {"name": name.lower()},
-            "spec": {"selector": {"near": "yes"}, "ports": [{"port": 80, "targetPort": 8080}], "trafficDistribution": name},
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {"name": name.lower()},
+            "spec": {
+                "selector": {"near": "yes"},
+                "ports": [{"port": 80, "targetPort": 8080}],
+                "trafficDistribution": name,
+            },
         }
         for name in ("PreferSameNode", "PreferSameZone")
-    ]  # fmt: skip
+    ]
     names = {
         pod["spec"]["nodeName"]: pod["metadata"]["name"]
         for pod in world.cluster.json("get", "pods", "-l", "app=web")["items"]
@@ -235,8 +255,13 @@ def test_traffic_stays_near_if_it_can(world):
     world.cluster.kubectl("label", "pod", *names.values(), "near=yes")
     try:
         made = world.cluster.kubectl(
-            "apply", "-f", "-", "-o", "jsonpath={.items[*].spec.clusterIP}", stdin="\n---\n".join(map(json.dumps, trees))
-        )  # fmt: skip
+            "apply",
+            "-f",
+            "-",
+            "-o",
+            "jsonpath={.items[*].spec.clusterIP}",
+            stdin="\n---\n".join(map(json.dumps, trees)),
+        )
         same_node, same_zone = (f"http://{address}/" for address in made.split())
         for node, zone in zones.items():
             neighbours = [other for other, its in zones.items() if its == zone]
@@ -265,10 +290,14 @@ def dns_answers(world, place):
     address = world.services["web"]["clusterIP"]
     backwards = ".".join(reversed(address.split(".")))
     return place.ask(
-        "resolve", DNS,
-        "web.default.svc.cluster.local", "each.default.svc.cluster.local", "SRV:_http._tcp.web.default.svc.cluster.local",
-        f"PTR:{backwards}.in-addr.arpa", "nobody.default.svc.cluster.local",
-    )  # fmt: skip
+        "resolve",
+        DNS,
+        "web.default.svc.cluster.local",
+        "each.default.svc.cluster.local",
+        "SRV:_http._tcp.web.default.svc.cluster.local",
+        f"PTR:{backwards}.in-addr.arpa",
+        "nobody.default.svc.cluster.local",
+    )
 
 
 def dns_wanted(world):
@@ -330,7 +359,8 @@ def call_all(callers, calls):
 
 @pytest.mark.long
 def test_a_connection_lives_on_while_other_services_come_and_go(world):
-    echo, node = world.services["echo"], world.nodes["node2"]
+    echo = world.services["echo"]
+    node = world.nodes["node2"]
     path = "/api/v1/namespaces/default/services"
     spec = {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}
     inside = world.pods["node1"].going_on("hold", echo["clusterIP"], 9000, 0.02, first=True)
@@ -382,7 +412,8 @@ def test_a_flushed_table_is_back_in_seconds(world):
 
 def test_a_node_with_a_new_address_is_followed(world):
     """As DHCP gives another one: its neighbour, and who comes by the tunnel, reach its pods again."""
-    old, new = world.lab.address("node3"), "10.50.0.112"
+    old = world.lab.address("node3")
+    new = "10.50.0.112"
     script = f"ip address delete {old}/24 dev eth0 && ip address add {new}/24 dev eth0" + "".join(
         f" && ip route replace {net} via {by}" for net, by in world.lab.places["node3"].routes
     )

@@ -17,10 +17,19 @@ pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.timeout(240)]
 SIZE = 256
 """MiB of the node's disk."""
 FLAGS = (
-    "--eviction-hard", "nodefs.available<40%", "--eviction-minimum-reclaim", "nodefs.available=5%",
-    "--eviction-pressure-transition-period", "8s", "--kube-reserved", "cpu=100m",
-    "--shutdown-grace-period", "20s", "--shutdown-grace-period-critical-pods", "5s",
-)  # fmt: skip
+    "--eviction-hard",
+    "nodefs.available<40%",
+    "--eviction-minimum-reclaim",
+    "nodefs.available=5%",
+    "--eviction-pressure-transition-period",
+    "8s",
+    "--kube-reserved",
+    "cpu=100m",
+    "--shutdown-grace-period",
+    "20s",
+    "--shutdown-grace-period-critical-pods",
+    "5s",
+)
 RUN_DIR = "/run/edgekube-node"
 
 
@@ -47,9 +56,11 @@ def pod(name, command, spec=None, **container):
         **container,
     }
     return {
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}},
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": name, "labels": {"app": name}},
         "spec": {"terminationGracePeriodSeconds": 2, "containers": [main], **(spec or {})},
-    }  # fmt: skip
+    }
 
 
 def put(board, tree):
@@ -89,7 +100,8 @@ def test_a_full_disk_evicts_who_filled_it_and_recovers(board):
     put(board, pod("quiet", STAY))
     board.kubectl("wait", "--for=condition=Ready", "pod/quiet", "--timeout=60s")
     before = begun(board, "quiet")
-    disk, running = board.options.data_dir / "agent", agent(board)
+    disk = board.options.data_dir / "agent"
+    running = agent(board)
     # Just short of the threshold: else the pod may be evicted while it still writes.
     left = SIZE * 43 // 100
     much = (shutil.disk_usage(disk).free >> 20) - left
@@ -97,10 +109,12 @@ def test_a_full_disk_evicts_who_filled_it_and_recovers(board):
     put(
         board,
         pod(
-            "greedy", ["sh", "-c", script], {"volumes": [{"name": "data", "emptyDir": {}}]},
+            "greedy",
+            ["sh", "-c", script],
+            {"volumes": [{"name": "data", "emptyDir": {}}]},
             volumeMounts=[{"name": "data", "mountPath": "/data"}],
         ),
-    )  # fmt: skip
+    )
     eventually(lambda: shutil.disk_usage(disk).free >> 20 <= left + 1, "the pod wrote all of it")
     fill(disk / "ballast")
     eventually(lambda: "node.kubernetes.io/disk-pressure" in taints(board), "the node is tainted")

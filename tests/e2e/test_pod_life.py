@@ -142,12 +142,21 @@ def test_what_a_kernel_must_show(k):
         ],
         "initContainers": [
             {
-                "name": "init", "image": IMAGE, "command": ["sh", "-c", "echo \"FROM_FILE='made before'\" > /scratch/env; dd if=/dev/zero of=/tmp/x bs=1024 count=2000; true"],
-                "volumeMounts": [{"name": "scratch", "mountPath": "/scratch"}, {"name": "tmp", "mountPath": "/tmp"}],
+                "name": "init",
+                "image": IMAGE,
+                "command": [
+                    "sh",
+                    "-c",
+                    "echo \"FROM_FILE='made before'\" > /scratch/env; dd if=/dev/zero of=/tmp/x bs=1024 count=2000; true",
+                ],
+                "volumeMounts": [
+                    {"name": "scratch", "mountPath": "/scratch"},
+                    {"name": "tmp", "mountPath": "/tmp"},
+                ],
             },
             {"name": "side", "image": IMAGE, "restartPolicy": "Always", "command": SLEEP},
         ],
-    }  # fmt: skip
+    }
     mounts = [
         {"name": "scratch", "mountPath": "/scratch"},
         {"name": "tmp", "mountPath": "/tmp"},
@@ -174,7 +183,8 @@ def test_what_a_kernel_must_show(k):
     groups = next(line for line in text.splitlines() if line.startswith("0") and "4242" in line).split()
     assert {"77", "4242"} <= set(groups)
     effective = int(next(line for line in text.splitlines() if line.startswith("CapEff")).split()[1], 16)
-    net_raw, sys_admin = 1 << 13, 1 << 21
+    net_raw = 1 << 13
+    sys_admin = 1 << 21
     assert effective & net_raw
     assert not effective & sys_admin
     size = int(next(line for line in text.splitlines() if line.endswith("/tmp/x")).split()[4])

@@ -43,8 +43,11 @@ class Shop:
     """The lab, and who reaches whom in it."""
 
     def __init__(self, lab):
-        self.cluster, self.lab, self.api = lab, lab.lab, lab.lab.api()
-        self.uids, self.targets = {}, {}
+        self.cluster = lab
+        self.lab = lab.lab
+        self.api = lab.lab.api()
+        self.uids = {}
+        self.targets = {}
 
     def open(self):
         for name in ("shop", "other"):
@@ -86,7 +89,9 @@ class Shop:
     def reached_by(self, source, *, itself=False):
         """Return what a pod reaches (OUTSIDE: a machine of the LAN, by the node port)."""
         if source == OUTSIDE:
-            node, command, targets = "master", [], {SERVICE: self.node_port}
+            node = "master"
+            command = []
+            targets = {SERVICE: self.node_port}
         else:
             node = PODS[source][0]
             command = ["nsenter", f"--net=/run/netns/ek-{self.uids[source]}"]

@@ -32,7 +32,9 @@ from e2e.policy_recipes import (
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 OPEN = Step()
-SHORTEST, LONGEST, SURE = 0.15, 3.0, 0.3
+SHORTEST = 0.15
+LONGEST = 3.0
+SURE = 0.3
 """Seconds an answer may take: at first, after many rounds, and at least when all are asked for the last time."""
 MERGE = "application/merge-patch+json"
 PROBE = (sys.executable, "-I", "-S", str(Path(netpeer.__file__)))
@@ -70,8 +72,13 @@ class Village:
     """The lab with the recipes' pods, in each a peer that asks and answers."""
 
     def __init__(self, cluster):
-        self.cluster, self.lab, self.api = cluster, cluster.lab, cluster.lab.api()
-        self.uids, self.talkers, self.where, self.doors = {}, {}, {}, {}
+        self.cluster = cluster
+        self.lab = cluster.lab
+        self.api = cluster.lab.api()
+        self.uids = {}
+        self.talkers = {}
+        self.where = {}
+        self.doors = {}
 
     def open(self, stack):
         for name, labels in NAMESPACES.items():
@@ -145,7 +152,9 @@ class Village:
 
     def expect(self, step):
         """Wait until all reach whom they are to reach after the step, and nobody else, and that is no moment's chance."""
-        wanted, seen, patience = self.wanted(step), set(), SHORTEST
+        wanted = self.wanted(step)
+        seen = set()
+        patience = SHORTEST
 
         def settled():
             nonlocal seen, patience
@@ -157,7 +166,8 @@ class Village:
 
         with contextlib.suppress(pytest.fail.Exception):
             eventually(settled, "", seconds=45)
-        missing, wrong = sorted(wanted - seen), sorted(seen - wanted)
+        missing = sorted(wanted - seen)
+        wrong = sorted(seen - wanted)
         assert not missing and not wrong, f"not reached: {missing}; reached: {wrong}"
 
     def do(self, step):

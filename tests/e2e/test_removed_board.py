@@ -31,19 +31,46 @@ def at_the_api(cluster):
     """Return the HTTP code that the board's certificate gets for its own Node."""
     paths = board(cluster)
     return cluster.inside(
-        "curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "--cacert", str(paths.api_authority),
-        "--cert", str(paths.api_certificate), "--key", str(paths.key), "https://127.0.0.1:6443/api/v1/nodes/edge1",
-    ).stdout  # fmt: skip
+        "curl",
+        "-s",
+        "-o",
+        "/dev/null",
+        "-w",
+        "%{http_code}",
+        "--cacert",
+        str(paths.api_authority),
+        "--cert",
+        str(paths.api_certificate),
+        "--key",
+        str(paths.key),
+        "https://127.0.0.1:6443/api/v1/nodes/edge1",
+    ).stdout
 
 
 def at_the_broker(cluster):
     """Tell whether the broker takes something of the board."""
     paths = board(cluster)
     return cluster.inside(
-        "mosquitto_pub", "-h", "127.0.0.1", "-p", "8883", "-V", "5", "-q", "1", "--cafile", str(paths.broker_authority),
-        "--cert", str(paths.broker_certificate), "--key", str(paths.key),
-        "-t", f"ek/{cluster.options.name}/n/edge1/x", "-m", "x",
-    )  # fmt: skip
+        "mosquitto_pub",
+        "-h",
+        "127.0.0.1",
+        "-p",
+        "8883",
+        "-V",
+        "5",
+        "-q",
+        "1",
+        "--cafile",
+        str(paths.broker_authority),
+        "--cert",
+        str(paths.broker_certificate),
+        "--key",
+        str(paths.key),
+        "-t",
+        f"ek/{cluster.options.name}/n/edge1/x",
+        "-m",
+        "x",
+    )
 
 
 def test_a_removed_board_is_out_until_it_joins_anew(cluster):
@@ -94,9 +121,16 @@ def watching(cluster):
     """Watch the pods of the board with its certificate, as a thief would; return when something came."""
     paths = board(cluster)
     command = (
-        "curl", "-sN", "--cacert", str(paths.api_authority), "--cert", str(paths.api_certificate), "--key", str(paths.key),
+        "curl",
+        "-sN",
+        "--cacert",
+        str(paths.api_authority),
+        "--cert",
+        str(paths.api_certificate),
+        "--key",
+        str(paths.key),
         "https://127.0.0.1:6443/api/v1/nodes?watch=true&fieldSelector=metadata.name=edge1",
-    )  # fmt: skip
+    )
     handle = sandbox.find(cluster.options.run_dir, cluster.options.name)
     watch = subprocess.Popen(sandbox.enter(handle, command), stdout=subprocess.PIPE)
     assert b"edge1" in watch.stdout.readline()

@@ -35,7 +35,8 @@ def test_a_service_leads_to_both_sites(world):
 
 
 def test_pods_keep_their_addresses_and_node_ports_lead_across(world):
-    source, target = world.pods["node1"], world.pods["node2"]
+    source = world.pods["node1"]
+    target = world.pods["node2"]
     url = f"http://{target.address}:8080/cgi-bin/who"
     eventually(lambda: source.ask("get", url) == [f"node2 [::ffff:{source.address}]"], "node2 sees the pod")
     door = f"http://192.168.1.10:{world.services['web']['ports'][0]['nodePort']}/"

@@ -76,7 +76,8 @@ def sources(cluster):
     lab = cluster.lab
     spec = cluster.json("get", "service", "web")["spec"]
     pod = cluster.json("get", "pod", "visitor")
-    inside, port = f"http://{spec['clusterIP']}/", spec["ports"][0]["nodePort"]
+    inside = f"http://{spec['clusterIP']}/"
+    port = spec["ports"][0]["nodePort"]
     found = {
         Place(lab, pod["spec"]["nodeName"], pod["metadata"]["uid"]): inside,
         Place(lab, "node2"): inside,
@@ -118,13 +119,17 @@ def pods(cluster):
 
 
 def test_a_service_on_demand_answers_its_first_connection_by_address_and_by_node_port(cluster):
-    lab, address = cluster.lab, cluster.json("get", "pods", "-l", "app=web")["items"][0]["status"]["podIP"]
+    lab = cluster.lab
+    address = cluster.json("get", "pods", "-l", "app=web")["items"][0]["status"]["podIP"]
     unready = [{"addresses": [f"10.244.200.{n}"], "conditions": {"ready": False}} for n in range(1, 20)]
     endpoints = {
-        "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
+        "apiVersion": "discovery.k8s.io/v1",
+        "kind": "EndpointSlice",
+        "addressType": "IPv4",
         "metadata": {"name": "large", "labels": {"kubernetes.io/service-name": "large"}},
-        "ports": [{"name": "80", "port": 8080}], "endpoints": [*unready, {"addresses": [address]}],
-    }  # fmt: skip
+        "ports": [{"name": "80", "port": 8080}],
+        "endpoints": [*unready, {"addresses": [address]}],
+    }
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(endpoints))
     cluster.kubectl("create", "service", "nodeport", "large", "--tcp=80")
     spec = cluster.json("get", "service", "large")["spec"]

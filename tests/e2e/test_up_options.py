@@ -10,11 +10,27 @@ from edgekube.client import kubeconfig
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 SITE = {
-    "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "demo"},
-    "spec": {"ingressClassName": "edgekube", "rules": [{"host": "demo.example.com", "http": {"paths": [
-        {"path": "/", "pathType": "Prefix", "backend": {"service": {"name": "demo", "port": {"number": 80}}}}
-    ]}}]},
-}  # fmt: skip
+    "apiVersion": "networking.k8s.io/v1",
+    "kind": "Ingress",
+    "metadata": {"name": "demo"},
+    "spec": {
+        "ingressClassName": "edgekube",
+        "rules": [
+            {
+                "host": "demo.example.com",
+                "http": {
+                    "paths": [
+                        {
+                            "path": "/",
+                            "pathType": "Prefix",
+                            "backend": {"service": {"name": "demo", "port": {"number": 80}}},
+                        }
+                    ]
+                },
+            }
+        ],
+    },
+}
 
 
 @pytest.fixture(scope="module")

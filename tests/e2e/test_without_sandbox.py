@@ -27,8 +27,15 @@ def lab(tmp_path_factory):
 
 def test_pods_reach_the_api_and_down_leaves_nothing(lab, tmp_path):
     (machine,) = lab.clients
-    place = ("--no-sandbox", "--name", f"ek-board-{os.getpid()}", "--data-dir", str(tmp_path / "data"),
-             "--run-dir", str(tmp_path / "run"))  # fmt: skip
+    place = (
+        "--no-sandbox",
+        "--name",
+        f"ek-board-{os.getpid()}",
+        "--data-dir",
+        str(tmp_path / "data"),
+        "--run-dir",
+        str(tmp_path / "run"),
+    )
 
     def run(*command):
         said = lab.run(machine, list(map(str, command)), timeout=120)

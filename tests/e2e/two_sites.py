@@ -20,7 +20,8 @@ class TwoSites:
     """The lab with a web server on every node."""
 
     def __init__(self, cluster):
-        self.cluster, self.lab = cluster, cluster.lab
+        self.cluster = cluster
+        self.lab = cluster.lab
         common = {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]}
         trees = [
             json.dumps(

@@ -44,7 +44,8 @@ async def test_after_a_day_nothing_restarts_and_only_differences_travel(cluster)
     await cluster.cron_job("feed", "barn", "30 * * * *")
     house = await cluster.add_board("house")
     await asyncio.sleep(60)
-    before, _ = barn.running(), barn.starts.clear()
+    before = barn.running()
+    _ = barn.starts.clear()
     barn.cut_off()
     await cluster.client.patch(core.CONFIG_MAPS, SETTINGS, {"data": {"a": "2"}})
     await asyncio.sleep(86400)
@@ -77,7 +78,9 @@ async def test_after_a_day_nothing_restarts_and_only_differences_travel(cluster)
 class UnreliableBroker(MemoryBroker):
     def __init__(self, seed):
         super().__init__()
-        self.dice, self.share, self.counts = random.Random(seed), 0.0, Counter()
+        self.dice = random.Random(seed)
+        self.share = 0.0
+        self.counts = Counter()
 
     def route(self, sender, message):
         fate = (
@@ -100,7 +103,8 @@ async def test_unreliable_messages_end_in_convergence(api_server, tmp_path, seed
         await cluster.create(core.CONFIG_MAPS, "settings", data={"a": "0"})
         await cluster.deploy("steady", replicas=2, volumes=MOUNT)
         await cluster.deploy("busy")
-        before, broker.share = barn.running("steady"), 0.45
+        before = barn.running("steady")
+        broker.share = 0.45
         for step in range(30):
             replicas = broker.dice.randrange(4)
             await cluster.client.patch(
@@ -111,7 +115,8 @@ async def test_unreliable_messages_end_in_convergence(api_server, tmp_path, seed
                 broker.stop()
                 broker.start()
             await asyncio.sleep(broker.dice.uniform(0, 6))
-        broker.share, begun = 0.0, now()
+        broker.share = 0.0
+        begun = now()
 
         def has_converged():
             counts = {len(each("busy")) for each in (cluster.pods, cluster.ready, barn.containers)}

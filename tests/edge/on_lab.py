@@ -104,8 +104,10 @@ def test_a_pod_is_stopped_in_time_though_its_agent_hangs(cluster):
     lab = cluster.lab
     deploy(cluster, "StatefulSet", "db", "exec sleep 77777", cut_off="stop", seconds=30)
     home = cluster.json("get", "pod", "db-0")["spec"]["nodeName"]
-    (other,), (agent,) = set(lab.names) - {home}, processes(lab, home, "main agent")
-    (program,), (guard,) = processes(lab, home, "sleep 77777"), processes(lab, home, "fence_guard")
+    (other,) = set(lab.names) - {home}
+    (agent,) = processes(lab, home, "main agent")
+    (program,) = processes(lab, home, "sleep 77777")
+    (guard,) = processes(lab, home, "fence_guard")
     agent.suspend()
     lab.link(home, "down")
     took = seconds_until(

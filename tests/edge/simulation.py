@@ -55,9 +55,14 @@ async def until(condition, seconds=60):
 
 def template(name, *, cut_off="run", seconds=20, image="fake/sleep", **spec):
     tolerations = [
-        {"key": f"node.kubernetes.io/{key}", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}
+        {
+            "key": f"node.kubernetes.io/{key}",
+            "operator": "Exists",
+            "effect": "NoExecute",
+            "tolerationSeconds": seconds,
+        }
         for key in ("unreachable", "not-ready")
-    ]  # fmt: skip
+    ]
     containers = [{"name": "main", "image": image, "imagePullPolicy": "IfNotPresent"}]
     return {
         "metadata": {"labels": {"app": name}, "annotations": {WHEN_CUT_OFF: cut_off}},
@@ -85,23 +90,35 @@ class Board:
     """A machine, and the agent on it."""
 
     def __init__(self, cluster, name, cidr):
-        self.cluster, self.name, self.cidr, self.folder = cluster, name, cidr, cluster.folder / name
-        self.machine, self.hardware, self.network = RecordingMachine(), FakeBoard(), MemoryPodNetwork(cidr)
+        self.cluster = cluster
+        self.name = name
+        self.cidr = cidr
+        self.folder = cluster.folder / name
+        self.machine = RecordingMachine()
+        self.hardware = FakeBoard()
+        self.network = MemoryPodNetwork(cidr)
         self.machine.now = cluster.clock
         self.starts = self.machine.starts
-        self.labels, self.tasks = {FENCING_LABEL: "process"}, []
+        self.labels = {FENCING_LABEL: "process"}
+        self.tasks = []
         self.services_ready = None
 
     def start(self):
-        clock, name = self.cluster.clock, self.name
+        clock = self.cluster.clock
+        name = self.name
         transport = MemoryTransport(
             self.cluster.broker, client_id=name, will=Message(TOPICS.node_will(name), b"")
         )
         link = self.link = NodeLink(transport, "c", name, self.folder / "desired", clock=clock)
         config = KubeletConfig(
-            node_name=name, node_ip="127.0.0.1", data_dir=self.folder, run_dir=self.folder / self.hardware.facts().boot_id,
-            cgroup_mount=self.folder / "cgroup", labels=self.labels, cluster_dns=("10.43.0.10",),
-        )  # fmt: skip
+            node_name=name,
+            node_ip="127.0.0.1",
+            data_dir=self.folder,
+            run_dir=self.folder / self.hardware.facts().boot_id,
+            cgroup_mount=self.folder / "cgroup",
+            labels=self.labels,
+            cluster_dns=("10.43.0.10",),
+        )
         autonomy = Autonomy(link, config, facts=self.hardware.facts(), clock=clock)
         hooks = KubeletHooks(
             fence=FencePorts(link.requests.renew_pod_leases, partial(asyncio.sleep, 0)),
@@ -172,7 +189,10 @@ async def end(tasks):
 
 class Cluster:
     def __init__(self, api, folder, broker):
-        self.api, self.folder, self.broker, self.boards = api, folder, broker, []
+        self.api = api
+        self.folder = folder
+        self.broker = broker
+        self.boards = []
         self.client = Client(api.local(User("admin", (MASTERS,))))
         self.tasks = []
 
@@ -185,10 +205,15 @@ class Cluster:
         informers = self.informers = Informers(self.client)
         transport = MemoryTransport(self.broker, client_id="hub", will=Message(TOPICS.hub_will, b""))
         hub = self.hub = Hub(
-            transport, self.client, informers, TOPICS, epoch=f"hub-{now()}", clock=self.clock,
+            transport,
+            self.client,
+            informers,
+            TOPICS,
+            epoch=f"hub-{now()}",
+            clock=self.clock,
             clients=lambda name: Client(self.api.local(node_user(name))),
             system_clock=FakeClock(synchronized=True),
-        )  # fmt: skip
+        )
         options = ControllerOptions(
             clock=self.clock,
             tick=now,
@@ -208,7 +233,8 @@ class Cluster:
         if not self.tasks:
             self.start()  # Not in a fixture, whose loop has another time.
         await self.client.create(core.NODES, msgspec.convert({"metadata": {"name": name}}, core.NODES.type))
-        nodes, key = self.informers.of(core.NODES), Key("", name)
+        nodes = self.informers.of(core.NODES)
+        key = Key("", name)
         board = Board(self, name, await until(lambda: nodes.get(key) and nodes.get(key).spec.pod_cidr))
         self.boards.append(board)
         board.start()

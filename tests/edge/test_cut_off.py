@@ -23,7 +23,8 @@ async def test_a_copy_runs_meanwhile_and_the_boards_own_pods_stay(cluster):
     await cluster.deploy("db", apps.STATEFUL_SETS)
     await cluster.deploy("pinned", nodeSelector={"kubernetes.io/hostname": "barn"})
     await cluster.deploy("bound", nodeName="barn")
-    house, before = await cluster.add_board("house"), barn.running()
+    house = await cluster.add_board("house")
+    before = barn.running()
     barn.cut_off()
     await until(lambda: cluster.ready() == ["house"], 90)
     assert (len(cluster.pods()), len(house.running("web"))) == (5, 1)
@@ -35,7 +36,8 @@ async def test_a_copy_runs_meanwhile_and_the_boards_own_pods_stay(cluster):
 async def test_a_pod_that_stops_has_ended_before_its_successor_starts(cluster):
     barn = await cluster.add_board("barn")
     await cluster.deploy("db", apps.STATEFUL_SETS, cut_off="stop")
-    house, before = await cluster.add_board("house"), barn.running()
+    house = await cluster.add_board("house")
+    before = barn.running()
     await barn.stop()
     barn.start()
     await asyncio.sleep(30)
@@ -86,7 +88,8 @@ async def test_what_a_board_away_would_not_learn_is_refused(cluster):
 
 
 async def test_a_flapping_link_is_ready_once_it_holds(cluster):
-    barn, seen = await cluster.add_board("barn"), []
+    barn = await cluster.add_board("barn")
+    seen = []
     for _ in range(7):
         for change in (barn.cut_off, barn.reconnect):
             change()

@@ -16,7 +16,8 @@ pytestmark = pytest.mark.root
 
 def test_it_kills_the_containers_of_the_pod_whose_time_is_over(tmp_path):
     root = next(each for each in map(Path, ("/sys/fs/cgroup/pids", "/sys/fs/cgroup")) if each.exists())
-    uid, processes = str(uuid.uuid4()), {}
+    uid = str(uuid.uuid4())
+    processes = {}
     with ExitStack() as stack:
         (root / f"pod{uid}").mkdir()
         stack.callback((root / f"pod{uid}").rmdir)

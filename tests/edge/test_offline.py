@@ -123,7 +123,8 @@ async def test_over_budget_events_are_written_once_so_that_a_power_cut_is_marked
 
 
 def test_the_local_api_says_why_it_refuses_root():
-    rights, root = AuthorizerChain([ReadMostlyAuthorizer()]), User("root", ())
+    rights = AuthorizerChain([ReadMostlyAuthorizer()])
+    root = User("root", ())
     rights.require(root, AccessRequest(verb="list", plural="pods"))
     with pytest.raises(Forbidden, match="ask a server"):
         rights.require(root, AccessRequest(verb="list", group="batch", plural="cronjobs"))

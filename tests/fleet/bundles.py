@@ -44,7 +44,8 @@ def previous_package() -> Path:
 
 def broken_package(folder: Path) -> Path:
     """Return a package of a later version whose server ends at once."""
-    root, version = folder / "broken", "99"
+    root = folder / "broken"
+    version = "99"
     run("dpkg-deb", "--raw-extract", current_package(), root)
     run("sed", "-i", f"s/^Version: .*/Version: {version}/", root / "DEBIAN/control")
     (root / "usr/lib/edgekube/BUILD").write_text(f"{version}\n")

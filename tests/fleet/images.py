@@ -95,7 +95,8 @@ class Image:
         run("chroot", root, "sh", "-ec", SETUP)
 
     def _download(self, repository: Path) -> None:
-        base, state = Image(self.suite).root(), repository / "apt"
+        base = Image(self.suite).root()
+        state = repository / "apt"
         (state / "lists/partial").mkdir(parents=True)
         (state / "sources.list").write_text(self.source())
         settings = {

@@ -107,9 +107,13 @@ def laptop(history, tmp_path_factory):
     web["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = 1
     (made.home / "demo.yaml").write_text(yaml.safe_dump_all([web, demo.service()]))
     made.set_up(
-        [SERVER], [PI1, PI2], airgap_dir=str(made.home / "bundle"), extra_manifests=["demo.yaml"],
-        extra_server_args="--disable traefik --write-kubeconfig-mode 644", extra_agent_args="--node-label room=attic",
-    )  # fmt: skip
+        [SERVER],
+        [PI1, PI2],
+        airgap_dir=str(made.home / "bundle"),
+        extra_manifests=["demo.yaml"],
+        extra_server_args="--disable traefik --write-kubeconfig-mode 644",
+        extra_agent_args="--node-label room=attic",
+    )
     return made
 
 
@@ -173,7 +177,8 @@ def test_an_upgrade_fails_no_request_and_restarts_no_container(laptop):
         "run", "client", f"--image={IMAGE}", f"--overrides={place}", "--command", "--", "sh", "-c", CLIENT
     )
     laptop.kubectl("wait", "--for=condition=Ready", "pod/client", "--timeout=120s")
-    before, old = containers(laptop), version_of(SERVER)
+    before = containers(laptop)
+    old = version_of(SERVER)
     services = {(machine, "agent") for machine in MACHINES} | {(SERVER, "server")}
     started = {invocation(*each) for each in services}
     laptop.play("upgrade")
@@ -189,7 +194,8 @@ def test_an_upgrade_fails_no_request_and_restarts_no_container(laptop):
 
 
 def test_a_changed_setting_restarts_only_its_service(laptop):
-    server, agent = invocation(SERVER, "server"), invocation(SERVER, "agent")
+    server = invocation(SERVER, "server")
+    agent = invocation(SERVER, "agent")
     change = {"server_config_yaml": "kubelet-arg: [max-pods=20]"}
     run = laptop.play("site", "--limit=server", "--check", "--diff", **change)
     assert re.findall(r"^[-+]\w.*", run.output, re.MULTILINE) == ['+max-pods: "20"']
@@ -234,7 +240,8 @@ def test_after_a_restore_on_blank_cards_pods_find_their_data(laptop, history):
     laptop.kubectl("exec", "keeper-0", "--", "sh", "-c", "echo precious > /data/file")
     laptop.play("backup", backup_volumes=True)
     assert b"PRIVATE KEY" not in (laptop.home / "backups/shed/latest/snapshot").read_bytes()
-    kubeconfig, untouched = (laptop.home / ".kube/config").read_text(), invocation(PI1, "agent")
+    kubeconfig = (laptop.home / ".kube/config").read_text()
+    untouched = invocation(PI1, "agent")
 
     history.flash(SERVER, PI2)
     refused = laptop.play("site", fails=True)

@@ -44,7 +44,8 @@ def prepared(laptop, bundle, tmp_path):
         boot = cards.flash(tmp_path / "bootfs", system)
         architecture = laptop.lan.run(["dpkg", "--print-architecture"]).strip()
         laptop.prepare(boot, f"pi-{host}", "--bundle", bundle, "--arch", architecture, *wifi)
-        slot, cmdline = {"/boot/firmware": boot}, firmware.load(boot).cmdline
+        slot = {"/boot/firmware": boot}
+        cmdline = firmware.load(boot).cmdline
         return boot, laptop.lan.create(
             f"m{host}", image, host=host, binds=slot, cmdline=cmdline, gateway=False, repository=False
         )

@@ -28,7 +28,8 @@ def bundle(tmp_path_factory):
     """A bundle of this checkout with the demo's image, or the one that EDGEKUBE_BUNDLE names."""
     if given := os.environ.get("EDGEKUBE_BUNDLE"):
         return Path(given)
-    work, architecture = tmp_path_factory.mktemp("bundle"), run("dpkg", "--print-architecture").strip()
+    work = tmp_path_factory.mktemp("bundle")
+    architecture = run("dpkg", "--print-architecture").strip()
     package = run(
         sys.executable, "-m", "tools.deb", "--arch", architecture, "--fast", "--output", work, cwd=TOP
     ).strip()
@@ -181,9 +182,12 @@ class TestInstalled:
 
         sidecar = container("sidecar", ":", restartPolicy="Always")
         apply(
-            machine, pod("plain", containers=[container("main", "exit")], initContainers=[sidecar]),
-            pod("critical", containers=[container("critical", ":")], priorityClassName="system-node-critical"),
-        )  # fmt: skip
+            machine,
+            pod("plain", containers=[container("main", "exit")], initContainers=[sidecar]),
+            pod(
+                "critical", containers=[container("critical", ":")], priorityClassName="system-node-critical"
+            ),
+        )
         started = "cd /srv && ls main sidecar critical && rm main sidecar critical"
         machine.wait_until(started)
         timed("reboot with pods that ignore SIGTERM", machine.reboot)

@@ -31,11 +31,15 @@ def test_flags_of_k3s_become_settings():
     line = "--disable traefik,servicelb --node-label 'c=d' --tls-san=y --disable-agent --flannel-backend=wireguard-native"
     assert load("filter/settings")["settings"]([config, line, None]) == {
         "settings": {
-            "node-labels": "a=b,c=d", "max-pods": "20", "tls-san": ["x", "y"], "no-ingress": True, "role": "server",
+            "node-labels": "a=b,c=d",
+            "max-pods": "20",
+            "tls-san": ["x", "y"],
+            "no-ingress": True,
+            "role": "server",
             "flannel-backend": "wireguard-native",
         },
         "ignored": ["token", "disable=servicelb"],
-    }  # fmt: skip
+    }
 
 
 def test_the_program_knows_every_setting_that_flags_of_k3s_become():
@@ -49,7 +53,8 @@ def test_the_program_knows_every_setting_that_flags_of_k3s_become():
 
 
 def test_a_host_gets_its_version_and_only_the_packages_it_lacks(tmp_path):
-    bundle, repository = load("plugin_utils/bundle"), "debs/trixie-arm64"
+    bundle = load("plugin_utils/bundle")
+    repository = "debs/trixie-arm64"
     (tmp_path / repository).mkdir(parents=True)
     for name in (
         "install.sh",

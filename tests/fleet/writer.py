@@ -21,7 +21,8 @@ def main() -> None:
     clients = deque(
         RestClient(config._replace(server=f"https://{host}:6443"), seconds=2) for host in sys.argv[1:]
     )
-    names, times = [], [time.monotonic()]
+    names = []
+    times = [time.monotonic()]
     while not select.select([sys.stdin], [], [], 0.2)[0]:
         with contextlib.suppress(EdgekubeError):
             names.append(

@@ -198,66 +198,226 @@ ANSWER = (
     + QUERY[12:]
     + b"\xc0\x0c\x00\x01\x00\x01\x00\x00\x00\x3c\x00\x04\x0a\x00\x00\x01"
 )
-PATCH = json.dumps([
-    {"op": "copy", "from": "/spec", "path": "/x"}, {"op": "test", "path": "/spec/replicas", "value": 1},
-    {"op": "add", "path": "/spec/template/spec/containers/-", "value": {"name": "b"}}, {"op": "remove", "path": "/spec"},
-]).encode()  # fmt: skip
-MERGE = json.dumps({"spec": {"replicas": None, "template": {"spec": {"containers": [
-    {"name": "c", "$patch": "delete"}, {"name": "d", "image": "i"}], "$setElementOrder/containers": [{"name": "d"}]}}}}).encode()  # fmt: skip
+PATCH = json.dumps(
+    [
+        {"op": "copy", "from": "/spec", "path": "/x"},
+        {"op": "test", "path": "/spec/replicas", "value": 1},
+        {"op": "add", "path": "/spec/template/spec/containers/-", "value": {"name": "b"}},
+        {"op": "remove", "path": "/spec"},
+    ]
+).encode()
+MERGE = json.dumps(
+    {
+        "spec": {
+            "replicas": None,
+            "template": {
+                "spec": {
+                    "containers": [{"name": "c", "$patch": "delete"}, {"name": "d", "image": "i"}],
+                    "$setElementOrder/containers": [{"name": "d"}],
+                }
+            },
+        }
+    }
+).encode()
 BRACKETS = (b"[", b"]", b"{", b"}", b'{"a":', b",", b":", b'"', b"\\", b"9", b"-", b"e", b"null", b"true")
 CEL = (
-    b"self.a", b".map(x, ", b".all(x, ", b".exists(y, ", b")", b"(", b"[", b"]", b"{", b"}", b" + ", b" * ", b"'x'", b"?", b":",
-    b".matches('(a+)+$')", b".size()", b"99999999999999999999", b"1", b"!", b"-", b"self.c", b".?", b"duration('1h')", b"optional",
-)  # fmt: skip
+    b"self.a",
+    b".map(x, ",
+    b".all(x, ",
+    b".exists(y, ",
+    b")",
+    b"(",
+    b"[",
+    b"]",
+    b"{",
+    b"}",
+    b" + ",
+    b" * ",
+    b"'x'",
+    b"?",
+    b":",
+    b".matches('(a+)+$')",
+    b".size()",
+    b"99999999999999999999",
+    b"1",
+    b"!",
+    b"-",
+    b"self.c",
+    b".?",
+    b"duration('1h')",
+    b"optional",
+)
 LARGE = encode("e", 1, wire.MessageKind.WRITTEN, wire.Written("x", tuple(range(2000))))
 DECODERS = {
     "mqtt-envelope": Decoder(
-        envelope, (MalformedMessage,),
+        envelope,
+        (MalformedMessage,),
         (*(encode("epoch", 1, kind, body) for kind, body in BODIES.items()), LARGE),
-        (b"\x91", b"\x81", b"\xdd\xff\xff\xff\xff", b"\xc0", b"\xc6\x00\x00\xff\xff", b"\xcf" + b"\xff" * 8, zlib.compress(b"\x91" * 5000)),
+        (
+            b"\x91",
+            b"\x81",
+            b"\xdd\xff\xff\xff\xff",
+            b"\xc0",
+            b"\xc6\x00\x00\xff\xff",
+            b"\xcf" + b"\xff" * 8,
+            zlib.compress(b"\x91" * 5000),
+        ),
     ),
     "stream-frames": Decoder(
-        frames, (StreamClosed,),
-        (b"|".join(encode_msgpack(Frame(n + 1, kind, 1, encode_msgpack(StreamRequest(kind="exec")))) for n, kind in enumerate(FrameType)),),
+        frames,
+        (StreamClosed,),
+        (
+            b"|".join(
+                encode_msgpack(Frame(n + 1, kind, 1, encode_msgpack(StreamRequest(kind="exec"))))
+                for n, kind in enumerate(FrameType)
+            ),
+        ),
         (b"|", b"\x91", b"\xcf" + b"\xff" * 8, b"\x94"),
     ),
     "json": Decoder(codec.from_json, (StatusError,), JSON_SEEDS, BRACKETS),
     "yaml": Decoder(
-        codec.from_yaml, (StatusError,), tuple(yaml.safe_dump(seed).encode() for seed in SEEDS),
-        (b"- ", b"\n", b"  ", b"&a ", b"*a", b"? ", b": ", b"!!binary ", b"!!int ", b"!!python/object:x ", b"[", b"{", b"|\n", b"<<: ", b"0x", b"1_0", b"---\n"),
+        codec.from_yaml,
+        (StatusError,),
+        tuple(yaml.safe_dump(seed).encode() for seed in SEEDS),
+        (
+            b"- ",
+            b"\n",
+            b"  ",
+            b"&a ",
+            b"*a",
+            b"? ",
+            b": ",
+            b"!!binary ",
+            b"!!int ",
+            b"!!python/object:x ",
+            b"[",
+            b"{",
+            b"|\n",
+            b"<<: ",
+            b"0x",
+            b"1_0",
+            b"---\n",
+        ),
     ),
     "protobuf": Decoder(
-        codec.from_protobuf, (StatusError,), protobuf_seeds(),
+        codec.from_protobuf,
+        (StatusError,),
+        protobuf_seeds(),
         (b"k8s\x00", b"\x0a", b"\x12", b"\x1a", b"\xff\xff\xff\xff\x0f", b"\x0a\x00"),
     ),
-    "json-patch": Decoder(patched(patch.json_patch), (StatusError,), (PATCH,), (*BRACKETS, b"/-", b"/0", b"~1")),
+    "json-patch": Decoder(
+        patched(patch.json_patch), (StatusError,), (PATCH,), (*BRACKETS, b"/-", b"/0", b"~1")
+    ),
     "merge-patch": Decoder(patched(patch.merge_patch), (StatusError,), (MERGE,), BRACKETS),
-    "strategic-merge-patch": Decoder(patched(strategic_patch), (StatusError,), (MERGE,), (*BRACKETS, b"$patch", b"$retainKeys")),
-    "cel": Decoder(text_of(expression), (CelError,), (b"self.b.all(x, x.size() > 0)", b"self.c.find('[a-z]+')"), CEL),
+    "strategic-merge-patch": Decoder(
+        patched(strategic_patch), (StatusError,), (MERGE,), (*BRACKETS, b"$patch", b"$retainKeys")
+    ),
+    "cel": Decoder(
+        text_of(expression), (CelError,), (b"self.b.all(x, x.size() > 0)", b"self.c.find('[a-z]+')"), CEL
+    ),
     "dns-query": Decoder(dns_query, (message.MalformedMessage,), (QUERY,), (b"\xc0\x0c", b"\x3f", b"\x00")),
     "dns-answer": Decoder(dns_answer, (), (ANSWER,), (b"\xc0\x0c", b"\x3f", b"\x00", b"\x00\x06\x00\x01")),
-    "image": Decoder(image, (ValueError, OSError), (image_seed(), gzip.compress(image_seed(), mtime=0)), (b"\x00" * 512, b"[" * 100)),
-    "registry-challenge": Decoder(text_of(lambda text: token_url(text, "a/b")), (RegistryRefusal,), (b'realm="https://a.example/token",service="a"',), (b"a", b'="', b'"', b"[", b'realm="//["')),
-    "registry-token": Decoder(bearer_authorization, (RegistryRefusal,), (b'{"token":"a","expires_in":300}',), BRACKETS),
-    "image-name": Decoder(text_of(parse_reference), (ValueError,), (b"a.b:5000/c/d:e@sha256:0",), (b"/", b":", b"@", b".")),
+    "image": Decoder(
+        image,
+        (ValueError, OSError),
+        (image_seed(), gzip.compress(image_seed(), mtime=0)),
+        (b"\x00" * 512, b"[" * 100),
+    ),
+    "registry-challenge": Decoder(
+        text_of(lambda text: token_url(text, "a/b")),
+        (RegistryRefusal,),
+        (b'realm="https://a.example/token",service="a"',),
+        (b"a", b'="', b'"', b"[", b'realm="//["'),
+    ),
+    "registry-token": Decoder(
+        bearer_authorization, (RegistryRefusal,), (b'{"token":"a","expires_in":300}',), BRACKETS
+    ),
+    "image-name": Decoder(
+        text_of(parse_reference), (ValueError,), (b"a.b:5000/c/d:e@sha256:0",), (b"/", b":", b"@", b".")
+    ),
     "certificate-request": Decoder(
-        certificate_request, (pki.BadCertificateRequest,), (pki.request(pki.new_key(), pki.Subject(name="a", hosts=("b", "::1"))),), (b"A", b"=", b"\n"),
+        certificate_request,
+        (pki.BadCertificateRequest,),
+        (pki.request(pki.new_key(), pki.Subject(name="a", hosts=("b", "::1"))),),
+        (b"A", b"=", b"\n"),
     ),
     "service-account-token": Decoder(
-        text_of(lambda text: signer().verify(text)), (InvalidToken,), (signer().sign({"sub": "a"}).encode(),),
+        text_of(lambda text: signer().verify(text)),
+        (InvalidToken,),
+        (signer().sign({"sub": "a"}).encode(),),
         (b".", b"=", base64.urlsafe_b64encode(b"[" * 3000)),
     ),
     "spdy": Decoder(spdy, (SpdyError,), (data(1, b"x"), open_stream()), (b"\x80\x03", b"\x00\x00")),
-    "http-target": Decoder(text_of(parse_target), (), (b"/api/v1/pods?watch=1&a=%20",), (b"%", b"&", b"=", b"?", b"%ff")),
-    "api-path": Decoder(text_of(parse_path), (StatusError,), (b"/apis/apps/v1/namespaces/a/deployments/b/status",), (b"/", b"%2f", b"watch")),
-    "accept": Decoder(text_of(negotiation.choose), (StatusError,), (b"application/json;as=Table;g=meta.k8s.io;v=v1,*/*;q=0.5",), (b";", b",", b"q=", b"=")),
-    "continue-token": Decoder(text_of(ContinueToken.parse), (StatusError,), (ContinueToken(3, "/a").text().encode(),), (base64.b64encode(b"[" * 3000),)),
-    "label-selector": Decoder(text_of(selectors.parse_labels), (StatusError,), (b"a in (b,c),!d,e>5",), (b"(", b")", b",", b" in ", b"!", b">")),
-    "field-selector": Decoder(text_of(selectors.parse_fields), (StatusError,), (b"metadata.name=a,b!=c",), (b"\\", b",", b"=", b"!")),
-    "cron": Decoder(text_of(lambda text: cron.parse(text).next(1e9)), (cron.CronError,), (b"*/5 1-4,7 * jan mon", b"TZ=Europe/Rome @every 1h30m"), (b"*", b"/", b"-", b",", b" ", b"9", b"@every ")),
-    "quantity": Decoder(text_of(quantity.parse), (quantity.InvalidQuantity,), (b"1.5Gi", b"1e3"), (b"9", b"e", b"-", b".", b"i")),
-    "jsonpath": Decoder(text_of(jsonpath.parse), (jsonpath.JsonPathError,), (b"{.spec.a[?(@.b=='c')].d[0:3]}",), (b"[", b"]", b"..", b"{", b"}", b"9", b"'")),
-    "environment-file": Decoder(text_of(env_file.parse), (env_file.InvalidEnvFile,), (b"A=b\nC='d e'\n",), (b"'", b'"', b"\n", b"=", b"\\")),
-    "arp": Decoder(arp.parse, (), (b"\xff" * 12 + b"\x08\x06\x00\x01\x08\x00\x06\x04\x00\x01" + b"\x01" * 20,), (b"\x00",)),
-    "ndp": Decoder(ndp.parse, (), (b"\x33" * 12 + b"\x86\xdd\x60\x00\x00\x00\x00\x20\x3a\xff" + b"\x01" * 32 + b"\x87\x00" + b"\x00" * 30,), (b"\x00", b"\x01\x01")),
-}  # fmt: skip
+    "http-target": Decoder(
+        text_of(parse_target), (), (b"/api/v1/pods?watch=1&a=%20",), (b"%", b"&", b"=", b"?", b"%ff")
+    ),
+    "api-path": Decoder(
+        text_of(parse_path),
+        (StatusError,),
+        (b"/apis/apps/v1/namespaces/a/deployments/b/status",),
+        (b"/", b"%2f", b"watch"),
+    ),
+    "accept": Decoder(
+        text_of(negotiation.choose),
+        (StatusError,),
+        (b"application/json;as=Table;g=meta.k8s.io;v=v1,*/*;q=0.5",),
+        (b";", b",", b"q=", b"="),
+    ),
+    "continue-token": Decoder(
+        text_of(ContinueToken.parse),
+        (StatusError,),
+        (ContinueToken(3, "/a").text().encode(),),
+        (base64.b64encode(b"[" * 3000),),
+    ),
+    "label-selector": Decoder(
+        text_of(selectors.parse_labels),
+        (StatusError,),
+        (b"a in (b,c),!d,e>5",),
+        (b"(", b")", b",", b" in ", b"!", b">"),
+    ),
+    "field-selector": Decoder(
+        text_of(selectors.parse_fields), (StatusError,), (b"metadata.name=a,b!=c",), (b"\\", b",", b"=", b"!")
+    ),
+    "cron": Decoder(
+        text_of(lambda text: cron.parse(text).next(1e9)),
+        (cron.CronError,),
+        (b"*/5 1-4,7 * jan mon", b"TZ=Europe/Rome @every 1h30m"),
+        (b"*", b"/", b"-", b",", b" ", b"9", b"@every "),
+    ),
+    "quantity": Decoder(
+        text_of(quantity.parse),
+        (quantity.InvalidQuantity,),
+        (b"1.5Gi", b"1e3"),
+        (b"9", b"e", b"-", b".", b"i"),
+    ),
+    "jsonpath": Decoder(
+        text_of(jsonpath.parse),
+        (jsonpath.JsonPathError,),
+        (b"{.spec.a[?(@.b=='c')].d[0:3]}",),
+        (b"[", b"]", b"..", b"{", b"}", b"9", b"'"),
+    ),
+    "environment-file": Decoder(
+        text_of(env_file.parse),
+        (env_file.InvalidEnvFile,),
+        (b"A=b\nC='d e'\n",),
+        (b"'", b'"', b"\n", b"=", b"\\"),
+    ),
+    "arp": Decoder(
+        arp.parse,
+        (),
+        (b"\xff" * 12 + b"\x08\x06\x00\x01\x08\x00\x06\x04\x00\x01" + b"\x01" * 20,),
+        (b"\x00",),
+    ),
+    "ndp": Decoder(
+        ndp.parse,
+        (),
+        (
+            b"\x33" * 12
+            + b"\x86\xdd\x60\x00\x00\x00\x00\x20\x3a\xff"
+            + b"\x01" * 32
+            + b"\x87\x00"
+            + b"\x00" * 30,
+        ),
+        (b"\x00", b"\x01\x01"),
+    ),
+}

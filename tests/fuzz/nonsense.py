@@ -21,20 +21,123 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from fuzz.served import Hang, served
 
 SEEDS = list(yaml.safe_load_all(Path(__file__).with_name("seeds.yaml").read_text()))
-SUBRESOURCES = (*("",) * 20, "/status", "/scale", "/eviction", "/binding", "/token", "/finalize", "/approval", "/resize", "/ephemeralcontainers", "/log", "/nope")  # fmt: skip
+SUBRESOURCES = (
+    *("",) * 20,
+    "/status",
+    "/scale",
+    "/eviction",
+    "/binding",
+    "/token",
+    "/finalize",
+    "/approval",
+    "/resize",
+    "/ephemeralcontainers",
+    "/log",
+    "/nope",
+)
 PATCHES = ("merge-patch+json", "strategic-merge-patch+json", "json-patch+json", "apply-patch+yaml")
 VALUES = (
-    None, True, False, 0, -1, 1, 2**31, 2**63, -(2**63), 2**64, 10**400, 1.5, -0.0, 1e308, "", " ", "a", "A_B", "-", ".", "..", "a/b",
-    "a" * 300, "é\u2028\U0001f600", "\x00", "\n", "\\", "%", "100%", "-1%", "1e999999", "1Gi", "0x10", "1.5m", "9" * 400, "2026-13-01T00:00:00Z",
-    "9999-12-31T23:59:59Z", "0000-01-01T00:00:00Z", "300.1.1.1", "::1", "10.0.0.0/33", "http://x", "*", "((((", "[", "self.x", "1/0", "{}",
-    [], {}, [None], [[]], [{}], {"": ""}, {"a": None}, {"a": {"a": {"a": {}}}}, {"$patch": "delete"}, {"$patch": "replace"}, {"$retainKeys": 1},
-    {"$setElementOrder/containers": [1]}, {"$deleteFromPrimitiveList/finalizers": [{}]}, {"f:x": {}},
-)  # fmt: skip
+    None,
+    True,
+    False,
+    0,
+    -1,
+    1,
+    2**31,
+    2**63,
+    -(2**63),
+    2**64,
+    10**400,
+    1.5,
+    -0.0,
+    1e308,
+    "",
+    " ",
+    "a",
+    "A_B",
+    "-",
+    ".",
+    "..",
+    "a/b",
+    "a" * 300,
+    "é\u2028\U0001f600",
+    "\x00",
+    "\n",
+    "\\",
+    "%",
+    "100%",
+    "-1%",
+    "1e999999",
+    "1Gi",
+    "0x10",
+    "1.5m",
+    "9" * 400,
+    "2026-13-01T00:00:00Z",
+    "9999-12-31T23:59:59Z",
+    "0000-01-01T00:00:00Z",
+    "300.1.1.1",
+    "::1",
+    "10.0.0.0/33",
+    "http://x",
+    "*",
+    "((((",
+    "[",
+    "self.x",
+    "1/0",
+    "{}",
+    [],
+    {},
+    [None],
+    [[]],
+    [{}],
+    {"": ""},
+    {"a": None},
+    {"a": {"a": {"a": {}}}},
+    {"$patch": "delete"},
+    {"$patch": "replace"},
+    {"$retainKeys": 1},
+    {"$setElementOrder/containers": [1]},
+    {"$deleteFromPrimitiveList/finalizers": [{}]},
+    {"f:x": {}},
+)
 SELECTORS = (
-    "a", "!a", "a=b", "a==b", "a!=b", "a in (b,c)", "a notin ()", "a in (", "a in", "=", ",", "a=b,", ",,", "a=b=c", "(", ")", "a>1", "a<x", "a > 9999999999999999999999",
-    "x" * 400, "\x00", "é=ö", "a in (b,c),!d,e>5", "metadata.name=a", "metadata.name!=a", "metadata.namespace=default", "spec.nodeName=", "status.phase!=Running",
-    "spec.nope=1", "metadata.name=a,metadata.name=b", "metadata.name=\\,", "a\\=b=c", "\\", "metadata.name==", "type=Opaque", "involvedObject.kind=Pod",
-)  # fmt: skip
+    "a",
+    "!a",
+    "a=b",
+    "a==b",
+    "a!=b",
+    "a in (b,c)",
+    "a notin ()",
+    "a in (",
+    "a in",
+    "=",
+    ",",
+    "a=b,",
+    ",,",
+    "a=b=c",
+    "(",
+    ")",
+    "a>1",
+    "a<x",
+    "a > 9999999999999999999999",
+    "x" * 400,
+    "\x00",
+    "é=ö",
+    "a in (b,c),!d,e>5",
+    "metadata.name=a",
+    "metadata.name!=a",
+    "metadata.namespace=default",
+    "spec.nodeName=",
+    "status.phase!=Running",
+    "spec.nope=1",
+    "metadata.name=a,metadata.name=b",
+    "metadata.name=\\,",
+    "a\\=b=c",
+    "\\",
+    "metadata.name==",
+    "type=Opaque",
+    "involvedObject.kind=Pod",
+)
 NUMBERS = (
     "",
     "0",
@@ -54,19 +157,47 @@ NUMBERS = (
     "1_0",
 )
 PARAMETERS = {
-    "labelSelector": SELECTORS, "fieldSelector": SELECTORS, "limit": NUMBERS, "resourceVersion": NUMBERS, "timeoutSeconds": NUMBERS,
-    "resourceVersionMatch": ("", "Exact", "NotOlderThan", "exact", "x"), "watch": ("", "1", "0", "true", "false", "x"),
-    "allowWatchBookmarks": ("1", "x", "true"), "sendInitialEvents": ("true", "false", "x"), "dryRun": ("All", "all", "", "None"),
-    "fieldManager": ("", "m", "a" * 200, "\n", "é"), "fieldValidation": ("Strict", "Warn", "Ignore", "x"), "force": ("true", "x", ""),
-    "gracePeriodSeconds": NUMBERS, "propagationPolicy": ("Foreground", "Background", "Orphan", "x"), "orphanDependents": ("true", "x"),
-    "pretty": ("1", "x", "true"), "continue": ("x", "", "e30", "bnVsbA", "W10", "MQ", "//8", "a" * 1000, "%"), "container": ("c", ""),
-    "includeObject": ("None", "Object", "Metadata", "x"), "nope": ("1",), "tailLines": NUMBERS, "sinceSeconds": NUMBERS,
-}  # fmt: skip
+    "labelSelector": SELECTORS,
+    "fieldSelector": SELECTORS,
+    "limit": NUMBERS,
+    "resourceVersion": NUMBERS,
+    "timeoutSeconds": NUMBERS,
+    "resourceVersionMatch": ("", "Exact", "NotOlderThan", "exact", "x"),
+    "watch": ("", "1", "0", "true", "false", "x"),
+    "allowWatchBookmarks": ("1", "x", "true"),
+    "sendInitialEvents": ("true", "false", "x"),
+    "dryRun": ("All", "all", "", "None"),
+    "fieldManager": ("", "m", "a" * 200, "\n", "é"),
+    "fieldValidation": ("Strict", "Warn", "Ignore", "x"),
+    "force": ("true", "x", ""),
+    "gracePeriodSeconds": NUMBERS,
+    "propagationPolicy": ("Foreground", "Background", "Orphan", "x"),
+    "orphanDependents": ("true", "x"),
+    "pretty": ("1", "x", "true"),
+    "continue": ("x", "", "e30", "bnVsbA", "W10", "MQ", "//8", "a" * 1000, "%"),
+    "container": ("c", ""),
+    "includeObject": ("None", "Object", "Metadata", "x"),
+    "nope": ("1",),
+    "tailLines": NUMBERS,
+    "sinceSeconds": NUMBERS,
+}
 ACCEPTS = (
-    "application/json", "application/yaml", "*/*", "", "text/html", "application/json;as=Table;g=meta.k8s.io;v=v1", "application/json;as=Table;v=v1beta1;g=meta.k8s.io",
-    "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1", "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1", "application/json;as=x",
-    "application/vnd.kubernetes.protobuf", "application/vnd.kubernetes.protobuf,application/json;q=0.5", "application/json;q=x", ";;;", "application/cbor",
-)  # fmt: skip
+    "application/json",
+    "application/yaml",
+    "*/*",
+    "",
+    "text/html",
+    "application/json;as=Table;g=meta.k8s.io;v=v1",
+    "application/json;as=Table;v=v1beta1;g=meta.k8s.io",
+    "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1",
+    "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1",
+    "application/json;as=x",
+    "application/vnd.kubernetes.protobuf",
+    "application/vnd.kubernetes.protobuf,application/json;q=0.5",
+    "application/json;q=x",
+    ";;;",
+    "application/cbor",
+)
 TYPES = (
     "application/json",
     "application/yaml",
@@ -77,7 +208,23 @@ TYPES = (
     "application/xml",
 )
 METHODS = (*("GET",) * 4, *("POST",) * 5, *("PUT",) * 5, *("PATCH",) * 7, "DELETE")
-RAW = (b"", b"{", b"[]", b"null", b"\xff\xfe", b"k8s\x00", b"k8s\x00\x0a\xff\xff\xff\xff\x7f", b"a: [", b"a: &a [*a]", b"---\n---\n", b"{}" * 3, b"[" * 5000, b'{"a":' * 5000, b'{"a":1,"a":2}', b"\x00" * 100)  # fmt: skip
+RAW = (
+    b"",
+    b"{",
+    b"[]",
+    b"null",
+    b"\xff\xfe",
+    b"k8s\x00",
+    b"k8s\x00\x0a\xff\xff\xff\xff\x7f",
+    b"a: [",
+    b"a: &a [*a]",
+    b"---\n---\n",
+    b"{}" * 3,
+    b"[" * 5000,
+    b'{"a":' * 5000,
+    b'{"a":1,"a":2}',
+    b"\x00" * 100,
+)
 
 
 class Maker:
@@ -117,7 +264,8 @@ class Maker:
         return method, path, body, query, headers
 
     def place(self, seed):
-        version, kind = seed["apiVersion"], seed["kind"]
+        version = seed["apiVersion"]
+        kind = seed["kind"]
         root = f"/apis/{version}" if "/" in version else f"/api/{version}"
         plural, namespaced = self.plurals[version, kind]
         namespace = "/namespaces/default" if namespaced else ""
@@ -172,25 +320,28 @@ class Maker:
 
     def operations(self, seed):
         paths = ["/" + "/".join(path) for path in _paths(seed)]
-        pick, odd = (
-            self.random.choice,
-            (
-                "",
-                "/",
-                "/-",
-                "/metadata/labels/-",
-                "/spec/containers/-",
-                "/spec/containers/99",
-                "/a~1b/~0",
-                "x",
-                "/~",
-            ),
+        pick = self.random.choice
+        odd = (
+            "",
+            "/",
+            "/-",
+            "/metadata/labels/-",
+            "/spec/containers/-",
+            "/spec/containers/99",
+            "/a~1b/~0",
+            "x",
+            "/~",
         )
         chosen = [*paths, *odd]
         return [
-            {"op": pick(("add", "remove", "replace", "move", "copy", "test", "x")), "path": pick(chosen), "from": pick(chosen), "value": pick(VALUES)}
+            {
+                "op": pick(("add", "remove", "replace", "move", "copy", "test", "x")),
+                "path": pick(chosen),
+                "from": pick(chosen),
+                "value": pick(VALUES),
+            }
             for _ in range(pick((0, 1, 1, 3)))
-        ]  # fmt: skip
+        ]
 
 
 def _places(tree):
@@ -269,7 +420,8 @@ def tried(api, *, cases, seed, report=lambda text: None):
     answer = api.send("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", SEEDS[-2])
     assert answer.code in {201, 409}, answer
     maker = Maker(seed, prepare(api))
-    codes, wrong = Counter(), bare(api)
+    codes = Counter()
+    wrong = bare(api)
     for number in range(cases):
         if number % 100 == 99:
             prepare(api)

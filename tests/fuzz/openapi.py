@@ -43,7 +43,8 @@ class Wrong(AssertionError):
 def thin(document, fields, chance):
     """Leave each definition its required fields and `fields` others: most of a case's time is making the body."""
     for definition in document.get("components", {}).get("schemas", {}).values():
-        properties, required = definition.get("properties", {}), definition.get("required", ())
+        properties = definition.get("properties", {})
+        required = definition.get("required", ())
         others = sorted(properties.keys() - set(required) - {"metadata"})
         for name in chance.sample(others, max(0, len(others) - fields)):
             del properties[name]
@@ -127,7 +128,8 @@ def try_operation(api, operation, *, cases, seed, codes):
 def tried(api, *, cases, seed, report=lambda text: None, every=1, fields=0):
     """Try every `every`-th operation; return what was answered how often, and what went wrong."""
     chosen = list(operations(api, fields=fields, seed=seed))[::every]
-    codes, wrong = Counter(), []
+    codes = Counter()
+    wrong = []
     share = max(1, -(-cases // len(chosen)))
     for count, operation in enumerate(chosen):
         api.send("POST", "/api/v1/namespaces", {"metadata": {"name": "default"}})

@@ -104,7 +104,8 @@ class Served:
 @contextlib.contextmanager
 def served():
     """Serve a new cluster's API until the block ends."""
-    ready, begun = threading.Event(), {}
+    ready = threading.Event()
+    begun = {}
 
     def main():
         asyncio.run(_serve(begun, ready))

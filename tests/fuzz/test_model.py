@@ -49,8 +49,13 @@ class Machine(RuleBasedStateMachine):
     def send(self, method, path, body=None, kind="json", **query):
         data = b"" if body is None else msgspec.json.encode(body)
         request = Request(
-            method=method, path=path, user=ADMIN, query=query, headers={"content-type": f"application/{kind}"}, body=data,
-        )  # fmt: skip
+            method=method,
+            path=path,
+            user=ADMIN,
+            query=query,
+            headers={"content-type": f"application/{kind}"},
+            body=data,
+        )
         response = self.loop.run_until_complete(self.server.handler.answer(request))
         return response.code, msgspec.json.decode(response.body)
 
@@ -161,9 +166,10 @@ class Machine(RuleBasedStateMachine):
         """A list in pages shows what was there at its beginning, however much happens meanwhile."""
         _, tree = self.send("GET", MAPS, limit="1")
         self.pages = {
-            "token": tree["metadata"].get("continue"), "seen": self.selected(tree),
+            "token": tree["metadata"].get("continue"),
+            "seen": self.selected(tree),
             "expected": {name: (known[0], known[1]) for name, known in self.model.items()},
-        }  # fmt: skip
+        }
 
     @rule()
     def next_page(self):

@@ -42,8 +42,13 @@ class Client410:
     """Lists and watches as client-go's reflector; notes every event of every watch."""
 
     def __init__(self, api, seed, *, patience):
-        self.api, self.random, self.patience = api, random.Random(seed), patience
-        self.known, self.version, self.listed, self.log = {}, 0, 0, []
+        self.api = api
+        self.random = random.Random(seed)
+        self.patience = patience
+        self.known = {}
+        self.version = 0
+        self.listed = 0
+        self.log = []
 
     async def run(self, resume=None):
         """Follow for ever; after its first watch it stays away until the event `resume` is set."""
@@ -106,25 +111,23 @@ class Client410:
 
 async def write(api, seed, reinvocations):
     """Create, change and delete objects of its own by chance."""
-    chance, mine = random.Random(seed), set()
+    chance = random.Random(seed)
+    mine = set()
     written = []
     for number in range(reinvocations):
         name = f"w{seed}-{chance.randrange(5)}"
         if name not in mine:
-            answer, kind = (
-                await api.send("POST", MAPS, {"metadata": {"name": name}, "data": {"n": str(number)}}),
-                "ADDED",
-            )
+            answer = await api.send("POST", MAPS, {"metadata": {"name": name}, "data": {"n": str(number)}})
+            kind = "ADDED"
             mine.add(name)
         elif chance.random() < 0.3:
-            answer, kind = await api.send("DELETE", f"{MAPS}/{name}"), "DELETED"
+            answer = await api.send("DELETE", f"{MAPS}/{name}")
+            kind = "DELETED"
             mine.discard(name)
         else:
             change = {"data": {"n": str(number)}}
-            answer, kind = (
-                await api.send("PATCH", f"{MAPS}/{name}", change, kind="merge-patch+json"),
-                "MODIFIED",
-            )
+            answer = await api.send("PATCH", f"{MAPS}/{name}", change, kind="merge-patch+json")
+            kind = "MODIFIED"
         assert answer.code in {200, 201}, answer.body
         written.append((kind, name))
         if chance.random() < 0.3:

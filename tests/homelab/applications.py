@@ -39,7 +39,8 @@ asyncio.run(main())
 @pytest.fixture(scope="module")
 def home(tmp_path_factory):
     folder = tmp_path_factory.mktemp("home")
-    images, manifests = folder / "data/agent/images", folder / "data/server/manifests"
+    images = folder / "data/agent/images"
+    manifests = folder / "data/server/manifests"
     shutil.copytree(HERE / "apps", manifests)
     for file in manifests.iterdir():
         (workload,) = (each for each in yaml.load_all(file.read_bytes()) if each["apiVersion"] == "apps/v1")

@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1500)]
 
 # Fetched when the tests are collected outside: the virtual machine has no way out.
 HELM = find_helm()
-NAS, IQN = "192.168.7.1", "iqn.2000-01.com.example:disk"
+NAS = "192.168.7.1"
+IQN = "iqn.2000-01.com.example:disk"
 SERVERS = f"""
 ip link add lan type dummy; ip address add {NAS}/24 dev lan; ip link set lan up; ip route add default dev lan
 mkdir -p -m 777 /tmp/nfs /tmp/smb /var/lib/nfs/sm /var/lib/nfs/sm.bak /var/lib/nfs/v4recovery /run/rpcbind /run/lock

@@ -35,9 +35,14 @@ def write_image(folder, name, script, *, architecture=None, **more):
     first = name.partition("/")[0]
     full = f"docker.io/library/{name}" if "/" not in name else name if "." in first else f"docker.io/{name}"
     write_archive(
-        folder / f"{re.sub('[/:]', '-', name)}.tar", full, binary=Path(shutil.which("busybox")), applets=("sh",),
-        command=("sh", "-c", script), architecture=architecture or goarch(), **more,
-    )  # fmt: skip
+        folder / f"{re.sub('[/:]', '-', name)}.tar",
+        full,
+        binary=Path(shutil.which("busybox")),
+        applets=("sh",),
+        command=("sh", "-c", script),
+        architecture=architecture or goarch(),
+        **more,
+    )
 
 
 def write_stand_in(folder, container):

@@ -61,7 +61,9 @@ class World:
     """A hub and nodes over one broker in memory; every message is counted."""
 
     def __init__(self, client, tmp_path, clients):
-        self.client, self.tmp_path, self.clients = client, tmp_path, clients
+        self.client = client
+        self.tmp_path = tmp_path
+        self.clients = clients
         self.broker = MemoryBroker()
         self.said = []
         self.broker.taps.append(self._note)

@@ -15,23 +15,32 @@ from hub.conftest import until
 TOPICS = Topics("c")
 POD_A = Key("default", "a")
 WITH_REFS = {
-    "containers": [{
-        "name": "main", "image": "localhost/x",
-        "env": [
-            {"name": "A", "valueFrom": {"configMapKeyRef": {"name": "by-env", "key": "k"}}},
-            {"name": "B", "valueFrom": {"secretKeyRef": {"name": "secret-env", "key": "k"}}},
-        ],
-        "envFrom": [{"configMapRef": {"name": "whole"}}, {"secretRef": {"name": "secret-whole"}}],
-    }],
+    "containers": [
+        {
+            "name": "main",
+            "image": "localhost/x",
+            "env": [
+                {"name": "A", "valueFrom": {"configMapKeyRef": {"name": "by-env", "key": "k"}}},
+                {"name": "B", "valueFrom": {"secretKeyRef": {"name": "secret-env", "key": "k"}}},
+            ],
+            "envFrom": [{"configMapRef": {"name": "whole"}}, {"secretRef": {"name": "secret-whole"}}],
+        }
+    ],
     "imagePullSecrets": [{"name": "pull"}],
     "volumes": [
         {"name": "c", "configMap": {"name": "volume"}},
         {"name": "s", "secret": {"secretName": "secret-volume"}},
-        {"name": "p", "projected": {"sources": [
-            {"configMap": {"name": "projected"}}, {"secret": {"name": "secret-projected"}},
-        ]}},
+        {
+            "name": "p",
+            "projected": {
+                "sources": [
+                    {"configMap": {"name": "projected"}},
+                    {"secret": {"name": "secret-projected"}},
+                ]
+            },
+        },
     ],
-}  # fmt: skip
+}
 
 
 async def test_a_node_gets_its_pods_and_what_they_refer_to_and_nothing_else(world):

@@ -33,11 +33,13 @@ def slice_of(numbers, *, name="web-1", service="web"):
     """Endpoint number 40 is on n1."""
     return discovery_v1.EndpointSlice(
         metadata=meta_v1.ObjectMeta(namespace="default", name=name, labels={SERVICE_NAME_LABEL: service}),
-        address_type="IPv4", ports=(discovery_v1.EndpointPort(port=8080),),
+        address_type="IPv4",
+        ports=(discovery_v1.EndpointPort(port=8080),),
         endpoints=tuple(
-            discovery_v1.Endpoint(addresses=(f"10.244.0.{n}",), node_name="n1" if n == 40 else f"far{n % 30}") for n in numbers
+            discovery_v1.Endpoint(addresses=(f"10.244.0.{n}",), node_name="n1" if n == 40 else f"far{n % 30}")
+            for n in numbers
         ),
-    )  # fmt: skip
+    )
 
 
 async def serve(world, numbers, **spec):
@@ -51,7 +53,8 @@ async def serve(world, numbers, **spec):
 @asynccontextmanager
 async def board(world, name="n1"):
     async with world.node_running(name) as link:
-        link.rules, link.dns = MemoryServiceRules(), loopback()
+        link.rules = MemoryServiceRules()
+        link.dns = loopback()
         usage = service_usage.ServiceUsage(
             link.cache, link.service_usage, node_name=name, file=world.tmp_path / f"{name}.json"
         )

@@ -33,7 +33,9 @@ async def test_reports_of_one_moment_are_one_message(world):
 
 async def test_leases_take_turns_and_last_until_their_next(world, monkeypatch):
     monkeypatch.setattr("edgekube.hub.sessions.leases.RENEWED_PER_ROUND", 2)
-    informers, names, calls = Informers(world.client), [f"n{number}" for number in range(6)], Counter()
+    informers = Informers(world.client)
+    names = [f"n{number}" for number in range(6)]
+    calls = Counter()
     for name in names:
         informers.of(core.NODES).set(core_v1.Node(metadata=meta_v1.ObjectMeta(name=name, uid=name)))
     leases = NodeLeases(lambda name: calls.update([name]) or world.client, informers)
@@ -58,7 +60,8 @@ async def test_of_a_fleet_that_comes_back_only_lost_nodes_all_get_their_leases_a
 
 
 def test_boards_that_flood_do_not_silence_the_others():
-    limit, flood = RoutineEventLimit(), 0
+    limit = RoutineEventLimit()
+    flood = 0
     for second in range(200):
         flood += sum(limit.take(f"stolen{tick % 8}", second + tick / 80) for tick in range(80))
         assert limit.take(f"n{second % 5}", second + 1)
@@ -98,7 +101,8 @@ async def test_a_board_that_went_to_another_cell_is_not_called_lost(world, monke
 
 
 async def test_a_cell_hears_of_its_boards_and_counts_only_while_it_reports(monkeypatch):
-    cells, report = OtherCells(), CellReport("a", frozenset({"n1"}), frozenset({"moved", "dead"}))
+    cells = OtherCells()
+    report = CellReport("a", frozenset({"n1"}), frozenset({"moved", "dead"}))
     cells.answer(report, bool)
     cells.notify("n1", MessageKind.TUNNEL_CHANGED)
     monkeypatch.setattr("edgekube.hub.sessions.cells.SILENCE_SECONDS", 0)

@@ -16,9 +16,14 @@ RUNNING = core_v1.PodStatus(phase="Running", pod_ip="10.0.0.1")
 
 def static_pod(**meta):
     tree = {
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", **meta},
-        "spec": {"containers": [{"name": "main", "image": "localhost/x"}], "priorityClassName": "system-node-critical"},
-    }  # fmt: skip
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": "web", **meta},
+        "spec": {
+            "containers": [{"name": "main", "image": "localhost/x"}],
+            "priorityClassName": "system-node-critical",
+        },
+    }
     return read_manifest(json.dumps(tree).encode(), path="/m/web", node="n1", now=1e9)
 
 

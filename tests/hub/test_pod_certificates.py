@@ -42,7 +42,8 @@ async def answer(world, status):
 
 
 async def test_a_node_has_the_bundles_that_its_pods_choose(world):
-    ca, live = authority(), {"live": "yes"}
+    ca = authority()
+    live = {"live": "yes"}
     for name, labels in (("named", {}), ("live", live), ("next", {})):
         spec = {"signerName": SIGNER, "trustBundle": f"a comment\n{ca}"}
         await world.client.create(
@@ -92,7 +93,8 @@ async def test_a_certificate_is_waited_for_and_serves_until_the_next_is_issued(w
         request = await answer(world, issued)
         assert (request.spec.node_name, request.spec.pod_uid) == ("n1", pod.metadata.uid)
         assert 3000 < await make() <= 3600
-        first, make = file.read_text(), agent()
+        first = file.read_text()
+        make = agent()
         assert await make() <= 1
         assert file.read_text() == first
         request = await answer(world, issued)

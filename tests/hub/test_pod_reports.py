@@ -24,7 +24,8 @@ def test_a_pod_that_no_scheduler_saw_is_scheduled_and_written_once():
 def test_the_status_patch_leaves_what_is_not_the_nodes():
     scheduled = {"type": "PodScheduled", "status": "True"}
     gate = {"type": "example.com/gate", "status": "True"}
-    old_ready, ready = {"type": "Ready", "status": "False"}, {"type": "Ready", "status": "True"}
+    old_ready = {"type": "Ready", "status": "False"}
+    ready = {"type": "Ready", "status": "True"}
     current = {
         "phase": "Pending",
         "qosClass": "BestEffort",
@@ -33,21 +34,25 @@ def test_the_status_patch_leaves_what_is_not_the_nodes():
     }
     report = {"phase": "Running", "conditions": [ready, scheduled]}
     assert patch_of(current, report) == {
-        "phase": "Running", "conditions": [ready, scheduled, gate], "message": None,
-    }  # fmt: skip
+        "phase": "Running",
+        "conditions": [ready, scheduled, gate],
+        "message": None,
+    }
     after = {"phase": "Running", "qosClass": "BestEffort", "conditions": [gate, scheduled, ready]}
     assert patch_of(after, report) == {}
 
 
 def test_the_schedulers_condition_follows_the_generation_that_the_node_saw():
-    scheduled, seen = {"type": "PodScheduled", "status": "True"}, {"observedGeneration": 2}
+    scheduled = {"type": "PodScheduled", "status": "True"}
+    seen = {"observedGeneration": 2}
     written = patch_of({"conditions": [scheduled]}, seen)
     assert written == seen | {"conditions": [scheduled | seen]}
     assert patch_of(written, seen) == {}
 
 
 def test_containers_of_all_kinds_show_their_mounts_and_a_repeated_name_gets_none():
-    data, token = {"name": "data", "mountPath": "/d"}, {"name": "token", "mountPath": "/t", "readOnly": True}
+    data = {"name": "data", "mountPath": "/d"}
+    token = {"name": "token", "mountPath": "/t", "readOnly": True}
     mounts = [data | {"readOnly": False, "subPath": "a"}, token | {"recursiveReadOnly": "IfPossible"}]
     lists = {"initContainer": "i", "container": "c", "ephemeralContainer": "e"}
     spec = {f"{kind}s": [{"name": name, "volumeMounts": mounts}] for kind, name in lists.items()}

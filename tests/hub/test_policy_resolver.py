@@ -98,8 +98,11 @@ class TestWhatNodesGet:
         await pod(world, "c", node="n2", address="10.244.2.3")
         await policy(world, "web", **FROM_APP)
         async with (
-            world.hub_running(), world.node_running() as one, world.node_running("n2"), world.node_running("n3"),
-        ):  # fmt: skip
+            world.hub_running(),
+            world.node_running() as one,
+            world.node_running("n2"),
+            world.node_running("n3"),
+        ):
             await until(lambda: answers(one))
             await settle(world, "n1", "n2", "n3")
             labels = {"metadata": {"labels": {"app": "app"}}}
@@ -215,15 +218,20 @@ SELECTOR = st.just({}) | st.fixed_dictionaries({"matchLabels": LABELS})
 PEER = st.fixed_dictionaries({"podSelector": SELECTOR}) | st.fixed_dictionaries(
     {"namespaceSelector": SELECTOR}, optional={"podSelector": SELECTOR}
 )
-NAMES, SPACES, NODES = st.sampled_from("pqr"), st.sampled_from("xy"), st.sampled_from(["", "n1", "n2"])
+NAMES = st.sampled_from("pqr")
+SPACES = st.sampled_from("xy")
+NODES = st.sampled_from(["", "n1", "n2"])
 ADDRESSES = st.sampled_from(["", "10.0.0.1", "10.0.0.2"])
 STEP = st.one_of(
     st.tuples(st.just("pod"), SPACES, NAMES, st.none() | st.tuples(LABELS, NODES, ADDRESSES, st.booleans())),
     st.tuples(
-        st.just("policy"), SPACES, NAMES, st.none() | st.tuples(SELECTOR, st.lists(PEER, min_size=1, max_size=2), st.booleans())
+        st.just("policy"),
+        SPACES,
+        NAMES,
+        st.none() | st.tuples(SELECTOR, st.lists(PEER, min_size=1, max_size=2), st.booleans()),
     ),
     st.tuples(st.just("namespace"), SPACES, st.just(""), st.none() | LABELS),
-)  # fmt: skip
+)
 
 
 def made(kind, namespace, name, value):
@@ -268,7 +276,8 @@ def expected(copies, node):
 @given(st.lists(STEP, min_size=1, max_size=25))
 def test_facts_are_the_same_in_whatever_order_they_come(steps):
     # Nobody runs them: the test is what they hear of.
-    copies, looks = Informers(Client(None)), set()
+    copies = Informers(Client(None))
+    looks = set()
     facts = NetworkPolicyResolver(copies, ViewVersions(), looks.add)
     facts.slices.subscribe(lambda old, new: looks.update(facts.nodes_using(new or old)))
     kinds = {"pod": core.PODS, "policy": networking.NETWORK_POLICIES, "namespace": core.NAMESPACES}

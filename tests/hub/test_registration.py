@@ -25,7 +25,8 @@ async def test_a_claim_that_names_anothers_volume_brings_no_secret(world):
         meta = {"name": name, "namespace": "default" if kind.namespaced else ""}
         await world.client.create(kind, msgspec.convert({"metadata": meta, **tree}, kind.type))
 
-    size, modes = {"storage": "1Gi"}, {"accessModes": ["ReadWriteOnce"]}
+    size = {"storage": "1Gi"}
+    modes = {"accessModes": ["ReadWriteOnce"]}
     for name, owner in (("own", "default"), ("foreign", "bank")):
         csi = {
             "driver": "smb",

@@ -31,7 +31,8 @@ def test_the_clock_is_stepped(now, server, step):
 
 @pytest.mark.parametrize("offset", [-20_000 * DAY, 400 * DAY])
 async def test_a_board_takes_the_time_and_has_it_after_a_boot_without_the_server(world, tmp_path, offset):
-    clock, file = FakeClock(offset=offset), tmp_path / "clock"
+    clock = FakeClock(offset=offset)
+    file = tmp_path / "clock"
     async with world.hub_running(), world.node_running() as link:
         await until(lambda: world.settled("n1"))
         await TimeSync(clock, link, file=file, marker=tmp_path / "marker").reconcile()

@@ -52,13 +52,27 @@ async def said(link, *reports):
     [
         {"image_pull_secrets": (core_v1.LocalObjectReference(name="db"),)},
         {"containers": (msgspec.structs.replace(CONTAINER, env=(WANTED,)),)},
-        {"containers": (msgspec.structs.replace(CONTAINER, env_from=(core_v1.EnvFromSource(secret_ref=core_v1.SecretEnvSource(name="db")),)),)},
+        {
+            "containers": (
+                msgspec.structs.replace(
+                    CONTAINER,
+                    env_from=(core_v1.EnvFromSource(secret_ref=core_v1.SecretEnvSource(name="db")),),
+                ),
+            )
+        },
         {"init_containers": (msgspec.structs.replace(CONTAINER, name="i", env=(WANTED,)),)},
         {"volumes": (core_v1.Volume(name="v", secret=core_v1.SecretVolumeSource(secret_name="db")),)},
-        {"volumes": (core_v1.Volume(name="v", persistent_volume_claim=core_v1.PersistentVolumeClaimVolumeSource(claim_name="db")),)},
+        {
+            "volumes": (
+                core_v1.Volume(
+                    name="v",
+                    persistent_volume_claim=core_v1.PersistentVolumeClaimVolumeSource(claim_name="db"),
+                ),
+            )
+        },
         {"service_account_name": "default"},
     ],
-)  # fmt: skip
+)
 async def test_a_mirror_pod_brings_nothing_of_a_namespace(shop, spec):
     pod = core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
@@ -141,8 +155,13 @@ async def listed(world, resource):
 
 
 @pytest.mark.parametrize(
-    "label", ["node-restriction.kubernetes.io/vault", "node-role.kubernetes.io/control-plane", "kubernetes.io/hostname"]
-)  # fmt: skip
+    "label",
+    [
+        "node-restriction.kubernetes.io/vault",
+        "node-role.kubernetes.io/control-plane",
+        "kubernetes.io/hostname",
+    ],
+)
 async def test_labels_that_administrators_place_pods_by_are_not_the_nodes(shop, label):
     async with shop.hub_running(), shop.node_running() as link:
         await said(link, lambda: link.reporter.node_status(node_object()))
@@ -156,7 +175,9 @@ async def test_labels_that_administrators_place_pods_by_are_not_the_nodes(shop, 
 
 def heard_of(kind, body, senders):
     """Return the nodes whose messages reach the handler."""
-    uplink, sender, heard = Uplink(NodeSessions("hub"), lambda _node: None), SequenceSender("x"), []
+    uplink = Uplink(NodeSessions("hub"), lambda _node: None)
+    sender = SequenceSender("x")
+    heard = []
     uplink.register(kind, type(body), lambda node, *_: heard.append(node))
     for node in senders:
         uplink.receive(Message(f"ek/c/n/{node}/up", sender.encode(kind, body)))
@@ -185,7 +206,8 @@ async def test_a_report_of_countless_empty_objects_is_not_decoded():
 
 @pytest.mark.parametrize("removal", ["replaced", "deleted", "kept by a finalizer"])
 async def test_its_tunnel_ends_with_its_removal(world, removal):
-    relay, key = RelayProcess(0), Key("", "n1")
+    relay = RelayProcess(0)
+    key = Key("", "n1")
     async with world.hub_running() as hub, world.node_running() as thief, world.node_running("n2"):
         hub.serve_tunnels(relay)
         await until(lambda: world.settled("n1", "n2"))

@@ -41,16 +41,20 @@ RUNNING = core_v1.PodStatus(
 
 def node_object(**labels):
     ready = core_v1.NodeCondition(
-        type="Ready", status="True", reason="KubeletReady", last_transition_time="2026-01-01T00:00:00Z",
+        type="Ready",
+        status="True",
+        reason="KubeletReady",
+        last_transition_time="2026-01-01T00:00:00Z",
         last_heartbeat_time="2026-01-01T00:00:00Z",
-    )  # fmt: skip
+    )
     return core_v1.Node(
         metadata=meta_v1.ObjectMeta(name="n1", labels={"kubernetes.io/hostname": "n1", **labels}),
         status=core_v1.NodeStatus(
-            capacity={"cpu": "4"}, conditions=(ready,),
+            capacity={"cpu": "4"},
+            conditions=(ready,),
             addresses=(core_v1.NodeAddress(type="InternalIP", address="10.1.0.1"),),
         ),
-    )  # fmt: skip
+    )
 
 
 async def node_of(world):
@@ -101,7 +105,8 @@ async def test_status_said_while_the_master_is_away_arrives_later_and_only_the_n
 
 
 async def test_a_status_that_the_server_lost_is_told_again_by_a_node_that_missed_its_start(world):
-    pod, key = await world.pod("a"), Key("default", "a")
+    pod = await world.pod("a")
+    key = Key("default", "a")
 
     async def is_running():
         return (await world.get("a")).status.phase == "Running"
@@ -231,13 +236,17 @@ async def test_the_lease_is_renewed_while_the_node_is_there(world, monkeypatch):
 async def test_leases_are_not_renewed_one_after_the_other(world, monkeypatch):
     """With a thousand nodes and a busy store that takes longer than a Lease is good for."""
     monkeypatch.setattr("edgekube.hub.lifecycle.supervisor.CHECK_INTERVAL_SECONDS", 0.02)
-    names, waiting, together = {"n1", "n2", "n3"}, set(), asyncio.Event()
+    names = {"n1", "n2", "n3"}
+    waiting = set()
+    together = asyncio.Event()
 
     class Slow:
         """A way to the API on which no renewal ends before all have begun."""
 
         def __init__(self, name, transport):
-            self.name, self.transport, self.watch = name, transport, transport.watch
+            self.name = name
+            self.transport = transport
+            self.watch = transport.watch
 
         async def do(self, call):
             if call.resource is coordination.LEASES and call.verb == "patch" and ready.is_set():
@@ -247,7 +256,8 @@ async def test_leases_are_not_renewed_one_after_the_other(world, monkeypatch):
                 await together.wait()
             return await self.transport.do(call)
 
-    ready, clients = asyncio.Event(), world.clients
+    ready = asyncio.Event()
+    clients = world.clients
     world.clients = lambda name: Client(Slow(name, clients(name).transport))
     async with world.hub_running(), AsyncExitStack() as stack:
         for name in names:

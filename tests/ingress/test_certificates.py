@@ -33,7 +33,8 @@ def weak():
     return mark + certificate, key
 
 
-GOOD, OTHER = pair(), pair()
+GOOD = pair()
+OTHER = pair()
 
 
 @pytest.mark.parametrize(

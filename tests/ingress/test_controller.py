@@ -26,7 +26,8 @@ class Picky:
     """A proxy that refuses tables with a certain path, as HAProxy does some that we do not think of."""
 
     def __init__(self):
-        self.served, self.checks = None, 0
+        self.served = None
+        self.checks = 0
 
     async def check(self, table):
         self.checks += 1
@@ -45,7 +46,8 @@ class Refusing:
     """A transport on which one Ingress' status cannot be written, e.g. since a webhook forbids it."""
 
     def __init__(self, transport, name):
-        self.transport, self.name = transport, name
+        self.transport = transport
+        self.name = name
 
     async def do(self, call):
         if (call.name, call.subresource) == (self.name, "status"):
@@ -59,7 +61,8 @@ class Refusing:
 @pytest.fixture
 async def proxy(api_carrier, monkeypatch):
     monkeypatch.setattr("edgekube.ingress.controller.GATHER", 0.02)
-    client, proxy = Client(Refusing(api_carrier, "a")), Picky()
+    client = Client(Refusing(api_carrier, "a"))
+    proxy = Picky()
     informers = Informers(client)
     controller = IngressController(
         client, informers, proxy, addresses=lambda: ("192.0.2.1",), clock=time.time
@@ -94,8 +97,9 @@ async def test_a_bad_ingress_and_a_key_with_a_pass_phrase_stop_nobody_else(api_c
     async def told():
         events = (await api_client.list(core.EVENTS)).items
         return {(event.involved_object.name, event.reason) for event in events} >= {
-            ("b", "Refused"), ("c", "BadCertificate"),
-        }  # fmt: skip
+            ("b", "Refused"),
+            ("c", "BadCertificate"),
+        }
 
     async def shown():
         found = (await api_client.list(networking.INGRESSES)).items
@@ -119,7 +123,8 @@ async def test_a_bad_ingress_and_a_key_with_a_pass_phrase_stop_nobody_else(api_c
 
 
 async def test_an_ingress_that_is_refused_again_and_again_costs_others_little():
-    proxy, names = Picky(), [f"i{number}" for number in range(64)]
+    proxy = Picky()
+    names = [f"i{number}" for number in range(64)]
     refusals = RefusedIngresses(proxy.check)
     for attempt in range(4):
         paths = {name: f"/refused{attempt}" if name == "i9" else "/" for name in names}

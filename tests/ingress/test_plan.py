@@ -71,9 +71,12 @@ def world(*ingresses, secrets=None):
     )
     piece = discovery_v1.EndpointSlice(address_type="IPv4", endpoints=ends, ports=ports)
     return IngressInputs(
-        ingresses=ingresses, classes=(klass(), klass("nginx", "k8s.io/ingress-nginx")), services={WEB: service},
-        slices={WEB: (piece,)}, secrets=secrets or {},
-    )  # fmt: skip
+        ingresses=ingresses,
+        classes=(klass(), klass("nginx", "k8s.io/ingress-nginx")),
+        services={WEB: service},
+        slices={WEB: (piece,)},
+        secrets=secrets or {},
+    )
 
 
 @pytest.mark.parametrize(
@@ -107,11 +110,15 @@ def test_sites_and_routes_in_the_order_they_are_asked():
     )
     assert [site.host for site in table.virtual_hosts] == ["a.b.c", "*.x.b.c", "*.b.c", ""]
     assert [(route.path, route.exact) for route in table.virtual_hosts[0].routes] == [
-        ("/a", True), ("/a/b", False), ("/a", False), ("/", False),
-    ]  # fmt: skip
+        ("/a", True),
+        ("/a/b", False),
+        ("/a", False),
+        ("/", False),
+    ]
     assert table.backends == {
-        "default_web_80": ("10.0.0.1:8080", "10.0.0.2:8080"), "default_web_x": ("10.0.0.1:9090", "10.0.0.2:9090"),
-    }  # fmt: skip
+        "default_web_80": ("10.0.0.1:8080", "10.0.0.2:8080"),
+        "default_web_x": ("10.0.0.1:9090", "10.0.0.2:9090"),
+    }
     assert table.problems == ()
 
 

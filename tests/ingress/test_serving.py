@@ -121,16 +121,22 @@ async def test_hosts_paths_and_what_nobody_serves(proxy):
         await proxy.serve(RoutingTable(sites, "", {"one": (one,), "two": (two,), "none": ()}))
         assert (await up(proxy))[0] == "404"
         for host, path, found in (
-            ("a.example.com", "/", "one"), ("A.example.com:80", "/y", "one"), ("a.example.com", "/x", "one"),
-            ("a.example.com", "/x/z", "two"), ("a.example.com", "/xyz", "one"), ("b.example.com", "/foo", "two"),
+            ("a.example.com", "/", "one"),
+            ("A.example.com:80", "/y", "one"),
+            ("a.example.com", "/x", "one"),
+            ("a.example.com", "/x/z", "two"),
+            ("a.example.com", "/xyz", "one"),
+            ("b.example.com", "/foo", "two"),
             ("b.example.com", "/foo?q=/x", "two"),
-        ):  # fmt: skip
+        ):
             status, body = await get(proxy, host, path)
             assert (status, body.split("\n")[0]) == ("200", found), (host, path)
         for host, path, status in (
-            ("b.example.com", "/foobar", "404"), ("c.b.example.com", "/foo", "404"), ("b.example.com", "/down", "503"),
+            ("b.example.com", "/foobar", "404"),
+            ("c.b.example.com", "/foo", "404"),
+            ("b.example.com", "/down", "503"),
             ("other.org", "/", "404"),
-        ):  # fmt: skip
+        ):
             assert (await get(proxy, host, path))[0] == status, (host, path)
         _, body = await get(proxy, "a.example.com")
         assert "x-forwarded-for: 127.0.0.1" in body.lower()
@@ -139,9 +145,19 @@ async def test_hosts_paths_and_what_nobody_serves(proxy):
 
 async def test_a_client_cannot_say_where_it_comes_from(proxy):
     headers = (
-        "X-Forwarded-For", "X-Real-IP", "Forwarded", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Forwarded-Prefix",
-        "x-forwarded-for", "True-Client-IP", "CF-Connecting-IP", "X-Original-URL", "X_Forwarded_For", "X-Real_IP",
-    )  # fmt: skip
+        "X-Forwarded-For",
+        "X-Real-IP",
+        "Forwarded",
+        "X-Forwarded-Host",
+        "X-Forwarded-Proto",
+        "X-Forwarded-Prefix",
+        "x-forwarded-for",
+        "True-Client-IP",
+        "CF-Connecting-IP",
+        "X-Original-URL",
+        "X_Forwarded_For",
+        "X-Real_IP",
+    )
     async with server("one") as one:
         await proxy.serve(RoutingTable((site("a.example.com", (1, "/", "one")),), "", {"one": (one,)}))
         await up(proxy)
@@ -165,7 +181,8 @@ async def test_certificates_by_name_and_redirects(proxy):
             site("a.example.com", (1, "/", "one"), redirect=True),
             site("b.example.com", (1, "/", "one")),
         )
-        (pem_a, trust_a), (pem_b, trust_b) = certificate("a.example.com"), certificate("b.example.com")
+        (pem_a, trust_a) = certificate("a.example.com")
+        (pem_b, trust_b) = certificate("b.example.com")
         # One that claims a.example.com by what it says of itself does not get it.
         stranger, _ = certificate("a.example.com")
         certificates = {"a": (pem_a, ("a.example.com",)), "b": (pem_b, ()), "0": (stranger, ())}
@@ -188,7 +205,8 @@ async def test_a_websocket_outlives_a_reload_and_no_request_is_lost(proxy):
             b"GET / HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n" + KEY + b"\r\n"
         )
         assert b"101" in await reader.readuntil(b"\r\n\r\n")
-        statuses, stop = [], asyncio.Event()
+        statuses = []
+        stop = asyncio.Event()
 
         async def ask():
             while not stop.is_set():
@@ -235,11 +253,13 @@ async def test_an_external_app_with_tls_of_its_own_and_the_annotations_people_kn
     }
     sites = [
         ingress(
-            rule(host, ("/", "Prefix", to(port=443))), name=host, cls="traefik",
+            rule(host, ("/", "Prefix", to(port=443))),
+            name=host,
+            cls="traefik",
             annotations={f"nginx.ingress.kubernetes.io/{name}": value for name, value in notes.items()},
         )
         for host, notes in asked.items()
-    ]  # fmt: skip
+    ]
     async with server("unifi", tls) as address:
         ports = (core_v1.ServicePort(port=443, target_port=int(address.partition(":")[2])),)
         service = core_v1.Service(
@@ -275,13 +295,39 @@ async def test_a_restricted_path_has_no_other_spelling_and_a_loop_ends(proxy):
         for status, paths in {
             "403": ("/admin", "/admin//x", "/A%20b"),
             "400": (
-                "//admin", "/%61dmin", "/x/../admin", "/%2e/admin", "/admin%2Fx", "/%61dmin/%zz", "/admin%00",
-                "/admin;x", "/;x/admin", "/x/..;/admin", "/;%2fx/admin", "/admin%3bx", "/admin\\x", "/x\\..\\admin",
-                "/%5cadmin", "/;x\\admin", "/ADMIN", "/admin#", "/A%20b/", "/A%20%62", "admin", "/ADMIN/" + "x" * 12_000,
+                "//admin",
+                "/%61dmin",
+                "/x/../admin",
+                "/%2e/admin",
+                "/admin%2Fx",
+                "/%61dmin/%zz",
+                "/admin%00",
+                "/admin;x",
+                "/;x/admin",
+                "/x/..;/admin",
+                "/;%2fx/admin",
+                "/admin%3bx",
+                "/admin\\x",
+                "/x\\..\\admin",
+                "/%5cadmin",
+                "/;x\\admin",
+                "/ADMIN",
+                "/admin#",
+                "/A%20b/",
+                "/A%20%62",
+                "admin",
+                "/ADMIN/" + "x" * 12_000,
                 "/" * 12_000 + "admin",
             ),
-            "200": ("/", "/a%2Fb//c%20d", "/.well-known/x?to=/../admin", "/administrator", "/x;id=1", "/x\\y"),
-        }.items():  # fmt: skip
+            "200": (
+                "/",
+                "/a%2Fb//c%20d",
+                "/.well-known/x?to=/../admin",
+                "/administrator",
+                "/x;id=1",
+                "/x\\y",
+            ),
+        }.items():
             assert [(await get(proxy, "a", path))[0] for path in paths] == [status] * len(paths)
         assert (await get(proxy, "loop"))[0] == "508"
 
@@ -329,7 +375,8 @@ async def test_a_stranger_does_not_take_all_sockets_by_http2(proxy):
                     "127.0.0.1", proxy.ports[0], local_addr=(f"127.0.1.{number}", 0)
                 )
                 stack.callback(writer.close)
-                client, refused = H2Connection(), 0
+                client = H2Connection()
+                refused = 0
                 client.initiate_connection()
                 for stream in range(1, 160, 2):
                     client.send_headers(stream, list(head.items()), end_stream=True)

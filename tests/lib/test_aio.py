@@ -23,7 +23,8 @@ async def test_a_loop_goes_on_after_an_error(caplog):
 
 
 async def test_who_hangs_is_given_up_and_not_asked_again():
-    threads, end = DaemonThreads(limit=2), threading.Event()
+    threads = DaemonThreads(limit=2)
+    end = threading.Event()
     for key in ("a", "a", "b", "c"):
         with pytest.raises(TimeoutError):
             await threads.run(key, end.wait, patience=0.01)

@@ -57,10 +57,16 @@ def sending(*pieces):
         ([b"HTTP/1.1 200 OK\r\nContent-Le", b"ngth: 7\r\n\r\nab", b"cdefg"], b"abcdefg"),
         ([b"HTTP/1.1 200 OK\nContent-Length: 2\n\nab"], b"ab"),
         ([b"HTTP/1.0 200 OK\r\n\r\nuntil ", b"it closes"], b"until it closes"),
-        ([b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r", b"\n1;x=y\r\nd\r\n0\r\n\r\n"], b"abcd"),
+        (
+            [
+                b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r",
+                b"\n1;x=y\r\nd\r\n0\r\n\r\n",
+            ],
+            b"abcd",
+        ),
         ([b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n"], b""),
     ],
-)  # fmt: skip
+)
 async def test_responses_of_every_framing(tmp_path, pieces, body):
     async with connected(tmp_path, sending(*pieces)) as connection:
         response = await connection.request("GET", "/", HOST)

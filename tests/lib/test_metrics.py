@@ -23,10 +23,12 @@ def test_histograms_are_cumulative():
     ]
     assert kind == "histogram"
     assert samples == [
-        ("x_seconds_bucket", {"a": "b", "le": "0.5"}, 1), ("x_seconds_bucket", {"a": "b", "le": "1"}, 2),
+        ("x_seconds_bucket", {"a": "b", "le": "0.5"}, 1),
+        ("x_seconds_bucket", {"a": "b", "le": "1"}, 2),
         ("x_seconds_bucket", {"a": "b", "le": "+Inf"}, 4),
-        ("x_seconds_count", {"a": "b"}, 4), ("x_seconds_sum", {"a": "b"}, pytest.approx(8.2)),
-    ]  # fmt: skip
+        ("x_seconds_count", {"a": "b"}, 4),
+        ("x_seconds_sum", {"a": "b"}, pytest.approx(8.2)),
+    ]
 
 
 @pytest.mark.parametrize("name", ["x_total", "x_attempts"])

@@ -12,7 +12,8 @@ from edgekube.lib.net.tls import ignore_dates
 @pytest.mark.parametrize("days", [-5000, 5000])
 def test_only_dates_are_ignored(tmp_path, days):
     then = datetime.now(UTC) + timedelta(days=days)
-    own, other = pki.new_authority("ca", then), pki.new_authority("ca", then)
+    own = pki.new_authority("ca", then)
+    other = pki.new_authority("ca", then)
     pki.issue(own, pki.Subject(name="s", hosts=("server",)), then).save(tmp_path / "crt", tmp_path / "key")
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(tmp_path / "crt", tmp_path / "key")
@@ -21,7 +22,8 @@ def test_only_dates_are_ignored(tmp_path, days):
         return ssl.create_default_context(cadata=authority.certificate.decode())
 
     def accepts(context, name="server"):
-        up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+        up = ssl.MemoryBIO()
+        down = ssl.MemoryBIO()
         client = context.wrap_bio(down, up, server_hostname=name)
         for side in (client, serving.wrap_bio(up, down, server_side=True)):
             with pytest.raises(ssl.SSLWantReadError):

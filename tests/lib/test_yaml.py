@@ -37,7 +37,7 @@ def test_the_c_loader_is_used_where_it_is(loader):
         ("a: &x {b: 1, c: 2}\nd: {<<: *x, c: 3}", {"a": {"b": 1, "c": 2}, "d": {"b": 1, "c": 3}}),
         ("", None),
     ],
-)  # fmt: skip
+)
 def test_values_have_the_types_of_json(text, tree):
     assert yaml.load(text) == yaml.load(text.encode()) == tree
 
@@ -59,11 +59,24 @@ def test_aliases_do_not_expand_without_limit(text):
 @pytest.mark.parametrize(
     "text",
     [
-        "a: &a [*a]", "a: &a {b: *a}", "a: .inf", "a: !!binary eA==", "a: !!bool x", "a: !!int x", "a: !!int", "a: !!timestamp x",
-        "a: !!set {b}", "a: !!python/object/apply:os.getcwd []", "a: b: c", "[" * 100_000, "- " * 100_000, "--- 1\n--- 2",
-        "{[1]: 2}", "a: \x01",
+        "a: &a [*a]",
+        "a: &a {b: *a}",
+        "a: .inf",
+        "a: !!binary eA==",
+        "a: !!bool x",
+        "a: !!int x",
+        "a: !!int",
+        "a: !!timestamp x",
+        "a: !!set {b}",
+        "a: !!python/object/apply:os.getcwd []",
+        "a: b: c",
+        "[" * 100_000,
+        "- " * 100_000,
+        "--- 1\n--- 2",
+        "{[1]: 2}",
+        "a: \x01",
     ],
-)  # fmt: skip
+)
 def test_what_is_no_json_tree_is_an_error_that_says_so(text):
     with pytest.raises(yaml.YamlError):
         yaml.load(text)
@@ -71,8 +84,9 @@ def test_what_is_no_json_tree_is_an_error_that_says_so(text):
 
 def test_duplicate_keys_are_named_with_their_lines():
     assert yaml.load_strict("a: 1\nb: {c: 1, c: 2}\na: 3") == (
-        {"a": 3, "b": {"c": 2}}, [(2, "c"), (3, "a")],
-    )  # fmt: skip
+        {"a": 3, "b": {"c": 2}},
+        [(2, "c"), (3, "a")],
+    )
 
 
 def test_every_document_comes_in_order():

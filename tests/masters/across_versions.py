@@ -58,7 +58,8 @@ VERBS = (
 def previous(tmp_path, monkeypatch):
     """The earlier package's program, in an environment of its own that shares our libraries."""
     monkeypatch.setenv("PYTHONSAFEPATH", "1")  # Or `python -m edgekube…` would find the work tree.
-    source, home = tmp_path / "source", tmp_path / "previous"
+    source = tmp_path / "source"
+    home = tmp_path / "previous"
     source.mkdir()
     archive = subprocess.check_output(["git", "archive", os.environ.get("PREVIOUS") or "HEAD~1"], cwd=TOP)
     subprocess.run(["tar", "-x"], input=archive, cwd=source, check=True)
@@ -113,9 +114,15 @@ def use(masters, program, name):
     print(f"{time.strftime('%T')} {name}, {masters.leader()} leads", flush=True)
     run("apply -f -", stdin=MANIFESTS.replace("NAME", name))
     eventually(
-        lambda: (masters.attempt("", f"/apis/apps/v1/namespaces/default/daemonsets/{name}") or {}).get("status", {}).get("numberReady") == 2,
-        f"{name} runs", 120,
-    )  # fmt: skip
+        lambda: (
+            (masters.attempt("", f"/apis/apps/v1/namespaces/default/daemonsets/{name}") or {})
+            .get("status", {})
+            .get("numberReady")
+            == 2
+        ),
+        f"{name} runs",
+        120,
+    )
     for node in masters.lab.names:
         fetch = f"exec {node} -- wget -qO- http://{name}:8080/"
         eventually(lambda fetch=fetch: run(fetch, check=False) == name, f"{node} reaches {name}")

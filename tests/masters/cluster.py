@@ -31,7 +31,8 @@ class Connection(http.client.HTTPConnection):
 
     def __init__(self, namespace, address, port, context, timeout):
         super().__init__(address, port, timeout=timeout)
-        self._namespace, self._context = namespace, context
+        self._namespace = namespace
+        self._context = context
 
     def connect(self):
         family = socket.AF_INET6 if ":" in self.host else socket.AF_INET
@@ -61,8 +62,10 @@ class Connection(http.client.HTTPConnection):
 
 class Masters:
     def __init__(self, tools):
-        self.tools, self.lab = tools, tools.lab
-        self.names, self.virtual_ip = self.lab.masters, virtual_ip(self.lab.options)
+        self.tools = tools
+        self.lab = tools.lab
+        self.names = self.lab.masters
+        self.virtual_ip = virtual_ip(self.lab.options)
         self._namespace = Path(f"/proc/{self.lab.machine('client1').handle.pid}/ns/net")
         self.read_kubeconfig()
 

@@ -76,10 +76,8 @@ def _counter(history):
         f"two increments won: {value}" for value in _repeated(each.value for each in history.increments)
     )
     accesses = sorted(history.increments + history.reads, key=lambda each: each.ended)
-    ends, highest = (
-        [each.ended for each in accesses],
-        [0, *accumulate((each.value for each in accesses), max)],
-    )
+    ends = [each.ended for each in accesses]
+    highest = [0, *accumulate((each.value for each in accesses), max)]
     for access in accesses:
         if access.value < (known := highest[bisect_left(ends, access.began)]):
             yield f"stale: {access} after {known} was acknowledged"

@@ -59,7 +59,8 @@ def count_in_logs(masters, words):
 
 def test_two_renewals_cost_no_election_and_no_write(masters):
     masters.lab.power("node2", "off")
-    terms, processes = count_in_logs(masters, "leading"), list(map(masters.processes, masters.names))
+    terms = count_in_logs(masters, "leading")
+    processes = list(map(masters.processes, masters.names))
     end = time.monotonic() + LIFETIME_SECONDS
     while time.monotonic() < end or min(count_in_logs(masters, "renewed the server's certificates")) < 2:
         for name in masters.names:
@@ -92,7 +93,8 @@ def test_servers_that_were_off_for_over_a_year_find_each_other(masters, monkeypa
     monkeypatch.setattr(pki, "LEAF_LIFETIME", timedelta(days=-1))
     for name in masters.names:
         masters.lab.power(name, "off")
-        paths, long_ago = masters.lab.paths_of(name), datetime.now(UTC) - timedelta(days=400)
+        paths = masters.lab.paths_of(name)
+        long_ago = datetime.now(UTC) - timedelta(days=400)
         authority = pki.KeyPair.load(paths.tls / "peer-ca.crt", paths.tls / "peer-ca.key")
         subject = pki.Subject(name="peer", hosts=(masters.lab.address(name),), is_peer=True)
         expired = pki.issue(authority, subject, datetime.now(UTC))

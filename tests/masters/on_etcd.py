@@ -63,7 +63,8 @@ async def test_without_a_quorum_calls_are_refused_and_none_hangs(etcd, store):
 
 
 async def test_a_watch_that_missed_a_compaction_is_told_so(etcd, store):
-    away, maintenance = EtcdStore(etcd.client(2)), Maintenance(store.client)
+    away = EtcdStore(etcd.client(2))
+    maintenance = Maintenance(store.client)
     record = await store.put("/a/1", b"", expected=0)
     start = await away.revision()
     away.client.endpoints, reachable = (("127.0.0.1", 1),), away.client.endpoints

@@ -48,7 +48,8 @@ def test_two_servers_share_it(lab, tmp_path):
     tls = TlsFiles(
         authority=tmp_path / "ca.crt", certificate=tmp_path / "etcd.crt", key=tmp_path / "etcd.key"
     )
-    address, now = lab.address("master3"), datetime.now(UTC)
+    address = lab.address("master3")
+    now = datetime.now(UTC)
     authority = pki.new_authority("etcd-ca", now)
     tls.authority.write_bytes(authority.certificate)
     pki.issue(authority, pki.Subject(name="etcd", hosts=(address,), is_peer=True), now).save(

@@ -21,11 +21,15 @@ PLANTED = [
 @pytest.mark.parametrize(("words", "plant"), PLANTED)
 def test_a_planted_violation_is_found(words, plant):
     history = History(
-        created=["a"], stored=["a", "unacknowledged"], revisions=[11, 13, 14],
-        increments=[Access(0, 1, 1), Access(2, 4, 2)], reads=[Access(3, 5, 1), Access(6, 7, 2)],
+        created=["a"],
+        stored=["a", "unacknowledged"],
+        revisions=[11, 13, 14],
+        increments=[Access(0, 1, 1), Access(2, 4, 2)],
+        reads=[Access(3, 5, 1), Access(6, 7, 2)],
         watches=[Watch(10, [11, 12, 13, 14]), Watch(10, [11, 12], expired=True), Watch(13, [14])],
-        reigns={"operator": [Reign(0, 5, "a"), Reign(1, 2, "a"), Reign(6, 7, "b")]}, answers={"writer": [0, 9, 18]},
-    )  # fmt: skip
+        reigns={"operator": [Reign(0, 5, "a"), Reign(1, 2, "a"), Reign(6, 7, "b")]},
+        answers={"writer": [0, 9, 18]},
+    )
     assert violations(history) == []
     plant(history)
     (found,) = violations(history)

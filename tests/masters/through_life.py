@@ -275,7 +275,8 @@ def test_servers_leave_and_found_no_cluster_of_their_own(masters):
 
 
 def test_to_the_embedded_store_and_back(masters):
-    lab, root = masters.lab, masters.lab.paths_of("master2").root
+    lab = masters.lab
+    root = masters.lab.paths_of("master2").root
     revisions = [revision_of(masters.call("master2", LEASES, "POST", {"metadata": {"name": "on-etcd"}}))]
     lab.power("master2", "off")
     flags = masters.offline("master2", "store", "migrate", "--to", "sqlite").rpartition(": ")[2].split()

@@ -52,7 +52,9 @@ def follower_with_board(masters, leader):
 def one_round(workload, kind, victim, seconds):
     """Return the seconds until another master had the virtual IP (None: it stayed), and how often the log broke."""
     masters = workload.masters
-    before, leader, brokers = time.monotonic(), masters.leader(), masters.brokers_of("node1")
+    before = time.monotonic()
+    leader = masters.leader()
+    brokers = masters.brokers_of("node1")
     with FAULTS[kind](masters, victim):
         began = time.monotonic()
         time.sleep(seconds)
@@ -78,13 +80,17 @@ def one_round(workload, kind, victim, seconds):
 
 def test_every_promise_is_kept(masters):
     seed = int(os.environ.get("SEED") or random.randrange(1 << 30))
-    chance, kinds = random.Random(seed), (os.environ.get("FAULTS") or ",".join(FAULTS)).split(",")
+    chance = random.Random(seed)
+    kinds = (os.environ.get("FAULTS") or ",".join(FAULTS)).split(",")
     print(f"\nSEED={seed}")
-    rounds, ready = [], ready_conditions(masters)
+    rounds = []
+    ready = ready_conditions(masters)
     with Workload(masters).running() as workload:
         for number in range(int(os.environ.get("ROUNDS", "10"))):
             time.sleep(chance.uniform(1, 3))
-            turn, kind, leader = number // len(kinds), kinds[number % len(kinds)], masters.leader()
+            turn = number // len(kinds)
+            kind = kinds[number % len(kinds)]
+            leader = masters.leader()
             victim = follower_with_board(masters, leader) if turn % 2 else leader
             # Longer than clients may wait: none of them is saved by the fault's end.
             rounds.append(

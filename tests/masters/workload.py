@@ -17,7 +17,8 @@ from masters.history import Access, History, Reign, Watch
 MAPS = f"{CORE}/configmaps"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/default/leases"
 SETS = "/apis/apps/v1/namespaces/default/replicasets"
-LEASE_SECONDS, RENEW_DEADLINE = 6, 4
+LEASE_SECONDS = 6
+RENEW_DEADLINE = 4
 """Shorter than client-go's 15 and 10, so that faults make the operator change hands."""
 
 
@@ -27,13 +28,18 @@ def revision_of(obj):
 
 class Workload:
     def __init__(self, masters):
-        self.masters, self.history = masters, History()
-        self.log_breaks, self.log_lines = [], self.history.answers["logs -f"]
-        self._writers_end, self._end = threading.Event(), threading.Event()
+        self.masters = masters
+        self.history = History()
+        self.log_breaks = []
+        self.log_lines = self.history.answers["logs -f"]
+        self._writers_end = threading.Event()
+        self._end = threading.Event()
 
     @contextlib.contextmanager
     def running(self):
-        masters, history, names = self.masters, self.history, self.masters.names
+        masters = self.masters
+        history = self.history
+        names = self.masters.names
         masters.call("", MAPS, "POST", {"metadata": {"name": "counter"}, "data": {"value": "0"}})
         masters.call("", LEASES, "POST", {"metadata": {"name": "operator"}, "spec": {}})
         labels = {"app": "empty"}
@@ -82,7 +88,8 @@ class Workload:
 
     def _repeat(self, step, servers, pause, timeout=2, end=None):
         """Take steps until the end, after a failure with the next server."""
-        end, turns = end or self._end, cycle(servers)
+        end = end or self._end
+        turns = cycle(servers)
         while not end.is_set():
             with (
                 contextlib.closing(self.masters.connect(next(turns), timeout)) as connection,
@@ -96,7 +103,8 @@ class Workload:
         answers = history.answers[client] if client else []
 
         def step(connection):
-            began, counter = monotonic(), connection.call(f"{MAPS}/counter")
+            began = monotonic()
+            counter = connection.call(f"{MAPS}/counter")
             value = int(counter["data"]["value"])
             history.reads.append(Access(began, monotonic(), value))
             mark = uuid.uuid4().hex
@@ -133,15 +141,18 @@ class Workload:
 
     def _campaign(self, master):
         """Elect as client-go does: a Lease is free when it has not changed for its duration."""
-        seen, since = None, 0
+        seen = None
+        since = 0
 
         def step(connection):
             nonlocal seen, since
             lease = connection.call(f"{LEASES}/operator")
             if (spec := lease.get("spec", {})) != seen:
-                seen, since = spec, monotonic()
+                seen = spec
+                since = monotonic()
             if spec.get("holderIdentity", master) == master or monotonic() > since + LEASE_SECONDS:
-                began, now = monotonic(), f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
+                began = monotonic()
+                now = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
                 spec = {"holderIdentity": master, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": now}
                 connection.call(f"{LEASES}/operator", "PUT", lease | {"spec": spec})
                 self.history.reigns["the operator"].append(Reign(monotonic(), began + RENEW_DEADLINE, master))
@@ -171,7 +182,8 @@ class Workload:
 
     def _use_controller(self):
         """Change a ReplicaSet whenever its controller has seen the last change."""
-        answers, seen = self.history.answers["controllers"], 0
+        answers = self.history.answers["controllers"]
+        seen = 0
 
         def step(connection):
             nonlocal seen
@@ -187,10 +199,13 @@ class Workload:
         answers.append(monotonic())
 
     def _sample_holders(self):
-        before, since = [], 0
+        before = []
+        since = 0
         while not self._end.wait(0.1):
-            now, holders = monotonic(), self.masters.holders()
+            now = monotonic()
+            holders = self.masters.holders()
             self.history.reigns["the virtual IP"] += [
                 Reign(since, now, name) for name in holders if name in before
             ]
-            before, since = holders, monotonic()
+            before = holders
+            since = monotonic()

@@ -26,7 +26,8 @@ from edgekube.network.wireguard.trap import PacketTrap
 pytestmark = pytest.mark.timeout(1500)
 
 CIDRS = {"cluster_cidr": "10.244.0.0/16", "service_cidr": "10.96.0.0/16"}
-SERVICE, SECONDS = ("10.96.0.7", 80), 300
+SERVICE = ("10.96.0.7", 80)
+SECONDS = 300
 SITE = """
 ip netns add {nat}; ip netns add {board}
 ip link add p{n} type veth peer wan netns {nat}; ip address add 10.50.{n}.1/24 dev p{n}; ip link set p{n} up
@@ -51,8 +52,11 @@ class Boards:
     """Two boards, each in a thread; the test plays the hub."""
 
     def __init__(self, folder, prefix, relay):
-        self.folder, self.prefix, self.relay = folder, prefix, relay
-        self.keys, self.barrier = {}, threading.Barrier(2, timeout=SECONDS)
+        self.folder = folder
+        self.prefix = prefix
+        self.relay = relay
+        self.keys = {}
+        self.barrier = threading.Barrier(2, timeout=SECONDS)
 
     def run(self, own):
         site = SITE.format(n=own, nat=f"{self.prefix}-nat{own}", board=f"{self.prefix}-{own}")
@@ -97,7 +101,8 @@ class Boards:
         assert "ekwg" not in subprocess.getoutput("ip link")
 
     async def pair(self, tunnel, own, other):
-        secret, self.keys[own] = bytes([own]) * 16, tunnel.public_key
+        secret = bytes([own]) * 16
+        self.keys[own] = tunnel.public_key
         self.relay.stdin.write(f"{secret.hex()} {tunnel.public_key.hex()}\n".encode())
         await tunnel.connect(["10.50.1.1"], 8883, secret=secret)
         self.barrier.wait()

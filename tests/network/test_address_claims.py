@@ -74,7 +74,9 @@ def test_who_hears_another_gives_way_and_asks_again_later():
     st.lists(st.tuples(st.sampled_from(["wish", "drop", "heard", "time"]), st.integers(0, 100)), max_size=60)
 )
 def test_it_speaks_only_for_what_was_wished_and_always_ends_in_one_state(steps):
-    claims, now, wished = AddressClaims(), 0.0, False
+    claims = AddressClaims()
+    now = 0.0
+    wished = False
     for what, number in steps:
         now += number
         if what == "wish":
@@ -95,7 +97,8 @@ def test_it_speaks_only_for_what_was_wished_and_always_ends_in_one_state(steps):
 
 
 def test_packets():
-    mac, other = bytes(range(6)), bytes(range(6, 12))
+    mac = bytes(range(6))
+    other = bytes(range(6, 12))
     claim = arp.parse(arp.Arp().broadcast(PacketKind.ANNOUNCE, A, mac))
     assert claim == arp.ArpPacket(arp.REQUEST, mac, A, bytes(6), A)
     asked = arp.parse(arp.Arp().broadcast(PacketKind.PROBE, A, other))

@@ -118,7 +118,8 @@ def test_no_two_interfaces_share_an_address(folder, events):
                     agent.detach(uid)
                 else:
                     if event == "power":
-                        agent.kernel, agent.promised = {}, {}
+                        agent.kernel = {}
+                        agent.promised = {}
                     if event == "damage":
                         path.write_bytes(b'{"pods":{"a":"10.2')
                     agent.start()

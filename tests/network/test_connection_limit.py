@@ -9,7 +9,8 @@ import pytest
 from edgekube.network.nftables import connection_limit
 
 pytestmark = pytest.mark.root
-PORT, LIMIT = 18883, 3
+PORT = 18883
+LIMIT = 3
 
 
 @pytest.fixture

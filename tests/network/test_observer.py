@@ -121,7 +121,8 @@ def test_service_rules_are_in_the_table(namespace, run):
 
 def test_notifications_of_pods_links_stay_in_the_kernel(run):
     async def names_told() -> set[str]:
-        told, names = asyncio.Queue(), set()
+        told = asyncio.Queue()
+        names = set()
         events = RtnetlinkEvents(
             RTMGRP_LINK, lambda message: told.put_nowait(message.get_attr("IFLA_IFNAME"))
         )

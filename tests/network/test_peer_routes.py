@@ -174,8 +174,10 @@ def test_macs_are_local_and_no_two_nodes_have_the_same(number, prefix):
 
 
 def test_where_there_is_no_ipv4_nodes_reach_each_other_by_ipv6():
-    local, home = LanAddress(2, "fe80::10", 64, 1500), LanAddress(2, "fd60::10", 64, 1500)
-    near, far = Peer("fd60::11", "fd00:0:0:2::/64"), Peer("fd61::9", "fd00:0:0:3::/64")
+    local = LanAddress(2, "fe80::10", 64, 1500)
+    home = LanAddress(2, "fd60::10", 64, 1500)
+    near = Peer("fd60::11", "fd00:0:0:2::/64")
+    far = Peer("fd61::9", "fd00:0:0:3::/64")
     nowhere = Peer("fe80::9", "fd00:0:0:4::/64")
     peers = {"near": near, "far": far, "nowhere": nowhere}
     ways = plan_routes(

@@ -15,8 +15,10 @@ from edgekube.network.policy import (
     PortRange,
 )
 
-IN, OUT = Direction.INGRESS, Direction.EGRESS
-WEB, DB = Policy(IN, "a/web"), Policy(IN, "a/db")
+IN = Direction.INGRESS
+OUT = Direction.EGRESS
+WEB = Policy(IN, "a/web")
+DB = Policy(IN, "a/db")
 HTTP = PortRange(Transport.TCP, 80, 80)
 FROM_APP = AllowRule(peers=("app",), ports=(HTTP,))
 
@@ -97,8 +99,12 @@ def test_the_count_is_what_is_written():
     written = sum(step.what.startswith("rule in") for step in change.steps)
     assert rules - PolicyTable(DesiredPolicies()).count()[0] == written == 2 * (4 + 2 + 1) + 3 + 2
     assert elements == {
-        "peers-app": 1, "peers-other": 0, "itself": 1, "isolated-ingress": 1, "isolated-egress": 1,
-    }  # fmt: skip
+        "peers-app": 1,
+        "peers-other": 0,
+        "itself": 1,
+        "isolated-ingress": 1,
+        "isolated-egress": 1,
+    }
 
 
 def test_names_fit_and_differ():

@@ -50,7 +50,8 @@ def test_only_the_partner_sends_into_a_session():
 
 
 def test_a_board_moves_by_a_new_registration_and_not_by_a_replayed_or_forged_one():
-    table, new = in_session(), control_message(REGISTER, secret(A), counter=2)
+    table = in_session()
+    new = control_message(REGISTER, secret(A), counter=2)
     goes_to(table, control_message(REGISTER, secret(A), counter=1), STRANGER)
     goes_to(table, new[:13] + bytes(16), STRANGER)
     assert goes_to(table, data(b"aaaa"), B) == A

@@ -26,8 +26,11 @@ from edgekube.network.policy import AllowRule, DesiredPolicies, Direction, Isola
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]
 
 RANGES = ClusterCidrs(
-    service_cidr="10.96.0.0/16", cluster_cidr="10.244.0.0/16", service_cidr6="fd96::/112", cluster_cidr6="fd00:244::/48"
-)  # fmt: skip
+    service_cidr="10.96.0.0/16",
+    cluster_cidr="10.244.0.0/16",
+    service_cidr6="fd96::/112",
+    cluster_cidr6="fd00:244::/48",
+)
 
 
 class Killed(BaseException):
@@ -93,8 +96,10 @@ def sweep(before: Callable[[], Awaitable[Any]], act: Callable[[Any], Awaitable[N
     raise AssertionError
 
 
-WEB, PORT = Frontend("10.96.0.7", Transport.TCP, 80), Frontend(ANY_IPV4, Transport.UDP, 30053)
-WEB6, PORT6 = Frontend("fd96::7", Transport.TCP, 80), Frontend(ANY_IPV6, Transport.UDP, 30053)
+WEB = Frontend("10.96.0.7", Transport.TCP, 80)
+PORT = Frontend(ANY_IPV4, Transport.UDP, 30053)
+WEB6 = Frontend("fd96::7", Transport.TCP, 80)
+PORT6 = Frontend(ANY_IPV6, Transport.UDP, 30053)
 
 
 def both(count: int, **more: Any) -> dict[Frontend, ForwardingRule]:

@@ -10,7 +10,8 @@ from edgekube.network.nftables.ruleset_events import RulesetMonitor
 
 @pytest.mark.root
 async def test_each_batch_is_one_call(namespace):
-    calls, heard = [], asyncio.Event()
+    calls = []
+    heard = asyncio.Event()
 
     def changed():
         calls.append(len(calls))

@@ -70,13 +70,32 @@ class Notebook:
 
 
 FACTS = BoardFacts(
-    hostname="pi", architecture="arm64", operating_system="linux", os_image="Debian", kernel_version="6.1",
-    machine_id="m", boot_id="boot-1", system_uuid="s", model="Pi", cpus=4, memory=4 << 30, page_size=4096,
-)  # fmt: skip
+    hostname="pi",
+    architecture="arm64",
+    operating_system="linux",
+    os_image="Debian",
+    kernel_version="6.1",
+    machine_id="m",
+    boot_id="boot-1",
+    system_uuid="s",
+    model="Pi",
+    cpus=4,
+    memory=4 << 30,
+    page_size=4096,
+)
 USAGE = BoardStats(
-    time=0, cpu_ns=0, memory_used=1 << 30, memory_working_set=1 << 30, memory_available=3 << 30,
-    disk_capacity=32 << 30, disk_available=16 << 30, inodes=1000, inodes_free=900, received_bytes=0, sent_bytes=0,
-)  # fmt: skip
+    time=0,
+    cpu_ns=0,
+    memory_used=1 << 30,
+    memory_working_set=1 << 30,
+    memory_available=3 << 30,
+    disk_capacity=32 << 30,
+    disk_available=16 << 30,
+    inodes=1000,
+    inodes_free=900,
+    received_bytes=0,
+    sent_bytes=0,
+)
 
 
 @dataclass
@@ -117,9 +136,13 @@ class Rig:
 
     def config(self):
         return KubeletConfig(
-            node_name="pi", node_ip="127.0.0.1", data_dir=self.folder, cluster_dns=("10.96.0.10",),
-            cgroup_mount=self.folder / "cgroup", **self.settings,
-        )  # fmt: skip
+            node_name="pi",
+            node_ip="127.0.0.1",
+            data_dir=self.folder,
+            cluster_dns=("10.96.0.10",),
+            cgroup_mount=self.folder / "cgroup",
+            **self.settings,
+        )
 
     def start(self):
         async def open_network():

@@ -126,7 +126,9 @@ class Patient:
     """A node on which the agent dies once, and is started again by whoever waits."""
 
     def __init__(self, rig, knife, calls):
-        self.rig, self.knife, self.calls = rig, knife, calls
+        self.rig = rig
+        self.knife = knife
+        self.calls = calls
         knife.kill = self.kill
         rig.runtime_wrapper = self._runtime
         rig.network_wrapper = lambda network: knife.over(Proxy(network), calls.get("network", ()))

@@ -11,9 +11,14 @@ from node.conftest import make_pod
 
 def place(*pods, allocatable=None, labels=None, taints=()):
     return NodeSnapshot(
-        name="pi", labels=labels or {}, taints=taints, pods=pods, requests=Requests(),
-        allocatable=allocatable or {"cpu": "4", "memory": "1Gi", "pods": "3", "ephemeral-storage": "8Gi", "example.com/gpu": "1"},
-    )  # fmt: skip
+        name="pi",
+        labels=labels or {},
+        taints=taints,
+        pods=pods,
+        requests=Requests(),
+        allocatable=allocatable
+        or {"cpu": "4", "memory": "1Gi", "pods": "3", "ephemeral-storage": "8Gi", "example.com/gpu": "1"},
+    )
 
 
 def asking(name="a", uid=None, **requests):
@@ -28,11 +33,17 @@ def asking(name="a", uid=None, **requests):
     ("pod", "words"),
     [
         (asking(cpu="3500m"), "cpu, requested: 3500, used: 1000, capacity: 4000"),
-        (asking(memory="1Gi", cpu="1m"), "memory, requested: 1073741824, used: 104857600, capacity: 1073741824"),
-        (asking(ephemeral_storage="9Gi"), "ephemeral-storage, requested: 9663676416, used: 0, capacity: 8589934592"),
+        (
+            asking(memory="1Gi", cpu="1m"),
+            "memory, requested: 1073741824, used: 104857600, capacity: 1073741824",
+        ),
+        (
+            asking(ephemeral_storage="9Gi"),
+            "ephemeral-storage, requested: 9663676416, used: 0, capacity: 8589934592",
+        ),
         (asking(**{"example.com/gpu": "2"}), "example.com/gpu, requested: 2, used: 0, capacity: 1"),
     ],
-)  # fmt: skip
+)
 def test_what_is_missing_is_named(pod, words):
     found = check_admission(pod, place(asking("other", cpu="1", memory="100Mi")))
     assert found is not None
@@ -49,8 +60,9 @@ def test_the_number_of_pods_has_a_limit():
     others = [asking(name) for name in "bcd"]
     found = check_admission(asking(), place(*others))
     assert (found.reason, found.message.rpartition(": ")[0]) == (
-        "OutOfpods", "Pod was rejected: Node didn't have enough resource: pods, requested: 1, used: 3, capacity",
-    )  # fmt: skip
+        "OutOfpods",
+        "Pod was rejected: Node didn't have enough resource: pods, requested: 1, used: 3, capacity",
+    )
     assert check_admission(asking(), place(*others[:2])) is None
 
 
@@ -107,7 +119,8 @@ def test_a_taint_that_drives_out(tolerations, refused):
 def test_only_pods_that_take_room_count():
     ended = make_pod(name="ended", uid="uid-ended")
     ended = type(ended)(metadata=ended.metadata, spec=ended.spec, status=core_v1.PodStatus(phase="Succeeded"))
-    own, other = make_pod(name="own", uid="uid-own"), make_pod(name="other", uid="uid-other")
+    own = make_pod(name="own", uid="uid-own")
+    other = make_pod(name="other", uid="uid-other")
     assert admitted_pods([ended, own, other], "uid-own") == (other,)
 
 

@@ -76,10 +76,13 @@ async def test_a_grace_period_of_years_protects_from_nothing(rig, pod_of, state,
         "image": "fake/stubborn",
         "livenessProbe": FAILS if state == "unhealthy" else None,
     }
-    pod = pod_of({
-        "containers": [container], "terminationGracePeriodSeconds": YEARS,
-        "activeDeadlineSeconds": 5 if state == "overdue" else None,
-    })  # fmt: skip
+    pod = pod_of(
+        {
+            "containers": [container],
+            "terminationGracePeriodSeconds": YEARS,
+            "activeDeadlineSeconds": 5 if state == "overdue" else None,
+        }
+    )
     rig.start()
     rig.put(pod)
     await rig.until(lambda: "Started" in rig.notes.reasons())
@@ -144,7 +147,8 @@ async def test_a_hook_is_not_told_to_continue_for_ever():
 
 
 async def test_a_probe_that_is_not_read_is_not_kept():
-    loop, size = asyncio.get_running_loop(), 8 << 20
+    loop = asyncio.get_running_loop()
+    size = 8 << 20
     async with probed(httpHeaders=[{"name": "a", "value": "x" * size}]) as (connection, probe):
         received = len(await loop.sock_recv(connection, 1))
         probe.cancel()

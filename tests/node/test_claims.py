@@ -82,7 +82,8 @@ async def test_a_directory_that_is_there_keeps_its_mode(tmp_path, pod_of):
 
 
 async def test_a_generic_ephemeral_volume_is_the_claim_of_the_pod_and_the_volume(tmp_path, pod_of):
-    folder, name = tmp_path / "e", f"{pod_of({}).metadata.name}-data"
+    folder = tmp_path / "e"
+    name = f"{pod_of({}).metadata.name}-data"
     found = volume(local_path(folder), claim_name=name)
     await made(tmp_path, pod_of, [claim(name)], [found], EPHEMERAL)
     assert folder.is_dir()

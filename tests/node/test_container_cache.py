@@ -28,7 +28,8 @@ def test_a_container_that_is_gone_does_not_come_back_by_the_word_of_its_maker():
 
 async def test_a_relist_that_is_asked_for_during_a_list_follows_it(monkeypatch):
     monkeypatch.setattr("edgekube.node.containers.cache.SETTLE", 0.01)
-    containers, lists = FakeRuntime().containers, asyncio.Queue()
+    containers = FakeRuntime().containers
+    lists = asyncio.Queue()
 
     class SlowContainers:
         events = containers.events

@@ -55,7 +55,8 @@ async def test_an_eviction_survives_the_agents_death(tmp_path, after):
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 async def test_a_static_pod_survives_the_agents_death(tmp_path, after):
     for at in itertools.count(1):
-        rig, knife = Rig(tmp_path / str(at)), Knife(at, after=after)
+        rig = Rig(tmp_path / str(at))
+        knife = Knife(at, after=after)
         rig.folder.mkdir()
         patient = Patient(rig, knife, CHANGES)
         rig.start()

@@ -36,12 +36,25 @@ FILLED = {
         {"name": "scratch", "emptyDir": {}},
         {"name": "config", "configMap": {"name": "settings"}},
         {"name": "secret", "secret": {"secretName": "login"}},
-        {"name": "token", "projected": {"sources": [{"serviceAccountToken": {"path": "token"}}, {"downwardAPI": {"items": [{"path": "l", "fieldRef": {"fieldPath": "metadata.labels"}}]}}]}},
+        {
+            "name": "token",
+            "projected": {
+                "sources": [
+                    {"serviceAccountToken": {"path": "token"}},
+                    {"downwardAPI": {"items": [{"path": "l", "fieldRef": {"fieldPath": "metadata.labels"}}]}},
+                ]
+            },
+        },
     ],
     "containers": [
-        {"name": "one", "volumeMounts": [{"name": n, "mountPath": f"/{n}"} for n in ("scratch", "config", "secret", "token")]}
+        {
+            "name": "one",
+            "volumeMounts": [
+                {"name": n, "mountPath": f"/{n}"} for n in ("scratch", "config", "secret", "token")
+            ],
+        }
     ],
-}  # fmt: skip
+}
 HOOKED = {
     "containers": [
         {
@@ -239,7 +252,8 @@ async def test_every_look_survives_the_agents_death(tmp_path):
 @pytest.mark.parametrize("scene", ["plain", "filled", "resized", "job"])
 async def test_every_change_to_a_file_survives_the_agents_death(tmp_path, monkeypatch, scene):
     for at in itertools.count(1):
-        folder, knife = tmp_path / str(at), Knife(at, after=False)
+        folder = tmp_path / str(at)
+        knife = Knife(at, after=False)
         folder.mkdir()
         with knife.over_files(folder, monkeypatch):
             if not await survive(SCENES[scene], folder, knife, {}):
@@ -250,7 +264,8 @@ async def test_every_change_to_a_file_survives_the_agents_death(tmp_path, monkey
 @pytest.mark.root
 async def test_no_mount_is_left_wherever_the_agent_dies(tmp_path, monkeypatch):
     for at in itertools.count(1):
-        folder, knife = tmp_path / str(at), Knife(at, after=False)
+        folder = tmp_path / str(at)
+        knife = Knife(at, after=False)
         folder.mkdir()
         try:
             with knife.over_files(folder, monkeypatch):

@@ -27,7 +27,8 @@ def claims(uid):
 @pytest.fixture
 def driver():
     with tempfile.TemporaryDirectory() as folder:
-        root, errors = Path(folder), []
+        root = Path(folder)
+        errors = []
         for name in ("plugins", "plugins_registry"):
             (root / name).mkdir()
         servers = serve_dra("a.io", root=root, cdi=root, refusal=lambda: "".join(errors))
@@ -81,7 +82,9 @@ async def test_a_driver_that_stays_away_is_reported(tmp_path):
 async def test_a_driver_reports_health_until_it_falls_silent():
     device = field(1, field(1, "pool") + field(2, "npu")) + write_number(2, 2) + field(5, "hot")
     with tempfile.TemporaryDirectory() as folder:
-        root, service, seen = Path(folder), "v1alpha1.DRAResourceHealth", asyncio.Queue()
+        root = Path(folder)
+        service = "v1alpha1.DRAResourceHealth"
+        seen = asyncio.Queue()
         info = b"".join(
             map(field, (1, 2, 3, 4, 4), ("DRAPlugin", "a.io", f"{root}/d", "v1.DRAPlugin", service))
         )

@@ -31,10 +31,18 @@ def sources(services=None):
 @pytest.mark.parametrize(
     ("text", "wanted"),
     [
-        ("$(A)", "1"), ("x$(A)y$(B)", "x1y2"), ("$(NOPE)", "$(NOPE)"), ("$$(A)", "$(A)"), ("$A", "$A"), ("$(A", "$(A"),
-        ("$$$(A)", "$1"), ("$()", "$()"), ("100%", "100%"), ("$", "$"),
+        ("$(A)", "1"),
+        ("x$(A)y$(B)", "x1y2"),
+        ("$(NOPE)", "$(NOPE)"),
+        ("$$(A)", "$(A)"),
+        ("$A", "$A"),
+        ("$(A", "$(A"),
+        ("$$$(A)", "$1"),
+        ("$()", "$()"),
+        ("100%", "100%"),
+        ("$", "$"),
     ],
-)  # fmt: skip
+)
 def test_expand(text, wanted):
     assert expand(text, {"A": "1", "B": "2"}) == wanted
 
@@ -108,10 +116,15 @@ def test_what_is_missing_is_named(pod_of, container, message):
 @pytest.mark.parametrize(
     ("path", "wanted"),
     [
-        ("metadata.name", "web"), ("metadata.uid", "uid-web"), ("metadata.labels['app']", "x"), ("metadata.labels['no']", ""),
-        ("metadata.labels", 'app="x"\nquote="a\\"b"'), ("spec.nodeName", "pi"), ("status.hostIP", "192.168.1.9"),
+        ("metadata.name", "web"),
+        ("metadata.uid", "uid-web"),
+        ("metadata.labels['app']", "x"),
+        ("metadata.labels['no']", ""),
+        ("metadata.labels", 'app="x"\nquote="a\\"b"'),
+        ("spec.nodeName", "pi"),
+        ("status.hostIP", "192.168.1.9"),
     ],
-)  # fmt: skip
+)
 def test_fields(pod_of, path, wanted):
     assert field_value(pod_of(labels={"app": "x", "quote": 'a"b'}), path, PLACE) == wanted
 
@@ -124,10 +137,14 @@ def test_unknown_field(pod_of):
 @pytest.mark.parametrize(
     ("resource", "divisor", "wanted"),
     [
-        ("limits.cpu", "", "1"), ("limits.cpu", "1m", "500"), ("requests.memory", "1Mi", "64"), ("requests.memory", "", "67108864"),
-        ("limits.memory", "1Gi", "4"), ("requests.cpu", "1m", "500"),
+        ("limits.cpu", "", "1"),
+        ("limits.cpu", "1m", "500"),
+        ("requests.memory", "1Mi", "64"),
+        ("requests.memory", "", "67108864"),
+        ("limits.memory", "1Gi", "4"),
+        ("requests.cpu", "1m", "500"),
     ],
-)  # fmt: skip
+)
 def test_resources(pod_of, resource, divisor, wanted):
     resources = {"limits": {"cpu": "500m"}, "requests": {"memory": "64Mi"}}
     pod = pod_of({"containers": [{"name": "main", "resources": resources}]})
@@ -153,10 +170,14 @@ def test_service_variables():
     assert without["KUBERNETES_PORT_443_TCP"] == "tcp://10.96.0.1:443"
     with_links = service_environment(services, "shop", links=True)
     assert {k: v for k, v in with_links.items() if k not in without} == {
-        "MY_DB_SERVICE_HOST": "10.96.0.7", "MY_DB_SERVICE_PORT": "53", "MY_DB_PORT": "udp://10.96.0.7:53",
-        "MY_DB_PORT_53_UDP": "udp://10.96.0.7:53", "MY_DB_PORT_53_UDP_PROTO": "udp", "MY_DB_PORT_53_UDP_PORT": "53",
+        "MY_DB_SERVICE_HOST": "10.96.0.7",
+        "MY_DB_SERVICE_PORT": "53",
+        "MY_DB_PORT": "udp://10.96.0.7:53",
+        "MY_DB_PORT_53_UDP": "udp://10.96.0.7:53",
+        "MY_DB_PORT_53_UDP_PROTO": "udp",
+        "MY_DB_PORT_53_UDP_PORT": "53",
         "MY_DB_PORT_53_UDP_ADDR": "10.96.0.7",
-    }  # fmt: skip
+    }
 
 
 def test_references_that_never_end_are_read_once():

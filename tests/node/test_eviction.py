@@ -15,7 +15,8 @@ from node.test_static_pods import write
 
 pytestmark = pytest.mark.looptime
 
-MI, GI = 1 << 20, 1 << 30
+MI = 1 << 20
+GI = 1 << 30
 SHORT = {"memory_available": 50 * MI}
 
 
@@ -39,10 +40,14 @@ def conditions(rig):
 
 async def three_pods(rig, pod_of):
     pods = {
-        "within": pod_of({"containers": [{"name": "main", "resources": {"requests": {"memory": "64Mi"}}}]}, name="within", uid="uid-within"),
+        "within": pod_of(
+            {"containers": [{"name": "main", "resources": {"requests": {"memory": "64Mi"}}}]},
+            name="within",
+            uid="uid-within",
+        ),
         "hungry": pod_of(name="hungry", uid="uid-hungry"),
         "small": pod_of(name="small", uid="uid-small"),
-    }  # fmt: skip
+    }
     for pod in pods.values():
         await running(rig, pod)
     container_of(rig, "uid-hungry").working_set = 40 * MI
@@ -240,9 +245,13 @@ async def test_looking_costs_no_call_of_the_runtime_while_there_is_enough(rig, p
             "NodePorts",
             "Pod was rejected: Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports",
         ),
-        ({"os": {"name": "windows"}}, "PodOSNotSupported", "Pod was rejected: Failed to admit pod as the OS field doesn't match node OS"),
+        (
+            {"os": {"name": "windows"}},
+            "PodOSNotSupported",
+            "Pod was rejected: Failed to admit pod as the OS field doesn't match node OS",
+        ),
     ],
-)  # fmt: skip
+)
 async def test_a_pod_that_does_not_fit_is_refused(rig, pod_of, spec, reason, message):
     rig.start()
     first = {

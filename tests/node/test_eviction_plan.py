@@ -19,7 +19,8 @@ from edgekube.node.eviction.signals import observations, volumes_of
 from edgekube.node.status.allocatable import allocatable_resources
 from node.conftest import USAGE
 
-MI, GI = 1 << 20, 1 << 30
+MI = 1 << 20
+GI = 1 << 30
 
 
 def settings(**changes):
@@ -70,8 +71,12 @@ def test_bad_thresholds_are_refused(table, words):
 
 def test_the_kubelets_defaults_and_zero_to_switch_off():
     assert {t.signal for t in EvictionSettings().thresholds()} == {
-        "memory.available", "nodefs.available", "nodefs.inodesFree", "imagefs.available", "imagefs.inodesFree",
-    }  # fmt: skip
+        "memory.available",
+        "nodefs.available",
+        "nodefs.inodesFree",
+        "imagefs.available",
+        "imagefs.inodesFree",
+    }
     assert EvictionSettings(hard={"nodefs.available": "0%", "memory.available": "0"}).thresholds() == ()
 
 
@@ -146,7 +151,9 @@ def test_memory_that_is_nearly_short_is_looked_at_more_often():
 )
 def test_conditions_never_flap_within_the_transition_period(steps, reclaim):
     chosen = settings(minimum_reclaim={"memory.available": f"{reclaim}Mi"})
-    state, now, short_at = EvictionState(), 0.0, -1e9
+    state = EvictionState()
+    now = 0.0
+    short_at = -1e9
     for available, wait in steps:
         now += wait
         state = look(state, chosen, memory(available * MI), now)
@@ -254,10 +261,13 @@ def test_limits_on_local_storage(found, words):
 def test_a_container_over_its_own_limit():
     tree = {
         "metadata": {"name": "p"},
-        "spec": {"containers": [
-            {"name": n, "image": "x", "resources": {"limits": {"ephemeral-storage": "5Mi"}}} for n in ("a", "b")
-        ]},
-    }  # fmt: skip
+        "spec": {
+            "containers": [
+                {"name": n, "image": "x", "resources": {"limits": {"ephemeral-storage": "5Mi"}}}
+                for n in ("a", "b")
+            ]
+        },
+    }
     found = PodUse(msgspec.convert(tree, core_v1.Pod), {"a": ContainerUse(disk=6 * MI), "b": ContainerUse()})
     assert exceeded_limit(found) == 'Container a exceeded its local ephemeral storage limit "5Mi". '
 

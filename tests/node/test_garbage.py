@@ -47,10 +47,15 @@ def test_a_disk_of_no_size_and_collection_switched_off():
 @pytest.mark.parametrize(
     ("named", "found"),
     [
-        ("busybox", True), ("docker.io/library/busybox:latest", True), ("docker.io/busybox", True), ("docker.io/x/busybox", False),
-        ("busybox:1", False), ("example.org/busybox", False), ("id-docker.io/library/busybox", True),
+        ("busybox", True),
+        ("docker.io/library/busybox:latest", True),
+        ("docker.io/busybox", True),
+        ("docker.io/x/busybox", False),
+        ("busybox:1", False),
+        ("example.org/busybox", False),
+        ("id-docker.io/library/busybox", True),
     ],
-)  # fmt: skip
+)
 def test_names_are_compared_in_full(named, found):
     assert bool(in_use([image("docker.io/library/busybox")], set(), {named})) is found
 
@@ -62,9 +67,13 @@ def test_an_image_of_a_dead_container_is_in_use():
 def test_the_longest_unused_goes_first_and_the_young_stay():
     images = [image("new"), image("old"), image("never"), image("loaded"), image("pinned"), image("used")]
     seen = {
-        "id-new": ImageRecord(950.0), "id-old": ImageRecord(0.0, 500.0), "id-never": ImageRecord(100.0), "id-loaded": ImageRecord(0.0),
-        "id-pinned": ImageRecord(0.0), "id-used": ImageRecord(0.0, 1000.0),
-    }  # fmt: skip
+        "id-new": ImageRecord(950.0),
+        "id-old": ImageRecord(0.0, 500.0),
+        "id-never": ImageRecord(100.0),
+        "id-loaded": ImageRecord(0.0),
+        "id-pinned": ImageRecord(0.0),
+        "id-used": ImageRecord(0.0, 1000.0),
+    }
     found = removable_images(
         images,
         seen,
@@ -96,14 +105,17 @@ def test_what_is_used_pinned_or_loaded_never_goes(rows):
 
 def attempt(number, phase, *, pod="uid", name="main"):
     labels = {
-        "edgekube.io/pod-uid": pod, "edgekube.io/container-name": name, "edgekube.io/attempt": str(number),
-    }  # fmt: skip
+        "edgekube.io/pod-uid": pod,
+        "edgekube.io/container-name": name,
+        "edgekube.io/attempt": str(number),
+    }
     return ContainerInfo(
         id=f"{pod}-{name}-{number}", name="x", image="x", image_id="x", phase=phase, labels=labels
     )
 
 
-DEAD, LIVE = ContainerPhase.EXITED, ContainerPhase.RUNNING
+DEAD = ContainerPhase.EXITED
+LIVE = ContainerPhase.RUNNING
 
 
 @pytest.mark.parametrize(

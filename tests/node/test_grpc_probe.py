@@ -88,16 +88,25 @@ async def probe(port, service=""):
         (answer(b"\x08\x01", padding=7), True, "service healthy"),
         (answer(b"\x08\x02"), False, 'service unhealthy (responded with "NOT_SERVING")'),
         (answer(b""), False, 'service unhealthy (responded with "UNKNOWN")'),
-        (answer(b"\x0a\x01x"), False, f"{FAILED} Unavailable desc = not a HealthCheckResponse: wrong wire type"),
         (
-            ending(("grpc-status", "12"), ("grpc-message", "unknown service")), False,
+            answer(b"\x0a\x01x"),
+            False,
+            f"{FAILED} Unavailable desc = not a HealthCheckResponse: wrong wire type",
+        ),
+        (
+            ending(("grpc-status", "12"), ("grpc-message", "unknown service")),
+            False,
             "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): unknown service",
         ),
         (ending(("grpc-status", "14"), ("grpc-message", "busy")), False, f"{FAILED} Unavailable desc = busy"),
         (ending(), False, f"{FAILED} Unknown desc = the stream ended without a status"),
-        (lambda c, s: c.reset_stream(s, 7), False, f"{FAILED} Unavailable desc = Stream reset by remote party, error_code: 7"),
+        (
+            lambda c, s: c.reset_stream(s, 7),
+            False,
+            f"{FAILED} Unavailable desc = Stream reset by remote party, error_code: 7",
+        ),
     ],
-)  # fmt: skip
+)
 async def test_what_servers_answer(reply, success, output):
     async with serving(health_server([], reply)) as port:
         found = await probe(port)
@@ -109,7 +118,8 @@ async def test_what_is_asked(service):
     asked = []
     async with serving(health_server(asked, answer(b"\x08\x01"))) as port:
         assert (await probe(port, service)).success
-    headers, body = asked[0], b"".join(asked[1:])
+    headers = asked[0]
+    body = b"".join(asked[1:])
     assert headers[":path"] == "/grpc.health.v1.Health/Check"
     assert headers["content-type"] == "application/grpc"
     assert headers["user-agent"].startswith("kube-probe/")

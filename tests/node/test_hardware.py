@@ -16,8 +16,10 @@ from edgekube.node.kubelet import KubeletHooks
 from edgekube.node.status.hardware import HardwareMonitor
 from edgekube.node.status.health_conditions import CHECKS, ConditionState, advance, figures
 
-WORD, CARD = "sys/devices/platform/soc/soc:firmware/get_throttled", "sys/devices/mmc0/mmcblk0"
-COOLING, EXT4 = "sys/class/thermal/cooling_device0", "sys/fs/ext4/mmcblk0p2"
+WORD = "sys/devices/platform/soc/soc:firmware/get_throttled"
+CARD = "sys/devices/mmc0/mmcblk0"
+COOLING = "sys/class/thermal/cooling_device0"
+EXT4 = "sys/fs/ext4/mmcblk0p2"
 IO_ERROR = "I/O error, dev mmcblk0, sector 8 op 0x1:(WRITE) flags 0x800\n"
 
 
@@ -33,23 +35,59 @@ def pi(tmp_path):
         ({}, "", {"underVoltageCount": 0}),
         ({WORD: "50005"}, "SupplyVoltageLow ThrottledByVoltage", {}),
         ({WORD: "50000"}, "", {"underVoltageSinceBoot": 1, "throttledSinceBoot": 1}),
-        ({"dev/kmsg": "2,7,990000000,-;hwmon hwmon1: Undervoltage detected!\n" * 3}, "SupplyVoltageLow", {"underVoltageCount": 3}),
+        (
+            {"dev/kmsg": "2,7,990000000,-;hwmon hwmon1: Undervoltage detected!\n" * 3},
+            "SupplyVoltageLow",
+            {"underVoltageCount": 3},
+        ),
         ({"dev/kmsg": "2,7,5000000,-;Under-voltage detected! (0x00050005)\n"}, "", {"underVoltageCount": 1}),
         ({f"{COOLING}/type": "cpufreq-cpu0", f"{COOLING}/cur_state": "2"}, "ThrottledByHeat", {}),
         ({f"{COOLING}/type": "pwm-fan", f"{COOLING}/cur_state": "2"}, "", {}),
         ({"sys/class/thermal/thermal_zone0/temp": "81000"}, "TemperatureHigh", {}),
-        ({f"{CARD}/device/type": "MMC", f"{CARD}/device/life_time": "0x02 0x0a"}, "WearReported", {"flashWearPercent": 90}),
-        ({f"{CARD}/device/type": "MMC", f"{CARD}/device/pre_eol_info": "0x02"}, "WearReported", {"flashWearPercent": 80}),
-        ({f"{CARD}/size": "2000", f"{EXT4}/lifetime_write_kbytes": "255000"}, "WearEstimated", {"flashWearPercent": 85}),
-        ({"proc/self/mountinfo": "22 1 179:2 / / rw - ext4 /dev/root rw,emergency_ro"}, "FilesystemIsReadOnly", {}),
-        ({"proc/self/mountinfo": "22 1 179:2 / / ro - ext4 /dev/root ro\n23 22 8:1 / /data rw - ext4 /dev/sda1 rw,errors=remount-ro"}, "", {}),
+        (
+            {f"{CARD}/device/type": "MMC", f"{CARD}/device/life_time": "0x02 0x0a"},
+            "WearReported",
+            {"flashWearPercent": 90},
+        ),
+        (
+            {f"{CARD}/device/type": "MMC", f"{CARD}/device/pre_eol_info": "0x02"},
+            "WearReported",
+            {"flashWearPercent": 80},
+        ),
+        (
+            {f"{CARD}/size": "2000", f"{EXT4}/lifetime_write_kbytes": "255000"},
+            "WearEstimated",
+            {"flashWearPercent": 85},
+        ),
+        (
+            {"proc/self/mountinfo": "22 1 179:2 / / rw - ext4 /dev/root rw,emergency_ro"},
+            "FilesystemIsReadOnly",
+            {},
+        ),
+        (
+            {
+                "proc/self/mountinfo": "22 1 179:2 / / ro - ext4 /dev/root ro\n23 22 8:1 / /data rw - ext4 /dev/sda1 rw,errors=remount-ro"
+            },
+            "",
+            {},
+        ),
         ({"dev/kmsg": f"3,7,5000000,-;{IO_ERROR}"}, "IOErrors", {"diskErrors": 1}),
-        ({"dev/kmsg": f"11,7,5,-;{IO_ERROR}6,8,5,-;pod[1]: {IO_ERROR}3,9,5,-;{IO_ERROR.replace('mmcblk0', 'loop0')}"}, "", {"diskErrors": 0}),
+        (
+            {
+                "dev/kmsg": f"11,7,5,-;{IO_ERROR}6,8,5,-;pod[1]: {IO_ERROR}3,9,5,-;{IO_ERROR.replace('mmcblk0', 'loop0')}"
+            },
+            "",
+            {"diskErrors": 0},
+        ),
         ({f"{EXT4}/errors_count": "2"}, "FilesystemErrors", {"diskErrors": 2}),
-        ({"proc/net/wireless": "Inter-|\n face |\n wlan0: 0000   25.  -85.  -256  0 0"}, "SignalWeak", {"wifiSignalDbm": -85}),
+        (
+            {"proc/net/wireless": "Inter-|\n face |\n wlan0: 0000   25.  -85.  -256  0 0"},
+            "SignalWeak",
+            {"wifiSignalDbm": -85},
+        ),
         ({"proc/net/wireless": "Inter-|\n face |\n wlan0: 0000   0.  -256.  -256  0 0"}, "", {}),
     ],
-)  # fmt: skip
+)
 def test_what_the_kernel_tells(pi, files, reasons, shown):
     trees.write(pi, files)
     sample = HealthSensors(SystemFiles(pi), Path("/data")).read()
@@ -59,12 +97,17 @@ def test_what_the_kernel_tells(pi, files, reasons, shown):
 
 def test_an_nvme_drive_s_log():
     page = bytearray(512)
-    page[0], page[5], page[48], page[160] = 0x04, 97, 2, 7
+    page[0] = 0x04
+    page[5] = 97
+    page[48] = 2
+    page[160] = 7
     assert parse_smart(bytes(page)) == DiskWear(97, False, 1_024_000, 7, True)
 
 
 def test_the_disk_is_not_probed_at_the_start_and_then_rarely(pi):
-    sensors, probe, probed = HealthSensors(SystemFiles(pi), Path("/data")), pi / "data/sync-probe", []
+    sensors = HealthSensors(SystemFiles(pi), Path("/data"))
+    probe = pi / "data/sync-probe"
+    probed = []
     for uptime in (1000, 1200, 1400, 1900, 5100):
         trees.write(pi, {"proc/uptime": f"{uptime} 0"})
         sensors.read()
@@ -74,7 +117,8 @@ def test_the_disk_is_not_probed_at_the_start_and_then_rarely(pi):
 
 
 def test_a_temperature_around_the_limit_does_not_flap():
-    state, seen = ConditionState(), ""
+    state = ConditionState()
+    seen = ""
     for step, celsius in enumerate([81, 79] * 3 + [81] * 3 + [79, 81] * 20 + [70] * 22):
         state = advance(CHECKS["HighTemperature"], state, sample=HealthSample(15 * step, celsius))
         seen += "T" if state.finding else "-"
@@ -140,10 +184,8 @@ async def test_limits_and_claims_never_get_one_device_and_wait_for_theirs(rig, p
         return pod_of({"containers": [{"name": name, "resources": resources}], **spec}, name=name, uid=name)
 
     def claim(name, serial):
-        meta, devices = (
-            meta_v1.ObjectMeta(name=name, namespace="default"),
-            (("r", f"camera-046d-0825-{serial}"),),
-        )
+        meta = meta_v1.ObjectMeta(name=name, namespace="default")
+        devices = (("r", f"camera-046d-0825-{serial}"),)
         rig.cache.resource_claims.set(
             ClaimedDevices(metadata=meta, devices=devices, node="pi", reserved_for=(name,))
         )

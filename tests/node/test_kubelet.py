@@ -41,8 +41,11 @@ async def test_a_pod_runs(rig, pod_of):
     assert status.pod_ip == "127.8.0.2"
     assert status.host_ip == "127.0.0.1"
     assert [c.type for c in status.conditions if c.status == "True"] == [
-        "PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady",
-    ]  # fmt: skip
+        "PodReadyToStartContainers",
+        "Initialized",
+        "Ready",
+        "ContainersReady",
+    ]
     assert status.container_statuses[0].state.running is not None
     assert status.container_statuses[0].container_id.startswith("podman://")
     assert (status.container_statuses[0].ready, status.container_statuses[0].started) == (True, True)
@@ -458,7 +461,8 @@ async def test_orphans_go_only_when_the_mirror_is_complete(rig, pod_of):
 async def test_an_agent_restart_touches_nothing(rig, pod_of):
     rig.start()
     await running(rig, pod_of())
-    before, reported = rig.containers(), rig.notes.last()
+    before = rig.containers()
+    reported = rig.notes.last()
     await rig.stop()
     rig.notes.statuses.clear()
     await asyncio.sleep(100)
@@ -612,8 +616,12 @@ async def test_host_network_pods_start_before_the_network(rig, pod_of):
 async def test_termination_messages(rig, pod_of):
     containers = [
         {"name": "file", "command": ["sh", "-c", "sleep 1"]},
-        {"name": "log", "command": ["sh", "-c", "echo went wrong; exit 1"], "terminationMessagePolicy": "FallbackToLogsOnError"},
-    ]  # fmt: skip
+        {
+            "name": "log",
+            "command": ["sh", "-c", "echo went wrong; exit 1"],
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+        },
+    ]
     rig.start()
     await running(rig, pod_of({"restartPolicy": "Never", "containers": containers}))
     (rig.folder / "pods/default_web_uid-web/.termination/file.0").write_text("bye")

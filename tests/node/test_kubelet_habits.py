@@ -37,9 +37,13 @@ async def test_a_refused_pod_has_no_container_that_is_being_created(rig, pod_of)
 
 async def test_the_flags_people_know(rig, pod_of):
     rig.settings = flags(
-        "--node-labels=a=1,b=", "--node-label=example.com/c=3", "--register-with-taints=gpu=yes:NoSchedule",
-        "--allowed-unsafe-sysctls=net.ipv4.*", "--container-log-max-size=1Mi", "--container-log-max-files=2",
-    )  # fmt: skip
+        "--node-labels=a=1,b=",
+        "--node-label=example.com/c=3",
+        "--register-with-taints=gpu=yes:NoSchedule",
+        "--allowed-unsafe-sysctls=net.ipv4.*",
+        "--container-log-max-size=1Mi",
+        "--container-log-max-files=2",
+    )
     await reaches(rig, pod_of(FORWARDING), "Running")
     node = rig.notes.nodes[-1]
     assert node.metadata.labels.items() >= {("a", "1"), ("b", ""), ("example.com/c", "3")}

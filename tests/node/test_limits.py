@@ -83,9 +83,11 @@ def test_no_apparmor_profile_is_called_unconfined(pod_of):
 
 def test_privileges(pod_of):
     own = {
-        "allowPrivilegeEscalation": False, "readOnlyRootFilesystem": True, "seccompProfile": {"type": "RuntimeDefault"},
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "seccompProfile": {"type": "RuntimeDefault"},
         "capabilities": {"add": ["NET_ADMIN"], "drop": ["ALL"]},
-    }  # fmt: skip
+    }
     found = security(pod_of, own, {"fsGroup": 20, "supplementalGroups": [30]})
     assert found.groups == (30, 20)
     assert (found.no_new_privileges, found.read_only_root, found.seccomp) == (True, True, "")
@@ -97,10 +99,14 @@ def test_privileges(pod_of):
 @pytest.mark.parametrize(
     ("image", "policy", "wanted"),
     [
-        ("x", "", "Always"), ("x:latest", "", "Always"), ("x:1", "", "IfNotPresent"), ("x@sha256:0", "", "IfNotPresent"),
-        ("host:5000/x", "", "Always"), ("x", "Never", "Never"),
+        ("x", "", "Always"),
+        ("x:latest", "", "Always"),
+        ("x:1", "", "IfNotPresent"),
+        ("x@sha256:0", "", "IfNotPresent"),
+        ("host:5000/x", "", "Always"),
+        ("x", "Never", "Never"),
     ],
-)  # fmt: skip
+)
 def test_pull_policy(image, policy, wanted):
     assert pull_policy(core_v1.Container(name="c", image=image, image_pull_policy=policy)) == wanted
 
@@ -108,11 +114,15 @@ def test_pull_policy(image, policy, wanted):
 @pytest.mark.parametrize(
     ("image", "digests", "told"),
     [
-        ("redis:7", ("quay.io/x/redis@sha256:1", "docker.io/library/redis@sha256:2"), "docker.io/library/redis@sha256:2"),
+        (
+            "redis:7",
+            ("quay.io/x/redis@sha256:1", "docker.io/library/redis@sha256:2"),
+            "docker.io/library/redis@sha256:2",
+        ),
         ("redis:7", ("localhost/redis@sha256:1",), "localhost/redis@sha256:1"),
         ("redis:7", (), "sha256:abc"),
     ],
-)  # fmt: skip
+)
 def test_an_image_is_known_by_its_digest(image, digests, told):
     assert image_identity(image, ImageInfo(id="abc", names=(), digests=digests)) == told
 
@@ -120,10 +130,13 @@ def test_an_image_is_known_by_its_digest(image, digests, told):
 @pytest.mark.parametrize(
     ("image", "users"),
     [
-        ("registry.lan/team/app:1", ["team", "all"]), ("registry.lan/other", ["all"]), ("busybox", ["hub"]),
-        ("elsewhere.lan/x", []), ("registry.lan.evil/x", []),
+        ("registry.lan/team/app:1", ["team", "all"]),
+        ("registry.lan/other", ["all"]),
+        ("busybox", ["hub"]),
+        ("elsewhere.lan/x", []),
+        ("registry.lan.evil/x", []),
     ],
-)  # fmt: skip
+)
 def test_logins(image, users):
     auths = {
         "https://registry.lan": {"username": "all", "password": "1"},

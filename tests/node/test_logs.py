@@ -167,7 +167,8 @@ class Writers:
     """Sessions whose log writers open anew, or cannot."""
 
     def __init__(self, writer, *, fail=False):
-        self.writer, self.fail = writer, fail
+        self.writer = writer
+        self.fail = fail
 
     async def reopen_log(self, container):
         if self.fail:

@@ -15,10 +15,14 @@ def conditions(**found):
     [
         ({}, {"MemoryPressure": False, "Ready": False}, ["NodeHasSufficientMemory", "NodeNotReady"]),
         ({"Ready": False}, {"Ready": True}, ["NodeReady"]),
-        ({"Ready": True, "DiskPressure": False}, {"Ready": True, "DiskPressure": True}, ["NodeHasDiskPressure"]),
+        (
+            {"Ready": True, "DiskPressure": False},
+            {"Ready": True, "DiskPressure": True},
+            ["NodeHasDiskPressure"],
+        ),
         ({"NetworkUnavailable": True}, {"NetworkUnavailable": False}, []),
     ],
-)  # fmt: skip
+)
 def test_conditions_that_changed(before, after, reasons):
     told = list(condition_events("pi", conditions(**before), conditions(**after)))
     assert told == [(reason, f"Node pi status is now: {reason}") for reason in reasons]

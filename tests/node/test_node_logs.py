@@ -19,7 +19,8 @@ esac
 @pytest.fixture
 def root(tmp_path, monkeypatch):
     """A /var/log with files and links, and a journal that repeats what it is asked."""
-    log, outside = tmp_path / "log", tmp_path / "outside"
+    log = tmp_path / "log"
+    outside = tmp_path / "outside"
     (log / "pods").mkdir(parents=True)
     (log / "web").mkdir()
     outside.mkdir()
@@ -84,9 +85,18 @@ async def test_nothing_else_of_the_node_can_be_read(root, url):
 async def test_services_are_looked_for_in_the_journal_and_then_in_files(root):
     query = "?query=kubelet&sinceTime=2026-01-01T01:00:00%2B01:00&tailLines=5&pattern=err&boot=-1"
     assert (await ask(root, f"/{query}"))[2].splitlines() == [
-        "--utc", "--no-pager", "--output=short-precise", "--since=2026-01-01 00:00:00 UTC", "--pager-end", "--lines=5",
-        "--unit=kubelet", "--grep=err", "--case-sensitive=false", "--boot", "-1",
-    ]  # fmt: skip
+        "--utc",
+        "--no-pager",
+        "--output=short-precise",
+        "--since=2026-01-01 00:00:00 UTC",
+        "--pager-end",
+        "--lines=5",
+        "--unit=kubelet",
+        "--grep=err",
+        "--case-sensitive=false",
+        "--boot",
+        "-1",
+    ]
     assert (await ask(root, "/?query=web"))[2] == "of web\n"
     assert (await ask(root, "/?query=nothing"))[2] == "\nlog not found for nothing\n"
     assert "try without specifying options" in (await ask(root, "/?query=web&tailLines=1"))[2]
@@ -94,15 +104,28 @@ async def test_services_are_looked_for_in_the_journal_and_then_in_files(root):
     assert (await ask(root, "/?query=/../outside/secret"))[0] == 404
 
 
-@pytest.mark.parametrize(("query", "code", "why"), [
-    ("query=", 400, "query cannot be empty"), ("query=a&sinceTime=yesterday", 400, "invalid time format"),
-    ("query=a&tailLines=x", 400, "invalid syntax"), ("tailLines=1", 406, "cannot be empty with options"),
-    ("query=a;rm", 406, "unsupported characters"), ("query=--file%3Dx", 406, "unsupported characters"),
-    ("query=a&query=/b", 406, "cannot specify a file and service"), ("query=/a&query=/b", 406, "more than one file"),
-    ("query=/a&boot=0", 406, "cannot specify file with options"), ("query=a&boot=1", 406, "must be less than 1"),
-    ("query=a&tailLines=-1", 406, "must be between 0 and 100000"), ("&".join(["query=a"] * 5), 406, "Too many"),
-    ("query=a&sinceTime=2026-01-02T00:00:00Z&untilTime=2026-01-01T00:00:00Z", 406, "must be after `sinceTime`"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("query", "code", "why"),
+    [
+        ("query=", 400, "query cannot be empty"),
+        ("query=a&sinceTime=yesterday", 400, "invalid time format"),
+        ("query=a&tailLines=x", 400, "invalid syntax"),
+        ("tailLines=1", 406, "cannot be empty with options"),
+        ("query=a;rm", 406, "unsupported characters"),
+        ("query=--file%3Dx", 406, "unsupported characters"),
+        ("query=a&query=/b", 406, "cannot specify a file and service"),
+        ("query=/a&query=/b", 406, "more than one file"),
+        ("query=/a&boot=0", 406, "cannot specify file with options"),
+        ("query=a&boot=1", 406, "must be less than 1"),
+        ("query=a&tailLines=-1", 406, "must be between 0 and 100000"),
+        ("&".join(["query=a"] * 5), 406, "Too many"),
+        (
+            "query=a&sinceTime=2026-01-02T00:00:00Z&untilTime=2026-01-01T00:00:00Z",
+            406,
+            "must be after `sinceTime`",
+        ),
+    ],
+)
 async def test_what_is_wrong_with_a_query_is_said(root, query, code, why):
     found, _, text = await ask(root, f"/?{query}")
     assert found == code

@@ -42,8 +42,10 @@ def test_everything_is_given(volume):
     found = modes(volume)
     link = found.pop("link")
     assert found == {
-        ".": (GROUP, "0o2775"), "sub": (GROUP, "0o2770"), "sub/file": (GROUP, "0o660"),
-    }  # fmt: skip
+        ".": (GROUP, "0o2775"),
+        "sub": (GROUP, "0o2770"),
+        "sub/file": (GROUP, "0o660"),
+    }
     assert link[0] != GROUP
     assert os.lstat("/etc/hostname") == host
 

@@ -38,11 +38,21 @@ PLACE = Attachment("uid-web", "/run/netns/x", "10.244.0.5", "")
 
 def container(name="main", attempt=0, phase=ContainerPhase.RUNNING, *, code=0, boot=BOOT, ended=NOW - 1):
     return ContainerInfo(
-        id=f"{name}-{attempt}", name=f"{name}-{attempt}", image="fake/sleep", image_id="i", phase=phase,
-        labels={container_labels.CONTAINER_NAME: name, container_labels.ATTEMPT: str(attempt), container_labels.BOOT_ID: boot, container_labels.IMAGE: "fake/sleep"},
+        id=f"{name}-{attempt}",
+        name=f"{name}-{attempt}",
+        image="fake/sleep",
+        image_id="i",
+        phase=phase,
+        labels={
+            container_labels.CONTAINER_NAME: name,
+            container_labels.ATTEMPT: str(attempt),
+            container_labels.BOOT_ID: boot,
+            container_labels.IMAGE: "fake/sleep",
+        },
         started_at=NOW - 10 if phase is not ContainerPhase.CREATED else 0.0,
-        finished_at=ended if phase is ContainerPhase.EXITED else 0.0, exit_code=code,
-    )  # fmt: skip
+        finished_at=ended if phase is ContainerPhase.EXITED else 0.0,
+        exit_code=code,
+    )
 
 
 def ready(**more):
@@ -192,11 +202,31 @@ def test_the_order_of_an_end(pod_of):
     [
         ([], "Failed", [False, False]),
         ([container("a", phase=EXITED)], "Failed", [True, False]),
-        ([container("a", phase=EXITED), container("b", phase=ContainerPhase.CREATED)], "Failed", [True, False]),
-        ([container("a", phase=EXITED), container("b", phase=EXITED), container("b", 1, ContainerPhase.CREATED)], "Succeeded", [True, True]),
-        ([container("a", phase=EXITED), container("b", phase=EXITED, code=1), container("b", 1, ContainerPhase.CREATED)], "Failed", [True, True]),
+        (
+            [container("a", phase=EXITED), container("b", phase=ContainerPhase.CREATED)],
+            "Failed",
+            [True, False],
+        ),
+        (
+            [
+                container("a", phase=EXITED),
+                container("b", phase=EXITED),
+                container("b", 1, ContainerPhase.CREATED),
+            ],
+            "Succeeded",
+            [True, True],
+        ),
+        (
+            [
+                container("a", phase=EXITED),
+                container("b", phase=EXITED, code=1),
+                container("b", 1, ContainerPhase.CREATED),
+            ],
+            "Failed",
+            [True, True],
+        ),
     ],
-)  # fmt: skip
+)
 def test_a_deleted_pod_has_a_last_phase(pod_of, found, phase, ran):
     pod = pod_of({"containers": [{"name": "a"}, {"name": "b"}]}, deletionTimestamp="2023-11-14T22:14:00Z")
     status = look(pod, *found, memory=ready(status=core_v1.PodStatus(phase="Pending"))).status
@@ -215,9 +245,10 @@ def test_no_back_off_holds_up_another_image_or_other_resources(pod_of, image, me
         {"containers": [{"name": "main", "image": image, "resources": {"limits": {"memory": memory}}}]}
     )
     state = ready(
-        restarts={"main": Restart(300, NOW - 10)}, granted={"main": pod.spec.containers[0].resources},
+        restarts={"main": Restart(300, NOW - 10)},
+        granted={"main": pod.spec.containers[0].resources},
         applied={"main-0": core_v1.ResourceRequirements(limits={"memory": "1Mi"})},
-    )  # fmt: skip
+    )
     made = look(pod, container(phase=EXITED, code=137), memory=state)
     assert list(made.steps) == steps
     assert (made.status.container_statuses[0].state.waiting is None) == bool(steps)
@@ -275,10 +306,8 @@ def test_whatever_is_found(world):
     assert made == look(pod, *found, memory=memory), "a plan depends on nothing else"
     newest = {}
     for info in found:
-        name, attempt = (
-            info.labels[container_labels.CONTAINER_NAME],
-            int(info.labels[container_labels.ATTEMPT]),
-        )
+        name = info.labels[container_labels.CONTAINER_NAME]
+        attempt = int(info.labels[container_labels.ATTEMPT])
         if attempt >= newest.get(name, (-1, None))[0]:
             newest[name] = (attempt, info)
     for step in made.steps:
@@ -304,7 +333,8 @@ def test_whatever_is_found(world):
 
 @given(st.lists(st.floats(0, 2000), min_size=1, max_size=30))
 def test_back_off_never_leaves_its_bounds(runs):
-    now, known = NOW, None
+    now = NOW
+    known = None
     for run in runs:
         ended = now + run
         now = max(ended, retry_at(known, ended))

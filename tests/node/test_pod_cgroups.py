@@ -13,9 +13,21 @@ MIB = 1 << 20
     [
         ([{}], {}, CgroupResources(2)),
         ([{"requests": {"cpu": "250m"}}, {"requests": {"cpu": "250m"}}], {}, CgroupResources(512)),
-        ([{"limits": {"cpu": "1", "memory": "64Mi"}, "requests": {"cpu": "1", "memory": "64Mi"}}], {}, CgroupResources(1024)),
-        ([{}, {}], {"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "1500m", "memory": "64Mi"}}}, CgroupResources(1024, 150_000, 64 * MIB)),
-        ([{}], {"resources": {"limits": {"cpu": "1", "memory": "64Mi"}}, "overhead": {"memory": "1Mi"}}, CgroupResources(2, 100_000, 65 * MIB)),
+        (
+            [{"limits": {"cpu": "1", "memory": "64Mi"}, "requests": {"cpu": "1", "memory": "64Mi"}}],
+            {},
+            CgroupResources(1024),
+        ),
+        (
+            [{}, {}],
+            {"resources": {"requests": {"cpu": "1"}, "limits": {"cpu": "1500m", "memory": "64Mi"}}},
+            CgroupResources(1024, 150_000, 64 * MIB),
+        ),
+        (
+            [{}],
+            {"resources": {"limits": {"cpu": "1", "memory": "64Mi"}}, "overhead": {"memory": "1Mi"}},
+            CgroupResources(2, 100_000, 65 * MIB),
+        ),
         ([{}], {"resources": {"limits": {"cpu": "0", "memory": "0"}}}, CgroupResources(2)),
         (
             [{"requests": {"cpu": "100m"}}],
@@ -24,7 +36,7 @@ MIB = 1 << 20
         ),
         ([{}], {"overhead": {"cpu": "500m"}}, CgroupResources(512)),
     ],
-)  # fmt: skip
+)
 def test_values(pod_of, containers, more, wanted):
     named = [{"name": f"c{number}", "resources": resources} for number, resources in enumerate(containers)]
     assert cgroup_resources(pod_of({"containers": named, **more})) == wanted

@@ -53,9 +53,14 @@ async def test_statuses_of_containers_go_by_name_and_those_of_init_containers_by
         -1
     ]
     # Any other reason is shown by kubectl instead of Init:0/2.
-    assert [(each.name, each.state.waiting.reason) for each in (*early.init_container_statuses[1:], *early.container_statuses)] == [
-        ("s", "PodInitializing"), ("cache", "PodInitializing"), ("web", "PodInitializing"),
-    ]  # fmt: skip
+    assert [
+        (each.name, each.state.waiting.reason)
+        for each in (*early.init_container_statuses[1:], *early.container_statuses)
+    ] == [
+        ("s", "PodInitializing"),
+        ("cache", "PodInitializing"),
+        ("web", "PodInitializing"),
+    ]
 
 
 async def test_a_status_names_the_image_that_runs_not_the_one_that_will(rig, pod_of):
@@ -65,8 +70,9 @@ async def test_a_status_names_the_image_that_runs_not_the_one_that_will(rig, pod
     await rig.until(lambda: rig.notes.last().container_statuses[0].restart_count == 1, seconds=60)
     shown = (each.container_statuses[0] for each in rig.notes.statuses["uid-web"])
     assert {(each.restart_count, each.image) for each in shown if each.state.running} == {
-        (0, "fake/sleep:1"), (1, "fake/sleep:2"),
-    }  # fmt: skip
+        (0, "fake/sleep:1"),
+        (1, "fake/sleep:2"),
+    }
 
 
 async def test_sidecars_start_in_order_and_end_in_reverse(rig, pod_of):
@@ -146,10 +152,15 @@ async def test_the_deadline(rig, pod_of):
 async def test_readiness_is_asked_while_a_pod_ends(rig, pod_of):
     script = "trap 'sleep 20; exit 0' TERM; sleep infinity"
     main = {
-        "name": "main", "command": ["sh", "-c", script],
-        "readinessProbe": {"exec": {"command": ["cat", "/flag/up"]}, "periodSeconds": 1, "failureThreshold": 1},
+        "name": "main",
+        "command": ["sh", "-c", script],
+        "readinessProbe": {
+            "exec": {"command": ["cat", "/flag/up"]},
+            "periodSeconds": 1,
+            "failureThreshold": 1,
+        },
         "volumeMounts": [{"name": "flag", "mountPath": "/flag"}],
-    }  # fmt: skip
+    }
     pod = pod_of({"containers": [main], "volumes": [{"name": "flag", "emptyDir": {}}]})
     await running(rig, pod)
     flag = rig.folder / "pods/default_web_uid-web/.volumes/flag/up"
@@ -166,8 +177,10 @@ async def test_readiness_is_asked_while_a_pod_ends(rig, pod_of):
 
 async def test_a_stop_signal_of_ones_own(rig, pod_of):
     main = {
-        "name": "main", "command": ["sh", "-c", "trap 'exit 5' USR1; sleep infinity"], "lifecycle": {"stopSignal": "SIGUSR1"},
-    }  # fmt: skip
+        "name": "main",
+        "command": ["sh", "-c", "trap 'exit 5' USR1; sleep infinity"],
+        "lifecycle": {"stopSignal": "SIGUSR1"},
+    }
     pod = pod_of({"containers": [main], "restartPolicy": "Never", "os": {"name": "linux"}})
     await running(rig, pod)
     assert rig.notes.last().container_statuses[0].stop_signal == "SIGUSR1"
@@ -201,10 +214,18 @@ async def test_termination_messages(rig, pod_of, policy, command, wanted):
         ("net.ipv4.tcp_syncookies", {}, ""),
         ("net/ipv4/tcp_syncookies", {}, ""),
         ("kernel.msgmax", {}, 'forbidden sysctl: "kernel.msgmax" not allowlisted'),
-        ("net.ipv4.tcp_syncookies", {"hostNetwork": True}, 'forbidden sysctl: "net.ipv4.tcp_syncookies" not allowed with host net enabled'),
-        ("kernel.shm_rmid_forced", {"hostIPC": True}, 'forbidden sysctl: "kernel.shm_rmid_forced" not allowed with host ipc enabled'),
+        (
+            "net.ipv4.tcp_syncookies",
+            {"hostNetwork": True},
+            'forbidden sysctl: "net.ipv4.tcp_syncookies" not allowed with host net enabled',
+        ),
+        (
+            "kernel.shm_rmid_forced",
+            {"hostIPC": True},
+            'forbidden sysctl: "kernel.shm_rmid_forced" not allowed with host ipc enabled',
+        ),
     ],
-)  # fmt: skip
+)
 def test_sysctls(pod_of, sysctl, more, message):
     context = {"sysctls": [{"name": sysctl, "value": "1"}]}
     assert forbidden(pod_of({"securityContext": context, **more})) == message
@@ -228,15 +249,43 @@ DOUBLING = [{"name": "A", "value": "$(A)$(A)"}] * 5
     [
         ({"hostUsers": False}, "the runtime does not support user namespaces (spec.hostUsers is false)"),
         (
-            {"containers": [{"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v", "subPathExpr": "$(NOPE)"}]}]},
+            {
+                "containers": [
+                    {
+                        "name": "main",
+                        "volumeMounts": [{"name": "v", "mountPath": "/v", "subPathExpr": "$(NOPE)"}],
+                    }
+                ]
+            },
             'missing value for "NOPE"',
         ),
         (
-            {"containers": [{"name": "main", "volumeMounts": [{"name": "v", "mountPath": "/v", "readOnly": True, "recursiveReadOnly": "Enabled"}]}]},
+            {
+                "containers": [
+                    {
+                        "name": "main",
+                        "volumeMounts": [
+                            {"name": "v", "mountPath": "/v", "readOnly": True, "recursiveReadOnly": "Enabled"}
+                        ],
+                    }
+                ]
+            },
             'volume mount "v": recursive read-only mounts are not supported by the runtime',
         ),
         (
-            {"containers": [{"name": "main", "env": [{"name": "A", "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": "env", "key": "A"}}}]}]},
+            {
+                "containers": [
+                    {
+                        "name": "main",
+                        "env": [
+                            {
+                                "name": "A",
+                                "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": "env", "key": "A"}},
+                            }
+                        ],
+                    }
+                ]
+            },
             'couldn\'t find file "env" in volume "v"',
         ),
         (
@@ -244,15 +293,26 @@ DOUBLING = [{"name": "A", "value": "$(A)$(A)"}] * 5
             "'$(A)$(A)' expands to more than 128 KiB",
         ),
         (
-            {"containers": [{"name": "main", "env": DOUBLING[:1] + [{"name": f"V{n}", "value": "x" * 100_000} for n in range(70)]}]},
+            {
+                "containers": [
+                    {
+                        "name": "main",
+                        "env": DOUBLING[:1] + [{"name": f"V{n}", "value": "x" * 100_000} for n in range(70)],
+                    }
+                ]
+            },
             "the environment has more than 6 MiB",
         ),
         (
-            {"containers": [{"name": "main", "env": [{"name": "A", "value": "x" * 100_000}], "args": ["$(A)"] * 70}]},
+            {
+                "containers": [
+                    {"name": "main", "env": [{"name": "A", "value": "x" * 100_000}], "args": ["$(A)"] * 70}
+                ]
+            },
             "the arguments expand to more than 6 MiB",
         ),
     ],
-)  # fmt: skip
+)
 async def test_what_cannot_be_configured(rig, pod_of, spec, message):
     pod = pod_of({"volumes": [{"name": "v", "emptyDir": {}}], **spec})
     assert await waiting(rig, pod, "CreateContainerConfigError") == message
@@ -343,14 +403,26 @@ async def test_an_image_volume_that_cannot_be_had(rig, pod_of):
 @pytest.mark.parametrize(
     ("image", "reason", "event", "message"),
     [
-        ("127.0.0.1:1/x", "ErrImagePull", "Failed", 'Failed to pull image "127.0.0.1:1/x": 127.0.0.1:1/x: connection refused'),
         (
-            "Fake/Upper", "InvalidImageName", "InspectFailed",
+            "127.0.0.1:1/x",
+            "ErrImagePull",
+            "Failed",
+            'Failed to pull image "127.0.0.1:1/x": 127.0.0.1:1/x: connection refused',
+        ),
+        (
+            "Fake/Upper",
+            "InvalidImageName",
+            "InspectFailed",
             'Failed to apply default image tag "Fake/Upper": couldn\'t parse image name "Fake/Upper": invalid reference format: repository name (Fake/Upper) must be lowercase',
         ),
-        ("fake/x", "ErrImageNeverPull", "ErrImageNeverPull", 'Container image "fake/x" is not present with pull policy of Never'),
+        (
+            "fake/x",
+            "ErrImageNeverPull",
+            "ErrImageNeverPull",
+            'Container image "fake/x" is not present with pull policy of Never',
+        ),
     ],
-)  # fmt: skip
+)
 async def test_images_in_words(rig, pod_of, image, reason, event, message):
     policy = "Never" if reason == "ErrImageNeverPull" else "Always"
     pod = pod_of({"containers": [{"name": "main", "image": image, "imagePullPolicy": policy}]})
@@ -404,12 +476,23 @@ async def test_without_a_way_to_the_registry_a_pod_runs_on_what_it_had(rig, pod_
 @pytest.mark.parametrize(
     ("image", "good"),
     [
-        ("busybox", True), ("busybox:1.36", True), ("localhost/x", True), ("registry.lan:5000/a/b_c/d-e:v1.2", True),
-        (f"x@sha256:{'0' * 64}", True), (f"r.io/x:1@sha256:{'0' * 64}", True), ("Host.Lan/x", True),
-        ("x:", False), ("X", False), ("a//b", False), ("a b", False), ("", False), ("x:-1", False), ("-x", False),
+        ("busybox", True),
+        ("busybox:1.36", True),
+        ("localhost/x", True),
+        ("registry.lan:5000/a/b_c/d-e:v1.2", True),
+        (f"x@sha256:{'0' * 64}", True),
+        (f"r.io/x:1@sha256:{'0' * 64}", True),
+        ("Host.Lan/x", True),
+        ("x:", False),
+        ("X", False),
+        ("a//b", False),
+        ("a b", False),
+        ("", False),
+        ("x:-1", False),
+        ("-x", False),
         (f"{'a' * 256}", False),
     ],
-)  # fmt: skip
+)
 def test_image_names(image, good):
     assert (invalid_reference_reason(image) == "") is good
 
@@ -421,21 +504,41 @@ def test_image_names(image, good):
     ("own", "general", "wanted"),
     [
         ({}, {}, {"seccomp": "unconfined", "user": "", "groups": ()}),
-        ({"seccompProfile": {"type": "Localhost", "localhostProfile": "a/b.json"}}, {}, {"seccomp": "{data}/seccomp/a/b.json"}),
+        (
+            {"seccompProfile": {"type": "Localhost", "localhostProfile": "a/b.json"}},
+            {},
+            {"seccomp": "{data}/seccomp/a/b.json"},
+        ),
         ({}, {"seccompProfile": {"type": "RuntimeDefault"}}, {"seccomp": ""}),
-        ({"seccompProfile": {"type": "Unconfined"}}, {"seccompProfile": {"type": "RuntimeDefault"}}, {"seccomp": "unconfined"}),
+        (
+            {"seccompProfile": {"type": "Unconfined"}},
+            {"seccompProfile": {"type": "RuntimeDefault"}},
+            {"seccomp": "unconfined"},
+        ),
         ({}, {"supplementalGroups": [4, 5], "fsGroup": 6}, {"groups": (4, 5, 6)}),
-        ({}, {"runAsUser": 7, "supplementalGroups": [4], "supplementalGroupsPolicy": "Strict"}, {"user": "7:0", "groups": (4,)}),
+        (
+            {},
+            {"runAsUser": 7, "supplementalGroups": [4], "supplementalGroupsPolicy": "Strict"},
+            {"user": "7:0", "groups": (4,)},
+        ),
         ({}, {"runAsUser": 7, "runAsGroup": 8, "supplementalGroupsPolicy": "Strict"}, {"user": "7:8"}),
         ({"procMount": "Unmasked"}, {}, {"mask_proc": False}),
-        ({"capabilities": {"add": ["NET_ADMIN"], "drop": ["ALL"]}}, {}, {"cap_add": ("NET_ADMIN",), "cap_drop": ("ALL",)}),
+        (
+            {"capabilities": {"add": ["NET_ADMIN"], "drop": ["ALL"]}},
+            {},
+            {"cap_add": ("NET_ADMIN",), "cap_drop": ("ALL",)},
+        ),
         ({"privileged": True}, {}, {"privileged": True}),
         ({"readOnlyRootFilesystem": True}, {}, {"read_only_root": True}),
         ({"allowPrivilegeEscalation": False}, {}, {"no_new_privileges": True}),
-        ({"appArmorProfile": {"type": "Localhost", "localhostProfile": "strict"}}, {}, {"apparmor": "strict"}),
+        (
+            {"appArmorProfile": {"type": "Localhost", "localhostProfile": "strict"}},
+            {},
+            {"apparmor": "strict"},
+        ),
         ({}, {"appArmorProfile": {"type": "Unconfined"}}, {"apparmor": "unconfined"}),
     ],
-)  # fmt: skip
+)
 async def test_security(rig, pod_of, own, general, wanted):
     main = {"name": "main", "securityContext": own}
     await running(rig, pod_of({"securityContext": general, "containers": [main]}))

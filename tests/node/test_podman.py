@@ -26,7 +26,12 @@ SPEC = {
     "terminationGracePeriodSeconds": 5,
     "volumes": [{"name": "v", "configMap": {"name": "settings"}}, {"name": "e", "emptyDir": {}}],
     "initContainers": [
-        {"name": "init", "image": IMAGE, "command": ["sh", "-c", "echo from-init > /e/made"], "volumeMounts": [{"name": "e", "mountPath": "/e"}]}
+        {
+            "name": "init",
+            "image": IMAGE,
+            "command": ["sh", "-c", "echo from-init > /e/made"],
+            "volumeMounts": [{"name": "e", "mountPath": "/e"}],
+        }
     ],
     "containers": [
         {
@@ -36,10 +41,14 @@ SPEC = {
             "env": [{"name": "WHO", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}],
             "volumeMounts": [{"name": "v", "mountPath": "/v"}, {"name": "e", "mountPath": "/e"}],
             "resources": {"limits": {"memory": "64Mi", "cpu": "500m"}},
-            "readinessProbe": {"exec": {"command": ["cat", "/v/a"]}, "periodSeconds": 1, "timeoutSeconds": 30},
+            "readinessProbe": {
+                "exec": {"command": ["cat", "/v/a"]},
+                "periodSeconds": 1,
+                "timeoutSeconds": 30,
+            },
         }
     ],
-}  # fmt: skip
+}
 
 
 class PodmanRig(Rig):
@@ -93,7 +102,8 @@ async def test_a_pod_lives_and_leaves_nothing(node, pod_of):
     assert status.qos_class == "Burstable"
     assert status.init_container_statuses[0].state.terminated.reason == "Completed"
 
-    logs, identity = Pipe(), status.container_statuses[0].container_id
+    logs = Pipe()
+    identity = status.container_statuses[0].container_id
     handler = node.kubelet.stream_handler
     await handler(StreamRequest(kind="logs", namespace="default", pod="web", uid="uid-web"), logs)
     assert logs.of(STDOUT) == b"hello\nfrom-init\nweb\n"

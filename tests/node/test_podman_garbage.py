@@ -20,12 +20,20 @@ SPEC = {
         {
             "name": "main",
             "image": IMAGE,
-            "command": ["sh", "-c", "head -c 5000000 /dev/zero > /layer; head -c 3000000 /dev/zero > /e/file; sleep 1000"],
+            "command": [
+                "sh",
+                "-c",
+                "head -c 5000000 /dev/zero > /layer; head -c 3000000 /dev/zero > /e/file; sleep 1000",
+            ],
             "volumeMounts": [{"name": "e", "mountPath": "/e"}],
-            "readinessProbe": {"exec": {"command": ["cat", "/e/file"]}, "periodSeconds": 1, "timeoutSeconds": 30},
+            "readinessProbe": {
+                "exec": {"command": ["cat", "/e/file"]},
+                "periodSeconds": 1,
+                "timeoutSeconds": 30,
+            },
         }
     ],
-}  # fmt: skip
+}
 
 
 async def test_unused_images_go_and_use_is_measured(node, pod_of, tmp_path):

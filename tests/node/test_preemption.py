@@ -40,7 +40,8 @@ SYSTEM = pod("system", priority=2_000_000_000, cpu="1")
     ],
 )
 def test_few_go_and_the_guaranteed_last(cpu, gone):
-    critical, at = pod("critical", priority=2_000_001_000, cpu=cpu), place(BEST, SMALL, LARGE, SURE)
+    critical = pod("critical", priority=2_000_001_000, cpu=cpu)
+    at = place(BEST, SMALL, LARGE, SURE)
     found = make_room(critical, at)
     assert [victim.metadata.name for victim in found] == gone
     assert check_admission(critical, replace(at, pods=tuple(p for p in at.pods if p not in found))) is None
@@ -67,8 +68,9 @@ async def test_a_static_pod_takes_anothers_place(rig, pod_of):
     )
     urgent = pod_of(
         {"priority": 2_000_001_000, "containers": [{"name": "main", "image": "fake/sleep", **ask}]},
-        name="urgent", uid="uid-urgent",
-    )  # fmt: skip
+        name="urgent",
+        uid="uid-urgent",
+    )
     rig.put(urgent)
     await rig.until(
         lambda: "uid-urgent" in rig.notes.statuses and rig.notes.statuses["uid-urgent"][-1].phase == "Running"

@@ -22,7 +22,8 @@ class Switch:
     """A program whose exit code the test decides."""
 
     def __init__(self, code=0):
-        self.code, self.calls = code, []
+        self.code = code
+        self.calls = []
 
     async def __call__(self, process, words, channel):
         self.calls.append(asyncio.get_running_loop().time())
@@ -70,7 +71,8 @@ async def test_an_answer_that_breaks_its_check_ends_no_other_probe():
     async def broken(probe, target):
         raise ValueError("what a container sends")
 
-    prober, heard = Prober(broken, clock=lambda: 0.0), []
+    prober = Prober(broken, clock=lambda: 0.0)
+    heard = []
     running = asyncio.ensure_future(prober.run())
     wish = ProbeSpec(probe=core_v1.Probe(period_seconds=5), target=None, since=0.0)
     prober.set_probes(

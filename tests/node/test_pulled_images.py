@@ -105,7 +105,8 @@ async def test_a_pull_that_tells_nothing_new_writes_nothing(tmp_path):
 
 
 async def test_images_that_are_gone_are_forgotten(tmp_path):
-    kept, other = images(tmp_path), "127.0.0.1:5/other:1"
+    kept = images(tmp_path)
+    other = "127.0.0.1:5/other:1"
     for name, identity in ((IMAGE, "i"), (other, "o")):
         await kept.begin(name)
         await kept.add(name, identity, ANN)
@@ -138,7 +139,8 @@ async def test_a_pull_takes_a_preloaded_image_from_nobody(private, pod_of, is_pu
 
 
 async def test_what_a_pull_has_just_brought_is_not_preloaded(tmp_path):
-    kept, by_digest = images(tmp_path), f"127.0.0.1:5/private@sha256:{'a' * 64}"
+    kept = images(tmp_path)
+    by_digest = f"127.0.0.1:5/private@sha256:{'a' * 64}"
     await kept.begin(IMAGE, public=ImageInfo(id="old", names=(IMAGE,)))
     await kept.begin(by_digest, public=ImageInfo(id="new", names=(IMAGE,), digests=(by_digest,)))
     await kept.add(IMAGE, "new", ANN)

@@ -13,13 +13,17 @@ def node(name, boot):
 
 
 async def test_only_a_request_for_this_boot_of_this_node_runs_the_command():
-    nodes, told = ObjectCache([node("pi", "earlier"), node("other", "now")]), asyncio.Queue()
+    nodes = ObjectCache([node("pi", "earlier"), node("other", "now")])
+    told = asyncio.Queue()
     task = asyncio.create_task(
         reboot_on_request(
-            nodes, "pi", boot_id="now", command=("sh", "-c", "echo inhibited >&2; exit 1"),
+            nodes,
+            "pi",
+            boot_id="now",
+            command=("sh", "-c", "echo inhibited >&2; exit 1"),
             tell=lambda _reason, message, warning: told.put_nowait(message),
         )
-    )  # fmt: skip
+    )
     await asyncio.sleep(0)
     assert told.empty()
     nodes.set(node("pi", "now"))

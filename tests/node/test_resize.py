@@ -123,7 +123,8 @@ def test_deferred_resizes_go_by_priority_then_qos_then_age(tmp_path, pod_of):
         }
         return pod_of(spec, name=name, uid=name)
 
-    allocations, granted = Allocations(tmp_path), []
+    allocations = Allocations(tmp_path)
+    granted = []
     names = ("older", "guaranteed", "huge", "high", "younger")
     pods = {name: pod(name, "9" if name == "huge" else "2") for name in names}
 

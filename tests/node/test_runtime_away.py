@@ -23,7 +23,8 @@ async def running(rig, pod):
 async def test_a_runtime_that_is_down_makes_the_node_not_ready_and_harms_no_pod(rig):
     rig.start()
     await running(rig, make_pod())
-    before, told = rig.containers(), len(rig.notes.statuses["uid-web"])
+    before = rig.containers()
+    told = len(rig.notes.statuses["uid-web"])
     rig.machine.down = True
     await rig.until(lambda: ready(rig).status == "False", 80)
     assert (ready(rig).reason, ready(rig).message) == ("KubeletNotReady", "container runtime is down")

@@ -25,11 +25,14 @@ SYSTEM = {"priority": 2_000_000_000}
 
 class Dummy:
     def __init__(self, pod, active=True):
-        self.pod, self.active = pod, active
+        self.pod = pod
+        self.active = active
 
 
 def test_ordinary_pods_go_before_critical_ones():
-    plain, system, over = Dummy(make_pod()), Dummy(make_pod(SYSTEM)), Dummy(make_pod(), active=False)
+    plain = Dummy(make_pod())
+    system = Dummy(make_pod(SYSTEM))
+    over = Dummy(make_pod(), active=False)
     first, second = shutdown_groups([system, over, plain], grace=30, critical=10)
     assert (first.pods, first.seconds) == ((plain,), 20)
     assert (second.pods, second.seconds) == ((system,), 10)

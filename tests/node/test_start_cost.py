@@ -13,7 +13,9 @@ class RecordedContainers:
     """A runtime's containers with calls that take time, and events that come `late` seconds after the fact."""
 
     def __init__(self, containers, calls, *, late):
-        self._containers, self._calls, self._late = containers, calls, late
+        self._containers = containers
+        self._calls = calls
+        self._late = late
 
     def __getattr__(self, name):
         if name not in {"create", "start", "inspect", "remove"}:
@@ -36,7 +38,8 @@ class RecordedContainers:
 class RecordedNetwork(MemoryPodNetwork):
     def __init__(self, calls, *, seconds=0.0):
         super().__init__("127.8.0.0/24")
-        self._calls, self._seconds = calls, seconds
+        self._calls = calls
+        self._seconds = seconds
 
     async def reserve(self, uid):
         await asyncio.sleep(self._seconds)
@@ -54,7 +57,8 @@ async def recorded_start(rig, pod, *, late=0.0):
         runtime.containers = RecordedContainers(runtime.containers, calls, late=late)
         return runtime
 
-    rig.network, rig.runtime_wrapper = RecordedNetwork(calls), record
+    rig.network = RecordedNetwork(calls)
+    rig.runtime_wrapper = record
     rig.start()
     await asyncio.sleep(5)
     rig.put(pod)

@@ -35,12 +35,14 @@ def read(text, path="/m/web.yaml", node="pi"):
 
 def test_a_manifest_becomes_the_pod_the_api_would_have():
     pod = read(POD)
-    meta, spec = pod.metadata, pod.spec
+    meta = pod.metadata
+    spec = pod.spec
     assert (meta.name, meta.namespace, spec.node_name) == ("web-pi", "default", "pi")
     assert meta.annotations == {
-        "kubernetes.io/config.hash": meta.uid, "kubernetes.io/config.seen": "2001-09-09T01:46:40Z",
+        "kubernetes.io/config.hash": meta.uid,
+        "kubernetes.io/config.seen": "2001-09-09T01:46:40Z",
         "kubernetes.io/config.source": "file",
-    }  # fmt: skip
+    }
     assert spec.tolerations[-1] == core_v1.Toleration(operator="Exists", effect="NoExecute")
     assert spec.containers[0].resources.requests == {"cpu": "500m"}
     assert (spec.restart_policy, spec.dns_policy) == ("Always", "ClusterFirst")
@@ -83,7 +85,10 @@ def spec(**changes):
         (POD + "---" + POD, "2 documents"),
         ("[1]", "one Pod is wanted"),
         ("apiVersion: apps/v1\nkind: Deployment", "not apps/v1 Deployment"),
-        ("apiVersion: v1\nkind: Pod\nspec: {containers: [{name: a, image: b}]}", "metadata.name: Required value"),
+        (
+            "apiVersion: v1\nkind: Pod\nspec: {containers: [{name: a, image: b}]}",
+            "metadata.name: Required value",
+        ),
         (POD.replace("name: web", "name: Web_1"), "metadata.name"),
         (POD.replace("image:", "imagee:"), "unknown field spec.containers[0].imagee"),
         (POD.replace("fake/sleep", "''"), "spec.containers[0].image"),
@@ -91,10 +96,13 @@ def spec(**changes):
         (spec(serviceAccountName="x"), "serviceaccounts"),
         (spec(imagePullSecrets=[{"name": "x"}]), "secrets"),
         (spec(volumes=[{"name": "v", "configMap": {"name": "c"}}]), "configmaps"),
-        (spec(volumes=[{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]), "persistentvolumeclaims"),
+        (
+            spec(volumes=[{"name": "v", "persistentVolumeClaim": {"claimName": "c"}}]),
+            "persistentvolumeclaims",
+        ),
         ("\x00\xff", "no YAML"),
     ],
-)  # fmt: skip
+)
 def test_what_is_no_static_pod_is_explained(text, words):
     with pytest.raises(InvalidManifest) as caught:
         read(text)

@@ -56,9 +56,15 @@ async def test_configz_has_the_nodes_own_settings(rig, pod):
     pipe = Pipe()
     await serve(rig, pipe, kind="nodeconfig")
     assert json.loads(pipe.of(STDERR))["code"] == 200
-    assert json.loads(pipe.of(STDOUT))["kubeletconfig"].items() >= {
-        "kind": "KubeletConfiguration", "maxPods": 110, "containerLogMaxSize": "10Mi", "imageMinimumGCAge": "2m0s",
-    }.items()  # fmt: skip
+    assert (
+        json.loads(pipe.of(STDOUT))["kubeletconfig"].items()
+        >= {
+            "kind": "KubeletConfiguration",
+            "maxPods": 110,
+            "containerLogMaxSize": "10Mi",
+            "imageMinimumGCAge": "2m0s",
+        }.items()
+    )
 
 
 async def test_exec_sends_output_and_success(rig, pod):
@@ -226,9 +232,11 @@ async def test_port_forward_into_the_nodes_own_network(rig, pod_of):
     pipe = Pipe()
     pipe.inbox.put_nowait((STDIN, b"hello"))
     pipe.inbox.put_nowait((STDIN, b""))
-    task = asyncio.ensure_future(rig.kubelet.stream_handler(
-        StreamRequest(kind="portforward", namespace="default", pod="web", uid="uid-web", port=port), pipe
-    ))  # fmt: skip
+    task = asyncio.ensure_future(
+        rig.kubelet.stream_handler(
+            StreamRequest(kind="portforward", namespace="default", pod="web", uid="uid-web", port=port), pipe
+        )
+    )
     await task
     assert pipe.of(STDOUT) == b"HELLO"
     server.close()

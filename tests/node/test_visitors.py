@@ -13,9 +13,7 @@ pytestmark = pytest.mark.looptime
 
 def visited(pod, *visitors):
     found = tuple(msgspec.convert({"image": "fake/sleep", **v}, core_v1.EphemeralContainer) for v in visitors)
-    return msgspec.structs.replace(
-        pod, spec=msgspec.structs.replace(pod.spec, ephemeral_containers=found)
-    )  # fmt: skip
+    return msgspec.structs.replace(pod, spec=msgspec.structs.replace(pod.spec, ephemeral_containers=found))
 
 
 async def running(rig, pod):

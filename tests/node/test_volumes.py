@@ -49,8 +49,9 @@ def config(tmp_path):
 @pytest.fixture
 def manager(config):
     cache = ClusterCache(
-        config_maps=ObjectCache([msgspec.convert(CONFIG, core_v1.ConfigMap)]), secrets=ObjectCache([msgspec.convert(SECRET, core_v1.Secret)])
-    )  # fmt: skip
+        config_maps=ObjectCache([msgspec.convert(CONFIG, core_v1.ConfigMap)]),
+        secrets=ObjectCache([msgspec.convert(SECRET, core_v1.Secret)]),
+    )
     return VolumeManager(config, cache, clock=lambda: NOW, tmpfs=False, certificates=PodCertificates(None))
 
 
@@ -169,9 +170,13 @@ async def test_a_token_belongs_to_the_one_user_of_the_pod(manager, config, pod_o
     source = {"serviceAccountToken": {"path": "token"}}
     containers = [{"name": "main"}, {"name": "other", "securityContext": own}]
     security = {**general, **({} if group is None else {"fsGroup": group})}
-    pod = pod_of({
-        "securityContext": security, "containers": containers, "volumes": [{"name": "v", "projected": {"sources": [source]}}],
-    })  # fmt: skip
+    pod = pod_of(
+        {
+            "securityContext": security,
+            "containers": containers,
+            "volumes": [{"name": "v", "projected": {"sources": [source]}}],
+        }
+    )
     for _ in range(2):
         await make(manager, pod)
         about = (PodFolder.of(config.pods_dir, pod).volume("v") / "token").stat()
@@ -287,11 +292,15 @@ def mounting(config):
 PARTS = {
     "volumes": [{"name": "v", "emptyDir": {}}],
     "containers": [
-        {"name": "main", "volumeMounts": [
-            {"name": "v", "mountPath": "/part", "subPath": "a"}, {"name": "v", "mountPath": "/file", "subPath": "f"},
-        ]},
+        {
+            "name": "main",
+            "volumeMounts": [
+                {"name": "v", "mountPath": "/part", "subPath": "a"},
+                {"name": "v", "mountPath": "/file", "subPath": "f"},
+            ],
+        },
     ],
-}  # fmt: skip
+}
 
 
 @pytest.mark.root
@@ -409,16 +418,25 @@ CLUSTER = "search default.svc.cluster.local svc.cluster.local cluster.local lan\
     ("spec", "wanted"),
     [
         ({}, CLUSTER),
-        ({"dnsPolicy": "ClusterFirst", "hostNetwork": True}, "search lan\nnameserver 192.168.1.1\noptions edns0\n"),
+        (
+            {"dnsPolicy": "ClusterFirst", "hostNetwork": True},
+            "search lan\nnameserver 192.168.1.1\noptions edns0\n",
+        ),
         ({"dnsPolicy": "ClusterFirstWithHostNet", "hostNetwork": True}, CLUSTER),
         ({"dnsPolicy": "Default"}, "search lan\nnameserver 192.168.1.1\noptions edns0\n"),
         (
-            {"dnsPolicy": "None", "dnsConfig": {"nameservers": ["9.9.9.9"], "options": [{"name": "ndots", "value": "2"}]}},
+            {
+                "dnsPolicy": "None",
+                "dnsConfig": {"nameservers": ["9.9.9.9"], "options": [{"name": "ndots", "value": "2"}]},
+            },
             "nameserver 9.9.9.9\noptions ndots:2\n",
         ),
-        ({"dnsConfig": {"options": [{"name": "ndots", "value": "1"}], "searches": ["lan"]}}, CLUSTER.replace("ndots:5", "ndots:1")),
+        (
+            {"dnsConfig": {"options": [{"name": "ndots", "value": "1"}], "searches": ["lan"]}},
+            CLUSTER.replace("ndots:5", "ndots:1"),
+        ),
     ],
-)  # fmt: skip
+)
 def test_resolv_conf(config, pod_of, spec, wanted):
     assert etc.resolv_conf(pod_of(spec), config, NODE) == wanted
 

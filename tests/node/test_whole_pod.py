@@ -15,9 +15,12 @@ ALL_ON_42 = [{"action": "RestartAllContainers", "exitCodes": {"operator": "In", 
 def fails_once(after, then="sleep infinity", policy="Never"):
     script = f"cat /work/failed && {then}; touch /work/failed; sleep {after}; exit 42"
     return {
-        "name": "source", "command": ["sh", "-c", script], "restartPolicy": policy, "restartPolicyRules": ALL_ON_42,
+        "name": "source",
+        "command": ["sh", "-c", script],
+        "restartPolicy": policy,
+        "restartPolicyRules": ALL_ON_42,
         "volumeMounts": [{"name": "work", "mountPath": "/work"}],
-    }  # fmt: skip
+    }
 
 
 def restarts(rig):
@@ -40,11 +43,24 @@ def restarts(rig):
 async def test_one_exit_restarts_all_containers_once(rig, pod_of, inits, mains, of_main):
     # Being killed matches this rule, too.
     on_any = [{"action": "RestartAllContainers", "exitCodes": {"operator": "NotIn", "values": [0]}}]
-    await running(rig, pod_of({
-        "restartPolicy": "Never", "volumes": [{"name": "work", "emptyDir": {}}],
-        "initContainers": [{"name": "init", "command": ["true"]}, {"name": "side", "restartPolicy": "Always"}, *inits],
-        "containers": [*mains, {"name": "main", "restartPolicy": "Never", "restartPolicyRules": on_any}],
-    }))  # fmt: skip
+    await running(
+        rig,
+        pod_of(
+            {
+                "restartPolicy": "Never",
+                "volumes": [{"name": "work", "emptyDir": {}}],
+                "initContainers": [
+                    {"name": "init", "command": ["true"]},
+                    {"name": "side", "restartPolicy": "Always"},
+                    *inits,
+                ],
+                "containers": [
+                    *mains,
+                    {"name": "main", "restartPolicy": "Never", "restartPolicyRules": on_any},
+                ],
+            }
+        ),
+    )
     await asyncio.sleep(10)
     await rig.stop()
     rig.start()

@@ -60,7 +60,8 @@ def test_every_model_boots_with_the_memory_cgroup_and_undo_restores_every_byte(
     tmp_path, prepare, flags, system
 ):
     boot = flash(tmp_path / "boot", system)
-    flashed, before = contents(boot), firmware.load(boot)
+    flashed = contents(boot)
+    before = firmware.load(boot)
     assert not before.has_memory_cgroup
 
     dry = prepare(boot, *flags, "--dry-run")

@@ -21,8 +21,10 @@ class Board:
     """Boots by the firmware's stand-in. A kernel's text says how it behaves; reboots are played here, never run."""
 
     def __init__(self, root, system="pi-os-12"):
-        self.root, self.boot = root, flash(root / "boot/firmware", system)
-        self.booted, self.steps = [], 0
+        self.root = root
+        self.boot = flash(root / "boot/firmware", system)
+        self.booted = []
+        self.steps = 0
 
     def call(self, *words):
         return run(["board", "try", "--root", str(self.root), *map(str, words)])
@@ -34,7 +36,8 @@ class Board:
         """Return the kernel on which it comes to rest; the power goes once, before step `cut_at`."""
         tryboot = False
         for _ in range(8):
-            loaded, tryboot = firmware.load(self.boot, tryboot=tryboot), False
+            loaded = firmware.load(self.boot, tryboot=tryboot)
+            tryboot = False
             assert loaded.initramfs.exists()
             self.booted.append(loaded.kernel.read_text())
             if self.booted[-1] == "panics":

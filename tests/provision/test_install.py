@@ -59,13 +59,25 @@ def test_flags_add_to_the_settings_and_a_file_replaces_them(install, root, tmp_p
     }
 
 
-@pytest.mark.parametrize(("text", "said"), [
-    ("max-pod: 3", "did you mean max-pods"), ("port: 0", "--port: '0' is no port"), ("verbose: 3", "true or false"),
-    ("cluster-cidr: 10/8", "--cluster-cidr"), ("node-name: {a: b}", "setting node-name"), ("[1]", "key: value"),
-    ("data-dir: /", "folder of its own"), ('data-dir: "/a\\nExecStart=x"', "line breaks"), ("role: king", "role:"),
-    ("listen-fd: 3", "unknown setting"), ("token-file: /nowhere", "No such file"), ("token: ''", "whole line"),
-    ("token: abcdef.0123456789abcdef", "whole line"), ("server: https://pi1:6443", "needs --token-file"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("max-pod: 3", "did you mean max-pods"),
+        ("port: 0", "--port: '0' is no port"),
+        ("verbose: 3", "true or false"),
+        ("cluster-cidr: 10/8", "--cluster-cidr"),
+        ("node-name: {a: b}", "setting node-name"),
+        ("[1]", "key: value"),
+        ("data-dir: /", "folder of its own"),
+        ('data-dir: "/a\\nExecStart=x"', "line breaks"),
+        ("role: king", "role:"),
+        ("listen-fd: 3", "unknown setting"),
+        ("token-file: /nowhere", "No such file"),
+        ("token: ''", "whole line"),
+        ("token: abcdef.0123456789abcdef", "whole line"),
+        ("server: https://pi1:6443", "needs --token-file"),
+    ],
+)
 def test_what_a_service_would_refuse_changes_nothing(install, root, tmp_path, text, said):
     (tmp_path / "new").write_text(text)
     with pytest.raises(EdgekubeError, match=said):
@@ -73,9 +85,16 @@ def test_what_a_service_would_refuse_changes_nothing(install, root, tmp_path, te
     assert not root.exists()
 
 
-@pytest.mark.parametrize(("values", "restarted"), [
-    ({}, ""), ({"verbose": False}, ""), ({"max-pods": 5}, "agent"), ({"cloud": ""}, "server"), ({"port": 7443}, "server agent"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("values", "restarted"),
+    [
+        ({}, ""),
+        ({"verbose": False}, ""),
+        ({"max-pods": 5}, "agent"),
+        ({"cloud": ""}, "server"),
+        ({"port": 7443}, "server agent"),
+    ],
+)
 def test_only_what_a_setting_concerns_restarts(values, restarted):
     old, new = (
         installation.desired(each, service_flags.checked_arguments(each, has_token=False))
@@ -122,11 +141,19 @@ def server_data(install, tmp_path):
 
 
 @pytest.mark.usefixtures("server_data")
-@pytest.mark.parametrize(("key", "value", "is_refused"), [
-    ("data-dir", "/mnt/other", True), ("service-cidr", "10.43.0.0/16", True), ("cluster-cidr", "10.42.0.0/16", True),
-    ("cluster-domain", "home", True), ("cluster", "home", True), ("cluster-cidr", "10.244.0.0/14,fd00::/48", True),
-    ("service-cidr", ["10.96.0.0/16"], False), ("cluster-cidr", "10.244.0.0/16", False),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("key", "value", "is_refused"),
+    [
+        ("data-dir", "/mnt/other", True),
+        ("service-cidr", "10.43.0.0/16", True),
+        ("cluster-cidr", "10.42.0.0/16", True),
+        ("cluster-domain", "home", True),
+        ("cluster", "home", True),
+        ("cluster-cidr", "10.244.0.0/14,fd00::/48", True),
+        ("service-cidr", ["10.96.0.0/16"], False),
+        ("cluster-cidr", "10.244.0.0/16", False),
+    ],
+)
 def test_an_edit_by_hand_neither_orphans_nor_splits_a_cluster(root, key, value, is_refused):
     before = settings.load(root)
     edited = Settings("server", {**before.values, key: value, "verbose": True})
@@ -154,9 +181,14 @@ def test_verbs_find_a_server_on_another_disk_and_take_no_board_for_one(
     assert capsys.readouterr().out == "the server's"
 
 
-@pytest.mark.parametrize(("flag", "advice"), [
-    ("--disable traefik", "--no-ingress"), ("--kubelet-arg=max-pods=9", "--max-pods"), ("--disable-agent", "role server"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("flag", "advice"),
+    [
+        ("--disable traefik", "--no-ingress"),
+        ("--kubelet-arg=max-pods=9", "--max-pods"),
+        ("--disable-agent", "role server"),
+    ],
+)
 def test_a_flag_of_k3s_is_answered_with_ours(install, flag, advice):
     with pytest.raises(EdgekubeError, match=f"of k3s; .*{advice}"):
         install("both", *flag.split())

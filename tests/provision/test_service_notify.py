@@ -9,7 +9,9 @@ from edgekube.provision.service_notify import ServiceNotifier
 
 
 async def test_a_service_is_alive_only_while_its_threads_respond_and_ready_once_started(tmp_path):
-    loop, freed, started = asyncio.get_running_loop(), threading.Event(), threading.Event()
+    loop = asyncio.get_running_loop()
+    freed = threading.Event()
+    started = threading.Event()
     loop.set_default_executor(ThreadPoolExecutor(1))
     stuck = loop.run_in_executor(None, freed.wait)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as systemd:

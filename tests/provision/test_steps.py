@@ -6,7 +6,8 @@ from edgekube.provision.steps import FileChange
 
 
 def test_a_file_is_synced_under_its_final_name(tmp_path, monkeypatch):
-    synced, file = [], tmp_path / "config.txt"
+    synced = []
+    file = tmp_path / "config.txt"
     monkeypatch.setattr(
         os, "fsync", lambda descriptor: synced.append(os.readlink(f"/proc/self/fd/{descriptor}"))
     )

@@ -11,7 +11,9 @@ from edgekube.node_state.network_policy import PeerSlice, addresses_of, is_polic
 from edgekube.proxy.policies.plan import PolicyInputs, plan_policies
 from edgekube.testing.network_policy import MemoryPolicyRules
 
-TCP, UDP, SCTP = Transport.TCP, Transport.UDP, Transport.SCTP
+TCP = Transport.TCP
+UDP = Transport.UDP
+SCTP = Transport.SCTP
 CLUSTER = ("10.244.0.0/16", "fd00:244::/48")
 
 

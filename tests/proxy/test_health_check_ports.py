@@ -113,7 +113,9 @@ async def status(port: int, *, host: str = "127.0.0.1") -> int:
 
 
 async def test_listens_where_it_is_told_and_no_longer():
-    checks, port, other = HealthCheckServer(hosts=["127.0.0.1"]), free_port(), free_port()
+    checks = HealthCheckServer(hosts=["127.0.0.1"])
+    port = free_port()
+    other = free_port()
     async with running(checks):
         checks.put(WEB, ServiceHealthCheck(WEB, port, 1))
         assert await status(port) == 200
@@ -136,7 +138,8 @@ async def test_listens_where_it_is_told_and_no_longer():
 
 
 async def test_a_port_somebody_else_has_does_not_stop_the_others():
-    checks, port = HealthCheckServer(hosts=["127.0.0.1"]), free_port()
+    checks = HealthCheckServer(hosts=["127.0.0.1"])
+    port = free_port()
     with closing(socket.socket()) as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -147,7 +150,8 @@ async def test_a_port_somebody_else_has_does_not_stop_the_others():
 
 
 async def test_a_client_that_says_nothing_sensible_is_let_go():
-    checks, port = HealthCheckServer(hosts=["127.0.0.1"]), free_port()
+    checks = HealthCheckServer(hosts=["127.0.0.1"])
+    port = free_port()
     async with running(checks):
         checks.put(WEB, ServiceHealthCheck(WEB, port, 1))
         await status(port)
@@ -161,7 +165,8 @@ async def test_a_client_that_says_nothing_sensible_is_let_go():
 
 
 async def test_answers_in_both_families():
-    checks, port = HealthCheckServer(hosts=["127.0.0.1", "::1"]), free_port()
+    checks = HealthCheckServer(hosts=["127.0.0.1", "::1"])
+    port = free_port()
     async with running(checks):
         checks.put(WEB, ServiceHealthCheck(WEB, port, 1))
         assert await status(port) == await status(port, host="::1") == 200

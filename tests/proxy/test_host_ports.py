@@ -13,7 +13,8 @@ from edgekube.proxy.services.host_ports import plan_host_ports
 from edgekube.proxy.services.proxy import ServiceProxy
 from edgekube.testing.network import MemoryPodNetwork, MemoryServiceRules
 
-TCP, UDP = Transport.TCP, Transport.UDP
+TCP = Transport.TCP
+UDP = Transport.UDP
 PORT = Frontend(ANY_IPV4, TCP, 8080)
 
 
@@ -86,7 +87,8 @@ async def running(cache: ClusterCache, rules: MemoryServiceRules, network: Memor
 @pytest.mark.looptime
 class TestLoop:
     async def test_a_pod_is_reached_as_soon_as_it_has_its_address(self):
-        cache, rules = ClusterCache(), MemoryServiceRules()
+        cache = ClusterCache()
+        rules = MemoryServiceRules()
         async with running(cache, rules, MemoryPodNetwork("10.244.1.0/28")) as network:
             cache.pods.set(pod({"container_port": 80, "host_port": 8080}))
             await asyncio.sleep(1)
@@ -100,7 +102,8 @@ class TestLoop:
             assert rules.rules == {}
 
     async def test_what_is_attached_counts_before_what_is_said(self):
-        cache, rules = ClusterCache(), MemoryServiceRules()
+        cache = ClusterCache()
+        rules = MemoryServiceRules()
         network = MemoryPodNetwork("10.244.1.0/28")
         port = {"container_port": 80, "host_port": 8080}
         cache.pods.replace(
@@ -118,7 +121,8 @@ class TestLoop:
             assert rules.rules[PORT].backends[0].address == "10.244.1.9"
 
     async def test_pods_without_host_ports_cost_nothing(self):
-        cache, rules = ClusterCache(), MemoryServiceRules()
+        cache = ClusterCache()
+        rules = MemoryServiceRules()
         async with running(cache, rules, MemoryPodNetwork("10.244.1.0/28")) as network:
             cache.pods.set(pod({"container_port": 80}))
             await network.attach("uid-web", "web", sysctls={})

@@ -64,7 +64,8 @@ async def policed(cache, rules, network, **options):
 @pytest.mark.looptime
 class TestNodePolicies:
     async def test_a_pod_is_isolated_before_anybody_knows_its_address(self):
-        cache, rules = synced(), MemoryPolicyRules()
+        cache = synced()
+        rules = MemoryPolicyRules()
         cache.policies.set(FROM_APP)
         cache.peer_slices.set(piece("10.244.2.2"))
         async with policed(cache, rules, MemoryPodNetwork("10.244.1.0/24")) as network:
@@ -77,7 +78,8 @@ class TestNodePolicies:
             assert not rules.desired
 
     async def test_a_pod_that_is_deleted_by_force_stays_isolated_while_it_runs(self):
-        cache, rules = synced(), MemoryPolicyRules()
+        cache = synced()
+        rules = MemoryPolicyRules()
         cache.policies.set(policy(podSelector=sel(), policyTypes=["Egress"]))
         async with policed(cache, rules, MemoryPodNetwork("10.244.1.0/24")) as network:
             web = (await network.attach("default-web", "web", sysctls={})).address
@@ -91,7 +93,8 @@ class TestNodePolicies:
             assert not rules.desired
 
     async def test_follows_changes_and_gathers_them(self):
-        cache, rules = synced(), MemoryPolicyRules()
+        cache = synced()
+        rules = MemoryPolicyRules()
         async with policed(cache, rules, MemoryPodNetwork("10.244.1.0/24")) as network:
             web = (await network.attach("default-web", "web", sysctls={})).address
             assert rules.allows("10.244.2.3", web, TCP, 80)
@@ -109,7 +112,9 @@ class TestNodePolicies:
             assert rules.allows("10.244.2.3", web, TCP, 80)
 
     async def test_finds_pods_of_an_earlier_run(self):
-        cache, rules, network = synced(), MemoryPolicyRules(), MemoryPodNetwork("10.244.1.0/24")
+        cache = synced()
+        rules = MemoryPolicyRules()
+        network = MemoryPodNetwork("10.244.1.0/24")
         web = (await network.attach("default-web", "web", sysctls={})).address
         cache.policies.set(FROM_APP)
         async with policed(cache, rules, network):
@@ -117,7 +122,8 @@ class TestNodePolicies:
             assert not rules.allows("10.244.2.3", web, TCP, 80)
 
     async def test_writes_again_what_somebody_flushed(self):
-        cache, rules = synced(), MemoryPolicyRules()
+        cache = synced()
+        rules = MemoryPolicyRules()
         cache.policies.set(FROM_APP)
         async with policed(cache, rules, MemoryPodNetwork("10.244.1.0/24"), check=10) as network:
             web = (await network.attach("default-web", "web", sysctls={})).address
@@ -127,7 +133,8 @@ class TestNodePolicies:
             assert not rules.allows("10.244.2.3", web, TCP, 80)
 
     async def test_a_change_that_fails_is_written_anew(self):
-        cache, rules = synced(), MemoryPolicyRules()
+        cache = synced()
+        rules = MemoryPolicyRules()
         cache.policies.set(FROM_APP)
         async with policed(cache, rules, MemoryPodNetwork("10.244.1.0/24")) as network:
             web = (await network.attach("default-web", "web", sysctls={})).address
@@ -138,7 +145,8 @@ class TestNodePolicies:
             assert not rules.allows("10.244.2.3", web, TCP, 80)
 
     async def test_without_nftables_only_pods_without_policies_start(self):
-        cache, rules = synced(), Failing()
+        cache = synced()
+        rules = Failing()
         async with policed(cache, rules, MemoryPodNetwork("10.244.1.0/24")) as network:
             await network.attach("default-other", "other", sysctls={})
             cache.policies.set(FROM_APP)
@@ -150,7 +158,9 @@ class TestNodePolicies:
             await asyncio.sleep(10)
 
     async def test_a_network_that_is_not_there_yet_is_asked_again(self):
-        cache, rules, network = synced(), MemoryPolicyRules(), MemoryPodNetwork("10.244.1.0/24")
+        cache = synced()
+        rules = MemoryPolicyRules()
+        network = MemoryPodNetwork("10.244.1.0/24")
         web = (await network.attach("default-web", "web", sysctls={})).address
         cache.policies.set(FROM_APP)
         tries = []
@@ -170,7 +180,8 @@ class TestNodePolicies:
             await task
 
     async def test_nothing_to_enforce_is_nothing_to_write(self):
-        cache, rules = synced(), MemoryPolicyRules()
+        cache = synced()
+        rules = MemoryPolicyRules()
         async with policed(cache, rules, MemoryPodNetwork("10.244.1.0/24")) as network:
             await network.attach("default-web", "web", sysctls={})
             steps = rules.transactions

@@ -11,7 +11,9 @@ from edgekube.proxy.routing.blocking_chains import find_blocking_chains, sample_
 from edgekube.proxy.routing.network_problems import CONNTRACK_FULL, FOREIGN_RULES_DROP, NetworkProblemDetector
 from edgekube.testing.network import MemoryServiceRules
 
-ACCEPT, DROP, NONE = Verdict.ACCEPT, Verdict.DROP, Verdict.NONE
+ACCEPT = Verdict.ACCEPT
+DROP = Verdict.DROP
+NONE = Verdict.NONE
 ESTABLISHED = Match(Field.STATE, bytes(4), (2).to_bytes(4, "little"), equal=False)
 DOCKER = Match(Field.OUT, b"docker0".ljust(16, b"\0"))
 UNKNOWN = Match()

@@ -18,7 +18,8 @@ OUTSIDE = "203.0.113.9"
 
 def world(*policies):
     """Three namespaces; each pod has a counterpart on the other node."""
-    http, dns = port("http", 80), port("dns", 53, "UDP")
+    http = port("http", 80)
+    dns = port("dns", 53, "UDP")
     pods = [
         pod("web", "10.244.1.2", ports=[http], app="web"),
         pod("api", "10.244.2.2", node="n2", ports=[port("http", 8080)], app="bookstore", role="api"),
@@ -307,22 +308,39 @@ async def test_recipe(name):
 # --- All others: the judge over resolved rules says what the documentation says
 
 LABELS = st.dictionaries(st.sampled_from("ab"), st.sampled_from("12"), max_size=2)
-EXPRESSION = st.fixed_dictionaries({
-    "key": st.sampled_from("ab"), "operator": st.sampled_from(["In", "NotIn"]), "values": st.lists(st.sampled_from("12"), min_size=1),
-}) | st.fixed_dictionaries({"key": st.sampled_from("ab"), "operator": st.sampled_from(["Exists", "DoesNotExist"])})  # fmt: skip
-SELECTOR = st.just({}) | st.fixed_dictionaries({"matchLabels": LABELS}) | st.fixed_dictionaries(
-    {"matchExpressions": st.lists(EXPRESSION, max_size=1)}, optional={"matchLabels": LABELS}
-)  # fmt: skip
-BLOCK = st.sampled_from([
-    {"cidr": "0.0.0.0/0"}, {"cidr": "10.244.1.0/24", "except": ["10.244.1.2/32", "10.244.1.4/31"]},
-    {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8", "203.0.113.0/29"]}, {"cidr": "203.0.113.9/32"}, {"cidr": "::/0", "except": ["fd00:244::10:244:1:2/127"]},
-])  # fmt: skip
-PEER = st.fixed_dictionaries({"ipBlock": BLOCK}) | st.fixed_dictionaries(
-    {"podSelector": SELECTOR}, optional={"namespaceSelector": SELECTOR}
-) | st.fixed_dictionaries({"namespaceSelector": SELECTOR})  # fmt: skip
+EXPRESSION = st.fixed_dictionaries(
+    {
+        "key": st.sampled_from("ab"),
+        "operator": st.sampled_from(["In", "NotIn"]),
+        "values": st.lists(st.sampled_from("12"), min_size=1),
+    }
+) | st.fixed_dictionaries(
+    {"key": st.sampled_from("ab"), "operator": st.sampled_from(["Exists", "DoesNotExist"])}
+)
+SELECTOR = (
+    st.just({})
+    | st.fixed_dictionaries({"matchLabels": LABELS})
+    | st.fixed_dictionaries(
+        {"matchExpressions": st.lists(EXPRESSION, max_size=1)}, optional={"matchLabels": LABELS}
+    )
+)
+BLOCK = st.sampled_from(
+    [
+        {"cidr": "0.0.0.0/0"},
+        {"cidr": "10.244.1.0/24", "except": ["10.244.1.2/32", "10.244.1.4/31"]},
+        {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8", "203.0.113.0/29"]},
+        {"cidr": "203.0.113.9/32"},
+        {"cidr": "::/0", "except": ["fd00:244::10:244:1:2/127"]},
+    ]
+)
+PEER = (
+    st.fixed_dictionaries({"ipBlock": BLOCK})
+    | st.fixed_dictionaries({"podSelector": SELECTOR}, optional={"namespaceSelector": SELECTOR})
+    | st.fixed_dictionaries({"namespaceSelector": SELECTOR})
+)
 NUMBERED = st.fixed_dictionaries(
     {"protocol": st.sampled_from(["TCP", "UDP", "SCTP"])}, optional={"port": st.sampled_from([80, 81, 8080])}
-) | st.just({"protocol": "TCP", "port": 80, "endPort": 90})  # fmt: skip
+) | st.just({"protocol": "TCP", "port": 80, "endPort": 90})
 PORT = NUMBERED | st.fixed_dictionaries(
     {"protocol": st.sampled_from(["TCP", "UDP"]), "port": st.sampled_from(["http", "dns"])}
 )

@@ -26,7 +26,8 @@ class Case:
     """A page whose clock and node are in the test's hands."""
 
     def __init__(self):
-        self.now, self.node = NOON, node()
+        self.now = NOON
+        self.node = node()
         self.own = ProxyHealth(lambda: self.node, ("IPv4", "IPv6"), clock=lambda: self.now)
 
     def codes(self):
@@ -72,9 +73,11 @@ def test_the_page_is_kube_proxys():
     case.now += STALE_SECONDS
     family = {"lastUpdated": "2023-11-14T22:13:20Z", "healthy": False}
     expected = {
-        "lastUpdated": "2023-11-14T22:13:20Z", "currentTime": "2023-11-14T22:14:20Z", "healthy": False,
+        "lastUpdated": "2023-11-14T22:13:20Z",
+        "currentTime": "2023-11-14T22:14:20Z",
+        "healthy": False,
         "status": {"IPv4": family, "IPv6": family},
-    }  # fmt: skip
+    }
     assert case.own.page("/livez") == (503, expected)
     assert case.own.page("/healthz") == (503, {**expected, "nodeEligible": True})
     assert case.own.page("/other") == (404, None)
@@ -96,7 +99,8 @@ async def ask(port, path):
 
 async def test_it_is_served_and_services_are_as_ill_as_the_proxy():
     ports = [free_port(), free_port()]
-    case, web = Case(), Key("a", "web")
+    case = Case()
+    web = Key("a", "web")
     checks = HealthCheckServer(case.own, own_port=ports[0], hosts=["127.0.0.1"])
     checks.put(web, ServiceHealthCheck(web, ports[1], 1))
     task = asyncio.create_task(checks.run())

@@ -7,8 +7,10 @@ from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.network.base import ANY_IPV4, Backend, ForwardingRule, Frontend, Transport
 from edgekube.proxy.services.reserved_ports import PortGuard
 
-TCP, UDP = Transport.TCP, Transport.UDP
-OWN, MASTER = "192.168.1.7", "192.168.1.1"
+TCP = Transport.TCP
+UDP = Transport.UDP
+OWN = "192.168.1.7"
+MASTER = "192.168.1.1"
 RULE = ForwardingRule("a/web", (Backend("10.244.1.2", 80),))
 SERVICE = core_v1.Service(metadata=meta_v1.ObjectMeta(namespace="a", name="web", uid="u"))
 
@@ -95,5 +97,7 @@ def test_at_a_servers_address_only_that_machine_forwards(guard):
     places = {Frontend(address, TCP, 80): RULE for address in (MASTER, OWN, "203.0.113.9")}
     rules = guard.admit(Key("a", "web"), places, SERVICE)
     assert {where.address: rule.own_address for where, rule in rules.items()} == {
-        MASTER: True, OWN: True, "203.0.113.9": False,
-    }  # fmt: skip
+        MASTER: True,
+        OWN: True,
+        "203.0.113.9": False,
+    }

@@ -39,9 +39,16 @@ THERE = node("there", "10.244.2.0/24", "10.0.0.2")
 
 def test_peers_are_the_others_that_have_both():
     others = plan_peers(
-        [HERE, THERE, node("new", "", "10.0.0.3"), node("lost", "10.244.4.0/24", ""), node("six", "fd00::/64", "10.0.0.6"), node("odd", "10.244.5.1/24", "10.0.0.7")],
+        [
+            HERE,
+            THERE,
+            node("new", "", "10.0.0.3"),
+            node("lost", "10.244.4.0/24", ""),
+            node("six", "fd00::/64", "10.0.0.6"),
+            node("odd", "10.244.5.1/24", "10.0.0.7"),
+        ],
         "here",
-    )  # fmt: skip
+    )
     assert others.peers == {"there": Peer("10.0.0.2", "10.244.2.0/24", "fd00::1")}
     assert (others.own, others.conflicts) == ("10.0.0.1", ())
 
@@ -127,7 +134,9 @@ class Counting(MemoryPodNetwork):
 
 @pytest.mark.looptime
 async def test_follows_nodes_links_and_time():
-    cache, network, around = ClusterCache(), Counting(), MemoryHostAddresses()
+    cache = ClusterCache()
+    network = Counting()
+    around = MemoryHostAddresses()
     cache.nodes.replace([HERE, THERE])
     routes = NodeRoutes(cache, network, "here", host=around)
     async with running(routes):
@@ -158,7 +167,8 @@ async def test_follows_nodes_links_and_time():
 
 @pytest.mark.looptime
 async def test_a_failure_is_told_once(caplog):
-    cache, network = ClusterCache(), Counting()
+    cache = ClusterCache()
+    network = Counting()
     cache.nodes.replace([HERE, THERE])
     network.failure = "no way to there"
     async with running(NodeRoutes(cache, network, "here")):
@@ -175,7 +185,8 @@ async def test_a_failure_is_told_once(caplog):
 
 @pytest.mark.looptime
 async def test_a_node_in_the_wrong_is_told_so_until_it_is_over():
-    cache, network = ClusterCache(), Counting()
+    cache = ClusterCache()
+    network = Counting()
     heard: list[str] = []
     cache.nodes.replace([node("here", "10.244.2.0/24", "10.0.0.1", created="2026-03-01T00:00:00Z"), THERE])
     async with running(NodeRoutes(cache, network, "here", on_conflict=heard.append)):

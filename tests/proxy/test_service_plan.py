@@ -10,7 +10,8 @@ from edgekube.api.types import core_v1, discovery_v1, meta_v1
 from edgekube.network.base import ANY_IPV4, ANY_IPV6, Backend, ForwardingRule, Frontend, Transport
 from edgekube.proxy.services.plan import DesiredRules, NodeContext, plan_change, plan_service
 
-TCP, UDP = Transport.TCP, Transport.UDP
+TCP = Transport.TCP
+UDP = Transport.UDP
 HERE = NodeContext("here")
 
 
@@ -124,7 +125,8 @@ def test_affinity_has_the_defaults_of_the_api():
     assert made[CLUSTER].affinity_seconds == 7
 
 
-NEAR, FAR = Backend("10.244.1.9", 8080, local=True), Backend("10.244.2.5", 8080)
+NEAR = Backend("10.244.1.9", 8080, local=True)
+FAR = Backend("10.244.2.5", 8080)
 ENDING = {"ready": False, "serving": True, "terminating": True}
 DEAD = {"ready": False, "serving": False, "terminating": True}
 READY = {"ready": True}
@@ -274,7 +276,9 @@ STEPS = st.lists(
 
 @given(STEPS)
 def test_changes_lead_where_a_rebuild_would(steps):
-    wishes, programmed, current = DesiredRules(), {}, {}
+    wishes = DesiredRules()
+    programmed = {}
+    current = {}
     for name, rules in steps:
         touched = wishes.put(Key("ns", name), rules)
         change = plan_change(programmed, wishes, touched)
@@ -355,7 +359,8 @@ def test_node_ports_and_balanced_addresses_are_per_family():
         *slices6(endpoint("fd00:1::5", node="here"), endpoint("fd00:2::5")),
     )
     made = plan_service(msgspec.structs.replace(given, status=status), both, HERE)
-    four, six = made[Frontend(ANY_IPV4, TCP, 30080)], made[Frontend(ANY_IPV6, TCP, 30080)]
+    four = made[Frontend(ANY_IPV4, TCP, 30080)]
+    six = made[Frontend(ANY_IPV6, TCP, 30080)]
     assert (four.backends, four.internal_backends) == ((Backend("10.244.1.5", 8080, local=True),), ())
     assert six.backends == (Backend("fd00:1::5", 8080, local=True),)
     assert len(six.internal_backends) == 2

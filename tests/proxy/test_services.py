@@ -77,7 +77,8 @@ class Stuck(MemoryServiceRules):
 @pytest.mark.looptime
 class TestServiceProxy:
     async def test_a_service_that_cannot_be_planned_stops_no_other(self):
-        cache, rules = synced(), MemoryServiceRules()
+        cache = synced()
+        rules = MemoryServiceRules()
         odd = service("odd", "10.96.0.9")
         odd = msgspec.structs.replace(odd, spec=msgspec.structs.replace(odd.spec, ports=(None,)))
         plain = [service(f"s{number}", f"10.96.1.{number}") for number in range(20)]
@@ -88,7 +89,8 @@ class TestServiceProxy:
             assert {frontend.address for frontend in rules.rules} == {item.spec.cluster_ip for item in plain}
 
     async def test_a_pod_whose_host_ports_cannot_be_planned_stops_no_other(self):
-        cache, rules = synced(), MemoryServiceRules()
+        cache = synced()
+        rules = MemoryServiceRules()
         for name, protocol in (("odd", ["TCP"]), ("plain", "TCP")):
             port = core_v1.ContainerPort(container_port=80, host_port=8080, protocol=protocol)
             container = core_v1.Container(name="main", ports=(port,))
@@ -105,7 +107,8 @@ class TestServiceProxy:
             assert {frontend.port for frontend in rules.rules} == {80, 8080}
 
     async def test_waits_until_it_knows_everything(self):
-        cache, rules = ClusterCache(), MemoryServiceRules()
+        cache = ClusterCache()
+        rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
             cache.services.replace([service()])
             await asyncio.sleep(5)
@@ -120,7 +123,8 @@ class TestServiceProxy:
             assert rules.transactions == 1
 
     async def test_follows_changes(self):
-        cache, rules = synced(), MemoryServiceRules()
+        cache = synced()
+        rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
             assert rules.rules == {}
             cache.services.set(service())
@@ -143,7 +147,8 @@ class TestServiceProxy:
             labels = {"topology.kubernetes.io/zone": zone}
             return core_v1.Node(metadata=meta_v1.ObjectMeta(name="here", labels=labels))
 
-        cache, rules = synced(), MemoryServiceRules()
+        cache = synced()
+        rules = MemoryServiceRules()
         given = [
             discovery_v1.Endpoint(
                 addresses=(f"10.244.{number}.2",),
@@ -166,7 +171,8 @@ class TestServiceProxy:
                 assert addresses(rules) == expected
 
     async def test_many_changes_become_few_steps(self):
-        cache, rules = synced(), MemoryServiceRules()
+        cache = synced()
+        rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
             cache.services.set(service())
             await asyncio.sleep(1)
@@ -179,7 +185,8 @@ class TestServiceProxy:
             assert 5 <= rules.transactions - before <= 12
 
     async def test_what_did_not_change_is_not_written(self):
-        cache, rules = synced(), MemoryServiceRules()
+        cache = synced()
+        rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
             cache.services.set(service())
             await asyncio.sleep(1)
@@ -190,7 +197,8 @@ class TestServiceProxy:
 
     async def test_tells_when_the_rules_are_late(self, monkeypatch):
         monkeypatch.setattr(proxy_health, "STALE_SECONDS", 0.0)
-        cache, rules = synced(), Stuck()
+        cache = synced()
+        rules = Stuck()
         cache.nodes.set(core_v1.Node(metadata=meta_v1.ObjectMeta(name="here")))
         proxy = ServiceProxy(cache, rules, "here")
         async with running(proxy):
@@ -205,7 +213,8 @@ class TestServiceProxy:
             assert proxy.own.page("/healthz")[0] == 200
 
     async def test_restores_what_somebody_flushed(self):
-        cache, rules = synced(), MemoryServiceRules()
+        cache = synced()
+        rules = MemoryServiceRules()
         async with running(ServiceProxy(cache, rules, "here")):
             cache.services.set(service())
             cache.endpoint_slices.set(endpoints("10.244.1.2"))
@@ -229,7 +238,8 @@ class TestServiceProxy:
                     raise NetworkError("no")
                 await super().replace(wish)
 
-        cache, rules = synced(), Refusing()
+        cache = synced()
+        rules = Refusing()
         cache.services.set(service())
         async with running(ServiceProxy(cache, rules, "here")):
             await asyncio.sleep(5)
@@ -245,7 +255,8 @@ class TestServiceProxy:
                     raise NetworkError("no answer")
                 return await super().intact()
 
-        cache, rules = synced(), Blind()
+        cache = synced()
+        rules = Blind()
         cache.services.set(service())
         async with running(ServiceProxy(cache, rules, "here")):
             await asyncio.sleep(60.001)
@@ -255,7 +266,8 @@ class TestServiceProxy:
             assert addresses(rules) == ["10.244.1.2"]
 
     async def test_the_dns_address_leads_to_the_nodes_own_server_whatever_its_service_says(self):
-        cache, rules = synced(), MemoryServiceRules()
+        cache = synced()
+        rules = MemoryServiceRules()
         cache.services.set(service("dns", "10.96.0.10"))
         cache.services.set(service())
         async with running(ServiceProxy(cache, rules, "here", own_addresses=["10.96.0.10"])):

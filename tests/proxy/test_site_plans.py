@@ -12,7 +12,8 @@ from edgekube.proxy.services.reachability import HOST_ADDRESS, Reachability
 from edgekube.proxy.sites.neighbors import DOUBT_SECONDS, LOST_SECONDS, NeighbourTable
 from edgekube.proxy.sites.tunnel_state import IDLE_SECONDS, NO_ANSWER, TunnelState
 
-TEN, ELEVEN = "192.168.1.10", "192.168.1.11"
+TEN = "192.168.1.10"
+ELEVEN = "192.168.1.11"
 NODES = {
     "a": Peer(TEN, "10.244.1.0/24", probe_key="ka"),
     "b": Peer(ELEVEN, "10.244.2.0/24", probe_key="kb"),

@@ -16,9 +16,32 @@ from edgekube.runtime.podman.service import PodmanService, ServicePaths
 
 IMAGE = "localhost/edgekube-test:1"
 APPLETS = (
-    "sh", "cat", "date", "echo", "env", "false", "head", "hostname", "id", "kill", "ls", "printenv",
-    "ps", "seq", "sleep", "stty", "tail", "touch", "true", "tty", "wc", "yes", "pwd", "mkdir", "readlink",
-)  # fmt: skip
+    "sh",
+    "cat",
+    "date",
+    "echo",
+    "env",
+    "false",
+    "head",
+    "hostname",
+    "id",
+    "kill",
+    "ls",
+    "printenv",
+    "ps",
+    "seq",
+    "sleep",
+    "stty",
+    "tail",
+    "touch",
+    "true",
+    "tty",
+    "wc",
+    "yes",
+    "pwd",
+    "mkdir",
+    "readlink",
+)
 # As the sandbox prepares a node: crun takes a hybrid tree for cgroup v2 while `unified` is mounted.
 INIT = """
 set -e

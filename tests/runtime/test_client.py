@@ -22,7 +22,9 @@ class Service:
     """A socket that answers every request with the same bytes, piece by piece."""
 
     def __init__(self, path: Path, pieces: tuple[bytes, ...], *, hang: bool) -> None:
-        self.path, self.pieces, self.hang = path, pieces, hang
+        self.path = path
+        self.pieces = pieces
+        self.hang = hang
         # Short only where no answer is to come.
         self.timeout = 0.2 if hang and not pieces else 10.0
         self.requests: list[bytes] = []
@@ -38,7 +40,8 @@ class Service:
             await writer.drain()
             await asyncio.sleep(0)
         if self.hang:
-            gone, released = asyncio.create_task(reader.read()), asyncio.create_task(self.released.wait())
+            gone = asyncio.create_task(reader.read())
+            released = asyncio.create_task(self.released.wait())
             await asyncio.wait((gone, released), return_when=asyncio.FIRST_COMPLETED)
             self.left += gone.done()
             released.cancel()

@@ -17,9 +17,13 @@ async def runtime():
 
 def spec(tmp_path: Path, image: str, *command: str, **changes) -> ContainerSpec:
     return ContainerSpec(
-        name="c", image=image, command=command or None, log_path=tmp_path / "log",
-        labels={"edgekube.io/pod-uid": "u"}, **changes,
-    )  # fmt: skip
+        name="c",
+        image=image,
+        command=command or None,
+        log_path=tmp_path / "log",
+        labels={"edgekube.io/pod-uid": "u"},
+        **changes,
+    )
 
 
 async def started(runtime: FakeRuntime, wish: ContainerSpec) -> str:

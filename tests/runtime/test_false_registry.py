@@ -19,7 +19,8 @@ from edgekube.runtime.registry.configuration import RegistryEndpoint
 @pytest.fixture
 async def hosts(tmp_path):
     """The registry, a host with TLS and one without; each gives its `answer`, and notes the logins it has `heard`."""
-    authority, files = pki.new_authority("ca", datetime.now(UTC)), (tmp_path / "crt", tmp_path / "key")
+    authority = pki.new_authority("ca", datetime.now(UTC))
+    files = (tmp_path / "crt", tmp_path / "key")
     authority.save(tmp_path / "ca", tmp_path / "ca.key")
     pki.issue(authority, pki.Subject(name="x", hosts=("127.0.0.1",)), datetime.now(UTC)).save(*files)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -43,7 +44,9 @@ async def hosts(tmp_path):
         async with RegistryClient(endpoint, RegistryCredentials("ann", "secret")).ask(path, {}) as reply:
             return reply.status
 
-    registry, storage, plain = await start(tls), await start(tls), await start(None)
+    registry = await start(tls)
+    storage = await start(tls)
+    plain = await start(None)
     with closing(registry.server), closing(storage.server), closing(plain.server):
         yield SimpleNamespace(registry=registry, storage=storage, plain=plain, ask=ask)
 
@@ -62,17 +65,16 @@ async def test_only_layers_come_without_tls(hosts):
 
 async def test_a_host_of_layers_cannot_ask_for_the_password(hosts):
     url = f"https://{hosts.storage.name}/"
-    hosts.registry.answer, hosts.storage.answer = (
-        (307, {"Location": url}),
-        (401, {"WWW-Authenticate": f'Bearer realm="{url}"'}),
-    )
+    hosts.registry.answer = (307, {"Location": url})
+    hosts.storage.answer = (401, {"WWW-Authenticate": f'Bearer realm="{url}"'})
     with pytest.raises(RegistryRefusal):
         await hosts.ask("blobs/sha256:1")
     assert hosts.storage.heard == [None, None]
 
 
 async def test_a_layer_ends_at_the_manifests_size(hosts, tmp_path):
-    hosts.plain.answer, digest = (200, {}, bytes(1000)), "sha256:" + "0" * 64
+    hosts.plain.answer = (200, {}, bytes(1000))
+    digest = "sha256:" + "0" * 64
     mirror = RegistryClient(
         RegistryEndpoint(hosts.plain.name, "a", url=f"http://{hosts.plain.name}/v2"), None
     )

@@ -19,7 +19,8 @@ __all__ = ["node"]
 
 @pytest.mark.root
 async def test_files_count_in_deep_folders_and_in_an_images_volumes(node, tmp_path):
-    name, applets = "localhost/hiding:1", ("sh", "head", "mkdir", "mv", "seq")
+    name = "localhost/hiding:1"
+    applets = ("sh", "head", "mkdir", "mv", "seq")
     write_archive(
         tmp_path / "hiding.tar", name, binary=Path("/bin/busybox"), applets=applets, volumes=("/v",)
     )
@@ -42,7 +43,9 @@ def test_processes_count_in_cgroups_of_the_containers_own(tmp_path):
 @pytest.mark.root
 @pytest.mark.parametrize("target", ["/up", "/up/up/up/up/proc"])
 async def test_no_link_leads_a_volume_over_the_root_or_proc(node, tmp_path, target):
-    name, busybox, volume = "localhost/up:1", Path("/bin/busybox"), tmp_path / "volume"
+    name = "localhost/up:1"
+    busybox = Path("/bin/busybox")
+    volume = tmp_path / "volume"
     write_archive(tmp_path / "up.tar", name, binary=busybox, files={"up": ArchiveEntry(link="/")})
     await node.runtime.images.load(tmp_path / "up.tar")
     for folder in ("bin", "dev"):

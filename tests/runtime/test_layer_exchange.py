@@ -30,14 +30,16 @@ def port():
 
 @pytest.fixture
 async def boards(tmp_path, port):
-    pair, files = pki.new_authority("board", datetime.now(UTC)), (tmp_path / "crt", tmp_path / "key")
+    pair = pki.new_authority("board", datetime.now(UTC))
+    files = (tmp_path / "crt", tmp_path / "key")
     files[0].write_bytes(pair.certificate)
     files[1].write_bytes(pair.key)
 
     def board(own):
         return LayerExchange(Lan(lambda: own, lambda: set(ADDRESSES) - {own}, *files, port), tmp_path)
 
-    made, before = list(map(board, ADDRESSES)), asyncio.all_tasks()
+    made = list(map(board, ADDRESSES))
+    before = asyncio.all_tasks()
     yield made
     for each in made:
         each.server.clear()
@@ -73,7 +75,8 @@ async def test_a_digest_is_no_right_to_a_layer(boards):
 async def test_overheard_names_and_relayed_proofs_get_nothing(boards, port):
     await pull(boards[0])
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+    tls.check_hostname = False
+    tls.verify_mode = ssl.CERT_NONE
     reader, writer = await asyncio.open_connection(ADDRESSES[0], port, local_addr=(ADDRESSES[1], 0))
     writer.write(TICKET.name)
     await reader.readexactly(1)

@@ -18,11 +18,20 @@ async def shell(machine, tmp_path):
     """Return the output of a shell line in a confined container, while podman's service hangs."""
     runtime = open_runtime(machine.service.url)
     await runtime.images.load(make_image(tmp_path))
-    container = await runtime.containers.create(ContainerSpec(
-        name="probed", image=IMAGE, log_path=tmp_path / "log", cgroup_parent=f"{machine.cgroup}/probed",
-        env={"WORD": "secret"}, working_dir="/bin", limits=ResourceLimits(oom_score_adj=700),
-        security=ContainerSecurityContext(user="7:8", groups=(9,), no_new_privileges=True, cap_drop=("NET_RAW",)),
-    ))  # fmt: skip
+    container = await runtime.containers.create(
+        ContainerSpec(
+            name="probed",
+            image=IMAGE,
+            log_path=tmp_path / "log",
+            cgroup_parent=f"{machine.cgroup}/probed",
+            env={"WORD": "secret"},
+            working_dir="/bin",
+            limits=ResourceLimits(oom_score_adj=700),
+            security=ContainerSecurityContext(
+                user="7:8", groups=(9,), no_new_privileges=True, cap_drop=("NET_RAW",)
+            ),
+        )
+    )
     await runtime.containers.start(container)
 
     async def run(line):

@@ -139,7 +139,8 @@ async def test_changed_limits_reach_the_kernel(node):
     container, spec = await node.run(
         *SLEEP, limits=ResourceLimits(memory=32 << 20, cpu_shares=512, cpu_quota=20_000)
     )
-    root, cgroup = Path("/sys/fs/cgroup"), f"{spec.cgroup_parent.lstrip('/')}/libpod-{container}"
+    root = Path("/sys/fs/cgroup")
+    cgroup = f"{spec.cgroup_parent.lstrip('/')}/libpod-{container}"
     for size, shares, quota in ((64 << 20, 1024, 70_000), (24 << 20, 2, 1000)):
         await node.runtime.containers.update(
             container, ResourceLimits(memory=size, cpu_shares=shares, cpu_quota=quota)
@@ -279,7 +280,8 @@ async def test_bad_values_are_refused(node):
 
 async def test_a_log_rotated_under_load_loses_no_line(node):
     container, spec = await node.run("seq", "1", "200000")
-    log, rotated = spec.log_path, []
+    log = spec.log_path
+    rotated = []
     for number in range(8):
         if (await node.runtime.containers.inspect(container)).phase is not ContainerPhase.RUNNING:
             break
@@ -335,7 +337,8 @@ async def test_the_monitors_of_ended_execs_go_away(node):
 
 @pytest.mark.parametrize("end", ["killed", "stopped"])
 async def test_the_end_of_a_container_is_noticed_without_its_monitor(node, end):
-    containers, (container, _) = node.runtime.containers, await node.run(*SLEEP)
+    containers = node.runtime.containers
+    (container, _) = await node.run(*SLEEP)
     pids = node.machine.podman(
         "inspect", "--format", "{{.State.ConmonPid}} {{.State.Pid}}", container
     ).split()
@@ -508,7 +511,8 @@ async def test_podmans_own_client_sees_the_same(node):
 
 
 async def test_volumes_of_images_go_with_their_containers(node: Node, tmp_path: Path) -> None:
-    image, volumes = "localhost/database:1", node.machine.paths.storage / "volumes"
+    image = "localhost/database:1"
+    volumes = node.machine.paths.storage / "volumes"
     archive = tmp_path / "database.tar"
     write_archive(
         archive, image, binary=Path("/bin/busybox"), applets=("sh",), command=("sh",), volumes=("/data",)
@@ -553,7 +557,8 @@ async def test_secrets_of_removed_containers_are_on_the_disk_no_more(node: Node)
 
 
 async def test_an_image_is_inspected_again_only_when_somebody_has_changed_images(node: Node) -> None:
-    images, name = node.runtime.images, "localhost/edgekube-test:other"
+    images = node.runtime.images
+    name = "localhost/edgekube-test:other"
     node.machine.podman("tag", IMAGE, name)
     found = await images.inspect(name)
     node.machine.suspend()

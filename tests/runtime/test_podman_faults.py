@@ -105,7 +105,8 @@ async def test_a_program_that_ended_while_the_service_was_away_is_not_run_again(
 
 
 async def test_a_container_is_made_though_its_making_was_cut_short(node):
-    spec, known = node.spec("true"), node.machine.paths.storage / "overlay-containers" / "containers.json"
+    spec = node.spec("true")
+    known = node.machine.paths.storage / "overlay-containers" / "containers.json"
     making = asyncio.create_task(node.runtime.containers.create(spec))
     while not known.exists() or f'"{spec.name}"' not in known.read_text():
         await asyncio.sleep(0.001)

@@ -156,14 +156,16 @@ def test_a_link_that_breaks_again_and_again_carries_an_image_once(pulling, regis
 @pytest.fixture
 def files(tmp_path):
     """A board's certificate and key."""
-    pair, files = pki.new_authority("board", datetime.now(UTC)), (tmp_path / "crt", tmp_path / "key")
+    pair = pki.new_authority("board", datetime.now(UTC))
+    files = (tmp_path / "crt", tmp_path / "key")
     files[0].write_bytes(pair.certificate)
     files[1].write_bytes(pair.key)
     return files
 
 
 def test_three_boards_behind_a_link_that_breaks_fetch_a_layer_once(pulling, files, tmp_path):
-    boards, exchanges = {"127.0.0.2", "127.0.0.3", "127.0.0.4"}, []
+    boards = {"127.0.0.2", "127.0.0.3", "127.0.0.4"}
+    exchanges = []
 
     async def pull(own):
         client = RegistryClient(RegistryEndpoint(host="127.0.0.1:5001", path="big", insecure=True), LOGIN)

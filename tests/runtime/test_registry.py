@@ -60,14 +60,21 @@ def test_names_mean_what_they_mean_in_kubernetes(image, exact):
     ("image", "places"),
     [
         ("a/b:1", [("mirror.lan:5000", "hub/a/b", True), ("docker.io", "a/b", False)]),
-        (f"a/b@{DIGEST}", [("mirror.lan:5000", "hub/a/b", True), ("digests.lan", "a/b", False), ("docker.io", "a/b", False)]),
+        (
+            f"a/b@{DIGEST}",
+            [
+                ("mirror.lan:5000", "hub/a/b", True),
+                ("digests.lan", "a/b", False),
+                ("docker.io", "a/b", False),
+            ],
+        ),
         ("nginx", [("official.lan", "images/nginx", False)]),
         ("quay.io/a/b", [("quay.io", "a/b", False)]),
         ("docker.io.evil.net/a", [("docker.io.evil.net", "a", False)]),
         ("x.example.org/a", []),
         ("x.example.com:5000/a", [("x.example.com:5000", "a", True)]),
     ],
-)  # fmt: skip
+)
 def test_mirrors_come_first_and_the_longest_prefix_counts(image, places):
     rules = tomllib.loads(RULES)["registry"]
     assert [

@@ -45,7 +45,12 @@ class Hub:
             return
         head = (first + await reader.readuntil(b"\r\n\r\n")).decode()
         line, *fields = head.rstrip().split("\r\n")
-        headers = dict(field.lower().split(": ", 1) if "uthorization" not in field else ("authorization", field.split(": ", 1)[1]) for field in fields)  # fmt: skip
+        headers = dict(
+            field.lower().split(": ", 1)
+            if "uthorization" not in field
+            else ("authorization", field.split(": ", 1)[1])
+            for field in fields
+        )
         target = line.split()[1]
         self.asked.append((headers["host"], target, headers.get("authorization")))
         writer.write(self._answer(headers, target))

@@ -115,19 +115,31 @@ def test_times():
 def test_states(state, phase):
     common = {"Id": "1", "Created": "2026-11-23T05:01:43Z", "Image": "i"}
     row = common | {
-        "Names": ["n"], "ImageID": "2", "State": state, "Labels": None, "Pid": 0, "StartedAt": 5,
-        "ExitedAt": 6, "Exited": phase is ContainerPhase.EXITED, "ExitCode": 3,
-    }  # fmt: skip
+        "Names": ["n"],
+        "ImageID": "2",
+        "State": state,
+        "Labels": None,
+        "Pid": 0,
+        "StartedAt": 5,
+        "ExitedAt": 6,
+        "Exited": phase is ContainerPhase.EXITED,
+        "ExitCode": 3,
+    }
     tree = common | {
         "Name": "n",
         "ImageName": "i",
         "Image": "2",
         "Config": {"Labels": None},
         "State": {
-            "Status": state, "Pid": 0, "ExitCode": 3, "OOMKilled": False, "Error": "",
-            "StartedAt": "1970-01-01T00:00:05.7Z", "FinishedAt": "1970-01-01T00:00:06.9Z",
+            "Status": state,
+            "Pid": 0,
+            "ExitCode": 3,
+            "OOMKilled": False,
+            "Error": "",
+            "StartedAt": "1970-01-01T00:00:05.7Z",
+            "FinishedAt": "1970-01-01T00:00:06.9Z",
         },
-    }  # fmt: skip
+    }
     info = listed(row, oom_killed=False)
     assert info == inspected(tree, oom_killed=False)
     assert (info.phase, info.exit_code) == (phase, 3 if phase is ContainerPhase.EXITED else 0)

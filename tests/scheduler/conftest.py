@@ -27,9 +27,11 @@ class Make:
     ):
         if containers is None:
             container = core_v1.Container(
-                name="c", image="web:1", ports=ports,
+                name="c",
+                image="web:1",
+                ports=ports,
                 resources=core_v1.ResourceRequirements(requests=requests or {}),
-            )  # fmt: skip
+            )
             containers = (container,)
         owners = ()
         if owner:
@@ -69,10 +71,13 @@ class Make:
             metadata=meta_v1.ObjectMeta(name=name, labels=labels or {"kubernetes.io/hostname": name}),
             spec=core_v1.NodeSpec(taints=taints, unschedulable=unschedulable),
             status=core_v1.NodeStatus(
-                allocatable={"cpu": cpu, "memory": memory, "pods": pods, **more}, images=images,
-                conditions=tuple(core_v1.NodeCondition(type=kind, status="True") for kind in ("Ready", *sick)),
+                allocatable={"cpu": cpu, "memory": memory, "pods": pods, **more},
+                images=images,
+                conditions=tuple(
+                    core_v1.NodeCondition(type=kind, status="True") for kind in ("Ready", *sick)
+                ),
             ),
-        )  # fmt: skip
+        )
 
     def cache(self, *nodes, pods=()):
         cache = SchedulerCache()

@@ -15,7 +15,9 @@ async def test_the_pods_of_one_turn_see_each_other(api_client, make, monkeypatch
     for number in range(16):
         await api_client.create(PODS, make.pod(f"p{number}"))
     informers = Informers(api_client)
-    scheduler, pods, placed = Scheduler(api_client, informers), informers.of(PODS), set()
+    scheduler = Scheduler(api_client, informers)
+    pods = informers.of(PODS)
+    placed = set()
     scheduler.cache.set_node(make.node("n", pods="5"))
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         tasks = [group.create_task(part.run()) for part in (informers, scheduler)]

@@ -10,19 +10,32 @@ from edgekube.scheduler.plugins import Plugins
 from edgekube.scheduler.schedule_pod import ScheduleResult, schedule_pod
 
 PLUGINS = Plugins()
-NODES = st.fixed_dictionaries({
-    "cpu": st.sampled_from(["1", "2", "4"]), "pods": st.sampled_from(["2", "8"]), "sick": st.sampled_from([(), ("Throttled",)]),
-    "unschedulable": st.sampled_from([None, None, True]), "labels": st.sampled_from([{"disk": "ssd"}, {"disk": "sd"}]),
-    "images": st.sampled_from([(), (core_v1.ContainerImage(names=("web:1",), size_bytes=500 << 20),)]),
-    "taints": st.sampled_from([(), (core_v1.Taint(key="k", effect="PreferNoSchedule"),), (core_v1.Taint(key="k", effect="NoSchedule"),)]),
-})  # fmt: skip
-PODS = st.fixed_dictionaries({
-    "requests": st.sampled_from([{}, {"cpu": "300m"}, {"cpu": "1", "memory": "1Gi"}]),
-    "node_selector": st.sampled_from([{}, {"disk": "ssd"}]),
-    "tolerations": st.sampled_from([(), (core_v1.Toleration(key="k", operator="Exists"),)]),
-    "ports": st.sampled_from([(), (core_v1.ContainerPort(container_port=80, host_port=80),)]),
-    "labels": st.sampled_from([{"app": "web"}, {"app": "db"}]),
-})  # fmt: skip
+NODES = st.fixed_dictionaries(
+    {
+        "cpu": st.sampled_from(["1", "2", "4"]),
+        "pods": st.sampled_from(["2", "8"]),
+        "sick": st.sampled_from([(), ("Throttled",)]),
+        "unschedulable": st.sampled_from([None, None, True]),
+        "labels": st.sampled_from([{"disk": "ssd"}, {"disk": "sd"}]),
+        "images": st.sampled_from([(), (core_v1.ContainerImage(names=("web:1",), size_bytes=500 << 20),)]),
+        "taints": st.sampled_from(
+            [
+                (),
+                (core_v1.Taint(key="k", effect="PreferNoSchedule"),),
+                (core_v1.Taint(key="k", effect="NoSchedule"),),
+            ]
+        ),
+    }
+)
+PODS = st.fixed_dictionaries(
+    {
+        "requests": st.sampled_from([{}, {"cpu": "300m"}, {"cpu": "1", "memory": "1Gi"}]),
+        "node_selector": st.sampled_from([{}, {"disk": "ssd"}]),
+        "tolerations": st.sampled_from([(), (core_v1.Toleration(key="k", operator="Exists"),)]),
+        "ports": st.sampled_from([(), (core_v1.ContainerPort(container_port=80, host_port=80),)]),
+        "labels": st.sampled_from([{"app": "web"}, {"app": "db"}]),
+    }
+)
 NAMES = st.sampled_from(["n0", "n1", "n2", "n3"])
 SCRIPT = st.lists(
     st.one_of(
@@ -38,7 +51,9 @@ SCRIPT = st.lists(
 @settings(max_examples=150, deadline=None)
 @given(script=SCRIPT)
 def test_a_memory_never_changes_a_decision(make_any, script):
-    cache, memory, placed = make_any.cache(make_any.node("n0"), make_any.node("n1")), EquivalenceCache(), []
+    cache = make_any.cache(make_any.node("n0"), make_any.node("n1"))
+    memory = EquivalenceCache()
+    placed = []
     for number, (what, value) in enumerate(script):
         if what == "pod":
             info = make_any.info(**value)
@@ -57,7 +72,8 @@ def test_a_memory_never_changes_a_decision(make_any, script):
 
 
 def test_like_pods_ask_only_the_node_that_changed(make):
-    cache, memory = make.cache(*(make.node(f"n{number}") for number in range(20))), EquivalenceCache()
+    cache = make.cache(*(make.node(f"n{number}") for number in range(20)))
+    memory = EquivalenceCache()
     for number in range(10):
         info = make.info(f"web-{number}", requests={"cpu": "100m"})
         cache.assume(info, schedule_pod(info, cache.snapshot(), PLUGINS, memory=memory).node)
@@ -65,7 +81,8 @@ def test_like_pods_ask_only_the_node_that_changed(make):
 
 
 def test_a_binding_that_is_seen_later_changes_nothing(make):
-    cache, memory = make.cache(make.node("n0")), EquivalenceCache()
+    cache = make.cache(make.node("n0"))
+    memory = EquivalenceCache()
     info = make.info("web", requests={"cpu": "100m"})
     cache.assume(info, "n0")
     schedule_pod(make.info(), cache.snapshot(), PLUGINS, memory=memory)
@@ -84,7 +101,8 @@ def test_a_binding_that_is_seen_later_changes_nothing(make):
 
 
 def test_shapes_and_nodes_that_are_gone_are_forgotten(make):
-    cache, memory = make.cache(make.node("n0")), EquivalenceCache()
+    cache = make.cache(make.node("n0"))
+    memory = EquivalenceCache()
     for number in range(200):
         cache.remove_node("n0")
         cache.set_node(make.node("n0"))
@@ -97,7 +115,8 @@ def test_shapes_and_nodes_that_are_gone_are_forgotten(make):
 
 def test_another_image_is_another_shape(make):
     images = (core_v1.ContainerImage(names=("db:1",), size_bytes=900 << 20),)
-    cache, memory = make.cache(make.node("n0"), make.node("n1", images=images)), EquivalenceCache()
+    cache = make.cache(make.node("n0"), make.node("n1", images=images))
+    memory = EquivalenceCache()
     for image in ("web:1", "db:1"):
         pod = make.pod()
         container = msgspec.structs.replace(pod.spec.containers[0], image=image)
@@ -108,7 +127,8 @@ def test_another_image_is_another_shape(make):
 
 
 def test_only_pods_with_a_memory_limit_avoid_a_node_without_the_cgroup(make_any):
-    cache, memory = make_any.cache(make_any.node("n0", sick=("MemoryCgroupMissing",))), EquivalenceCache()
+    cache = make_any.cache(make_any.node("n0", sick=("MemoryCgroupMissing",)))
+    memory = EquivalenceCache()
 
     def fits(**limits):
         resources = core_v1.ResourceRequirements(requests={"memory": "8Mi"}, limits=limits)

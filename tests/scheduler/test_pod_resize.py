@@ -17,12 +17,17 @@ def pod(asked, allocated=None, actual=None, reason="", generation=2):
         }
     tree = {
         "metadata": {"name": "web", "namespace": "default", "uid": "u", "generation": generation},
-        "spec": {"nodeName": "n", "containers": [{"name": "main", "resources": {"requests": {"cpu": asked, "memory": "1Gi"}}}]},
+        "spec": {
+            "nodeName": "n",
+            "containers": [{"name": "main", "resources": {"requests": {"cpu": asked, "memory": "1Gi"}}}],
+        },
         "status": {
             "containerStatuses": [status],
-            "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}] if reason else [],
+            "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]
+            if reason
+            else [],
         },
-    }  # fmt: skip
+    }
     return msgspec.convert(tree, core_v1.Pod)
 
 

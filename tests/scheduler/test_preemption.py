@@ -38,7 +38,7 @@ def budget(allowed, **labels):
         status=policy_v1.PodDisruptionBudgetStatus(
             disruptions_allowed=allowed, current_healthy=1, desired_healthy=1, expected_pods=1
         ),
-    )  # fmt: skip
+    )
 
 
 def small(make, name, node, *, cpu="1", priority=0, at=1000.0, labels=None, **spec):
@@ -47,10 +47,15 @@ def small(make, name, node, *, cpu="1", priority=0, at=1000.0, labels=None, **sp
 
 
 def test_the_least_important_go_and_only_as_many_as_must(make):
-    cache = make.cache(make.node("n1", cpu="4"), pods=[
-        small(make, "a", "n1", priority=5), small(make, "b", "n1", priority=1), small(make, "c", "n1", priority=3),
-        small(make, "d", "n1", priority=100),
-    ])  # fmt: skip
+    cache = make.cache(
+        make.node("n1", cpu="4"),
+        pods=[
+            small(make, "a", "n1", priority=5),
+            small(make, "b", "n1", priority=1),
+            small(make, "c", "n1", priority=3),
+            small(make, "d", "n1", priority=100),
+        ],
+    )
     assert names(room(make.info(requests={"cpu": "2"}, priority=10), cache)) == ("n1", ["b", "c"])
 
 
@@ -70,10 +75,11 @@ def test_which_node_suffers(make):
     nodes = [make.node(name, cpu="2") for name in ("important", "many", "few", "young")]
     pods = [
         small(make, "i", "important", cpu="2", priority=9),
-        small(make, "m1", "many", priority=1), small(make, "m2", "many", priority=1),
+        small(make, "m1", "many", priority=1),
+        small(make, "m2", "many", priority=1),
         small(make, "f", "few", cpu="2", priority=1, at=10.0),
         small(make, "y", "young", cpu="2", priority=1, at=20.0),
-    ]  # fmt: skip
+    ]
     wish = make.info(requests={"cpu": "2"}, priority=10)
     assert names(room(wish, make.cache(*nodes, pods=pods))) == ("young", ["y"])
     assert names(room(wish, make.cache(*nodes[:3], pods=pods[:4]))) == ("few", ["f"])
@@ -141,8 +147,9 @@ def test_it_waits_for_those_already_on_their_way_out(make):
 
 @given(
     crowd=st.lists(st.tuples(st.integers(1, 3), st.integers(0, 9)), max_size=8),
-    cpu=st.integers(1, 6), priority=st.integers(0, 9),
-)  # fmt: skip
+    cpu=st.integers(1, 6),
+    priority=st.integers(0, 9),
+)
 def test_after_it_the_pod_fits_and_nobody_went_in_vain(make_any, crowd, cpu, priority):
     pods = [small(make_any, f"p{n}", "n1", cpu=str(c), priority=p) for n, (c, p) in enumerate(crowd)]
     cache = make_any.cache(make_any.node("n1", cpu="6"), pods=pods)

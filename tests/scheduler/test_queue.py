@@ -99,7 +99,8 @@ async def test_a_changed_spec_wakes(make, queue, looptime):
 
 
 async def test_a_dropped_pod_is_not_handed_out(make, queue):
-    first, second = make.pod("a"), make.pod("b")
+    first = make.pod("a")
+    second = make.pod("b")
     queue.set(first)
     queue.set(second)
     queue.drop(first.metadata.uid)

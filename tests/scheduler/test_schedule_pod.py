@@ -123,9 +123,11 @@ def test_no_nodes_at_all(make):
 
 def test_the_message_counts_reasons_over_nodes(make):
     cache = make.cache(
-        make.node("a", cpu="1"), make.node("b", cpu="2"), make.node("c", taints=(taint(),)),
+        make.node("a", cpu="1"),
+        make.node("b", cpu="2"),
+        make.node("c", taints=(taint(),)),
         pods=(make.pod("x", requests={"cpu": "1"}, node_name="b"),),
-    )  # fmt: skip
+    )
     found = place(make.info(requests={"cpu": "2"}), cache)
     # On a there is never enough, whoever goes.
     assert str(found) == (
@@ -138,9 +140,16 @@ def test_the_message_counts_reasons_over_nodes(make):
 
 @pytest.mark.parametrize(
     ("operator", "values", "fits"),
-    [("In", ("a", "b"), True), ("In", ("c",), False), ("NotIn", ("a",), False), ("NotIn", ("c",), True),
-     ("Exists", (), True), ("DoesNotExist", (), False), ("Gt", ("1",), False)],
-)  # fmt: skip
+    [
+        ("In", ("a", "b"), True),
+        ("In", ("c",), False),
+        ("NotIn", ("a",), False),
+        ("NotIn", ("c",), True),
+        ("Exists", (), True),
+        ("DoesNotExist", (), False),
+        ("Gt", ("1",), False),
+    ],
+)
 def test_node_affinity_operators(make, operator, values, fits):
     cache = make.cache(make.node("n1", labels={"rack": "a"}))
     found = place(make.info(affinity=required(wants("rack", operator, *values))), cache)
@@ -165,9 +174,14 @@ def test_a_toleration_lets_in(make):
 
 @pytest.mark.parametrize(
     ("used", "wanted", "fits"),
-    [(port(80), port(80), False), (port(80), port(81), True), (port(80, "10.0.0.1"), port(80, "10.0.0.2"), True),
-     (port(80, "10.0.0.1"), port(80), False), (port(80, "0.0.0.0"), port(80, "10.0.0.1"), False)],
-)  # fmt: skip
+    [
+        (port(80), port(80), False),
+        (port(80), port(81), True),
+        (port(80, "10.0.0.1"), port(80, "10.0.0.2"), True),
+        (port(80, "10.0.0.1"), port(80), False),
+        (port(80, "0.0.0.0"), port(80, "10.0.0.1"), False),
+    ],
+)
 def test_host_ports(make, used, wanted, fits):
     cache = make.cache(make.node("n1"), pods=[make.pod("there", ports=(used,), node_name="n1")])
     assert (place(make.info(ports=(wanted,)), cache) == "n1") is fits
@@ -175,9 +189,10 @@ def test_host_ports(make, used, wanted, fits):
 
 def test_pod_affinity_goes_where_its_like_is(make):
     cache = make.cache(
-        make.node("a", labels={"rack": "1"}), make.node("b", labels={"rack": "2"}),
+        make.node("a", labels={"rack": "1"}),
+        make.node("b", labels={"rack": "2"}),
         pods=[make.pod("db", labels={"app": "web"}, node_name="b")],
-    )  # fmt: skip
+    )
     assert place(make.info(labels={"app": "x"}, affinity=pods_rule("pod_affinity", "rack")), cache) == "b"
 
 

@@ -19,11 +19,13 @@ def claim(
             name=name, namespace="default", uid=f"uid-{name}", annotations=marks | (annotations or {}), **meta
         ),
         spec=core_v1.PersistentVolumeClaimSpec(
-            storage_class_name=kind, access_modes=modes, volume_name=bound_to,
+            storage_class_name=kind,
+            access_modes=modes,
+            volume_name=bound_to,
             resources=core_v1.VolumeResourceRequirements(requests={"storage": size}),
         ),
         status=core_v1.PersistentVolumeClaimStatus(phase="Bound" if bound_to else "Pending"),
-    )  # fmt: skip
+    )
 
 
 def volume(name, node="n1", *, size="1Gi", kind="local", phase="Available", labels=None):
@@ -34,11 +36,13 @@ def volume(name, node="n1", *, size="1Gi", kind="local", phase="Available", labe
     return core_v1.PersistentVolume(
         metadata=meta_v1.ObjectMeta(name=name, labels=labels or {}),
         spec=core_v1.PersistentVolumeSpec(
-            storage_class_name=kind, access_modes=("ReadWriteOnce",), capacity={"storage": size},
+            storage_class_name=kind,
+            access_modes=("ReadWriteOnce",),
+            capacity={"storage": size},
             node_affinity=core_v1.VolumeNodeAffinity(required=selector),
         ),
         status=core_v1.PersistentVolumeStatus(phase=phase),
-    )  # fmt: skip
+    )
 
 
 def classes(mode="WaitForFirstConsumer", provisioner="kubernetes.io/no-provisioner", zone=""):
@@ -46,10 +50,14 @@ def classes(mode="WaitForFirstConsumer", provisioner="kubernetes.io/no-provision
     if zone:
         want = core_v1.TopologySelectorLabelRequirement(key="zone", values=(zone,))
         topologies = (core_v1.TopologySelectorTerm(match_label_expressions=(want,)),)
-    return {"local": storage_v1.StorageClass(
-        metadata=meta_v1.ObjectMeta(name="local"), provisioner=provisioner, volume_binding_mode=mode,
-        allowed_topologies=topologies,
-    )}  # fmt: skip
+    return {
+        "local": storage_v1.StorageClass(
+            metadata=meta_v1.ObjectMeta(name="local"),
+            provisioner=provisioner,
+            volume_binding_mode=mode,
+            allowed_topologies=topologies,
+        )
+    }
 
 
 def user(make, *names):
@@ -78,19 +86,57 @@ def test_a_bound_volume_decides_the_node(make):
     assert are_claims_bound(user(make), cache.storage)
 
 
-@pytest.mark.parametrize(("claims", "volumes", "kinds", "why"), [
-    ([], [], None, 'persistentvolumeclaim "data" not found'),
-    ([claim(deletion_timestamp="2026-01-01T00:00:00Z")], [], None, 'persistentvolumeclaim "data" is being deleted'),
-    ([claim()], [], classes("Immediate"), "pod has unbound immediate PersistentVolumeClaims"),
-    ([claim(kind="")], [], None, "pod has unbound immediate PersistentVolumeClaims"),
-    ([claim(bound_to="v")], [volume("v", "n9")], None, "2 node(s) didn't match PersistentVolume's node affinity"),
-    ([claim(bound_to="v")], [], None, "2 node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)"),
-    ([claim()], [], None, "2 node(s) didn't find available persistent volumes to bind"),
-    ([claim(size="2Gi")], [volume("v")], None, "2 node(s) didn't find available persistent volumes to bind"),
-    ([claim()], [volume("v", phase="Released")], None, "2 node(s) didn't find available persistent volumes to bind"),
-    ([claim()], [volume("v", kind="other")], None, "2 node(s) didn't find available persistent volumes to bind"),
-    ([claim()], [], classes(provisioner="x", zone="far"), "2 node(s) didn't find available persistent volumes to bind"),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("claims", "volumes", "kinds", "why"),
+    [
+        ([], [], None, 'persistentvolumeclaim "data" not found'),
+        (
+            [claim(deletion_timestamp="2026-01-01T00:00:00Z")],
+            [],
+            None,
+            'persistentvolumeclaim "data" is being deleted',
+        ),
+        ([claim()], [], classes("Immediate"), "pod has unbound immediate PersistentVolumeClaims"),
+        ([claim(kind="")], [], None, "pod has unbound immediate PersistentVolumeClaims"),
+        (
+            [claim(bound_to="v")],
+            [volume("v", "n9")],
+            None,
+            "2 node(s) didn't match PersistentVolume's node affinity",
+        ),
+        (
+            [claim(bound_to="v")],
+            [],
+            None,
+            "2 node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)",
+        ),
+        ([claim()], [], None, "2 node(s) didn't find available persistent volumes to bind"),
+        (
+            [claim(size="2Gi")],
+            [volume("v")],
+            None,
+            "2 node(s) didn't find available persistent volumes to bind",
+        ),
+        (
+            [claim()],
+            [volume("v", phase="Released")],
+            None,
+            "2 node(s) didn't find available persistent volumes to bind",
+        ),
+        (
+            [claim()],
+            [volume("v", kind="other")],
+            None,
+            "2 node(s) didn't find available persistent volumes to bind",
+        ),
+        (
+            [claim()],
+            [],
+            classes(provisioner="x", zone="far"),
+            "2 node(s) didn't find available persistent volumes to bind",
+        ),
+    ],
+)
 def test_why_not(make, claims, volumes, kinds, why):
     cache = world(make, claims=claims, volumes=volumes, kinds=kinds)
     found = schedule_pod(user(make), cache.snapshot(), Plugins())
@@ -101,12 +147,21 @@ def test_why_not(make, claims, volumes, kinds, why):
 
 def test_two_claims_never_get_one_volume(make):
     claims = [claim("a"), claim("b", size="2Gi")]
-    fits = world(make, claims=claims, volumes=[volume("small"), volume("large", size="3Gi"), volume("far", "n2", size="9Gi")])  # fmt: skip
+    fits = world(
+        make,
+        claims=claims,
+        volumes=[volume("small"), volume("large", size="3Gi"), volume("far", "n2", size="9Gi")],
+    )
     pod = user(make, "a", "b")
     assert schedule_pod(pod, fits.snapshot(), Plugins()).node == "n1"
     found = bindings_for_node(pod, fits.node("n1"), fits.storage)
     assert [(v.metadata.name, c.metadata.name) for v, c in found.volumes] == [("small", "a"), ("large", "b")]
-    assert isinstance(schedule_pod(pod, world(make, claims=claims, volumes=[volume("large", size="3Gi")]).snapshot(), Plugins()), Unschedulable)  # fmt: skip
+    assert isinstance(
+        schedule_pod(
+            pod, world(make, claims=claims, volumes=[volume("large", size="3Gi")]).snapshot(), Plugins()
+        ),
+        Unschedulable,
+    )
 
 
 def test_what_can_be_made_is_made_where_it_was_promised(make):
@@ -121,8 +176,11 @@ def test_what_can_be_made_is_made_where_it_was_promised(make):
 def test_a_volume_kept_for_this_claim_is_taken_though_another_is_smaller(make):
     kept = volume("kept", size="5Gi")
     kept = msgspec.structs.replace(
-        kept, spec=msgspec.structs.replace(kept.spec, claim_ref=core_v1.ObjectReference(namespace="default", name="data"))
-    )  # fmt: skip
+        kept,
+        spec=msgspec.structs.replace(
+            kept.spec, claim_ref=core_v1.ObjectReference(namespace="default", name="data")
+        ),
+    )
     cache = world(make, claims=[claim()], volumes=[volume("small"), kept])
     assert (
         bindings_for_node(user(make), cache.node("n1"), cache.storage).volumes[0][0].metadata.name == "kept"
@@ -142,8 +200,10 @@ def test_a_claim_for_one_pod_only(make):
 
 def test_a_volume_in_a_zone(make):
     zoned = msgspec.structs.replace(
-        volume("v"), spec=core_v1.PersistentVolumeSpec(), metadata=meta_v1.ObjectMeta(name="v", labels={"topology.kubernetes.io/zone": "attic"})
-    )  # fmt: skip
+        volume("v"),
+        spec=core_v1.PersistentVolumeSpec(),
+        metadata=meta_v1.ObjectMeta(name="v", labels={"topology.kubernetes.io/zone": "attic"}),
+    )
     cache = world(make, claims=[claim(bound_to="v")], volumes=[zoned], nodes=())
     cache.set_node(make.node("cellar", labels={"topology.kubernetes.io/zone": "cellar"}))
     assert (

@@ -70,8 +70,10 @@ async def read(mount):
 
 
 def main():
-    folder, rounds = Path(sys.argv[1]), [int(text) for text in sys.argv[2:]]
-    image, mount = folder / "disk.img", folder / "disk"
+    folder = Path(sys.argv[1])
+    rounds = [int(text) for text in sys.argv[2:]]
+    image = folder / "disk.img"
+    mount = folder / "disk"
     mount.mkdir()
     image.touch()
     os.truncate(image, 64 << 20)

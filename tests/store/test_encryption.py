@@ -6,8 +6,10 @@ from edgekube.store.base import KeyExists, RevisionMismatch, StoreUnavailable
 from edgekube.store.encryption import EncryptedStore, ValueCipher
 from edgekube.store.memory import MemoryStore
 
-OLD, NEW = {"old": b"o" * 32}, {"new": b"n" * 32}
-SECRET, PLAIN = "/registry/core/secrets/a/s", "/registry/core/configmaps/a/c"
+OLD = {"old": b"o" * 32}
+NEW = {"new": b"n" * 32}
+SECRET = "/registry/core/secrets/a/s"
+PLAIN = "/registry/core/configmaps/a/c"
 
 
 @pytest.fixture

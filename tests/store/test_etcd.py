@@ -95,7 +95,8 @@ async def test_the_next_server_leads_when_one_stops_whose_late_write_does_not_co
         Election(store, ServerIdentity(name, ""), lease_seconds=600)
         for store, name in zip(stores, "ab", strict=True)
     )
-    terms, late = asyncio.Queue(), asyncio.Event()
+    terms = asyncio.Queue()
+    late = asyncio.Event()
 
     async def write_late():
         await late.wait()
@@ -126,7 +127,8 @@ async def test_the_next_server_leads_when_one_stops_whose_late_write_does_not_co
 async def test_volatile_keys_are_shared_without_etcd_and_outlive_the_leader(stores):
     first, second = (ReplicatedStore(store, KEYS) for store in stores)
     near, far = [PeerConnection(*await asyncio.open_connection(sock=end)) for end in socket.socketpair()]
-    token, is_valid = await first.put("/leader", b"", expected=0), True
+    token = await first.put("/leader", b"", expected=0)
+    is_valid = True
     async with (
         first.leading(Term(token, lambda: is_valid)),
         running(near.run(first.methods), second.follow(far, "b")),

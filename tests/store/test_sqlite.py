@@ -18,7 +18,8 @@ from edgekube.store.sqlite.backup import REVISION_BUMP
 from edgekube.store.sqlite.writer import REVISION_BLOCK
 
 NEVER = 3600.0
-SOFT, VOLATILE = Durability.SOFT, Durability.VOLATILE
+SOFT = Durability.SOFT
+VOLATILE = Durability.VOLATILE
 
 
 @pytest.fixture
@@ -67,7 +68,8 @@ async def test_the_file_is_asked_only_where_it_may_know(store, path):
 
 async def test_an_idle_store_writes_nothing(store, path):
     record = await store.put("/k", b"1", expected=0)
-    commits, before = store.counters.commits, files(path)
+    commits = store.counters.commits
+    before = files(path)
     for _ in range(3):
         await store.get("/k")
         await store.list("/")
@@ -104,7 +106,8 @@ async def test_soft_writes_are_synced_by_the_clock_once(path):
         await store.put("/soft", b"1", expected=0, durability=SOFT)
         while not store.counters.flushes:
             await asyncio.sleep(0.005)
-        commits, before = store.counters.commits, files(path)
+        commits = store.counters.commits
+        before = files(path)
         await asyncio.sleep(0.05)
         assert store.counters.flushes == 1
         assert (store.counters.commits, files(path)) == (commits, before)

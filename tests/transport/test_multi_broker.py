@@ -36,7 +36,9 @@ def over(brokers, name, will=None, **options):
 
 
 async def test_a_node_is_answered_where_it_was_heard_and_a_late_will_is_ignored(start):
-    brokers, heard, sent = {"a": MemoryBroker(), "b": MemoryBroker()}, [], []
+    brokers = {"a": MemoryBroker(), "b": MemoryBroker()}
+    heard = []
+    sent = []
     hub = over(brokers, "hub")
     for topic in (TOPICS.from_node("+"), TOPICS.node_will("+")):
         hub.subscribe(topic, lambda message: heard.append(message.payload))
@@ -56,7 +58,9 @@ async def test_a_node_is_answered_where_it_was_heard_and_a_late_will_is_ignored(
 
 
 async def test_a_deposed_hub_tells_boards_nothing(start):
-    broker, sent, leads = MemoryBroker(), [], True
+    broker = MemoryBroker()
+    sent = []
+    leads = True
     broker.taps.append(lambda *message: sent.append(message))
     start(hub := over({"a": broker}, "hub", is_entitled=lambda: leads))
     await until(lambda: broker.is_connected("hub"))
@@ -96,7 +100,8 @@ async def test_a_log_reaches_a_node_that_was_between_brokers_and_no_command_is_r
         await stream.send(STDIN, request.kind.encode())
 
     brokers = {"a": MemoryBroker()}
-    transport, node = over(brokers, "x"), MemoryTransport(brokers["a"], client_id="n")
+    transport = over(brokers, "x")
+    node = MemoryTransport(brokers["a"], client_id="n")
     start(gateway := NodeStreamGateway(transport, TOPICS), transport)
     await asyncio.sleep(1)
     log, command = (

@@ -22,7 +22,8 @@ from edgekube.transport.wire import VERSION, Envelope, MessageKind, ObjectDelta,
 def test_small_bodies_travel_plain_and_large_ones_compressed():
     small = Objects((ObjectDelta("v1/pods", "d", "a", "1", b"{}"),))
     large = Objects((ObjectDelta("v1/pods", "d", "a", "1", b"x" * 5000),))
-    plain, packed = encode("e", 1, MessageKind.OBJECTS, small), encode("e", 2, MessageKind.OBJECTS, large)
+    plain = encode("e", 1, MessageKind.OBJECTS, small)
+    packed = encode("e", 2, MessageKind.OBJECTS, large)
     assert len(packed) < 500
     assert msgspec.msgpack.decode(plain)[3] == 1
     assert msgspec.msgpack.decode(packed)[3] == -1
@@ -78,7 +79,9 @@ class Node:
     """The least receiver: applies what is not a duplicate, asks when told to, believes digests."""
 
     def __init__(self):
-        self.receiver, self.have, self.asks = SequenceReceiver(), {}, False
+        self.receiver = SequenceReceiver()
+        self.have = {}
+        self.asks = False
 
     def take(self, payload):
         envelope = decode(payload)
@@ -110,7 +113,10 @@ CHANGES = st.lists(
 
 @given(CHANGES, st.randoms(use_true_random=False))
 def test_drops_repeats_and_overtaking_end_in_agreement(changes, random):
-    truth, sender, node, late = {}, SequenceSender("0"), Node(), []
+    truth = {}
+    sender = SequenceSender("0")
+    node = Node()
+    late = []
     for number, (name, version, fate) in enumerate(changes):
         if fate == "epoch":
             sender = SequenceSender(str(number + 1))

@@ -53,9 +53,13 @@ def test_changes_that_do_not_fit_are_refused(changes):
 @pytest.mark.parametrize(
     ("use", "periods", "metered", "due"),
     [
-        ({"a": (530_000_000, 1)}, 7, False, False), ({"a": (530_000_000, 1)}, 8, False, True), ({"a": (600_000_000, 0)}, 1, False, True),
-        ({"a": (0, 0)}, 19, True, False), ({"a": (0, 0)}, 20, True, True), ({}, 1, True, True),
+        ({"a": (530_000_000, 1)}, 7, False, False),
+        ({"a": (530_000_000, 1)}, 8, False, True),
+        ({"a": (600_000_000, 0)}, 1, False, True),
+        ({"a": (0, 0)}, 19, True, False),
+        ({"a": (0, 0)}, 20, True, True),
+        ({}, 1, True, True),
     ],
-)  # fmt: skip
+)
 def test_a_summary_is_sent_when_it_is_news_or_old(use, periods, metered, due):
     assert is_due({"a": (500_000_000, 0)}, use, periods=periods, metered=metered) == due

@@ -100,7 +100,8 @@ async def test_data_sent_before_the_end_arrives_before_it():
 
 
 async def test_fifty_megabytes_through_a_slow_reader_stay_bounded_and_in_order():
-    total, block = 50 << 20, bytes(range(256)) * 400
+    total = 50 << 20
+    block = bytes(range(256)) * 400
     ahead = 0
     state = {"sent": 0, "read": 0}
 

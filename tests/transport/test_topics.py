@@ -6,11 +6,21 @@ from edgekube.transport.topics import Topics, matches, node_of, stream_of
 @pytest.mark.parametrize(
     ("topic_filter", "topic", "expected"),
     [
-        ("a/b", "a/b", True), ("a/+", "a/b", True), ("a/+", "a/b/c", False), ("a/#", "a/b/c", True), ("a/#", "a", True),
-        ("#", "a/b", True), ("+/b", "a/b", True), ("a/+/c", "a//c", True), ("a", "a/b", False), ("a/b", "a", False),
-        ("#", "$SYS/x", False), ("+/x", "$SYS/x", False), ("$SYS/#", "$SYS/x", True),
+        ("a/b", "a/b", True),
+        ("a/+", "a/b", True),
+        ("a/+", "a/b/c", False),
+        ("a/#", "a/b/c", True),
+        ("a/#", "a", True),
+        ("#", "a/b", True),
+        ("+/b", "a/b", True),
+        ("a/+/c", "a//c", True),
+        ("a", "a/b", False),
+        ("a/b", "a", False),
+        ("#", "$SYS/x", False),
+        ("+/x", "$SYS/x", False),
+        ("$SYS/#", "$SYS/x", True),
     ],
-)  # fmt: skip
+)
 def test_filters(topic_filter, topic, expected):
     assert matches(topic_filter, topic) is expected
 

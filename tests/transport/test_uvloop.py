@@ -18,7 +18,8 @@ def test_messages_pass_under_uvloop(tmp_path):
     async def scene():
         lab = MqttLab(tmp_path)
         await lab.start_broker()
-        hub, node = lab.open("hub"), lab.open("n1")
+        hub = lab.open("hub")
+        node = lab.open("n1")
         own = inbox(node, "ek/c/n/n1/down")
         async with running(hub, node):
             await asyncio.gather(*(hub.publish(Message("ek/c/n/n1/down", b"%d" % n)) for n in range(500)))
@@ -55,7 +56,8 @@ def test_a_reset_behind_unread_messages_ends_the_connection():
     async def scene():
         async with await asyncio.start_server(broker, "127.0.0.1", 0) as server:
             url = f"mqtt://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            client, changed = open_transport(TransportOptions(brokers=(url,), client_id="c")), asyncio.Event()
+            client = open_transport(TransportOptions(brokers=(url,), client_id="c"))
+            changed = asyncio.Event()
             async with running(client), asyncio.timeout(20):
                 client.on_connection_change(lambda _state: changed.set())
                 connected.set()

@@ -96,12 +96,17 @@ def _agnhost(program: ArchiveEntry, files: dict[str, ArchiveEntry]) -> dict[str,
     pair = pki.issue(pki.new_authority("ca", now), pki.Subject(name="localhost", hosts=("localhost",)), now)
     groups = b"user-defined-in-image:x:1000:\ngroup-defined-in-image:x:50000:user-defined-in-image\n"
     return files | {
-        "agnhost": program, "agnhost-2": ArchiveEntry(link="agnhost"), "uploads": ArchiveEntry(mode=0o777),
+        "agnhost": program,
+        "agnhost-2": ArchiveEntry(link="agnhost"),
+        "uploads": ArchiveEntry(mode=0o777),
         "coredns": ArchiveEntry(b'#!/bin/sh\nexec /agnhost coredns "$@"\n', 0o755),
-        "localhost.crt": ArchiveEntry(pair.certificate), "localhost.key": ArchiveEntry(pair.key),
-        "etc/passwd": ArchiveEntry(files["etc/passwd"].data + b"user-defined-in-image:x:1000:1000::/:/bin/sh\n"),
+        "localhost.crt": ArchiveEntry(pair.certificate),
+        "localhost.key": ArchiveEntry(pair.key),
+        "etc/passwd": ArchiveEntry(
+            files["etc/passwd"].data + b"user-defined-in-image:x:1000:1000::/:/bin/sh\n"
+        ),
         "etc/group": ArchiveEntry(files["etc/group"].data + groups),
-    }  # fmt: skip
+    }
 
 
 def _registry(pause: ArchiveEntry) -> dict[str, ArchiveEntry]:
@@ -113,19 +118,25 @@ def _registry(pause: ArchiveEntry) -> dict[str, ArchiveEntry]:
         files[f"var/registry/pause/{folder}/{digest}"] = ArchiveEntry(data)
         return {"mediaType": f"application/vnd.oci.image.{kind}", "digest": digest, "size": len(data)}
 
-    archive, member = io.BytesIO(), tarfile.TarInfo("pause")
-    member.size, member.mode = len(pause.data), pause.mode
+    archive = io.BytesIO()
+    member = tarfile.TarInfo("pause")
+    member.size = len(pause.data)
+    member.mode = pause.mode
     with tarfile.open(fileobj=archive, mode="w") as tar:
         tar.addfile(member, io.BytesIO(pause.data))
     layer = add("blobs", "layer.v1.tar", archive.getvalue())
     config = {
-        "architecture": "amd64", "os": "linux", "config": {"Entrypoint": ["/pause"]},
+        "architecture": "amd64",
+        "os": "linux",
+        "config": {"Entrypoint": ["/pause"]},
         "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
-    }  # fmt: skip
+    }
     manifest = {
-        "schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json", "layers": [layer],
+        "schemaVersion": 2,
+        "mediaType": "application/vnd.oci.image.manifest.v1+json",
+        "layers": [layer],
         "config": add("blobs", "config.v1+json", json.dumps(config).encode()),
-    }  # fmt: skip
+    }
     digest = add("manifests", "manifest.v1+json", json.dumps(manifest).encode())["digest"]
     return files | {"var/registry/pause/manifests/testing": ArchiveEntry(digest.encode())}
 
@@ -137,10 +148,13 @@ def _tools(busybox: Path, names: Iterable[str]) -> dict[str, ArchiveEntry]:
     # Tests name programs by their places in Alpine, Debian or busybox' own image.
     tree |= {folder: ArchiveEntry(link="/bin", mode=0o777) for folder in ("sbin", "usr/bin", "usr/sbin")}
     tree |= {
-        "bin/busybox": _program(busybox), "tmp": ArchiveEntry(mode=0o1777), "etc/nsswitch.conf": ArchiveEntry(b"hosts: files dns\n"),
+        "bin/busybox": _program(busybox),
+        "tmp": ArchiveEntry(mode=0o1777),
+        "etc/nsswitch.conf": ArchiveEntry(b"hosts: files dns\n"),
         "etc/passwd": ArchiveEntry(b"root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534::/:/bin/false\n"),
-        "etc/group": ArchiveEntry(b"root:x:0:\nnogroup:x:65534:\n"), "var/tmp": ArchiveEntry(mode=0o1777),
-    }  # fmt: skip
+        "etc/group": ArchiveEntry(b"root:x:0:\nnogroup:x:65534:\n"),
+        "var/tmp": ArchiveEntry(mode=0o1777),
+    }
     for name in names:
         found = shutil.which(name) or shutil.which(name, path=ENV["PATH"])
         assert found, f"{name} is missing"

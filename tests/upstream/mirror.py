@@ -42,8 +42,13 @@ def contents(archives: Iterable[Path]) -> dict[str, Blob | bytes]:
                 *(_describe(one, "layer.v1.tar") for one in layers),
             ]
             manifest = json.dumps(
-                {"schemaVersion": 2, "mediaType": f"{MEDIA}.manifest.v1+json", "config": described[0], "layers": described[1:]}
-            ).encode()  # fmt: skip
+                {
+                    "schemaVersion": 2,
+                    "mediaType": f"{MEDIA}.manifest.v1+json",
+                    "config": described[0],
+                    "layers": described[1:],
+                }
+            ).encode()
             for name in image["RepoTags"]:
                 path, _, tag = name.partition("/")[2].rpartition(":")
                 found |= {f"/v2/{path}/manifests/{one}": manifest for one in (tag, _digest(manifest))}

@@ -12,11 +12,14 @@ FAST_BUILD = ("-gcflags=all=-N -l -dwarf=false", "-ldflags=-s -w")
 """Without optimization and debugging information: the tests mostly wait."""
 BINDATA = {
     "test/e2e/generated/bindata.go": (
-        "test/conformance/testdata/...", "test/e2e/testing-manifests/...", "test/e2e_node/testing-manifests/...",
-        "test/images/...", "test/fixtures/...",
+        "test/conformance/testdata/...",
+        "test/e2e/testing-manifests/...",
+        "test/e2e_node/testing-manifests/...",
+        "test/images/...",
+        "test/fixtures/...",
     ),
     "staging/src/k8s.io/kubectl/pkg/generated/bindata.go": ("translations/...",),
-}  # fmt: skip
+}
 GINKGO = "k8s.io/kubernetes/vendor/github.com/onsi/ginkgo/ginkgo"
 AGNHOST = "test/images/agnhost"
 PROGRAMS = {
@@ -171,9 +174,14 @@ def _unpack(directory: Path, package: str, tree: Path) -> None:
 
 def _go(directory: Path, verb: str, *words: str) -> None:
     env = {
-        "PATH": f"{GO}:/usr/bin:/bin", "HOME": str(directory), "GOPATH": str(directory / "go"), "GO111MODULE": "off",
-        "GOCACHE": str(directory / "cache"), "CGO_ENABLED": "0", "GOGC": "400",
-    }  # fmt: skip
+        "PATH": f"{GO}:/usr/bin:/bin",
+        "HOME": str(directory),
+        "GOPATH": str(directory / "go"),
+        "GO111MODULE": "off",
+        "GOCACHE": str(directory / "cache"),
+        "CGO_ENABLED": "0",
+        "GOGC": "400",
+    }
     _run([str(GO / "go"), verb, *FAST_BUILD, *words], directory / "go" / TREE, env)
 
 

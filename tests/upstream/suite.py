@@ -31,9 +31,22 @@ from edgekube.lab import Lab, LabOptions
 from upstream import images, results, sources
 
 PACKAGES = (
-    "apt", "bash", "bind9-dnsutils", "bzip2", "conntrack", "curl", "etcd-server", "gcc", "golang-1.19-go", "iperf", "iproute2", "libc6-dev",
-    "make", "netcat-openbsd", "wget",
-)  # fmt: skip
+    "apt",
+    "bash",
+    "bind9-dnsutils",
+    "bzip2",
+    "conntrack",
+    "curl",
+    "etcd-server",
+    "gcc",
+    "golang-1.19-go",
+    "iperf",
+    "iproute2",
+    "libc6-dev",
+    "make",
+    "netcat-openbsd",
+    "wget",
+)
 NAME = "upstream"
 EXTERNAL_IPS = "203.0.113.0/24"
 """Where tests take Services' external IPs from (RFC 5737)."""
@@ -42,13 +55,37 @@ OUTSIDER = "198.51.100.1"
 CONFORMANCE = r"\[Conformance\]"
 ALONE = r"\[Serial\]|\[Disruptive\]"
 SKEW = (
-    results.Skew("relevant information for rc and pods", "failed to find Kube-Proxy Version:", "nodes have no kube-proxy version since v1.33"),
-    results.Skew("should check is all data is printed", "Item Client Version: value is not valid", "kubectl prints versions in short since v1.28"),
-    results.Skew("works for CRD with validation schema", 'CR with unknown field: .* unknown field "spec.foo"', "the server checks fields since v1.25, and names them whole"),
-    results.Skew("opting out of API token automount", "timed out .*/service_accounts.go:295$", "no token Secrets by themselves since v1.24"),
-    results.Skew("should mount an API token into pods", "timed out .*/service_accounts.go:183$", "no token Secrets by themselves since v1.24"),
-    results.Skew("update strategy is RollingUpdate", "<int>: 0 to equal <int>: 1 .*/daemon_set.go:800$", "no empty creationTimestamp in revisions since v1.34"),
-)  # fmt: skip
+    results.Skew(
+        "relevant information for rc and pods",
+        "failed to find Kube-Proxy Version:",
+        "nodes have no kube-proxy version since v1.33",
+    ),
+    results.Skew(
+        "should check is all data is printed",
+        "Item Client Version: value is not valid",
+        "kubectl prints versions in short since v1.28",
+    ),
+    results.Skew(
+        "works for CRD with validation schema",
+        'CR with unknown field: .* unknown field "spec.foo"',
+        "the server checks fields since v1.25, and names them whole",
+    ),
+    results.Skew(
+        "opting out of API token automount",
+        "timed out .*/service_accounts.go:295$",
+        "no token Secrets by themselves since v1.24",
+    ),
+    results.Skew(
+        "should mount an API token into pods",
+        "timed out .*/service_accounts.go:183$",
+        "no token Secrets by themselves since v1.24",
+    ),
+    results.Skew(
+        "update strategy is RollingUpdate",
+        "<int>: 0 to equal <int>: 1 .*/daemon_set.go:800$",
+        "no empty creationTimestamp in revisions since v1.34",
+    ),
+)
 BEYOND_A_LAB = (
     r"\[(Flaky|Alpha|sig-windows|sig-cloud-provider.*|sig-cluster-lifecycle|sig-autoscaling)\]|CSI [Mm]ock"
     r"|\[Driver: (csi|pd|gce|aws|azure|cinder|vsphere|windows|ceph|rbd|gluster|nfs|iscsi)"
@@ -101,7 +138,8 @@ def main() -> int:
     """Build, run, tell; 1 when something failed that should not."""
     options = _options()
     subprocess.run([Path(__file__).parents[2] / "tools/install-packages", *PACKAGES], check=True)
-    suite, reports = Suite(options.suite, options.directory), options.directory / "reports"
+    suite = Suite(options.suite, options.directory)
+    reports = options.directory / "reports"
     lab = Lab(
         LabOptions(
             directory=options.directory / "lab",
@@ -119,11 +157,13 @@ def main() -> int:
     shutil.rmtree(reports, ignore_errors=True)
     options.results.mkdir(parents=True, exist_ok=True)
     print(f"the log: {options.results}/e2e.log", flush=True)
-    began, complete = time.monotonic(), True
+    began = time.monotonic()
+    complete = True
     try:
         lab.up()
         _add_address_pool(lab, suite)
-        inside, text = f"https://{lab.address('master')}:6443", lab.server_paths.kubeconfig.read_text()
+        inside = f"https://{lab.address('master')}:6443"
+        text = lab.server_paths.kubeconfig.read_text()
         (options.directory / "kubeconfig").write_text(
             text.replace(f"https://127.0.0.1:{options.port}", inside)
         )
@@ -162,15 +202,21 @@ def _mirror(lab: Lab) -> Iterator[None]:
 
 def _add_address_pool(lab: Lab, suite: Suite) -> None:
     """Give load balancers addresses of their own: many tests want port 80 at the same time."""
-    lan, client = lab.address("master").rpartition(".")[0], lab.clients[0]
+    lan = lab.address("master").rpartition(".")[0]
+    client = lab.clients[0]
     pool = ip_address(f"{lan}.220"), ip_address(f"{lan}.249")
     subprocess.run(
         [
-            suite.program("kubectl"), f"--kubeconfig={lab.server_paths.kubeconfig}", "--namespace=kube-system", "create",
-            "configmap", "cloud-config", f"--from-literal=pool.default={pool[0]}-{pool[1]}",
+            suite.program("kubectl"),
+            f"--kubeconfig={lab.server_paths.kubeconfig}",
+            "--namespace=kube-system",
+            "create",
+            "configmap",
+            "cloud-config",
+            f"--from-literal=pool.default={pool[0]}-{pool[1]}",
         ],
         check=True,
-    )  # fmt: skip
+    )
     for machine, change in (
         (client, f"address add {OUTSIDER} dev eth0"),
         *((client, f"route add {part} dev eth0 src {OUTSIDER}") for part in summarize_address_range(*pool)),
@@ -224,11 +270,22 @@ def _runs(options: argparse.Namespace) -> Sequence[Run]:
 def _command(suite: Suite, run: Run, reports: Path) -> list[str]:
     plain = "--noColor" if suite.has_ginkgo_1() else "--no-color"
     return [
-        str(suite.program("ginkgo")), plain, "-v", f"--nodes={run.at_once}", f"--focus={run.focus}",
-        *([f"--skip={'|'.join(run.skip)}"] if run.skip else []), "--timeout=24h", str(suite.program("e2e.test")), "--",
-        f"--kubeconfig={suite.directory}/kubeconfig", "--provider=skeleton", "--num-nodes=2", "--disable-log-dump",
-        f"--kubectl-path={suite.program('kubectl')}", f"--report-dir={reports}",
-    ]  # fmt: skip
+        str(suite.program("ginkgo")),
+        plain,
+        "-v",
+        f"--nodes={run.at_once}",
+        f"--focus={run.focus}",
+        *([f"--skip={'|'.join(run.skip)}"] if run.skip else []),
+        "--timeout=24h",
+        str(suite.program("e2e.test")),
+        "--",
+        f"--kubeconfig={suite.directory}/kubeconfig",
+        "--provider=skeleton",
+        "--num-nodes=2",
+        "--disable-log-dump",
+        f"--kubectl-path={suite.program('kubectl')}",
+        f"--report-dir={reports}",
+    ]
 
 
 def _tell(found: dict[str, str], skew: Sequence[results.Skew], *, seconds: float) -> int:

@@ -35,13 +35,33 @@ HEADERS = (
 )
 """The packages that cross-compiling needs. They are not part of the result."""
 LIBRARIES = (
-    f"libc6 (>= 2.{GLIBC_MINOR})", "libgcc-s1", "libstdc++6", "libexpat1", "zlib1g", "libbz2-1.0", "liblzma5", "libffi8",
-    "libsqlite3-0", "libuuid1", "libssl3",
-)  # fmt: skip
+    f"libc6 (>= 2.{GLIBC_MINOR})",
+    "libgcc-s1",
+    "libstdc++6",
+    "libexpat1",
+    "zlib1g",
+    "libbz2-1.0",
+    "liblzma5",
+    "libffi8",
+    "libsqlite3-0",
+    "libuuid1",
+    "libssl3",
+)
 UNUSED = (
-    "test", "pydoc_data", "cgi.py", "cgitb.py", "curses", "dbm", "turtle.py", "sitecustomize.py", "EXTERNALLY-MANAGED",
-    *(f"lib-dynload/{name}*" for name in ("_curses", "_dbm", "nis", "readline", "_test", "_xx", "xx", "_crypt", "_ctypes_test")),
-)  # fmt: skip
+    "test",
+    "pydoc_data",
+    "cgi.py",
+    "cgitb.py",
+    "curses",
+    "dbm",
+    "turtle.py",
+    "sitecustomize.py",
+    "EXTERNALLY-MANAGED",
+    *(
+        f"lib-dynload/{name}*"
+        for name in ("_curses", "_dbm", "nis", "readline", "_test", "_xx", "xx", "_crypt", "_ctypes_test")
+    ),
+)
 UNUSED_IN_LIBRARIES = ("bin", "*/tests", "**/*.c", "**/*.pyx", "**/*.pxd", "**/*.pxi", "*.dist-info/RECORD")
 """RECORD is removed because stripping changes the files. dpkg keeps its own checksums."""
 

@@ -41,9 +41,12 @@ class Builder:
         self.definitions = definitions
         packages = {name.rpartition(".")[0] for name in definitions}
         self.wanted = {
-            name for name in messages
-            if any(definition_name(name).startswith(f"{package}.") for package in packages) or ".runtime." in name or name.startswith(META)
-        }  # fmt: skip
+            name
+            for name in messages
+            if any(definition_name(name).startswith(f"{package}.") for package in packages)
+            or ".runtime." in name
+            or name.startswith(META)
+        }
 
     def kinds(self) -> dict[str, str]:
         found = {"meta.k8s.io/v1beta1/PartialObjectMetadataList": f"{META}beta1.PartialObjectMetadataList"}
@@ -63,7 +66,8 @@ class Builder:
             name = name[:1].lower() + name[1:]
         kind = SCALARS.get(wire) or SPECIAL.get(target) or "message"
         if self.messages.get(target, {}).get("map"):
-            kind, repeated = "map", False
+            kind = "map"
+            repeated = False
         elif target.endswith(("ExtraValue", "AttestationValue", ".Verbs")):
             kind = "strings"
         elif kind == "message" and not repeated and properties and name not in properties:

@@ -181,7 +181,8 @@ class Writer:
         imports: set[str] = set()
         body: list[str] = []
         for name in self.order(names):
-            cls, definition = name.rsplit(".", 1)[1], self.defs[name]
+            cls = name.rsplit(".", 1)[1]
+            definition = self.defs[name]
             body.append(f"\n\nclass {cls}(msgspec.Struct, {OPTIONS}):")
             first = definition.get("description", cls).split("\n")[0].replace("\\", "\\\\").replace('"', "'")
             sentence = first.split(". ")[0].rstrip(".")

@@ -81,7 +81,8 @@ def flatten(source):
 
 def settings(sources):
     """Return a dictionary with the merged `settings` and the list of `ignored` flags."""
-    merged, ignored = {}, []
+    merged = {}
+    ignored = []
     for source in sources:
         for flag, given in flatten(source):
             name, value = REPLACED.get(f"{flag}={given}", (RENAMED.get(flag, flag), given))

@@ -68,7 +68,8 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
             self._add(address, "server", variables={"ansible_host": address})
 
     def _add_node(self, node, group):
-        name, status = node["metadata"]["name"], node["status"]
+        name = node["metadata"]["name"]
+        status = node["status"]
         conditions = {each["type"]: each["status"] for each in status.get("conditions", ())}
         variables = {
             "ansible_host": address_of(node),

@@ -59,7 +59,8 @@ def install(module):
     """Install from the archive, or in check mode only unpack the package."""
     # Avoid /tmp, which is stored in memory on Debian 13 and later.
     folder = Path(tempfile.mkdtemp(prefix="edgekube-", dir="/var/tmp"))
-    package, kept = str(folder / module.params["bundle"]["package"]), False
+    package = str(folder / module.params["bundle"]["package"])
+    kept = False
     try:
         output_of(module, ["tar", "--no-same-owner", "-xf", module.params["archive"], "-C", str(folder)])
         if module.check_mode:

@@ -15,9 +15,10 @@ def select(folder, architecture, *, release, version=""):
         ValueError: The bundle has no unique matching package, or no dependencies for the host's release.
     """
     packages = {
-        file.name.split("_")[1]: file.name for file in folder.glob("edgekube_*_*.deb")
+        file.name.split("_")[1]: file.name
+        for file in folder.glob("edgekube_*_*.deb")
         if file.name.endswith(f"_{architecture}.deb")
-    }  # fmt: skip
+    }
     matching = [
         each
         for each in packages
@@ -37,9 +38,13 @@ def select(folder, architecture, *, release, version=""):
         value: str(folder / name) for name, value in checksums(folder).items() if name.startswith("images/")
     }
     return {
-        "folder": str(folder), "version": matching[0], "package": packages[matching[0]], "repository": repository,
-        "images": images, "included": (folder / repository / "included").read_text().split() if repository else [],
-    }  # fmt: skip
+        "folder": str(folder),
+        "version": matching[0],
+        "package": packages[matching[0]],
+        "repository": repository,
+        "images": images,
+        "included": (folder / repository / "included").read_text().split() if repository else [],
+    }
 
 
 def checksums(folder):

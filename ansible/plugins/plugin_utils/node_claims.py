@@ -38,7 +38,8 @@ def skip_reasons(nodes, servers, *, groups):
     claimed = Counter(map(address_of, nodes))
     found = {}
     for node in nodes:
-        name, address = node["metadata"]["name"], address_of(node)
+        name = node["metadata"]["name"]
+        address = address_of(node)
         if address is None:
             found[name] = "it has reported no address"
         elif is_server(node):

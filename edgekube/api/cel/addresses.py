@@ -44,7 +44,8 @@ def _network(text: str) -> IPv4Network | IPv6Network:
 
 
 def _contains_cidr(network: str, other: str) -> bool:
-    outer, inner = _network(network), _network(other)
+    outer = _network(network)
+    inner = _network(other)
     return inner.network_address in outer and inner.prefixlen >= outer.prefixlen
 
 

@@ -20,27 +20,59 @@ _KIND = record("kubernetes.GroupVersionKind", group=STRING, version=STRING, kind
 _RESOURCE = record("kubernetes.GroupVersionResource", group=STRING, version=STRING, resource=STRING)
 _USER = record("kubernetes.UserInfo", username=STRING, uid=STRING, groups=_TEXTS, extra=map_of(_TEXTS))
 _REQUEST = record(
-    "kubernetes.AdmissionRequest", kind=_KIND, resource=_RESOURCE, subResource=STRING, requestKind=_KIND,
-    requestResource=_RESOURCE, requestSubResource=STRING, name=STRING, namespace=STRING, operation=STRING,
-    userInfo=_USER, dryRun=BOOL, options=DYN,
-)  # fmt: skip
+    "kubernetes.AdmissionRequest",
+    kind=_KIND,
+    resource=_RESOURCE,
+    subResource=STRING,
+    requestKind=_KIND,
+    requestResource=_RESOURCE,
+    requestSubResource=STRING,
+    name=STRING,
+    namespace=STRING,
+    operation=STRING,
+    userInfo=_USER,
+    dryRun=BOOL,
+    options=DYN,
+)
 _CONDITION = record(
-    "kubernetes.NamespaceCondition", status=STRING, type=STRING, lastTransitionTime=TIMESTAMP, message=STRING, reason=STRING
-)  # fmt: skip
+    "kubernetes.NamespaceCondition",
+    status=STRING,
+    type=STRING,
+    lastTransitionTime=TIMESTAMP,
+    message=STRING,
+    reason=STRING,
+)
 _METADATA = record(
-    "kubernetes.NamespaceMetadata", name=STRING, generateName=STRING, namespace=STRING, labels=map_of(STRING),
-    annotations=map_of(STRING), UID=STRING, creationTimestamp=TIMESTAMP, deletionGracePeriodSeconds=INT,
-    deletionTimestamp=TIMESTAMP, generation=INT, resourceVersion=STRING, finalizers=_TEXTS,
-)  # fmt: skip
+    "kubernetes.NamespaceMetadata",
+    name=STRING,
+    generateName=STRING,
+    namespace=STRING,
+    labels=map_of(STRING),
+    annotations=map_of(STRING),
+    UID=STRING,
+    creationTimestamp=TIMESTAMP,
+    deletionGracePeriodSeconds=INT,
+    deletionTimestamp=TIMESTAMP,
+    generation=INT,
+    resourceVersion=STRING,
+    finalizers=_TEXTS,
+)
 _NAMESPACE = record(
-    "kubernetes.Namespace", metadata=_METADATA, spec=record("kubernetes.NamespaceSpec", finalizers=_TEXTS),
+    "kubernetes.Namespace",
+    metadata=_METADATA,
+    spec=record("kubernetes.NamespaceSpec", finalizers=_TEXTS),
     status=record("kubernetes.NamespaceStatus", conditions=list_of(_CONDITION), phase=STRING),
-)  # fmt: skip
+)
 
 SCOPE: Mapping[str, CelType] = {
-    "object": DYN, "oldObject": DYN, "params": DYN, "request": _REQUEST, "namespaceObject": _NAMESPACE,
-    "authorizer": UNKNOWN, "variables": UNKNOWN,
-}  # fmt: skip
+    "object": DYN,
+    "oldObject": DYN,
+    "params": DYN,
+    "request": _REQUEST,
+    "namespaceObject": _NAMESPACE,
+    "authorizer": UNKNOWN,
+    "variables": UNKNOWN,
+}
 
 
 def with_variables(scope: Mapping[str, CelType], declared: Mapping[str, CelType]) -> Mapping[str, CelType]:

@@ -39,15 +39,22 @@ class CelType:
         return f"{self.name}({', '.join(map(str, self.of))})" if self.of else self.name
 
 
-UNKNOWN, DYN, NULL = CelType("?"), CelType("dyn"), CelType("null")
+UNKNOWN = CelType("?")
+DYN = CelType("dyn")
+NULL = CelType("null")
 BOOL, INT, UINT, DOUBLE, STRING, BYTES = map(CelType, ("bool", "int", "uint", "double", "string", "bytes"))
-DURATION, TIMESTAMP = CelType("duration"), CelType("timestamp")
+DURATION = CelType("duration")
+TIMESTAMP = CelType("timestamp")
 _PLAIN = {"boolean": BOOL, "number": DOUBLE, "integer": INT}
 _TEXTS = {"byte": BYTES, "duration": DURATION, "date": TIMESTAMP, "date-time": TIMESTAMP, "datetime": UNKNOWN}
 _IDENTITY: JsonObject = {
-    "apiVersion": {"type": "string"}, "kind": {"type": "string"},
-    "metadata": {"type": "object", "properties": {"name": {"type": "string"}, "generateName": {"type": "string"}}},
-}  # fmt: skip
+    "apiVersion": {"type": "string"},
+    "kind": {"type": "string"},
+    "metadata": {
+        "type": "object",
+        "properties": {"name": {"type": "string"}, "generateName": {"type": "string"}},
+    },
+}
 """What a resource always has. A definition cannot say more of its metadata than this."""
 
 
@@ -122,10 +129,28 @@ def _identified(properties: JsonObject) -> bool:
 
 
 ESCAPED = {"__dot__": ".", "__dash__": "-", "__slash__": "/", "__underscores__": "__"}
-RESERVED_WORDS = frozenset({
-    "true", "false", "null", "in", "as", "break", "const", "continue", "else", "for", "function", "if", "import",
-    "let", "loop", "package", "namespace", "return",
-})  # fmt: skip
+RESERVED_WORDS = frozenset(
+    {
+        "true",
+        "false",
+        "null",
+        "in",
+        "as",
+        "break",
+        "const",
+        "continue",
+        "else",
+        "for",
+        "function",
+        "if",
+        "import",
+        "let",
+        "loop",
+        "package",
+        "namespace",
+        "return",
+    }
+)
 _IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 

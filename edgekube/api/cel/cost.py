@@ -12,7 +12,8 @@ from edgekube.api.cel.parser import LOOP_MACROS, CelSyntaxError, Node, parse
 from edgekube.api.field_errors import FieldErrors
 from edgekube.api.structural.schema import RULES, Schema
 
-RULE_LIMIT, SCHEMA_LIMIT = 10_000_000, 100_000_000
+RULE_LIMIT = 10_000_000
+SCHEMA_LIMIT = 100_000_000
 REQUEST_BYTES = 3 * 1024 * 1024 - 2
 TURN_COST = 2
 SCANNED_BYTES_PER_UNIT = 10
@@ -87,7 +88,8 @@ def _elements(schema: Schema) -> int:
 
 
 def _smallest(schema: Schema) -> int:
-    fields, required = schema.get("properties") or {}, set(schema.get("required") or ())
+    fields = schema.get("properties") or {}
+    required = set(schema.get("required") or ())
     own = SMALLEST_BYTES.get(schema.get("format", "")) or SMALLEST_BYTES.get(schema.get("type", ""), 2)
     return own + sum(len(name) + _smallest(inner) + 4 for name, inner in fields.items() if name in required)
 

@@ -88,12 +88,15 @@ def _format(text: str, values: list[Any]) -> str:
 
 
 _verbs: Mapping[str, Callable[[Any, int], str]] = {
-    "s": lambda value, _: _text(value), "d": lambda value, _: str(int(value)),
-    "f": lambda value, digits: f"{float(value):.{digits}f}", "e": lambda value, digits: f"{float(value):.{digits}e}",
-    "b": lambda value, _: f"{int(value):b}", "o": lambda value, _: f"{int(value):o}",
+    "s": lambda value, _: _text(value),
+    "d": lambda value, _: str(int(value)),
+    "f": lambda value, digits: f"{float(value):.{digits}f}",
+    "e": lambda value, digits: f"{float(value):.{digits}e}",
+    "b": lambda value, _: f"{int(value):b}",
+    "o": lambda value, _: f"{int(value):o}",
     "x": lambda value, _: value.encode().hex() if isinstance(value, str) else f"{int(value):x}",
     "X": lambda value, _: value.encode().hex().upper() if isinstance(value, str) else f"{int(value):X}",
-}  # fmt: skip
+}
 
 
 def _text(value: Any) -> str:
@@ -161,23 +164,49 @@ def _whole(value: dict[str, int]) -> int:
 
 
 def _compare(left: Any, right: Any) -> int:
-    one, other = _amount(left), _amount(right)
+    one = _amount(left)
+    other = _amount(right)
     return int(one > other) - int(one < other)
 
 
 FUNCTIONS: Mapping[str, Callable[..., Any]] = {
-    **namespaced_functions.FUNCTIONS, **optionals.FUNCTIONS, **comprehensions.FUNCTIONS,
-    **addresses.FUNCTIONS, **lists.FUNCTIONS, **standard.FUNCTIONS,
-    "lowerAscii": lambda text: text.encode().lower().decode(), "upperAscii": lambda text: text.encode().upper().decode(),
-    "strings_quote": lambda text: f'"{text.translate(_ESCAPES)}"', "trim": lambda text: text.strip(),
-    "split": _split, "join": lambda parts, separator="": separator.join(parts), "replace": _replace,
-    "substring": _substring, "charAt": _char_at, "indexOf": _index_of, "lastIndexOf": _last_index_of,
-    "reverse": lambda value: value[::-1], "format": _format, "find": _find, "findAll": _find_all,
-    "sum": _sum, "min": _least, "max": _most, "isSorted": _is_sorted,
-    "quantity": _quantity, "isQuantity": _tries(quantity.parse), "asInteger": _whole,
-    "asApproximateFloat": lambda value: int(value["quantity"]) / NANO, "isInteger": lambda value: int(value["quantity"]) % NANO == 0,
-    "sign": lambda value: _compare(value, 0), "add": lambda a, b: {"quantity": str(_amount(a) + _amount(b))},
-    "sub": lambda a, b: {"quantity": str(_amount(a) - _amount(b))}, "compareTo": _compare,
-    "isGreaterThan": lambda a, b: _compare(a, b) > 0, "isLessThan": lambda a, b: _compare(a, b) < 0,
-    "isURL": _tries(addresses.parse_url), "isIP": _tries(addresses.parse_ip), "isCIDR": _tries(addresses.parse_cidr),
-}  # fmt: skip
+    **namespaced_functions.FUNCTIONS,
+    **optionals.FUNCTIONS,
+    **comprehensions.FUNCTIONS,
+    **addresses.FUNCTIONS,
+    **lists.FUNCTIONS,
+    **standard.FUNCTIONS,
+    "lowerAscii": lambda text: text.encode().lower().decode(),
+    "upperAscii": lambda text: text.encode().upper().decode(),
+    "strings_quote": lambda text: f'"{text.translate(_ESCAPES)}"',
+    "trim": lambda text: text.strip(),
+    "split": _split,
+    "join": lambda parts, separator="": separator.join(parts),
+    "replace": _replace,
+    "substring": _substring,
+    "charAt": _char_at,
+    "indexOf": _index_of,
+    "lastIndexOf": _last_index_of,
+    "reverse": lambda value: value[::-1],
+    "format": _format,
+    "find": _find,
+    "findAll": _find_all,
+    "sum": _sum,
+    "min": _least,
+    "max": _most,
+    "isSorted": _is_sorted,
+    "quantity": _quantity,
+    "isQuantity": _tries(quantity.parse),
+    "asInteger": _whole,
+    "asApproximateFloat": lambda value: int(value["quantity"]) / NANO,
+    "isInteger": lambda value: int(value["quantity"]) % NANO == 0,
+    "sign": lambda value: _compare(value, 0),
+    "add": lambda a, b: {"quantity": str(_amount(a) + _amount(b))},
+    "sub": lambda a, b: {"quantity": str(_amount(a) - _amount(b))},
+    "compareTo": _compare,
+    "isGreaterThan": lambda a, b: _compare(a, b) > 0,
+    "isLessThan": lambda a, b: _compare(a, b) < 0,
+    "isURL": _tries(addresses.parse_url),
+    "isIP": _tries(addresses.parse_ip),
+    "isCIDR": _tries(addresses.parse_cidr),
+}

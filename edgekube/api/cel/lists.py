@@ -51,6 +51,10 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     "first": lambda values: optional(values[0] if values else None),
     "last": lambda values: optional(values[-1] if values else None),
     SORT_PAIRS: lambda pairs: [item for _, item in sorted(pairs, key=itemgetter(0))],
-    "sort": sorted, "slice": _slice, "flatten": _flatten, "lists_range": _range,
-    "unwrapOpt": _unwrap, "optional_unwrap": _unwrap,
-}  # fmt: skip
+    "sort": sorted,
+    "slice": _slice,
+    "flatten": _flatten,
+    "lists_range": _range,
+    "unwrapOpt": _unwrap,
+    "optional_unwrap": _unwrap,
+}

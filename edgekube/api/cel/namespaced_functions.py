@@ -14,11 +14,25 @@ NAMESPACES: Mapping[str, frozenset[str]] = {
     "optional": frozenset({"unwrap"}),
     "strings": frozenset({"quote"}),
     "ip": frozenset({"isCanonical"}),
-    "format": frozenset({
-        "named", "dns1123Label", "dns1123Subdomain", "dns1035Label", "qualifiedName", "dns1123LabelPrefix",
-        "dns1123SubdomainPrefix", "dns1035LabelPrefix", "labelValue", "uri", "uuid", "byte", "date", "datetime",
-    }),
-}  # fmt: skip
+    "format": frozenset(
+        {
+            "named",
+            "dns1123Label",
+            "dns1123Subdomain",
+            "dns1035Label",
+            "qualifiedName",
+            "dns1123LabelPrefix",
+            "dns1123SubdomainPrefix",
+            "dns1035LabelPrefix",
+            "labelValue",
+            "uri",
+            "uuid",
+            "byte",
+            "date",
+            "datetime",
+        }
+    ),
+}
 """Names of libraries, and what each has."""
 
 
@@ -35,9 +49,12 @@ def _formats() -> Mapping[str, Callable[[str], list[str]]]:
     from edgekube.api.structural.formats import CHECKS  # noqa: PLC0415
 
     found = {
-        "dns1123Label": names.label, "dns1123Subdomain": names.subdomain, "dns1035Label": names.label_1035,
-        "qualifiedName": names.qualified, "labelValue": names.label_value,
-    }  # fmt: skip
+        "dns1123Label": names.label,
+        "dns1123Subdomain": names.subdomain,
+        "dns1035Label": names.label_1035,
+        "qualifiedName": names.qualified,
+        "labelValue": names.label_value,
+    }
     for name in ("dns1123Label", "dns1123Subdomain", "dns1035Label"):
         found[f"{name}Prefix"] = partial(names.as_prefix, found[name])
     for name, check in (
@@ -99,6 +116,10 @@ FUNCTIONS: Mapping[str, Callable[..., Any]] = {
     qualified_name("format", "named"): _named,
     **{qualified_name("format", name): _format(name) for name in NAMESPACES["format"] - {"named"}},
     "validate": _validate,
-    "semver": _semver, "isSemver": _is_semver,
-    **{part: (lambda value, place=place: value[SEMVER][place]) for place, part in enumerate(("major", "minor", "patch"))},
-}  # fmt: skip
+    "semver": _semver,
+    "isSemver": _is_semver,
+    **{
+        part: (lambda value, place=place: value[SEMVER][place])
+        for place, part in enumerate(("major", "minor", "patch"))
+    },
+}

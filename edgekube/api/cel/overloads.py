@@ -32,12 +32,26 @@ _COMPARED: tuple[Row, ...] = (
     *((one, other, "bool") for one in _NUMBERS for other in _NUMBERS if one != other),
 )
 _ROWS: Mapping[str, Sequence[Row]] = {
-    "_+_": (*_alike(*_NUMBERS, "string", "bytes", "duration"), ("timestamp", "duration", "timestamp"), ("duration", "timestamp", "timestamp")),
-    "_-_": (*_alike(*_NUMBERS, "duration"), ("timestamp", "duration", "timestamp"), ("timestamp", "timestamp", "duration")),
-    "_*_": _alike(*_NUMBERS), "_/_": _alike(*_NUMBERS), "_%_": _alike("int", "uint"),
-    "_<_": _COMPARED, "_<=_": _COMPARED, "_>_": _COMPARED, "_>=_": _COMPARED,
-    "_&&_": _alike("bool"), "_||_": _alike("bool"),
-}  # fmt: skip
+    "_+_": (
+        *_alike(*_NUMBERS, "string", "bytes", "duration"),
+        ("timestamp", "duration", "timestamp"),
+        ("duration", "timestamp", "timestamp"),
+    ),
+    "_-_": (
+        *_alike(*_NUMBERS, "duration"),
+        ("timestamp", "duration", "timestamp"),
+        ("timestamp", "timestamp", "duration"),
+    ),
+    "_*_": _alike(*_NUMBERS),
+    "_/_": _alike(*_NUMBERS),
+    "_%_": _alike("int", "uint"),
+    "_<_": _COMPARED,
+    "_<=_": _COMPARED,
+    "_>_": _COMPARED,
+    "_>=_": _COMPARED,
+    "_&&_": _alike("bool"),
+    "_||_": _alike("bool"),
+}
 
 
 def is_assignable(one: CelType, other: CelType) -> bool:
@@ -104,8 +118,14 @@ def _minus(value: CelType) -> CelType | None:
 
 
 _OTHERS: Mapping[str, Callable[..., CelType | None]] = {
-    "_==_": _equal, "_!=_": _equal, "@in": _contains, "_[_]": _item, "_?_:_": _choice, "!_": _not, "-_": _minus,
-}  # fmt: skip
+    "_==_": _equal,
+    "_!=_": _equal,
+    "@in": _contains,
+    "_[_]": _item,
+    "_?_:_": _choice,
+    "!_": _not,
+    "-_": _minus,
+}
 
 
 def operator_type(name: str, sides: Sequence[CelType]) -> CelType | None:
@@ -116,22 +136,39 @@ def operator_type(name: str, sides: Sequence[CelType]) -> CelType | None:
 
 
 FUNCTIONS: Mapping[str, CelType] = {
-    "size": INT, "int": INT, "uint": UINT, "double": DOUBLE, "string": STRING, "bool": BOOL, "dyn": DYN,
-    "duration": DURATION, "timestamp": TIMESTAMP, "isQuantity": BOOL, "isURL": BOOL, "isIP": BOOL, "isCIDR": BOOL,
-}  # fmt: skip
+    "size": INT,
+    "int": INT,
+    "uint": UINT,
+    "double": DOUBLE,
+    "string": STRING,
+    "bool": BOOL,
+    "dyn": DYN,
+    "duration": DURATION,
+    "timestamp": TIMESTAMP,
+    "isQuantity": BOOL,
+    "isURL": BOOL,
+    "isIP": BOOL,
+    "isCIDR": BOOL,
+}
 """What functions give."""
 
-_TEXT, _TIMES = ("string",), ("timestamp", "duration")
+_TEXT = ("string",)
+_TIMES = ("timestamp", "duration")
 METHODS: Mapping[str, tuple[Sequence[str], CelType]] = {
     "size": (("string", "bytes", "list", "map"), INT),
     **dict.fromkeys(("startsWith", "endsWith", "matches"), (_TEXT, BOOL)),
     **dict.fromkeys(("lowerAscii", "upperAscii", "trim", "replace", "substring", "charAt"), (_TEXT, STRING)),
-    "split": (_TEXT, list_of(STRING)), "findAll": (_TEXT, list_of(STRING)), "find": (_TEXT, STRING),
-    "join": (("list",), STRING), "isSorted": (("list",), BOOL),
-    "indexOf": (("string", "list"), INT), "lastIndexOf": (("string", "list"), INT),
+    "split": (_TEXT, list_of(STRING)),
+    "findAll": (_TEXT, list_of(STRING)),
+    "find": (_TEXT, STRING),
+    "join": (("list",), STRING),
+    "isSorted": (("list",), BOOL),
+    "indexOf": (("string", "list"), INT),
+    "lastIndexOf": (("string", "list"), INT),
     **dict.fromkeys(("getHours", "getMinutes", "getSeconds", "getMilliseconds"), (_TIMES, INT)),
     **dict.fromkeys(
-        ("getFullYear", "getMonth", "getDate", "getDayOfMonth", "getDayOfWeek", "getDayOfYear"), (("timestamp",), INT)
+        ("getFullYear", "getMonth", "getDate", "getDayOfMonth", "getDayOfWeek", "getDayOfYear"),
+        (("timestamp",), INT),
     ),
-}  # fmt: skip
+}
 """What methods are called on, and what they give."""

@@ -19,19 +19,71 @@ from edgekube.lib.errors import EdgekubeError
 
 LONG_EXPRESSION = 1024
 """Characters from which on fewer programs are kept."""
-STANDARD = frozenset({
-    "size", "startsWith", "endsWith", "contains", "matches", "int", "uint", "double", "string", "bytes", "bool", "type",
-    "dyn", "duration", "timestamp", "getFullYear", "getMonth", "getDate", "getDayOfMonth", "getDayOfWeek",
-    "getDayOfYear", "getHours", "getMinutes", "getSeconds", "getMilliseconds", "optional", "of", "none", "ofNonZeroValue",
-    "hasValue", "value", "orValue", "or", "all", "exists", "exists_one", "map", "filter", "has", "optional.of",
-    "optional.none", "optional.ofNonZeroValue",
-    # Kubernetes' authorizer, given with the variables where there is one.
-    "group", "resource", "subresource", "namespace", "name", "path", "serviceAccount", "check", "allowed", "reason",
-    "errored", "error", "fieldSelector", "labelSelector",
-})  # fmt: skip
+STANDARD = frozenset(
+    {
+        "size",
+        "startsWith",
+        "endsWith",
+        "contains",
+        "matches",
+        "int",
+        "uint",
+        "double",
+        "string",
+        "bytes",
+        "bool",
+        "type",
+        "dyn",
+        "duration",
+        "timestamp",
+        "getFullYear",
+        "getMonth",
+        "getDate",
+        "getDayOfMonth",
+        "getDayOfWeek",
+        "getDayOfYear",
+        "getHours",
+        "getMinutes",
+        "getSeconds",
+        "getMilliseconds",
+        "optional",
+        "of",
+        "none",
+        "ofNonZeroValue",
+        "hasValue",
+        "value",
+        "orValue",
+        "or",
+        "all",
+        "exists",
+        "exists_one",
+        "map",
+        "filter",
+        "has",
+        "optional.of",
+        "optional.none",
+        "optional.ofNonZeroValue",
+        # Kubernetes' authorizer, given with the variables where there is one.
+        "group",
+        "resource",
+        "subresource",
+        "namespace",
+        "name",
+        "path",
+        "serviceAccount",
+        "check",
+        "allowed",
+        "reason",
+        "errored",
+        "error",
+        "fieldSelector",
+        "labelSelector",
+    }
+)
 """Functions of CEL itself and those that some expressions are given besides."""
 Functions = Mapping[str, Callable[..., Any]]
-LOOP_TURNS, CPU_SECONDS = 500_000, 1.0
+LOOP_TURNS = 500_000
+CPU_SECONDS = 1.0
 """What the expressions of one request may do (Kubernetes counts costs of operations; these are about as much)."""
 CLOCK_STEPS = 8
 """Every so many turns and calls of an expression the clock is read."""
@@ -67,16 +119,21 @@ class Budget:
     def __init__(
         self, turns: int = LOOP_TURNS, *, seconds: float = CPU_SECONDS, clock_steps: int = CLOCK_STEPS
     ) -> None:
-        self.turns, self.seconds, self._clock_steps = turns, seconds, clock_steps
+        self.turns = turns
+        self.seconds = seconds
+        self._clock_steps = clock_steps
         self.spent = False
-        self._deadline, self._steps = 0.0, 0
+        self._deadline = 0.0
+        self._steps = 0
 
     def begin(self) -> None:
         """Begin one expression; raises CostExceeded when nothing is left."""
         if self.turns <= 0:
             raise CostExceeded(BUDGET_EXCEEDED)
         self.turns -= 1
-        self.spent, self._deadline, self._steps = False, 0.0, 0
+        self.spent = False
+        self._deadline = 0.0
+        self._steps = 0
 
     def turn(self, turns: int = 1) -> bool:
         """Take turns; raises ValueError, which ends the expression."""
@@ -225,4 +282,5 @@ def _compile_lenient(text: str) -> Any:
     return engine().compile(rewrite(parse(text), lenient=True))
 
 
-_compile_short, _compile_long = lru_cache(maxsize=512)(_compile), lru_cache(maxsize=64)(_compile)
+_compile_short = lru_cache(maxsize=512)(_compile)
+_compile_long = lru_cache(maxsize=64)(_compile)

@@ -33,7 +33,8 @@ def _compiled(pattern: str) -> Find:
     except ImportError:
         return bounded_search(pattern)
     options = engine.Options()
-    options.log_errors, options.max_mem = False, PATTERN_BYTES
+    options.log_errors = False
+    options.max_mem = PATTERN_BYTES
     try:
         compiled = engine.compile(pattern, options)
     except engine.error as error:

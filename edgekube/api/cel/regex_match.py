@@ -60,7 +60,8 @@ _PARTS = re.compile(r"\\.|\[\^?\]?(?:\\.|\[:\w+:\]|[^\]\\])*\]|\{(\d+)(,?)(\d*)\
 @lru_cache(maxsize=512)
 def pattern_size(pattern: str) -> int:
     """Return how long a pattern is when what it repeats by number is written out."""
-    groups, last = [0], 0
+    groups = [0]
+    last = 0
     for part in _PARTS.finditer(pattern):
         text = part[0]
         if text == "(":

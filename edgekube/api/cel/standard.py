@@ -10,7 +10,9 @@ from functools import partial
 from typing import Any
 from zoneinfo import ZoneInfo
 
-SIZE, PRINTABLE, IN_UTC = "__size__", "__printable__", "__utc__"
+SIZE = "__size__"
+PRINTABLE = "__printable__"
+IN_UTC = "__utc__"
 _BOOLS = {
     **dict.fromkeys((True, "1", "t", "T", "true", "True", "TRUE"), True),
     **dict.fromkeys((False, "0", "f", "F", "false", "False", "FALSE"), False),

@@ -2,10 +2,24 @@
 
 from edgekube.api.cel.parser import Node
 
-TYPES = frozenset({
-    "bool", "bytes", "double", "duration", "google", "int", "list", "map", "null_type", "optional", "string",
-    "timestamp", "type", "uint",
-})  # fmt: skip
+TYPES = frozenset(
+    {
+        "bool",
+        "bytes",
+        "double",
+        "duration",
+        "google",
+        "int",
+        "list",
+        "map",
+        "null_type",
+        "optional",
+        "string",
+        "timestamp",
+        "type",
+        "uint",
+    }
+)
 """Names that every expression may use as values."""
 
 

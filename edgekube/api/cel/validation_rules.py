@@ -120,12 +120,18 @@ def _compile(schema: JsonObject) -> _Node | None:
 
 
 def _rule(rule: JsonObject) -> Rule:
-    program, told = compile_expression(rule["rule"]), rule.get("messageExpression")
+    program = compile_expression(rule["rule"])
+    told = rule.get("messageExpression")
     return Rule(
-        rule["rule"].strip(), program, rule.get("message", ""), compile_expression(told) if told else None,
-        rule.get("reason") or REASONS[0], rule.get("fieldPath", ""), "oldSelf" in program.variables,
+        rule["rule"].strip(),
+        program,
+        rule.get("message", ""),
+        compile_expression(told) if told else None,
+        rule.get("reason") or REASONS[0],
+        rule.get("fieldPath", ""),
+        "oldSelf" in program.variables,
         bool(rule.get("optionalOldSelf")),
-    )  # fmt: skip
+    )
 
 
 def _needs(schema: JsonObject) -> bool:
@@ -260,6 +266,9 @@ def _day(text: str) -> Any:
 
 
 _FORMATS: Mapping[str, Callable[[str], Any]] = {
-    "date-time": parse_datetime, "datetime": parse_datetime, "date": _day, "duration": _duration,
+    "date-time": parse_datetime,
+    "datetime": parse_datetime,
+    "date": _day,
+    "duration": _duration,
     "byte": b64decode,
-}  # fmt: skip
+}

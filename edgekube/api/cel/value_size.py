@@ -11,7 +11,10 @@ from edgekube.api.cel.lists import MAX_RANGE
 from edgekube.api.cel.parser import INDEX_OPERATORS, CelSyntaxError, Node, parse
 from edgekube.api.cel.program import CelError, CostExceeded
 
-SIZE_LIMIT, DEVICE_SIZE, ATTRIBUTE_SIZE, DOUBLE_SIZE = 1_000_000, 2_000, 64, 320
+SIZE_LIMIT = 1_000_000
+DEVICE_SIZE = 2_000
+ATTRIBUTE_SIZE = 64
+DOUBLE_SIZE = 320
 """Characters, when written out."""
 ATTRIBUTE_DEPTH = 3
 """Selections in `device.attributes[domain].name`."""

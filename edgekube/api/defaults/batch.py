@@ -6,9 +6,13 @@ from edgekube.lib.json_types import JsonObject
 
 _JOB = {"completionMode": "NonIndexed", "suspend": False, "manualSelector": False}
 _CRON_JOB = {
-    "concurrencyPolicy": "Allow", "suspend": False, "successfulJobsHistoryLimit": 3, "failedJobsHistoryLimit": 1,
-}  # fmt: skip
-_BACKOFF, _NO_BACKOFF_LIMIT = 6, 2**31 - 1
+    "concurrencyPolicy": "Allow",
+    "suspend": False,
+    "successfulJobsHistoryLimit": 3,
+    "failedJobsHistoryLimit": 1,
+}
+_BACKOFF = 6
+_NO_BACKOFF_LIMIT = 2**31 - 1
 
 
 def job(tree: JsonObject) -> None:

@@ -16,7 +16,8 @@ def flow_schema(tree: JsonObject) -> None:
 def priority_level(tree: JsonObject) -> None:
     """Set the defaults of a PriorityLevelConfiguration."""
     spec = tree.setdefault("spec", {})
-    exempt, limited = spec.get("exempt"), spec.get("limited")
+    exempt = spec.get("exempt")
+    limited = spec.get("limited")
     if exempt is not None:
         fill(exempt, {"nominalConcurrencyShares": 0, "lendablePercent": 0})
     if limited is not None:

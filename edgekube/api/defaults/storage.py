@@ -12,9 +12,16 @@ def storage_class(tree: JsonObject) -> None:
 def csi_driver(tree: JsonObject) -> None:
     """Set the defaults of a CSIDriver."""
     spec = tree.setdefault("spec", {})
-    fill(spec, {
-        "attachRequired": True, "fsGroupPolicy": "ReadWriteOnceWithFSType", "podInfoOnMount": False,
-        "requiresRepublish": False, "seLinuxMount": False, "storageCapacity": False,
-    })  # fmt: skip
+    fill(
+        spec,
+        {
+            "attachRequired": True,
+            "fsGroupPolicy": "ReadWriteOnceWithFSType",
+            "podInfoOnMount": False,
+            "requiresRepublish": False,
+            "seLinuxMount": False,
+            "storageCapacity": False,
+        },
+    )
     if not spec.get("volumeLifecycleModes"):
         spec["volumeLifecycleModes"] = ["Persistent"]

@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 from edgekube.api import quantity
 
-DATA_BUDGET, FLASH_BUDGET = "edgekube.io/data-budget", "edgekube.io/flash-budget"
+DATA_BUDGET = "edgekube.io/data-budget"
+FLASH_BUDGET = "edgekube.io/flash-budget"
 METERED_HOURS = "edgekube.io/metered-hours"
 OVER_BUDGET = "OverBudget"
 """The node condition."""

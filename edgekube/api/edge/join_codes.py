@@ -9,7 +9,8 @@ import hmac
 
 ALPHABET = "23456789ABCDEFGHJKLMNPQRSTUVWXYZ"
 """Without 0, 1, I and O."""
-CODE_LENGTH, PIN_LENGTH = 8, 12
+CODE_LENGTH = 8
+PIN_LENGTH = 12
 ROUNDS = 2048
 """A false server draws the nonce itself: each of its 2**40 tries for a given code has to be expensive."""
 

@@ -8,12 +8,16 @@ from datetime import UTC, datetime
 
 from edgekube.lib.clock import parse_time
 
-NAMESPACE, SECRET_PREFIX = "kube-system", "bootstrap-token-"
+NAMESPACE = "kube-system"
+SECRET_PREFIX = "bootstrap-token-"  # noqa: S105 - This is the prefix of a name, not a secret.
 SECRET_TYPE = "bootstrap.kubernetes.io/token"  # noqa: S105 - the type's name
 LABEL = "edgekube.io/join-token"
 """Label of Secrets that are kept after their end, so that a late board can be told when that was."""
 KEPT_SECONDS = 90 * 86400.0
-USES, USED_BY, NODE_NAMES, SERIALS = "uses", "used-by", "node-names", "serials"
+USES = "uses"
+USED_BY = "used-by"
+NODE_NAMES = "node-names"
+SERIALS = "serials"
 """Keys of the Secret besides Kubernetes' own; lists have commas between their items."""
 
 

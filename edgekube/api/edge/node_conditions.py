@@ -5,7 +5,8 @@ from edgekube.api.types import core_v1
 
 MEMORY_CGROUP_MISSING = "MemoryCgroupMissing"
 CLOCK_UNSYNCHRONIZED = "ClockUnsynchronized"
-KUBELET_STOPPED, LINK_FLAPPING = "KubeletStopped", "LinkFlapping"
+KUBELET_STOPPED = "KubeletStopped"
+LINK_FLAPPING = "LinkFlapping"
 """Reasons of the Ready condition."""
 SHUTTING_DOWN = "node is shutting down"
 """In its message."""

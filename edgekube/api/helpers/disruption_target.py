@@ -10,7 +10,11 @@ def disruption_status(pod: core_v1.Pod, reason: str, *, message: str, now: float
     """Return the status that sets the condition, for a strategic merge patch."""
     generation = pod.metadata.generation
     condition = {
-        "type": "DisruptionTarget", "status": "True", "reason": reason, "message": message,
-        "lastTransitionTime": format_time(now), "observedGeneration": generation,
-    }  # fmt: skip
+        "type": "DisruptionTarget",
+        "status": "True",
+        "reason": reason,
+        "message": message,
+        "lastTransitionTime": format_time(now),
+        "observedGeneration": generation,
+    }
     return {"conditions": [condition], "observedGeneration": generation}

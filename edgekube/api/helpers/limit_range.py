@@ -120,7 +120,8 @@ def _maximum_request(
 
 def _ratio(kind: str, name: str, bound: str, requests: Mapping[str, str], limits: Mapping[str, str]) -> str:
     start = f"{name} max limit to request ratio per {kind} is {bound}"
-    request, limit = _amount(requests.get(name, "0")), _amount(limits.get(name, "0"))
+    request = _amount(requests.get(name, "0"))
+    limit = _amount(limits.get(name, "0"))
     if not request:
         return f"{start}, but no request is specified or request is 0"
     if not limit:

@@ -7,12 +7,21 @@ RESTRICTED_DOMAIN = "node-restriction.kubernetes.io"
 """Labels of this domain are for administrators only."""
 RESERVED_DOMAINS = ("kubernetes.io", "k8s.io")
 KUBELET_DOMAINS = ("kubelet.kubernetes.io", "node.kubernetes.io")
-KUBELET_LABELS = frozenset({
-    HOSTNAME, "kubernetes.io/os", "kubernetes.io/arch", "beta.kubernetes.io/os",
-    "beta.kubernetes.io/arch", "beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type",
-    "topology.kubernetes.io/zone", "topology.kubernetes.io/region",
-    "failure-domain.beta.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/region",
-})  # fmt: skip
+KUBELET_LABELS = frozenset(
+    {
+        HOSTNAME,
+        "kubernetes.io/os",
+        "kubernetes.io/arch",
+        "beta.kubernetes.io/os",
+        "beta.kubernetes.io/arch",
+        "beta.kubernetes.io/instance-type",
+        "node.kubernetes.io/instance-type",
+        "topology.kubernetes.io/zone",
+        "topology.kubernetes.io/region",
+        "failure-domain.beta.kubernetes.io/zone",
+        "failure-domain.beta.kubernetes.io/region",
+    }
+)
 
 
 def forbidden_labels(new: Mapping[str, str], old: Mapping[str, str]) -> list[str]:

@@ -64,15 +64,19 @@ def is_usable_on_node(volume: Volume, node: str, labels: Mapping[str, str]) -> b
 
 
 def find_matching_volume(
-    claim: Claim, volumes: Iterable[Volume], *, node: tuple[str, Mapping[str, str]] | None = None,
+    claim: Claim,
+    volumes: Iterable[Volume],
+    *,
+    node: tuple[str, Mapping[str, str]] | None = None,
     taken: Iterable[str] = (),
-) -> Volume | None:  # fmt: skip
+) -> Volume | None:
     """
     Return the volume reserved for the claim, or else the smallest free one that satisfies it (FindMatchingVolume).
 
     `node` is a name and labels: only volumes it can use. `taken` are names not to consider.
     """
-    taken, found = frozenset(taken), None
+    taken = frozenset(taken)
+    found = None
     for volume in volumes:
         if volume.metadata.name in taken or volume.metadata.deletion_timestamp or not _offers(volume, claim):
             continue
@@ -119,9 +123,13 @@ def claim_reference(claim: Claim) -> core_v1.ObjectReference:
     """Return the claimRef that binds a volume to `claim`."""
     key = key_of(claim)
     return core_v1.ObjectReference(
-        api_version=claim.api_version, kind=claim.kind, namespace=key.namespace, name=key.name,
-        uid=claim.metadata.uid, resource_version=claim.metadata.resource_version,
-    )  # fmt: skip
+        api_version=claim.api_version,
+        kind=claim.kind,
+        namespace=key.namespace,
+        name=key.name,
+        uid=claim.metadata.uid,
+        resource_version=claim.metadata.resource_version,
+    )
 
 
 def _offers(volume: Volume, claim: Claim) -> bool:

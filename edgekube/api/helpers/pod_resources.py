@@ -37,7 +37,10 @@ def plus(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amounts:
 
 def largest(left: Mapping[str, Decimal], right: Mapping[str, Decimal]) -> Amounts:
     """Return the larger amount by name."""
-    return {n: max(left.get(n, right.get(n, Decimal(0))), right.get(n, left.get(n, Decimal(0)))) for n in {**left, **right}}  # fmt: skip
+    return {
+        n: max(left.get(n, right.get(n, Decimal(0))), right.get(n, left.get(n, Decimal(0))))
+        for n in {**left, **right}
+    }
 
 
 def of_container(container: JsonMapping, side: Side) -> Amounts:

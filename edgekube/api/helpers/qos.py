@@ -7,12 +7,14 @@ from edgekube.api.quantity import parse
 
 def qos_class(spec: dict[str, Any]) -> str:
     """Return Guaranteed, Burstable or BestEffort (pkg/apis/core/helper/qos; KEP-753 counts init containers)."""
-    guaranteed, any_set = True, False
+    guaranteed = True
+    any_set = False
     # Resources of the pod itself decide alone (KEP-2837).
     own = any(spec.get("resources", {}).values())
     for holder in (spec,) if own else (*spec.get("containers", ()), *spec.get("initContainers", ())):
         resources = holder.get("resources") or {}
-        requests, limits = resources.get("requests") or {}, resources.get("limits") or {}
+        requests = resources.get("requests") or {}
+        limits = resources.get("limits") or {}
         for name in ("cpu", "memory"):
             limit = parse(limits[name]) if name in limits else 0
             request = parse(requests[name]) if name in requests else limit

@@ -4,8 +4,14 @@ from edgekube.api.resource import Resource, Scope
 from edgekube.lib.json_types import JsonObject
 
 API_SERVICES = Resource(
-    "apiregistration.k8s.io", "v1", "APIService", "apiservices", JsonObject, scope=Scope.CLUSTER,
-    categories=("api-extensions",), subresources=("status",),
-)  # fmt: skip
+    "apiregistration.k8s.io",
+    "v1",
+    "APIService",
+    "apiservices",
+    JsonObject,
+    scope=Scope.CLUSTER,
+    categories=("api-extensions",),
+    subresources=("status",),
+)
 
 RESOURCES = (API_SERVICES,)

@@ -142,13 +142,28 @@ class WorkloadProblem(_Value, frozen=True, kw_only=True):
 
 READ_VERBS = ("get", "list", "watch")
 BOARDS = Resource(
-    "edgekube.io", "v1", "Board", "boards", Board, scope=Scope.CLUSTER, singular="board", verbs=READ_VERBS,
-    subresources=("history",), durability=Durability.VOLATILE,
-)  # fmt: skip
+    "edgekube.io",
+    "v1",
+    "Board",
+    "boards",
+    Board,
+    scope=Scope.CLUSTER,
+    singular="board",
+    verbs=READ_VERBS,
+    subresources=("history",),
+    durability=Durability.VOLATILE,
+)
 INTERRUPTIONS = Resource(
-    "edgekube.io", "v1", "Interruption", "interruptions", Interruption, scope=Scope.CLUSTER, singular="interruption",
-    verbs=READ_VERBS, durability=Durability.VOLATILE,
-)  # fmt: skip
+    "edgekube.io",
+    "v1",
+    "Interruption",
+    "interruptions",
+    Interruption,
+    scope=Scope.CLUSTER,
+    singular="interruption",
+    verbs=READ_VERBS,
+    durability=Durability.VOLATILE,
+)
 WORKLOAD_PROBLEMS = Resource(
     "edgekube.io",
     "v1",

@@ -9,8 +9,13 @@ FLOW_SCHEMAS = Resource(
     GROUP, "v1", "FlowSchema", "flowschemas", JsonObject, scope=Scope.CLUSTER, subresources=("status",)
 )
 PRIORITY_LEVELS = Resource(
-    GROUP, "v1", "PriorityLevelConfiguration", "prioritylevelconfigurations", JsonObject, scope=Scope.CLUSTER,
+    GROUP,
+    "v1",
+    "PriorityLevelConfiguration",
+    "prioritylevelconfigurations",
+    JsonObject,
+    scope=Scope.CLUSTER,
     subresources=("status",),
-)  # fmt: skip
+)
 
 RESOURCES = (FLOW_SCHEMAS, PRIORITY_LEVELS)

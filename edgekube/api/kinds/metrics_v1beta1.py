@@ -7,9 +7,16 @@ None is stored: they are made from nodes' summaries when somebody reads them.
 from edgekube.api.resource import Durability, Resource, Scope
 
 NODE_METRICS = Resource(
-    "metrics.k8s.io", "v1beta1", "NodeMetrics", "nodes", dict, scope=Scope.CLUSTER, singular="",
-    verbs=("get", "list"), durability=Durability.VOLATILE,
-)  # fmt: skip
+    "metrics.k8s.io",
+    "v1beta1",
+    "NodeMetrics",
+    "nodes",
+    dict,
+    scope=Scope.CLUSTER,
+    singular="",
+    verbs=("get", "list"),
+    durability=Durability.VOLATILE,
+)
 POD_METRICS = Resource(
     "metrics.k8s.io",
     "v1beta1",

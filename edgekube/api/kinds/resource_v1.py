@@ -16,7 +16,13 @@ RESOURCE_SLICES = Resource(
     GROUP, "v1", "ResourceSlice", "resourceslices", t.ResourceSlice, scope=Scope.CLUSTER
 )
 DEVICE_TAINT_RULES = Resource(
-    GROUP, "v1", "DeviceTaintRule", "devicetaintrules", t.DeviceTaintRule, scope=Scope.CLUSTER, subresources=("status",),
-)  # fmt: skip
+    GROUP,
+    "v1",
+    "DeviceTaintRule",
+    "devicetaintrules",
+    t.DeviceTaintRule,
+    scope=Scope.CLUSTER,
+    subresources=("status",),
+)
 
 RESOURCES = (DEVICE_CLASSES, DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_SLICES)

@@ -24,10 +24,20 @@ CSI_STORAGE_CAPACITIES = Resource(
     GROUP, "v1", "CSIStorageCapacity", "csistoragecapacities", t.CSIStorageCapacity
 )
 VOLUME_ATTRIBUTES_CLASSES = Resource(
-    GROUP, "v1", "VolumeAttributesClass", "volumeattributesclasses", t.VolumeAttributesClass, scope=CLUSTER,
+    GROUP,
+    "v1",
+    "VolumeAttributesClass",
+    "volumeattributesclasses",
+    t.VolumeAttributesClass,
+    scope=CLUSTER,
     short_names=("vac",),
-)  # fmt: skip
+)
 
 RESOURCES = (
-    STORAGE_CLASSES, VOLUME_ATTACHMENTS, CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, VOLUME_ATTRIBUTES_CLASSES,
-)  # fmt: skip
+    STORAGE_CLASSES,
+    VOLUME_ATTACHMENTS,
+    CSI_DRIVERS,
+    CSI_NODES,
+    CSI_STORAGE_CAPACITIES,
+    VOLUME_ATTRIBUTES_CLASSES,
+)

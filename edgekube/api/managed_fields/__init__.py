@@ -44,4 +44,4 @@ __all__ = [
     "unchanged",
     "updated",
     "versioned_entries",
-]  # fmt: skip
+]

@@ -23,7 +23,8 @@ def _inside(value: Any, field_schema: FieldSchema, *, strict: bool, path: str = 
     """Return what is below a value, {} for one that is a leaf."""
     found: Fields = {}
     if isinstance(value, dict) and field_schema.maps:
-        whose_keys, children = field_schema.form is Ownership.MAP, field_schema.children
+        whose_keys = field_schema.form is Ownership.MAP
+        children = field_schema.children
         for name, item in value.items():
             child = children[name]
             if child is None:
@@ -50,7 +51,8 @@ def items_of(
     value: list[Any], field_schema: FieldSchema, *, path: str = "", strict: bool = False
 ) -> Iterator[tuple[str, Any, FieldSchema | None]]:
     """Yield a list's items by path element; of equals only the first."""
-    child, seen = field_schema.item() if field_schema.item is not None else None, set()
+    child = field_schema.item() if field_schema.item is not None else None
+    seen = set()
     for item in value:
         element = field_schema.element(item)
         if element is None or element in seen:
@@ -88,7 +90,8 @@ def unchanged(said: dict[str, Any], live: dict[str, Any], field_schema: FieldSch
 def _compare(old: Any, new: Any, field_schema: FieldSchema) -> FieldChanges:
     """Compare two different values that are both maps, or both lists with items of their own."""
     change = FieldChanges()
-    before, after = _children(old, field_schema, other=new), _children(new, field_schema, other=old)
+    before = _children(old, field_schema, other=new)
+    after = _children(new, field_schema, other=old)
     for element, (item, child) in after.items():
         if element not in before:
             change.changed[element] = added(item, child, field_schema)

@@ -14,17 +14,27 @@ from edgekube.api.managed_fields.merge import merge, remove
 from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.json_types import JsonObject
 
-APPLY, UPDATE = "Apply", "Update"
+APPLY = "Apply"
+UPDATE = "Update"
 MOST_UPDATES = 10
-ANCIENT, BEFORE = "ancient-changes", "before-first-apply"
+ANCIENT = "ancient-changes"
+BEFORE = "before-first-apply"
 FORMAT = "FieldsV1"
 SYSTEM: Fields = {
-    "f:apiVersion": {}, "f:kind": {},
+    "f:apiVersion": {},
+    "f:kind": {},
     "f:metadata": {
-        ".": {}, "f:name": {}, "f:namespace": {}, "f:creationTimestamp": {}, "f:selfLink": {}, "f:uid": {},
-        "f:generation": {}, "f:managedFields": {}, "f:resourceVersion": {},
+        ".": {},
+        "f:name": {},
+        "f:namespace": {},
+        "f:creationTimestamp": {},
+        "f:selfLink": {},
+        "f:uid": {},
+        "f:generation": {},
+        "f:managedFields": {},
+        "f:resourceVersion": {},
     },
-}  # fmt: skip
+}
 """What the server itself sets, and nobody owns."""
 
 
@@ -73,11 +83,9 @@ def decode(entries: Sequence[JsonObject], *, known: bool = False) -> dict[Manage
     """Read metadata.managedFields; raises InvalidManagedFields. `known`: the sets of fields are well formed."""
     found: dict[Manager, OwnedFields] = {}
     for entry in entries:
-        operation, version, fields = (
-            entry.get("operation"),
-            entry.get("apiVersion"),
-            entry.get("fieldsV1", {}),
-        )
+        operation = entry.get("operation")
+        version = entry.get("apiVersion")
+        fields = entry.get("fieldsV1", {})
         good = operation in {APPLY, UPDATE} and version and entry.get("fieldsType") == FORMAT
         if not good or not (known or _well_formed(fields)):
             raise InvalidManagedFields(f"invalid managedFields entry of {entry.get('manager')!r}")
@@ -106,9 +114,13 @@ def encode(managers: Managers) -> list[JsonObject]:
     ):
         owned = managers[who]
         entry: JsonObject = {
-            "manager": who.name, "operation": who.operation, "apiVersion": owned.api_version, "time": owned.time,
-            "fieldsType": FORMAT, "fieldsV1": owned.fields,
-        }  # fmt: skip
+            "manager": who.name,
+            "operation": who.operation,
+            "apiVersion": owned.api_version,
+            "time": owned.time,
+            "fieldsType": FORMAT,
+            "fieldsV1": owned.fields,
+        }
         if not owned.time:
             del entry["time"]
         if who.subresource:
@@ -146,9 +158,14 @@ def versions_of(managers: Managers) -> set[str]:
 
 
 def written(
-    managers: Managers, changes: Mapping[str, FieldChanges], change: FieldChanges, *, who: Manager, now: str,
+    managers: Managers,
+    changes: Mapping[str, FieldChanges],
+    change: FieldChanges,
+    *,
+    who: Manager,
+    now: str,
     ignored: Container[str] = (),
-) -> dict[Manager, OwnedFields]:  # fmt: skip
+) -> dict[Manager, OwnedFields]:
     """Return the owners after an ordinary write that is `change`, or `changes` in the version of each owner."""
     changed = without_server_fields(change.changed, ignored)
     if not changed and not change.removed and not any(changes.values()):

@@ -85,7 +85,8 @@ class Children(dict[str, "FieldSchema | None"]):
         return found
 
 
-WHOLE, DEDUCED = FieldSchema(Ownership.WHOLE), FieldSchema(Ownership.DEDUCED)
+WHOLE = FieldSchema(Ownership.WHOLE)
+DEDUCED = FieldSchema(Ownership.DEDUCED)
 KEY_DEFAULTS = {"protocol": "TCP"}
 """Defaults of keys of built-in lists (ports)."""
 
@@ -124,7 +125,8 @@ class BuiltInSchemas:
         return self._read(properties[name]) if name in properties else None
 
     def _list(self, spec: JsonObject) -> FieldSchema:
-        kind, items = spec.get("x-kubernetes-list-type"), spec.get("items") or {}
+        kind = spec.get("x-kubernetes-list-type")
+        items = spec.get("items") or {}
         if kind == "set":
             return FieldSchema(Ownership.SET)
         if kind != "map":
@@ -147,7 +149,8 @@ def of_schema(schema: JsonObject, metadata: FieldSchema | None = None) -> FieldS
     given: dict[str, FieldSchema] = {"metadata": metadata} if metadata else {}
     if metadata or schema.get(structural.EMBEDDED):
         given |= {"apiVersion": WHOLE, "kind": WHOLE}
-    more, properties = schema.get("additionalProperties"), schema.get("properties") or {}
+    more = schema.get("additionalProperties")
+    properties = schema.get("properties") or {}
     if isinstance(more, dict) and not properties:
         return FieldSchema(Ownership.MAP, item=_once(lambda: of_schema(more)))
     if not properties and not metadata:
@@ -165,7 +168,8 @@ def of_schema(schema: JsonObject, metadata: FieldSchema | None = None) -> FieldS
 
 
 def _schema_list(schema: JsonObject) -> FieldSchema:
-    kind, items = schema.get(structural.LIST_TYPE), schema.get("items") or {}
+    kind = schema.get(structural.LIST_TYPE)
+    items = schema.get("items") or {}
     if kind == "set":
         return FieldSchema(Ownership.SET)
     if kind != "map":

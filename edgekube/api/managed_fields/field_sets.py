@@ -91,7 +91,8 @@ def paths(fields: Fields, before: Path = ()) -> Iterator[Path]:
     for key in sorted(fields):
         if key == SELF:
             continue
-        node, path = fields[key], (*before, key)
+        node = fields[key]
+        path = (*before, key)
         if member(node):
             yield path
         yield from paths(node, path)

@@ -42,8 +42,15 @@ Forms = Mapping[str, VersionedSchema]
 
 
 async def updated(
-    managers: Managers, old: JsonObject, new: JsonObject, *, forms: Forms, who: Manager, now: str, ignored: Container[str] = (),
-) -> dict[Manager, OwnedFields]:  # fmt: skip
+    managers: Managers,
+    old: JsonObject,
+    new: JsonObject,
+    *,
+    forms: Forms,
+    who: Manager,
+    now: str,
+    ignored: Container[str] = (),
+) -> dict[Manager, OwnedFields]:
     """Return the owners after an ordinary write through the version of `who`; see `entries.updated`."""
     if not managers and old.get("metadata", {}).get("uid"):
         return {}
@@ -53,9 +60,17 @@ async def updated(
 
 
 async def applied(
-    managers: Managers, live: JsonObject, config: JsonObject, *, forms: Forms, who: Manager, version: str, now: str,
-    force: bool, ignored: Container[str] = (),
-) -> ApplyResult:  # fmt: skip
+    managers: Managers,
+    live: JsonObject,
+    config: JsonObject,
+    *,
+    forms: Forms,
+    who: Manager,
+    version: str,
+    now: str,
+    force: bool,
+    ignored: Container[str] = (),
+) -> ApplyResult:
     """Apply a configuration of `version`, which `live` is of too; see `entries.applied`."""
     field_schema = forms[version].field_schema
     configured = without_server_fields(fields_of(config, field_schema, strict=True), ignored)
@@ -89,7 +104,8 @@ async def _pruned(
     for other in sorted(owned):
         # What somebody owns in another version comes back.
         field_schema = forms[other].field_schema
-        full, rest = await _in(whole, at, other, forms), await _in(pruned, at, other, forms)
+        full = await _in(whole, at, other, forms)
+        rest = await _in(pruned, at, other, forms)
         there = fields_of(rest, field_schema)
         gone = field_sets.difference(fields_of(full, field_schema), there)
         if not gone:

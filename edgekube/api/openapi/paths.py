@@ -19,9 +19,11 @@ _PATCH = f"{_META}.Patch"
 _ALWAYS = (_STATUS, _DELETE_OPTIONS, _PATCH, f"{_META}.WatchEvent", f"{_META}.APIResourceList")
 _JSON = ("application/json", "application/yaml", "application/vnd.kubernetes.protobuf")
 _PATCHES = (
-    "application/json-patch+json", "application/merge-patch+json", "application/strategic-merge-patch+json",
+    "application/json-patch+json",
+    "application/merge-patch+json",
+    "application/strategic-merge-patch+json",
     "application/apply-patch+yaml",
-)  # fmt: skip
+)
 _CUSTOM_PATCHES = tuple(name for name in _PATCHES if "strategic" not in name)
 """kubectl apply sends a strategic patch wherever one is offered; custom resources take none."""
 
@@ -64,34 +66,55 @@ _SUBRESOURCES = {
     "proxy": _Subresource(("get", "post", "put", "patch", "delete"), options="{}ProxyOptions"),
 }
 _STREAMS = (
-    ("container", "string"), ("stderr", "boolean"), ("stdin", "boolean"), ("stdout", "boolean"), ("tty", "boolean"),
-)  # fmt: skip
+    ("container", "string"),
+    ("stderr", "boolean"),
+    ("stdin", "boolean"),
+    ("stdout", "boolean"),
+    ("tty", "boolean"),
+)
 _QUERIES: dict[str, tuple[tuple[str, str], ...]] = {
     "list": (
-        ("allowWatchBookmarks", "boolean"), ("continue", "string"), ("fieldSelector", "string"),
-        ("labelSelector", "string"), ("limit", "integer"), ("resourceVersion", "string"),
-        ("resourceVersionMatch", "string"), ("sendInitialEvents", "boolean"), ("timeoutSeconds", "integer"),
+        ("allowWatchBookmarks", "boolean"),
+        ("continue", "string"),
+        ("fieldSelector", "string"),
+        ("labelSelector", "string"),
+        ("limit", "integer"),
+        ("resourceVersion", "string"),
+        ("resourceVersionMatch", "string"),
+        ("sendInitialEvents", "boolean"),
+        ("timeoutSeconds", "integer"),
         ("watch", "boolean"),
     ),
     "get": (),
     "post": (("dryRun", "string"), ("fieldManager", "string"), ("fieldValidation", "string")),
     "put": (("dryRun", "string"), ("fieldManager", "string"), ("fieldValidation", "string")),
     "patch": (
-        ("dryRun", "string"), ("fieldManager", "string"), ("fieldValidation", "string"), ("force", "boolean"),
+        ("dryRun", "string"),
+        ("fieldManager", "string"),
+        ("fieldValidation", "string"),
+        ("force", "boolean"),
     ),
     "delete": (
-        ("dryRun", "string"), ("gracePeriodSeconds", "integer"), ("orphanDependents", "boolean"),
+        ("dryRun", "string"),
+        ("gracePeriodSeconds", "integer"),
+        ("orphanDependents", "boolean"),
         ("propagationPolicy", "string"),
     ),
     "PodLogOptions": (
-        ("container", "string"), ("follow", "boolean"), ("insecureSkipTLSVerifyBackend", "boolean"),
-        ("limitBytes", "integer"), ("previous", "boolean"), ("sinceSeconds", "integer"), ("stream", "string"),
-        ("tailLines", "integer"), ("timestamps", "boolean"),
+        ("container", "string"),
+        ("follow", "boolean"),
+        ("insecureSkipTLSVerifyBackend", "boolean"),
+        ("limitBytes", "integer"),
+        ("previous", "boolean"),
+        ("sinceSeconds", "integer"),
+        ("stream", "string"),
+        ("tailLines", "integer"),
+        ("timestamps", "boolean"),
     ),
     "PodAttachOptions": _STREAMS,
     "PodExecOptions": (("command", "string"), *_STREAMS),
     "PodPortForwardOptions": (("ports", "integer"),),
-}  # fmt: skip
+}
 _QUERIES["deletecollection"] = (*_QUERIES["delete"], *_QUERIES["list"])
 
 

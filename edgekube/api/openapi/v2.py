@@ -11,10 +11,12 @@ from edgekube.api.resource import AnyResource
 from edgekube.api.schema import Schemas
 from edgekube.lib.json_types import JsonObject
 
-V3, V2 = "#/components/schemas/", "#/definitions/"
+V3 = "#/components/schemas/"
+V2 = "#/definitions/"
 _KEPT = frozenset({"oneOf", "anyOf", "not", "nullable"})
 """Words v2 does not have."""
-_PRESERVE, _KINDS = "x-kubernetes-preserve-unknown-fields", "x-kubernetes-group-version-kind"
+_PRESERVE = "x-kubernetes-preserve-unknown-fields"
+_KINDS = "x-kubernetes-group-version-kind"
 
 
 def document(
@@ -73,9 +75,11 @@ def merge_definitions(definitions: JsonObject, others: Iterable[JsonObject]) -> 
     for more in others:
         names: dict[str, str] = {}
         for name, schema in more.items():
-            free, number = name, 2
+            free = name
+            number = 2
             while free in found and found[free] != schema and not name.startswith("io.k8s."):
-                free, number = f"{name}_v{number}", number + 1
+                free = f"{name}_v{number}"
+                number = number + 1
             names[name] = free
         for name, schema in more.items():
             found.setdefault(names[name], _renamed(schema, names))

@@ -17,7 +17,8 @@ def sort_elements(
     merged: Sequence[Any], desired: Sequence[Any], before: Sequence[Any], key: str
 ) -> list[Any]:
     """Return `merged` in the order of `desired`, mixed with the rest in the order of `before`."""
-    wanted, had = positions(desired, key), positions(before, key)
+    wanted = positions(desired, key)
+    had = positions(before, key)
     named = [(identity(item, key), item) for item in merged]
     known = deque(sorted((each for each in named if each[0] in wanted), key=lambda each: wanted[each[0]]))
     others = deque(
@@ -25,7 +26,8 @@ def sort_elements(
     )
     result = []
     while known and others:
-        left, right = had.get(others[0][0]), had.get(known[0][0])
+        left = had.get(others[0][0])
+        right = had.get(known[0][0])
         first = others if left is not None and right is not None and left < right else known
         result.append(first.popleft())
     return [item for _, item in (*result, *known, *others)]

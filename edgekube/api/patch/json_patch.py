@@ -81,7 +81,8 @@ def _replace(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
 
 
 def _move(root: dict[str, Any], operation: Mapping[str, Any]) -> None:
-    source, target = _pointer(operation, "from"), _pointer(operation, "path")
+    source = _pointer(operation, "from")
+    target = _pointer(operation, "path")
     if target != source and target[: len(source)] == source:
         raise _DoesNotApply(f"move operation does not apply: {_text(source)} cannot move into itself")
     _insert(root, target, _take(root, source, "move"), "move")

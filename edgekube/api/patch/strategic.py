@@ -89,7 +89,9 @@ def _merge_lists(before: list[Any], patch: list[Any], field: PatchMeta) -> list[
 
 def _merge_objects(before: list[JsonObject], patch: list[JsonObject], field: PatchMeta) -> list[JsonObject]:
     key = field.merge_key
-    gone, patched, replace = set(), [], False
+    gone = set()
+    patched = []
+    replace = False
     for item in patch:
         directive = item.get(DIRECTIVE)
         if directive == "delete":
@@ -109,8 +111,10 @@ def _paired(
     kept: list[JsonObject], patched: list[JsonObject], before: list[JsonObject], field: PatchMeta
 ) -> list[JsonObject]:
     """Merge every item of the patch into the one with the same key, or add it."""
-    key, merged = field.merge_key, list(kept)
-    places, repeats = positions(merged, key), Counter[int]()
+    key = field.merge_key
+    merged = list(kept)
+    places = positions(merged, key)
+    repeats = Counter[int]()
     for item in patched:
         at = places.setdefault(_key_of(item, key), len(merged))
         repeats[at] += any(isinstance(value, dict | list) for value in item.values())
@@ -132,7 +136,8 @@ def _ordered(tree: JsonObject, patch: JsonObject, directive: str, lookup: PatchM
     if name in patch and not isinstance(patch[name], list):
         return  # the list goes, or becomes something else: there is nothing to order
     field = _patch_meta(lookup, name)
-    before, changes = tree.get(name), patch.pop(name, None)
+    before = tree.get(name)
+    changes = patch.pop(name, None)
     if changes is not None:
         present = [item for item in changes if not (isinstance(item, dict) and DIRECTIVE in item)]
         check_order(present, order, field.merge_key, name)

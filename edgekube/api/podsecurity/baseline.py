@@ -3,22 +3,50 @@
 from edgekube.api.podsecurity.checks import Pod, Violation, containers, names_of_setters, pluralize, quoted
 from edgekube.api.validation.pods.pod_fields import APPARMOR
 
-CAPABILITIES = frozenset({
-    "AUDIT_WRITE", "CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "MKNOD", "NET_BIND_SERVICE", "SETFCAP",
-    "SETGID", "SETPCAP", "SETUID", "SYS_CHROOT",
-})  # fmt: skip
+CAPABILITIES = frozenset(
+    {
+        "AUDIT_WRITE",
+        "CHOWN",
+        "DAC_OVERRIDE",
+        "FOWNER",
+        "FSETID",
+        "KILL",
+        "MKNOD",
+        "NET_BIND_SERVICE",
+        "SETFCAP",
+        "SETGID",
+        "SETPCAP",
+        "SETUID",
+        "SYS_CHROOT",
+    }
+)
 SYSCTLS = (
-    (0, frozenset({
-        "kernel.shm_rmid_forced", "net.ipv4.ip_local_port_range", "net.ipv4.tcp_syncookies",
-        "net.ipv4.ping_group_range", "net.ipv4.ip_unprivileged_port_start",
-    })),
+    (
+        0,
+        frozenset(
+            {
+                "kernel.shm_rmid_forced",
+                "net.ipv4.ip_local_port_range",
+                "net.ipv4.tcp_syncookies",
+                "net.ipv4.ping_group_range",
+                "net.ipv4.ip_unprivileged_port_start",
+            }
+        ),
+    ),
     (27, frozenset({"net.ipv4.ip_local_reserved_ports"})),
-    (29, frozenset({
-        "net.ipv4.tcp_keepalive_time", "net.ipv4.tcp_fin_timeout", "net.ipv4.tcp_keepalive_intvl",
-        "net.ipv4.tcp_keepalive_probes",
-    })),
+    (
+        29,
+        frozenset(
+            {
+                "net.ipv4.tcp_keepalive_time",
+                "net.ipv4.tcp_fin_timeout",
+                "net.ipv4.tcp_keepalive_intvl",
+                "net.ipv4.tcp_keepalive_probes",
+            }
+        ),
+    ),
     (32, frozenset({"net.ipv4.tcp_rmem", "net.ipv4.tcp_wmem"})),
-)  # fmt: skip
+)
 """Since which minor version which kernel parameters are harmless."""
 SELINUX = ((0, {"", "container_t", "container_init_t", "container_kvm_t"}), (31, {"container_engine_t"}))
 PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
@@ -58,7 +86,8 @@ def capabilities(pod: Pod) -> Violation | None:
 
 def disallowed_capabilities(pod: Pod, allowed: frozenset[str]) -> tuple[list[str], list[str]]:
     """Return which containers add capabilities that are not allowed, and which."""
-    names, added = [], set()
+    names = []
+    added = set()
     for container, security in pod.containers():
         extra = set((security.get("capabilities") or {}).get("add") or ()) - allowed
         if extra:
@@ -81,7 +110,8 @@ def host_paths(pod: Pod) -> Violation | None:
 
 def host_ports(pod: Pod) -> Violation | None:
     """No ports of the node."""
-    names, numbers = [], set()
+    names = []
+    numbers = set()
     for container, _ in pod.containers():
         found = {port["hostPort"] for port in container.get("ports") or () if port.get("hostPort")}
         if found:
@@ -98,7 +128,8 @@ def host_ports(pod: Pod) -> Violation | None:
 
 def probe_hosts(pod: Pod) -> Violation | None:
     """Probes and lifecycle hooks go to the pod itself."""
-    names, hosts = [], set()
+    names = []
+    hosts = set()
     for container, _ in pod.containers():
         hooks = container.get("lifecycle") or {}
         actions = [container.get(field) or {} for field in PROBES]
@@ -109,7 +140,8 @@ def probe_hosts(pod: Pod) -> Violation | None:
             hosts |= found
     if not names:
         return None
-    verb, said = "uses" if len(names) == 1 else "use", sorted(hosts)
+    verb = "uses" if len(names) == 1 else "use"
+    said = sorted(hosts)
     detail = f"{containers(names)} {verb} probe or lifecycle {pluralize('host', said)} {quoted(said)}"
     return Violation("probe or lifecycle host", detail)
 
@@ -141,7 +173,8 @@ def proc_mount(pod: Pod) -> Violation | None:
     ]
     if not found:
         return None
-    names, types = [name for name, _ in found], sorted({kind for _, kind in found})
+    names = [name for name, _ in found]
+    types = sorted({kind for _, kind in found})
     return Violation(
         "procMount", f"{containers(names)} must not set securityContext.procMount to {quoted(types)}"
     )
@@ -150,7 +183,8 @@ def proc_mount(pod: Pod) -> Violation | None:
 def selinux(pod: Pod) -> Violation | None:
     """Only container types; no users or roles."""
     allowed = set().union(*(types for since, types in SELINUX if pod.minor >= since))
-    types, fields = set(), set()
+    types = set()
+    fields = set()
 
     def bad(security: object) -> bool:
         options = (security.get("seLinuxOptions") if isinstance(security, dict) else None) or {}

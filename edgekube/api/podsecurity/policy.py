@@ -78,7 +78,8 @@ def policy_of(labels: Mapping[str, str], default: Policy = Policy()) -> Policy:
         return default
 
     def read(mode: str, fallback: Standard) -> Standard:
-        level, version = labels.get(PREFIX + mode), labels.get(f"{PREFIX}{mode}-version")
+        level = labels.get(PREFIX + mode)
+        version = labels.get(f"{PREFIX}{mode}-version")
         if level is None and version is None:
             return fallback
         chosen = fallback.level if level is None else level if level in LEVELS else LEVELS[-1]
@@ -92,7 +93,8 @@ def label_errors(labels: Mapping[str, str]) -> list[tuple[str, str, str]]:
     """Return (label, value, message) of the labels that cannot be read."""
     found = []
     for mode in ("enforce", "audit", "warn"):
-        level, version = labels.get(PREFIX + mode), labels.get(f"{PREFIX}{mode}-version")
+        level = labels.get(PREFIX + mode)
+        version = labels.get(f"{PREFIX}{mode}-version")
         if level is not None and level not in LEVELS:
             found.append((PREFIX + mode, level, f"must be one of {', '.join(LEVELS)}"))
         if version is not None and version != LATEST and not _VERSION.fullmatch(version):

@@ -3,9 +3,19 @@
 from edgekube.api.podsecurity.baseline import disallowed_capabilities
 from edgekube.api.podsecurity.checks import Pod, Violation, containers, names_of_setters, pluralize, quoted
 
-VOLUMES = frozenset({
-    "configMap", "csi", "downwardAPI", "emptyDir", "ephemeral", "image", "persistentVolumeClaim", "projected", "secret",
-})  # fmt: skip
+VOLUMES = frozenset(
+    {
+        "configMap",
+        "csi",
+        "downwardAPI",
+        "emptyDir",
+        "ephemeral",
+        "image",
+        "persistentVolumeClaim",
+        "projected",
+        "secret",
+    }
+)
 ADDED = frozenset({"NET_BIND_SERVICE"})
 WINDOWS_SINCE = 25
 """Since this minor version, what Windows does not have is not asked of its pods."""
@@ -40,7 +50,8 @@ def capabilities(pod: Pod) -> Violation | None:
 
 def volumes(pod: Pod) -> Violation | None:
     """Only volumes that show nothing of the node."""
-    names, types = [], set()
+    names = []
+    types = set()
     for volume in pod.spec.get("volumes") or ():
         kinds = volume.keys() - {"name"}
         if kinds and not kinds <= VOLUMES:

@@ -26,7 +26,8 @@ class _Reader:
     """Counts the fields of one body while they are read: unknown and repeated ones leave no trace in its tree."""
 
     def __init__(self, table: FieldTable, max_fields: int) -> None:
-        self.table, self._left = table, max_fields
+        self.table = table
+        self._left = max_fields
 
     def count(self, fields: int) -> None:
         self._left -= fields
@@ -64,7 +65,8 @@ def _envelope(body: bytes | memoryview, reader: _Reader, depth: int) -> dict[str
         if number <= 4:
             parts[number] = _bytes(value, wire)
     meta = _message(parts.get(1, memoryview(b"")), TYPE_META, reader, depth)
-    api_version, kind = meta.get("apiVersion", ""), meta.get("kind", "")
+    api_version = meta.get("apiVersion", "")
+    kind = meta.get("kind", "")
     raw = parts.get(2, memoryview(b""))
     if parts.get(3):
         raise BadRequest("proto: the content encoding of the object is not understood")
@@ -107,7 +109,8 @@ def _message(data: memoryview, message: str, reader: _Reader, depth: int) -> dic
 
 def _elements(field: Field, wire: int, value: int | memoryview, reader: _Reader, depth: int) -> list[Any]:
     if wire == BYTES and isinstance(value, memoryview) and field.kind in ("int32", "int64", "bool"):
-        packed, at = [], 0
+        packed = []
+        at = 0
         while at < len(value):
             reader.count(1)
             number, at = varint(value, at)

@@ -40,7 +40,8 @@ def encode_parts(tree: dict[str, Any], more: Sequence[bytes], *, table: FieldTab
 
 def encode_fields(tree: dict[str, Any], *, table: FieldTable) -> bytes:
     """Return an object's message without the envelope; raises NotAcceptable."""
-    api_version, kind = tree.get("apiVersion", ""), tree.get("kind", "")
+    api_version = tree.get("apiVersion", "")
+    kind = tree.get("kind", "")
     message = table.message_of(api_version, kind)
     if message is None:
         raise NotAcceptable(f'kind "{kind}" of version "{api_version}" has no protobuf form')
@@ -51,7 +52,8 @@ class _MessageEncoder:
     """The encoder of one message, compiled with its first value: messages may hold themselves."""
 
     def __init__(self, message: str, table: FieldTable) -> None:
-        self._fields, self._table = table.fields(message).values(), table
+        self._fields = table.fields(message).values()
+        self._table = table
         self._writers: Sequence[tuple[str, bytes, Write]] = ()
         self._inline = [field.name for field in self._fields if field.kind == "inline"]
 
@@ -90,7 +92,8 @@ def _keeping_last(write: Write) -> Write:
     def kept(value: Any) -> bytes:
         nonlocal last
         # Compared as JSON: to Python 1 equals True, and the value may be changed later.
-        text, (known, encoded) = msgspec.json.encode(value), last
+        text = msgspec.json.encode(value)
+        (known, encoded) = last
         if text != known:
             encoded = write(value)
             if len(text) <= KEPT_BYTES:

@@ -4,7 +4,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-CLAIMS, DEVICES = "count/resourceclaims.resource.k8s.io", ".deviceclass.resource.k8s.io/devices"
+CLAIMS = "count/resourceclaims.resource.k8s.io"
+DEVICES = ".deviceclass.resource.k8s.io/devices"
 ALL_DEVICES = 32
 """What allocationMode All counts as: the most that a claim can have."""
 

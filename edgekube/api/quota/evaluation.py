@@ -162,10 +162,12 @@ def decide(
     interesting = []
     for quota in quotas:
         status = quota.get("status") or {}
-        hard, used = status.get("hard") or {}, status.get("used") or {}
+        hard = status.get("hard") or {}
+        used = status.get("used") or {}
         if not matches_quota(quota, evaluator, obj, hard):
             continue
-        name, limited = quota["metadata"]["name"], sorted(filter(evaluator.names, hard))
+        name = quota["metadata"]["name"]
+        limited = sorted(filter(evaluator.names, hard))
         if missing := evaluator.missing(limited, obj):
             return QuotaDecision(f"failed quota: {name}: must specify {missing}")
         if unknown := [n for n in limited if n not in used]:

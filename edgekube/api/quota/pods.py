@@ -9,9 +9,14 @@ from edgekube.lib.clock import parse_time
 from edgekube.lib.json_types import JsonMapping
 
 _COMPUTE = ("cpu", "memory", "ephemeral-storage")
-_NAMES = frozenset({
-    "pods", "count/pods", *_COMPUTE, *(f"{side}.{name}" for side in ("requests", "limits") for name in _COMPUTE)
-})  # fmt: skip
+_NAMES = frozenset(
+    {
+        "pods",
+        "count/pods",
+        *_COMPUTE,
+        *(f"{side}.{name}" for side in ("requests", "limits") for name in _COMPUTE),
+    }
+)
 _REQUIRED = frozenset({"cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"})
 """What every container must say when a quota limits it."""
 _HUGE = ("hugepages-", "requests.hugepages-")
@@ -63,7 +68,8 @@ def uses_resources(pod: JsonMapping, now: float) -> bool:
 
 def missing_in_pod(names: Iterable[str], pod: JsonMapping) -> str:
     """Return the limited resources that containers do not specify, and which containers."""
-    spec, required = pod["spec"], _REQUIRED.intersection(names)
+    spec = pod["spec"]
+    required = _REQUIRED.intersection(names)
     whole = _said(spec)
     lacking: dict[str, set[str]] = {}
     for container in (*(spec.get("containers") or ()), *(spec.get("initContainers") or ())):
@@ -74,7 +80,8 @@ def missing_in_pod(names: Iterable[str], pod: JsonMapping) -> str:
 
 def _said(container: JsonMapping) -> set[str]:
     resources = container.get("resources") or {}
-    requests, limits = resources.get("requests") or {}, resources.get("limits") or {}
+    requests = resources.get("requests") or {}
+    limits = resources.get("limits") or {}
     return {*requests, *(f"requests.{name}" for name in requests), *(f"limits.{name}" for name in limits)}
 
 

@@ -41,7 +41,8 @@ def of_type(owner: str, cls: type, go_type: str) -> Walk:
 
 def integer(owner: str, bits: int) -> Walk:
     """Return a walker of int32 or int64."""
-    low, high = -(2 ** (bits - 1)), 2 ** (bits - 1) - 1
+    low = -(2 ** (bits - 1))
+    high = 2 ** (bits - 1) - 1
 
     def walk(value: Any, path: Path, found: DecodeErrors) -> Any:
         if type(value) is not int or not low <= value <= high:

@@ -10,11 +10,13 @@ from edgekube.api.schema.zeros import ZERO_WILL_DO, is_pointer
 
 Definition = dict[str, Any]
 
-FREE_FORM = frozenset({
-    "io.k8s.apimachinery.pkg.runtime.RawExtension",
-    "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1",
-    "io.k8s.apimachinery.pkg.apis.meta.v1.Patch",
-})  # fmt: skip
+FREE_FORM = frozenset(
+    {
+        "io.k8s.apimachinery.pkg.runtime.RawExtension",
+        "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1",
+        "io.k8s.apimachinery.pkg.apis.meta.v1.Patch",
+    }
+)
 IMPLIED = {
     "io.k8s.api.core.v1.Pod": ("spec",),
     "io.k8s.api.core.v1.PodTemplateSpec": ("spec",),
@@ -114,7 +116,8 @@ class _Struct:
     )
 
     def __init__(self, name: str, definition: Definition, compiler: Compiler) -> None:
-        self._full_name, self._name = name, name.rpartition(".")[2]
+        self._full_name = name
+        self._name = name.rpartition(".")[2]
         self._go_type = ".".join(name.split(".")[-2:])
         self._definition = definition
         self._compiler = compiler
@@ -128,7 +131,8 @@ class _Struct:
             found.mismatch(tree, path, self._name, self._go_type)
             return tree
         fields = self._fields or self._compile()
-        plain, keeps = self._plain, self._keeps
+        plain = self._plain
+        keeps = self._keeps
         result: dict[str, Any] = {}
         for key, value in tree.items():
             if plain.get(key) is type(value):
@@ -166,7 +170,8 @@ class _Struct:
 
     def _fill(self, result: dict[str, Any], path: Path, found: DecodeErrors) -> None:
         for name in sorted(self._required - result.keys()):
-            here, spec = (path, name), self._definition["properties"][name]
+            here = (path, name)
+            spec = self._definition["properties"][name]
             inner = DecodeErrors()
             result[name] = self._compiler.zero(spec, here, inner)
             if here == (None, "metadata") or (self._name, name) in ZERO_WILL_DO or in_status(here):
@@ -178,7 +183,8 @@ class _Struct:
 
 
 def _schema_or(other: type, name: str, compiler: Compiler) -> Walk:
-    short, shown = name.rpartition(".")[2], ".".join(name.split(".")[-2:])
+    short = name.rpartition(".")[2]
+    shown = ".".join(name.split(".")[-2:])
 
     def walk(value: Any, path: Path, found: DecodeErrors) -> Any:
         if type(value) is dict:
@@ -191,7 +197,8 @@ def _schema_or(other: type, name: str, compiler: Compiler) -> Walk:
 
 
 def _list(owner: str, spec: Definition, compiler: Compiler) -> Walk:
-    name, item = go_type(spec), spec["items"]
+    name = go_type(spec)
+    item = spec["items"]
     walk_item = compiler.property(owner, item)
 
     def walk(value: Any, path: Path, found: DecodeErrors) -> Any:
@@ -209,7 +216,8 @@ def _list(owner: str, spec: Definition, compiler: Compiler) -> Walk:
 
 
 def _map(owner: str, spec: Definition, compiler: Compiler) -> Walk:
-    name, item = go_type(spec), spec.get("additionalProperties")
+    name = go_type(spec)
+    item = spec.get("additionalProperties")
     if item is None:
         return scalars.of_type(owner, dict, name)
     walk_item = compiler.property(owner, item)

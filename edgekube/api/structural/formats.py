@@ -56,4 +56,4 @@ CHECKS: Mapping[str, Callable[[str], bool]] = {
     "email": lambda text: _EMAIL.fullmatch(text) is not None,
     "uri": _tries(_uri),
     "byte": _tries(lambda text: base64.b64decode(text, validate=True)),
-}  # fmt: skip
+}

@@ -23,7 +23,8 @@ class _Pruner:
     unknown: list[str] = field(default_factory=list)
 
     def fields(self, tree: dict[str, Any], schema: Schema, path: str, *, kept: tuple[str, ...]) -> None:
-        preserve, known = bool(schema.get(PRESERVE)), schema.get("properties") or ()
+        preserve = bool(schema.get(PRESERVE))
+        known = schema.get("properties") or ()
         for name in list(tree):
             if name in kept:
                 continue

@@ -6,11 +6,9 @@ Schema = dict[str, Any]
 PRESERVE = "x-kubernetes-preserve-unknown-fields"
 EMBEDDED = "x-kubernetes-embedded-resource"
 INT_OR_STRING = "x-kubernetes-int-or-string"
-LIST_TYPE, MAP_KEYS, MAP_TYPE = (
-    "x-kubernetes-list-type",
-    "x-kubernetes-list-map-keys",
-    "x-kubernetes-map-type",
-)
+LIST_TYPE = "x-kubernetes-list-type"
+MAP_KEYS = "x-kubernetes-list-map-keys"
+MAP_TYPE = "x-kubernetes-map-type"
 RULES = "x-kubernetes-validations"
 IDENTITY = ("apiVersion", "kind", "metadata")
 _WORDS = frozenset({"description", "example", "externalDocs", "title"})

@@ -14,12 +14,25 @@ from edgekube.api.structural.schema import (
     PRESERVE,
     Schema,
     field_path,
-)  # fmt: skip
+)
 from edgekube.api.structural.value_validation import validate
 
 TYPES = ("array", "boolean", "integer", "number", "object", "string")
 STRUCTURAL = "must be empty to be structural"
-_OUTSIDE = ("type", "default", "additionalProperties", "nullable", "title", "description", PRESERVE, EMBEDDED, INT_OR_STRING, LIST_TYPE, MAP_KEYS, MAP_TYPE)  # fmt: skip
+_OUTSIDE = (
+    "type",
+    "default",
+    "additionalProperties",
+    "nullable",
+    "title",
+    "description",
+    PRESERVE,
+    EMBEDDED,
+    INT_OR_STRING,
+    LIST_TYPE,
+    MAP_KEYS,
+    MAP_TYPE,
+)
 _NEVER = ("$ref", "definitions", "dependencies", "patternProperties", "additionalItems", "id", "$schema")
 
 _NAMES = frozenset({"name", "generateName"})
@@ -43,7 +56,10 @@ def _node(schema: Schema, path: str, errors: FieldErrors, *, root: bool = False)
         if schema.get(word):
             errors.forbidden(f"{path}.{word}", f"{word} is not supported")
     if schema.get("uniqueItems"):
-        errors.forbidden(f"{path}.uniqueItems", "uniqueItems cannot be set to true since the runtime complexity becomes quadratic")  # fmt: skip
+        errors.forbidden(
+            f"{path}.uniqueItems",
+            "uniqueItems cannot be set to true since the runtime complexity becomes quadratic",
+        )
     _type(schema, path, errors, root=root)
     _map_or_struct(schema, path, errors)
     _list(schema, path, errors)
@@ -92,7 +108,9 @@ def _map_or_struct(schema: Schema, path: str, errors: FieldErrors) -> None:
 
 
 def _list(schema: Schema, path: str, errors: FieldErrors) -> None:
-    items, kind, keys = schema.get("items"), schema.get(LIST_TYPE), schema.get(MAP_KEYS) or ()
+    items = schema.get("items")
+    kind = schema.get(LIST_TYPE)
+    keys = schema.get(MAP_KEYS) or ()
     if isinstance(items, list):
         errors.forbidden(f"{path}.items", "items must be a schema object and not an array")
         return
@@ -113,13 +131,17 @@ def _list(schema: Schema, path: str, errors: FieldErrors) -> None:
 
 
 def _map_keys(items: Schema, keys: Any, path: str, *, errors: FieldErrors) -> None:
-    known, required = items.get("properties") or {}, items.get("required") or ()
+    known = items.get("properties") or {}
+    required = items.get("required") or ()
     for number, key in enumerate(keys):
         where = f"{path}.{MAP_KEYS}[{number}]"
         if key not in known:
             errors.invalid(where, key, "entries must all be names of item properties")
         elif key not in required and "default" not in known[key]:
-            errors.required(f"{path}.items.properties[{key}].default", "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property")  # fmt: skip
+            errors.required(
+                f"{path}.items.properties[{key}].default",
+                "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property",
+            )
 
 
 def _pattern(schema: Schema, path: str, errors: FieldErrors) -> None:
@@ -133,7 +155,8 @@ def _pattern(schema: Schema, path: str, errors: FieldErrors) -> None:
 
 
 def _default(schema: Schema, path: str, errors: FieldErrors) -> None:
-    value, trial = schema["default"], FieldErrors()
+    value = schema["default"]
+    trial = FieldErrors()
     if isinstance(value, dict):
         from copy import deepcopy  # noqa: PLC0415 - seldom
 
@@ -152,7 +175,10 @@ def _value_only(inner: Schema, outer: Schema, path: str, errors: FieldErrors) ->
     for name, below in (inner.get("properties") or {}).items():
         known = (outer.get("properties") or {}).get(name)
         if known is None and not outer.get(PRESERVE) and not outer.get("additionalProperties"):
-            errors.required(f"{path.rsplit('.', 1)[0]}.properties[{name}]", f"because it is defined in {path}.properties[{name}]")  # fmt: skip
+            errors.required(
+                f"{path.rsplit('.', 1)[0]}.properties[{name}]",
+                f"because it is defined in {path}.properties[{name}]",
+            )
         _value_only(below, known or {}, f"{path}.properties[{name}]", errors)
     for word in ("allOf", "anyOf", "oneOf"):
         for number, below in enumerate(inner.get(word) or ()):

@@ -21,11 +21,16 @@ from edgekube.api.structural.schema import (
     Schema,
     field_path,
     field_schema,
-)  # fmt: skip
+)
 
 _TYPES: Mapping[str, type | tuple[type, ...]] = {
-    "object": dict, "array": list, "string": str, "boolean": bool, "number": (int, float), "integer": int,
-}  # fmt: skip
+    "object": dict,
+    "array": list,
+    "string": str,
+    "boolean": bool,
+    "number": (int, float),
+    "integer": int,
+}
 
 
 def validate(value: Any, schema: Schema, path: str, errors: FieldErrors, *, old: Any = NEW) -> None:
@@ -122,7 +127,9 @@ def _string(value: str, schema: Schema, path: str, errors: FieldErrors) -> None:
 
 
 def _number(value: float, schema: Schema, path: str, errors: FieldErrors) -> None:
-    most, least, step = schema.get("maximum"), schema.get("minimum"), schema.get("multipleOf")
+    most = schema.get("maximum")
+    least = schema.get("minimum")
+    step = schema.get("multipleOf")
     if most is not None:
         strict = bool(schema.get("exclusiveMaximum"))
         if value > most or (strict and value == most):

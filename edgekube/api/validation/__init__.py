@@ -150,9 +150,13 @@ _UPDATE: dict[tuple[str, str], _Update] = {
     ("rbac.authorization.k8s.io", "ClusterRoleBinding"): rbac.binding_update,
 }
 _COUNTING = (
-    ("apps", "Deployment"), ("apps", "ReplicaSet"), ("apps", "StatefulSet"), ("apps", "DaemonSet"),
-    ("", "ReplicationController"), ("autoscaling", "HorizontalPodAutoscaler"),
-)  # fmt: skip
+    ("apps", "Deployment"),
+    ("apps", "ReplicaSet"),
+    ("apps", "StatefulSet"),
+    ("apps", "DaemonSet"),
+    ("", "ReplicationController"),
+    ("autoscaling", "HorizontalPodAutoscaler"),
+)
 _UPDATE_OF_SUBRESOURCE: dict[tuple[str, str, str], _Update] = {
     ("networking.k8s.io", "Ingress", "status"): ingress.status,
     ("certificates.k8s.io", "CertificateSigningRequest", "status"): certificate_request.status,
@@ -215,7 +219,8 @@ def create(resource: AnyResource, tree: JsonObject) -> list[Cause]:
 
 def part(resource: AnyResource, tree: JsonObject, old: JsonObject, subresource: str) -> Sequence[Cause]:
     """Return what is wrong with a write to a subresource; most have no rules and cost nothing."""
-    meta, before = tree.get("metadata", {}), old.get("metadata", {})
+    meta = tree.get("metadata", {})
+    before = old.get("metadata", {})
     # Invalid metadata would fail all later updates; another namespace would be another key in every cache.
     if any(meta.get(field) != before.get(field) for field in _WRITABLE_METADATA):
         # Admission, which limits sizes, does not see a status.

@@ -50,10 +50,8 @@ def policy(tree: JsonObject) -> Iterator[str]:
     for direction, peers in (("ingress", "from"), ("egress", "to")):
         for number, rule in enumerate(tree.get("spec", {}).get(direction) or ()):
             for index, peer in enumerate(rule.get(peers) or ()):
-                path, block = (
-                    f"spec.{direction}[{number}].{peers}[{index}].ipBlock",
-                    peer.get("ipBlock") or {},
-                )
+                path = f"spec.{direction}[{number}].{peers}[{index}].ipBlock"
+                block = peer.get("ipBlock") or {}
                 yield from network(f"{path}.cidr", block.get("cidr", ""))
                 for place, one in enumerate(block.get("except") or ()):
                     yield from network(f"{path}.except[{place}]", one)

@@ -18,10 +18,8 @@ NOTES = {
     "security.alpha.kubernetes.io/sysctls": 'non-functional in v1.11+; use the "sysctls" field instead',
     "security.alpha.kubernetes.io/unsafe-sysctls": 'non-functional in v1.11+; use the "sysctls" field instead',
 }
-SECCOMP, CONTAINER_SECCOMP = (
-    "seccomp.security.alpha.kubernetes.io/pod",
-    "container.seccomp.security.alpha.kubernetes.io/",
-)
+SECCOMP = "seccomp.security.alpha.kubernetes.io/pod"
+CONTAINER_SECCOMP = "container.seccomp.security.alpha.kubernetes.io/"
 SECCOMP_FIELD = 'non-functional in v1.27+; use the "seccompProfile" field instead'
 APPARMOR_FIELD = 'deprecated since v1.30; use the "appArmorProfile" field instead'
 PLUGINS = {
@@ -82,7 +80,8 @@ def removed_volume_types(volume: JsonObject, path: str) -> Iterator[str]:
 
 def _whole(tree: JsonObject, at: str) -> Iterator[str]:
     """Yield the warnings of a PodSpec; only fields that are present are checked, since every create passes here."""
-    spec, notes = tree.get("spec") or {}, (tree.get("metadata") or {}).get("annotations")
+    spec = tree.get("spec") or {}
+    notes = (tree.get("metadata") or {}).get("annotations")
     if not PLACEMENT.isdisjoint(spec):
         yield from _placement(spec, f"{at}spec")
     if notes:
@@ -129,7 +128,8 @@ def _placement(spec: JsonObject, path: str) -> Iterator[str]:
         if key in LABELS:
             yield f"{path}.nodeSelector[{key}]: {LABELS[key]}"
     for index, spread in enumerate(spec.get("topologySpreadConstraints") or ()):
-        where, key = f"{path}.topologySpreadConstraints[{index}]", spread.get("topologyKey")
+        where = f"{path}.topologySpreadConstraints[{index}]"
+        key = spread.get("topologyKey")
         if key in LABELS:
             yield f"{where}.topologyKey: {key} is {LABELS[key]}"
         if spread.get("labelSelector") is None:
@@ -139,10 +139,8 @@ def _placement(spec: JsonObject, path: str) -> Iterator[str]:
         yield from _affinity(affinity, f"{path}.affinity")
 
 
-REQUIRED, PREFERRED = (
-    "requiredDuringSchedulingIgnoredDuringExecution",
-    "preferredDuringSchedulingIgnoredDuringExecution",
-)
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 
 
 def _affinity(affinity: JsonObject, path: str) -> Iterator[str]:
@@ -168,7 +166,8 @@ def _notes(spec: JsonObject, notes: JsonObject, at: str) -> Iterator[str]:
     if SECCOMP in notes and not (spec.get("securityContext") or {}).get("seccompProfile"):
         yield f"{where}[{SECCOMP}]: {SECCOMP_FIELD}"
     for container in (one for sort in CONTAINERS for one in spec.get(sort) or ()):
-        context, name = container.get("securityContext") or {}, container.get("name", "")
+        context = container.get("securityContext") or {}
+        name = container.get("name", "")
         if CONTAINER_SECCOMP + name in notes and not context.get("seccompProfile"):
             yield f"{where}[{CONTAINER_SECCOMP}{name}]: {SECCOMP_FIELD}"
         if at and APPARMOR + name in notes and not context.get("appArmorProfile"):
@@ -198,7 +197,8 @@ def _hidden(variables: Iterable[JsonObject], path: str) -> Iterator[str]:
     """Yield variables that hide an earlier one of their name without using it."""
     seen = set()
     for index, variable in enumerate(variables):
-        name, value = variable.get("name", ""), variable.get("value", "")
+        name = variable.get("name", "")
+        value = variable.get("value", "")
         used = f"$({name})"
         if name in seen and (variable.get("valueFrom") or value == used or used not in value):
             yield f'{path}.env[{index}]: hides previous definition of "{name}", which may be dropped when using apply'

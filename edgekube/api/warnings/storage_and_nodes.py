@@ -22,7 +22,8 @@ def _notes(tree: JsonObject) -> JsonObject:
 
 def volume(tree: JsonObject) -> Iterator[str]:
     """Yield the warnings of a PersistentVolume."""
-    spec, notes = tree.get("spec", {}), _notes(tree)
+    spec = tree.get("spec", {})
+    notes = _notes(tree)
     for name, why in VOLUME_NOTES.items():
         if name in notes:
             yield f"metadata.annotations[{name}]: {why}"

@@ -7,8 +7,10 @@ from edgekube.lib.json_types import JsonObject
 Files = list[tuple[str, str]]
 """Paths, and where each comes from in text ("" where there is only one place)."""
 SOURCES = {
-    "configMap": ("ConfigMap", "name"), "secret": ("Secret", "secretName"), "downwardAPI": ("DownwardAPI", ""),
-}  # fmt: skip
+    "configMap": ("ConfigMap", "name"),
+    "secret": ("Secret", "secretName"),
+    "downwardAPI": ("DownwardAPI", ""),
+}
 
 
 def overlapping_paths(volumes: Iterable[JsonObject]) -> Iterator[str]:
@@ -43,7 +45,8 @@ def _told(files: Files, volume: str, what: str) -> Iterator[str]:
         mine = path.rstrip("/")
         for other, where in seen:
             if mine and other and _within(mine, other):
-                one, two = _shown(mine, source), _shown(other, where)
+                one = _shown(mine, source)
+                two = _shown(other, where)
                 yield f'volume "{volume}" ({what}): overlapping paths: {one} with {two}'
         seen.append((mine, source))
 

@@ -12,7 +12,8 @@ from edgekube.apiserver.base.user import MASTERS
 class ServiceAddressAnnouncer:
     """Keeps the annotation as it was when anybody but the cluster itself or an administrator writes a Service."""
 
-    verbs, resources = frozenset({"create", "update"}), frozenset({"services"})
+    verbs = frozenset({"create", "update"})
+    resources = frozenset({"services"})
 
     async def admit(self, attributes: Attributes) -> None:
         """Restore the annotation, with a warning if another value was asked for."""

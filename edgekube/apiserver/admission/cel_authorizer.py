@@ -15,9 +15,12 @@ def authorizer_of(attributes: Attributes) -> PermissionQuery:
     """Return the variable, with the question whether the user may do what is under admission."""
     target = attributes.target
     asked = {
-        "group": target.row.group, "resource": target.row.plural, "subresource": target.subresource,
-        "namespace": target.namespace, "name": target.name,
-    }  # fmt: skip
+        "group": target.row.group,
+        "resource": target.row.plural,
+        "subresource": target.subresource,
+        "namespace": target.namespace,
+        "name": target.name,
+    }
     return {"requestResource": asked}
 
 
@@ -37,10 +40,15 @@ def functions_of(authorization: AuthorizerChain, user: User) -> Mapping[str, Cal
             groups = (SERVICE_ACCOUNTS, f"{SERVICE_ACCOUNTS}:{namespace}", "system:authenticated")
             who = User(f"{SERVICE_ACCOUNT_PREFIX}{namespace}:{name}", groups)
         access = AccessRequest(
-            verb=verb, group=query.get("group", ""), plural=query.get("resource", ""),
-            subresource=query.get("subresource", ""), namespace=query.get("namespace", ""), name=query.get("name", ""),
-            path=query.get("path", ""), fields=query.get("fieldSelector", ""),
-        )  # fmt: skip
+            verb=verb,
+            group=query.get("group", ""),
+            plural=query.get("resource", ""),
+            subresource=query.get("subresource", ""),
+            namespace=query.get("namespace", ""),
+            name=query.get("name", ""),
+            path=query.get("path", ""),
+            fields=query.get("fieldSelector", ""),
+        )
         allowed = authorization.allows(who, access)
         return {"allowed": allowed, "reason": "" if allowed else forbidden_error(who, access).message}
 

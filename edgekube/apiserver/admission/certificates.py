@@ -43,7 +43,8 @@ class CertificateRequests:
             _identify(attributes.obj.setdefault("spec", {}), attributes.user)
             _check_subject(attributes)
             return
-        old, signer = attributes.old or {}, attributes.obj["spec"].get("signerName", "")
+        old = attributes.old or {}
+        signer = attributes.obj["spec"].get("signerName", "")
         part = attributes.target.subresource
         if part == "approval" and not _may(self._authorization, attributes, verb="approve"):
             raise attributes.forbid(f'user not permitted to approve requests with signerName "{signer}"')
@@ -58,7 +59,8 @@ class CertificateRequests:
 class SignerStatements:
     """Only who has the right on a signer writes its ClusterTrustBundles, or answers PodCertificateRequests to it."""
 
-    verbs, resources = frozenset({"create", "update"}), frozenset(STATEMENTS)
+    verbs = frozenset({"create", "update"})
+    resources = frozenset(STATEMENTS)
     everywhere = True
 
     def __init__(self, authorization: AuthorizerChain) -> None:
@@ -95,7 +97,8 @@ def _identify(spec: JsonObject, user: User) -> None:
 
 def _signs(new: JsonObject, old: JsonObject) -> bool:
     """Whether a write to status is what only a signer does: a certificate, or the word that it failed."""
-    after, before = new.get("status") or {}, old.get("status") or {}
+    after = new.get("status") or {}
+    before = old.get("status") or {}
     return after.get("certificate") != before.get("certificate") or _failed(after) != _failed(before)
 
 

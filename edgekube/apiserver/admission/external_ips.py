@@ -14,7 +14,8 @@ from edgekube.apiserver.base.admission import Attributes
 class ServiceExternalIps:
     """Refuses new external IPs outside of `allowed`; without any range all."""
 
-    verbs, resources = frozenset({"create", "update"}), frozenset({"services"})
+    verbs = frozenset({"create", "update"})
+    resources = frozenset({"services"})
 
     def __init__(self, allowed: Sequence[IPv4Network | IPv6Network] = ()) -> None:
         self._allowed = tuple(allowed)

@@ -22,7 +22,8 @@ class LimitRanger:
 
     async def admit(self, attributes: Attributes) -> None:
         """Raise Forbidden with every bound that is violated."""
-        target, obj = attributes.target, attributes.obj
+        target = attributes.target
+        obj = attributes.obj
         plural = target.row.plural
         # A pod's resources change only by resizing it.
         if plural == "pods" and attributes.verb == "update" and target.subresource != "resize":

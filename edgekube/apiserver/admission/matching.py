@@ -11,10 +11,16 @@ from edgekube.api.types import meta_v1
 from edgekube.apiserver.base.admission import Attributes
 from edgekube.lib.json_types import JsonObject
 
-EXEMPT_RESOURCES = frozenset({
-    "validatingwebhookconfigurations", "mutatingwebhookconfigurations", "validatingadmissionpolicies",
-    "validatingadmissionpolicybindings", "mutatingadmissionpolicies", "mutatingadmissionpolicybindings",
-})  # fmt: skip
+EXEMPT_RESOURCES = frozenset(
+    {
+        "validatingwebhookconfigurations",
+        "mutatingwebhookconfigurations",
+        "validatingadmissionpolicies",
+        "validatingadmissionpolicybindings",
+        "mutatingadmissionpolicies",
+        "mutatingadmissionpolicybindings",
+    }
+)
 """Their own configuration passes always, or a broken one could never be mended."""
 GROUP = "admissionregistration.k8s.io"
 

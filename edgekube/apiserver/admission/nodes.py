@@ -8,7 +8,8 @@ NOT_READY = {"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}
 class TaintNodesByCondition:
     """Taints a new Node as not ready, so that it gets no pods before its kubelet reports."""
 
-    verbs, resources = frozenset({"create"}), frozenset({"nodes"})
+    verbs = frozenset({"create"})
+    resources = frozenset({"nodes"})
 
     async def admit(self, attributes: Attributes) -> None:
         """Add the taint; the node lifecycle controller takes it away."""

@@ -29,7 +29,8 @@ async def topology_labels(objects: ObjectReader, node: str) -> dict[str, str]:
 class PodTopologyLabels:
     """Labels pods that are made with a nodeName; others are labelled when they are bound."""
 
-    verbs, resources = frozenset({"create"}), frozenset({"pods"})
+    verbs = frozenset({"create"})
+    resources = frozenset({"pods"})
 
     def __init__(self, objects: ObjectReader) -> None:
         self._objects = objects
@@ -44,7 +45,8 @@ class PodTopologyLabels:
 class PodResize:
     """Refuses a resize that the pod's node can never grant."""
 
-    verbs, resources = frozenset({"update"}), frozenset({"pods"})
+    verbs = frozenset({"update"})
+    resources = frozenset({"pods"})
 
     def __init__(self, objects: ObjectReader) -> None:
         self._objects = objects
@@ -53,7 +55,8 @@ class PodResize:
         """Raise Forbidden when the node is too small, or its agent too old."""
         if attributes.subresource != "resize" or attributes.old is None:
             return
-        spec, before = attributes.obj["spec"], attributes.old["spec"]
+        spec = attributes.obj["spec"]
+        before = attributes.old["spec"]
         node = await self._objects.find(NODES, Key("", spec.get("nodeName", "")))
         if node is None or spec == before:
             return
@@ -62,7 +65,8 @@ class PodResize:
             raise attributes.forbid(
                 f'pod update requires features {", ".join(lacking)} which are not available on node "{spec["nodeName"]}"'
             )
-        wanted, there = of_pod(spec, "requests"), amounts(status.get("allocatable"))
+        wanted = of_pod(spec, "requests")
+        there = amounts(status.get("allocatable"))
         short = [
             f"{name}, requested: {int(wanted[name] * unit)}, allocatable: {int(there[name] * unit)}"
             for name, unit in (("cpu", 1000), ("memory", 1))

@@ -20,7 +20,8 @@ PODS = frozenset({"pods"})
 TOKEN_PATH = "/var/run/secrets/kubernetes.io/serviceaccount"  # noqa: S105 - a mount path
 TOKEN_SECONDS = 3607
 """One hour and seven seconds: recognisable as the default (serviceaccount admission in Kubernetes)."""
-ACCOUNT_ATTEMPTS, ACCOUNT_RETRY_SECONDS = 50, 0.1
+ACCOUNT_ATTEMPTS = 50
+ACCOUNT_RETRY_SECONDS = 0.1
 """How often, and after how many seconds, the default account of a new namespace is looked for."""
 TOLERATION_SECONDS = 300
 TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
@@ -29,7 +30,8 @@ TAINTS = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
 class ServiceAccount:
     """Sets the ServiceAccount of a Pod, and mounts its token unless automounting is off."""
 
-    verbs, resources = CREATE, PODS
+    verbs = CREATE
+    resources = PODS
 
     def __init__(self, objects: ObjectReader) -> None:
         self._storage = objects
@@ -109,7 +111,8 @@ def _check_mirror(attributes: Attributes) -> None:
 
 def _check_secrets(attributes: Attributes, account: Mapping[str, Any]) -> None:
     """Enforce `kubernetes.io/enforce-mountable-secrets`: pods may only use the Secrets the account lists."""
-    spec, name = attributes.obj["spec"], account["metadata"]["name"]
+    spec = attributes.obj["spec"]
+    name = account["metadata"]["name"]
     mountable = {reference.get("name") for reference in account.get("secrets") or ()}
     for where, secret in _mountable_secrets(spec):
         if secret not in mountable:
@@ -157,7 +160,8 @@ def token_volume(name: str) -> JsonObject:
 class DefaultTolerationSeconds:
     """Lets Pods tolerate five minutes on a node that is not ready or unreachable."""
 
-    verbs, resources = CREATE | {"update"}, PODS
+    verbs = CREATE | {"update"}
+    resources = PODS
 
     async def admit(self, attributes: Attributes) -> None:
         """Add a toleration for each taint that none of the pod's own covers."""

@@ -13,7 +13,8 @@ DEFAULT_POLICY = "PreemptLowerPriority"
 class Priority:
     """Sets a Pod's priority from its class, or from the default class."""
 
-    verbs, resources = CREATE, frozenset({"pods"})
+    verbs = CREATE
+    resources = frozenset({"pods"})
 
     def __init__(self, storage: ObjectStorage) -> None:
         self._storage = storage
@@ -67,7 +68,8 @@ class Priority:
 class OneDefaultPriority:
     """Rejects a second PriorityClass with globalDefault."""
 
-    verbs, resources = frozenset({"create", "update"}), frozenset({"priorityclasses.scheduling.k8s.io"})
+    verbs = frozenset({"create", "update"})
+    resources = frozenset({"priorityclasses.scheduling.k8s.io"})
 
     def __init__(self, objects: ObjectReader) -> None:
         self._storage = objects

@@ -22,7 +22,8 @@ class ResourceClaimAccess:
     everywhere = True
 
     def __init__(self, objects: ObjectReader, authorization: AuthorizerChain) -> None:
-        self._objects, self._authorization = objects, authorization
+        self._objects = objects
+        self._authorization = authorization
 
     async def validate(self, attributes: Attributes) -> None:
         """Raise Invalid."""
@@ -33,12 +34,14 @@ class ResourceClaimAccess:
                 raise _refusal(attributes, field, why=why)
         if attributes.subresource != "status" or attributes.old is None:
             return
-        status, before = attributes.obj.get("status", {}), attributes.old.get("status", {})
+        status = attributes.obj.get("status", {})
+        before = attributes.old.get("status", {})
         for name in ("allocation", "reservedFor"):
             if status.get(name) != before.get(name):
                 self._require(attributes, name, prefixes=("",))
         if "allocation" in status:
-            now, had = status.get("devices", []), before.get("devices", [])
+            now = status.get("devices", [])
+            had = before.get("devices", [])
             local = _node_of(status["allocation"]) in attributes.user.extra.get(NODE_NAME_EXTRA, ())
             prefixes = ("associated-node:", "arbitrary-node:") if local else ("arbitrary-node:",)
             for driver in {one["driver"] for one in (*now, *had) if (one in now) != (one in had)}:
@@ -52,9 +55,13 @@ class ResourceClaimAccess:
         for verb in verbs:
             # Devices belong to no namespace: to give them out takes a right in the whole cluster.
             access = AccessRequest(
-                verb=verb, group="resource.k8s.io", plural="resourceclaims", subresource=part, name=driver,
+                verb=verb,
+                group="resource.k8s.io",
+                plural="resourceclaims",
+                subresource=part,
+                name=driver,
                 namespace=attributes.target.namespace if driver else "",
-            )  # fmt: skip
+            )
             if self._authorization.allows(attributes.user, access):
                 return
         why = (

@@ -12,7 +12,8 @@ from edgekube.lib.json_types import JsonObject
 class RuntimeClass:
     """Sets the overhead, and merges node selector and tolerations."""
 
-    verbs, resources = frozenset({"create"}), frozenset({"pods"})
+    verbs = frozenset({"create"})
+    resources = frozenset({"pods"})
 
     def __init__(self, objects: ObjectReader) -> None:
         self._storage = objects
@@ -53,7 +54,8 @@ def _same(one: JsonObject, other: JsonObject) -> bool:
 
 
 def _schedule(attributes: Attributes, spec: JsonObject, scheduling: JsonObject) -> None:
-    wanted, own = scheduling.get("nodeSelector") or {}, spec.get("nodeSelector") or {}
+    wanted = scheduling.get("nodeSelector") or {}
+    own = spec.get("nodeSelector") or {}
     for key, value in wanted.items():
         if own.get(key, value) != value:
             raise attributes.forbid(

@@ -57,7 +57,8 @@ class ServiceAddressAllocation:
         node_ports: tuple[int, int] = (30000, 32767),
         reserved_ports: Collection[int] = (),
     ) -> None:
-        self.ranges, self.address_registry = ranges, address_registry
+        self.ranges = ranges
+        self.address_registry = address_registry
         self.allocated_ports = AllocationMap()
         self._reserved_ports = frozenset(reserved_ports)
         first, last = node_ports
@@ -86,7 +87,8 @@ class ServiceAddressAllocation:
         """Release leaked addresses every few minutes, until cancelled."""
         while True:
             await asyncio.sleep(REPAIR_SECONDS)
-            before, found = time.monotonic() - LEAK_GRACE_SECONDS, tuple(await services())
+            before = time.monotonic() - LEAK_GRACE_SECONDS
+            found = tuple(await services())
             await self.address_registry.repair(found, utcnow(), timedelta(seconds=LEAK_GRACE_SECONDS))
             addresses = [address for service in found for address in addresses_of(service)]
             leaked = self.ranges.retain(addresses, before)
@@ -100,7 +102,8 @@ class ServiceAddressAllocation:
     async def admit(self, attributes: Attributes) -> None:
         """Set addresses and ports; those no longer used are released when the write is done."""
         if attributes.verb == "delete":
-            gone, ports = addresses_of(attributes.obj), ports_of(attributes.obj)
+            gone = addresses_of(attributes.obj)
+            ports = ports_of(attributes.obj)
             attributes.on_success.append(partial(self._give, attributes, gone, ports))
             return
         old = attributes.old or {"spec": {}}
@@ -133,7 +136,8 @@ class ServiceAddressAllocation:
             elif canonical(asked[index]) not in had:
                 self._take(attributes, asked[index], index)
         if asked:
-            spec["clusterIP"], spec["clusterIPs"] = asked[0], asked
+            spec["clusterIP"] = asked[0]
+            spec["clusterIPs"] = asked
 
     def _settle(self, attributes: Attributes, before: JsonObject | None) -> None:
         """Find out which families it has; raises Invalid before any address is drawn."""
@@ -178,11 +182,13 @@ class ServiceAddressAllocation:
         attributes.on_failure.append(partial(self.ranges.release, asked))
 
     def _node_ports(self, attributes: Attributes, old: JsonObject) -> None:
-        spec, before = attributes.obj["spec"], old["spec"]
+        spec = attributes.obj["spec"]
+        before = old["spec"]
         if spec.get("type") not in {"NodePort", "LoadBalancer"}:
             return
         every = needs_node_ports(spec)
-        had, mine = set(ports_of(old)), set[int]()
+        had = set(ports_of(old))
+        mine = set[int]()
         kept = {(p.get("protocol"), p.get("port")): p.get("nodePort") for p in before.get("ports") or ()}
         for index, port in enumerate(spec.get("ports") or ()):
             number = port.get("nodePort")
@@ -196,7 +202,8 @@ class ServiceAddressAllocation:
             port["nodePort"] = number
 
     def _health_port(self, attributes: Attributes, old: JsonObject) -> None:
-        spec, before = attributes.obj["spec"], old["spec"]
+        spec = attributes.obj["spec"]
+        before = old["spec"]
         if not needs_health_port(spec) or (needs_health_port(before) and before.get("healthCheckNodePort")):
             return
         asked = spec.get("healthCheckNodePort")
@@ -264,5 +271,7 @@ def _invalid(attributes: Attributes, field: str, message: str) -> Invalid:
     name = attributes.obj["metadata"].get("name", "")
     return Invalid(
         f'Service "{name}" is invalid: {field}: {message}',
-        kind="Service", name=name, causes=[Cause("FieldValueInvalid", message, field)],
-    )  # fmt: skip
+        kind="Service",
+        name=name,
+        causes=[Cause("FieldValueInvalid", message, field)],
+    )

@@ -14,9 +14,10 @@ from edgekube.lib.json_types import JsonObject
 CREATE = frozenset({"create"})
 CLAIMS = frozenset({"persistentvolumeclaims"})
 FINALIZERS = {
-    "persistentvolumeclaims": "kubernetes.io/pvc-protection", "persistentvolumes": "kubernetes.io/pv-protection",
+    "persistentvolumeclaims": "kubernetes.io/pvc-protection",
+    "persistentvolumes": "kubernetes.io/pv-protection",
     "volumeattributesclasses.storage.k8s.io": "kubernetes.io/vac-protection",
-}  # fmt: skip
+}
 DEFAULT_CLASS_ANNOTATIONS = (
     "storageclass.kubernetes.io/is-default-class",
     "storageclass.beta.kubernetes.io/is-default-class",
@@ -27,7 +28,8 @@ DEFAULT_INGRESS_CLASS_ANNOTATIONS = ("ingressclass.kubernetes.io/is-default-clas
 class StorageProtection:
     """Adds the finalizer that protects claims, volumes and their attribute classes in use (StorageObjectInUseProtection)."""
 
-    verbs, resources = CREATE, frozenset(FINALIZERS)
+    verbs = CREATE
+    resources = frozenset(FINALIZERS)
 
     async def admit(self, attributes: Attributes) -> None:
         """Add the finalizer."""
@@ -40,7 +42,8 @@ class StorageProtection:
 class ClaimResize:
     """Allows a claim to grow only if its class has allowVolumeExpansion (PersistentVolumeClaimResize)."""
 
-    verbs, resources = frozenset({"update"}), CLAIMS
+    verbs = frozenset({"update"})
+    resources = CLAIMS
 
     def __init__(self, objects: ObjectReader) -> None:
         self._storage = objects
@@ -49,7 +52,8 @@ class ClaimResize:
         """Raise Forbidden when the volume cannot grow."""
         if attributes.old is None or attributes.subresource:
             return
-        wanted, had = _asked(attributes.obj), _asked(attributes.old)
+        wanted = _asked(attributes.obj)
+        had = _asked(attributes.old)
         if not wanted or not had or quantity.parse(wanted) <= quantity.parse(had):
             return
         name = attributes.obj["spec"].get("storageClassName") or (
@@ -71,7 +75,8 @@ def _asked(claim: JsonObject) -> str:
 class DefaultStorageClass:
     """Sets the default StorageClass of claims that name none; of several the newest."""
 
-    verbs, resources = CREATE, CLAIMS
+    verbs = CREATE
+    resources = CLAIMS
 
     def __init__(self, storage: ObjectStorage) -> None:
         self._storage = storage
@@ -91,7 +96,8 @@ class DefaultStorageClass:
 class DefaultIngressClass:
     """Sets the default IngressClass of Ingresses that name none."""
 
-    verbs, resources = CREATE, frozenset({"ingresses.networking.k8s.io"})
+    verbs = CREATE
+    resources = frozenset({"ingresses.networking.k8s.io"})
 
     def __init__(self, storage: ObjectStorage) -> None:
         self._storage = storage

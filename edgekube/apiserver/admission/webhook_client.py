@@ -87,7 +87,9 @@ async def _post(url: str, name: str, body: JsonObject, bundle: str, seconds: flo
         ):
             raw = await _bounded(answer.content)
             if answer.status != 200:
-                raise WebhookError(f"an error on the server ({raw[:200].decode(errors='replace')!r}) has prevented the request from succeeding: {answer.status}")  # fmt: skip
+                raise WebhookError(
+                    f"an error on the server ({raw[:200].decode(errors='replace')!r}) has prevented the request from succeeding: {answer.status}"
+                )
     except aiohttp.ClientError as error:
         raise WebhookError(str(error) or type(error).__name__) from error
     return _decoded(raw)

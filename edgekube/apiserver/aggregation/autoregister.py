@@ -56,7 +56,8 @@ PRIORITIES: Mapping[str, Priority] = {
     "v1.flowcontrol.apiserver.k8s.io": (16100, 21),
     "v1beta1.metrics.k8s.io": (100, 100),
 }
-BUILT_IN, CUSTOM = (15000, 15), (1000, 100)
+BUILT_IN = (15000, 15)
+CUSTOM = (1000, 100)
 
 
 def name_of(group: str, version: str) -> str:
@@ -109,7 +110,8 @@ class AutoRegistrationController:
     """Keeps one local APIService for each group version of the scheme."""
 
     def __init__(self, scheme: Scheme, registry: Registry) -> None:
-        self._scheme, self._registry = scheme, registry
+        self._scheme = scheme
+        self._registry = registry
         self._changed = asyncio.Event()
 
     def look(self) -> None:

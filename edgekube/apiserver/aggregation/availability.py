@@ -52,9 +52,12 @@ class Availability:
         status = "True" if self.available else "False"
         since = old["lastTransitionTime"] if old and old["status"] == status else now
         return {
-            "lastTransitionTime": since, "message": self.message, "reason": self.reason, "status": status,
+            "lastTransitionTime": since,
+            "message": self.message,
+            "reason": self.reason,
+            "status": status,
             "type": "Available",
-        }  # fmt: skip
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +76,15 @@ class AvailabilityProber:
     """Probes extension API servers."""
 
     def __init__(self, storage: ObjectStorage, dialer: ServiceDialer, proxy: FrontProxy | None) -> None:
-        self._storage, self._dialer, self._proxy = storage, dialer, proxy
+        self._storage = storage
+        self._dialer = dialer
+        self._proxy = proxy
 
     async def probe(self, remote: ExtensionServer) -> Availability:
         """Check the Service, its endpoints, and the discovery document."""
-        space, name, port = remote.namespace, remote.service, remote.port
+        space = remote.namespace
+        name = remote.service
+        port = remote.port
         where = f'service/{name} in "{space}"'
         service = await self._storage.find(SERVICES, Key(space, name))
         if service is None:
@@ -116,10 +123,13 @@ class AvailabilityProber:
                 self._dialer.endpoint(endpoint) as (host, port),
                 aiohttp.ClientSession() as session,
                 session.get(
-                    f"https://{f'[{host}]' if ':' in host else host}:{port}{path}", headers=headers, ssl=context,
-                    server_hostname=remote.host, allow_redirects=False,
+                    f"https://{f'[{host}]' if ':' in host else host}:{port}{path}",
+                    headers=headers,
+                    ssl=context,
+                    server_hostname=remote.host,
+                    allow_redirects=False,
                 ) as answer,
-            ):  # fmt: skip
+            ):
                 return ExtensionResponse(
                     answer.status, await _body(answer.content), answer.headers.get("ETag", "")
                 )
@@ -136,10 +146,13 @@ class AvailabilityProber:
             async with (
                 aiohttp.ClientSession() as session,
                 session.get(
-                    f"https://{shown}:{port}{remote.root}", headers=headers, ssl=context,
-                    server_hostname=remote.host, allow_redirects=False,
+                    f"https://{shown}:{port}{remote.root}",
+                    headers=headers,
+                    ssl=context,
+                    server_hostname=remote.host,
+                    allow_redirects=False,
                 ) as answer,
-            ):  # fmt: skip
+            ):
                 body = await _body(answer.content)
                 if not 200 <= answer.status < 300:
                     return _failed(remote, f"bad status {answer.status}")

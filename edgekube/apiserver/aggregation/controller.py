@@ -27,7 +27,8 @@ from edgekube.store.base import StoreUnavailable
 log = logging.getLogger(__name__)
 
 SERVER_USER = User("system:apiserver", ("system:masters",))
-PROBE_SECONDS, UNAVAILABLE_PROBE_SECONDS = 20.0, 1.0
+PROBE_SECONDS = 20.0
+UNAVAILABLE_PROBE_SECONDS = 1.0
 """Seconds between probes of an available and of an unavailable extension API server."""
 DOCUMENT_SECONDS = 60.0
 """Until its OpenAPI is read again, while what it serves does not change."""
@@ -58,7 +59,9 @@ class ApiServiceController:
         *,
         deleted: Callable[[], None],
     ) -> None:
-        self._caches, self._registry, self._prober = caches, registry, prober
+        self._caches = caches
+        self._registry = registry
+        self._prober = prober
         self._documents = OpenApiDownloader(prober)
         self._deleted = deleted
         self._extended: dict[tuple[str, str], TrackedExtension] = {}
@@ -177,7 +180,8 @@ class ApiServiceController:
 
     async def _probe(self, extended: TrackedExtension) -> None:
         finding = await self._prober.probe(extended.remote)
-        before, extended.finding = extended.finding, finding
+        before = extended.finding
+        extended.finding = finding
         if finding.resources is not None:
             extended.resources = finding.resources
         if before != finding:

@@ -61,10 +61,15 @@ def extension_server_of(api_service: JsonObject) -> ExtensionServer | None:
     if service is None:
         return None
     return ExtensionServer(
-        name=api_service["metadata"]["name"], group=spec.get("group", ""), version=spec["version"],
-        namespace=service["namespace"], service=service["name"], port=service.get("port", 443),
-        bundle=spec.get("caBundle", ""), insecure=bool(spec.get("insecureSkipTLSVerify")),
-    )  # fmt: skip
+        name=api_service["metadata"]["name"],
+        group=spec.get("group", ""),
+        version=spec["version"],
+        namespace=service["namespace"],
+        service=service["name"],
+        port=service.get("port", 443),
+        bundle=spec.get("caBundle", ""),
+        insecure=bool(spec.get("insecureSkipTLSVerify")),
+    )
 
 
 @lru_cache(maxsize=64)
@@ -75,7 +80,8 @@ def tls_context(bundle: str, proxy: FrontProxy | None, *, insecure: bool) -> ssl
     except (ValueError, binascii.Error, ssl.SSLError) as error:
         raise InvalidCaBundle(f"caBundle cannot be read: {error}") from error
     if insecure:
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     if proxy is not None:
         context.load_cert_chain(proxy.certificate, proxy.key)
     return context

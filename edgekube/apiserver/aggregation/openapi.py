@@ -21,7 +21,8 @@ from edgekube.lib.json_types import JsonObject
 
 log = logging.getLogger(__name__)
 
-V3_PATH, V2_PATH = "/openapi/v3", "/openapi/v2"
+V3_PATH = "/openapi/v3"
+V2_PATH = "/openapi/v2"
 COMPRESSION_LEVEL = 6
 
 
@@ -107,8 +108,12 @@ def _read(body: bytes, remote: ExtensionServer, *, tag: str, newer: bool) -> Ope
         raise InvalidDocument(f"invalid OpenAPI document: {error!r}") from error
     digest = hashlib.sha256(body).hexdigest()[:32].upper()
     return OpenApiDocument(
-        path=remote.root.lstrip("/"), hash=digest, definitions=_packed(kept), whole=whole, tag=tag,
-    )  # fmt: skip
+        path=remote.root.lstrip("/"),
+        hash=digest,
+        definitions=_packed(kept),
+        whole=whole,
+        tag=tag,
+    )
 
 
 def _packed(tree: JsonObject) -> bytes:

@@ -36,14 +36,18 @@ class AggregatedProxy:
         dialer: ServiceDialer,
         proxy: FrontProxy | None,
     ) -> None:
-        self._handler, self._aggregation, self._dialer, self._proxy = handler, aggregation, dialer, proxy
+        self._handler = handler
+        self._aggregation = aggregation
+        self._dialer = dialer
+        self._proxy = proxy
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
         """Return the finished response; raises StatusError before it has begun."""
         extended = self._aggregation.find(request.path)
         if extended is None:
             return None
-        access, response_started = access_of(request, parse_path(request.path)), False
+        access = access_of(request, parse_path(request.path))
+        response_started = False
         try:
             async with self._handler.filters.of(
                 request, access, upgrade=bool(requested_protocol(raw))
@@ -81,7 +85,8 @@ class AggregatedProxy:
                     )
                 )
                 shown = url_host(host)
-                url, headers = f"https://{shown}:{port}{raw.raw_path}", _headers(raw, request, remote.host)
+                url = f"https://{shown}:{port}{raw.raw_path}"
+                headers = _headers(raw, request, remote.host)
                 return await relay(
                     raw,
                     request,

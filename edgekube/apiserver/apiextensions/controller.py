@@ -74,11 +74,22 @@ class CrdController:
     """Keeps the scheme, the watch caches and the served versions in line with the definitions."""
 
     def __init__(
-        self, scheme: Scheme, caches: WatchCaches, versions: VersionRegistry, registry: Registry, *,
-        workers: WorkerThreads, compile_rules: Compile = compile_rules, converter: Converter | None = None,
-    ) -> None:  # fmt: skip
-        self._scheme, self._caches, self._versions, self._registry = scheme, caches, versions, registry
-        self._compile, self._converter = compile_rules, converter
+        self,
+        scheme: Scheme,
+        caches: WatchCaches,
+        versions: VersionRegistry,
+        registry: Registry,
+        *,
+        workers: WorkerThreads,
+        compile_rules: Compile = compile_rules,
+        converter: Converter | None = None,
+    ) -> None:
+        self._scheme = scheme
+        self._caches = caches
+        self._versions = versions
+        self._registry = registry
+        self._compile = compile_rules
+        self._converter = converter
         self._workers = workers
         self._served: dict[str, _ServedDefinition] = {}
         self._cleaning: set[str] = set()
@@ -155,7 +166,8 @@ class CrdController:
         return [row for row in self._scheme if id(row) not in own]
 
     async def _serve(self, definition: JsonObject) -> None:
-        name, mark = definition["metadata"]["name"], fingerprint(definition)
+        name = definition["metadata"]["name"]
+        mark = fingerprint(definition)
         before = self._served.get(name)
         if before is not None and before.print == mark:
             return
@@ -220,7 +232,8 @@ class CrdController:
             if definition is None or "deletionTimestamp" not in definition["metadata"]:
                 return True
             left = await self._delete_objects(definition)
-            now, status = format_time(utcnow()), definition.get("status") or {}
+            now = format_time(utcnow())
+            status = definition.get("status") or {}
             if left:
                 text = f"CustomResource deletion is in progress: {left} left"
                 desired = crd_status.terminating_status(status, "InstanceDeletionInProgress", text, now)

@@ -63,7 +63,8 @@ def _kept(old: JsonObject, new: object, api_version: str, head: str) -> JsonObje
         or new.get("kind") != old.get("kind")
     ):
         raise InternalError(f"{head}: a converted object is not of {api_version}, Kind={old.get('kind')}")
-    before, after = old.get("metadata") or {}, new.get("metadata") or {}
+    before = old.get("metadata") or {}
+    after = new.get("metadata") or {}
     meta = {name: value for name, value in before.items() if name not in MUTABLE_METADATA}
     meta |= {name: after[name] for name in MUTABLE_METADATA if after.get(name)}
     return msgspec.json.decode(msgspec.json.encode({**new, "metadata": meta}), type=dict)

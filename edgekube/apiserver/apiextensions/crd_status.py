@@ -8,14 +8,18 @@ from edgekube.apiserver.apiextensions.resources import storage_version
 from edgekube.apiserver.registry.deletion import CRD_FINALIZER
 from edgekube.lib.json_types import JsonObject
 
-ACCEPTED, ESTABLISHED, TERMINATING = "NamesAccepted", "Established", "Terminating"
+ACCEPTED = "NamesAccepted"
+ESTABLISHED = "Established"
+TERMINATING = "Terminating"
 FINALIZER = CRD_FINALIZER
 
 
 def naming_status(definition: JsonObject, others: Iterable[AnyResource], now: str) -> JsonObject:
     """Return the status with conditions NamesAccepted and Established; names are unique within a group."""
-    spec, status = definition["spec"], definition.get("status") or {}
-    desired, group = spec["names"], spec["group"]
+    spec = definition["spec"]
+    status = definition.get("status") or {}
+    desired = spec["names"]
+    group = spec["group"]
     rows = [row for row in others if row.group == group and row.plural != desired["plural"]]
     taken = _taken(desired, rows)
     accepted = dict(status.get("acceptedNames") or {})

@@ -25,15 +25,22 @@ def storage_version(definition: JsonObject) -> str:
 
 
 def _row(definition: JsonObject, version: JsonObject, rules: Rules | None) -> AnyResource:
-    spec, accepted = definition["spec"], accepted_names(definition)
+    spec = definition["spec"]
+    accepted = accepted_names(definition)
     subresources = version.get("subresources") or {}
     return Resource(
-        spec["group"], version["name"], accepted["kind"], accepted["plural"], dict,
-        scope=Scope(spec["scope"]), singular=accepted.get("singular", ""),
-        short_names=tuple(accepted.get("shortNames") or ()), categories=tuple(accepted.get("categories") or ()),
+        spec["group"],
+        version["name"],
+        accepted["kind"],
+        accepted["plural"],
+        dict,
+        scope=Scope(spec["scope"]),
+        singular=accepted.get("singular", ""),
+        short_names=tuple(accepted.get("shortNames") or ()),
+        categories=tuple(accepted.get("categories") or ()),
         subresources=tuple(name for name in ("status", "scale") if name in subresources),
         custom=_kind(definition, version, rules),
-    )  # fmt: skip
+    )
 
 
 def accepted_names(definition: JsonObject) -> JsonObject:
@@ -60,7 +67,9 @@ def _kind(definition: JsonObject, version: JsonObject, rules: Rules | None) -> C
 
 
 def _deprecation(spec: JsonObject, version: JsonObject) -> str:
-    group, kind, own = spec["group"], spec["names"]["kind"], version["name"]
+    group = spec["group"]
+    kind = spec["names"]["kind"]
+    own = version["name"]
     current = (one["name"] for one in spec["versions"] if one.get("served") and not one.get("deprecated"))
     best = min((own, *current), key=priority)
     advice = "" if best == own else f"; use {group}/{best} {kind}"
@@ -69,9 +78,13 @@ def _deprecation(spec: JsonObject, version: JsonObject) -> str:
 
 def _column(column: JsonObject) -> PrinterColumn:
     return PrinterColumn(
-        column["name"], column["type"], column["jsonPath"], column.get("format", ""),
-        column.get("description", ""), column.get("priority", 0),
-    )  # fmt: skip
+        column["name"],
+        column["type"],
+        column["jsonPath"],
+        column.get("format", ""),
+        column.get("description", ""),
+        column.get("priority", 0),
+    )
 
 
 def _scale(scale: JsonObject) -> ScalePaths:
@@ -96,6 +109,10 @@ def priority(version: str) -> tuple[int, int, int, str]:
 
 def fingerprint(definition: JsonObject) -> bytes:
     """Return a digest of all that the rows are made from."""
-    return msgspec.json.encode([
-        definition["spec"], accepted_names(definition), bool(definition["metadata"].get("deletionTimestamp")),
-    ])  # fmt: skip
+    return msgspec.json.encode(
+        [
+            definition["spec"],
+            accepted_names(definition),
+            bool(definition["metadata"].get("deletionTimestamp")),
+        ]
+    )

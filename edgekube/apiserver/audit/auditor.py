@@ -26,7 +26,9 @@ class AuditContext:
     """The audit events of one request, stage by stage."""
 
     def __init__(self, sink: LogBackend, rule: Rule, request: Request, access: AccessRequest) -> None:
-        self._sink, self._rule, self._request = sink, rule, request
+        self._sink = sink
+        self._rule = rule
+        self._request = request
         self._event = _first(rule, request, access)
         self.stage("RequestReceived")
 
@@ -55,7 +57,8 @@ class Auditor:
     """Begins audit events for the requests that the policy selects."""
 
     def __init__(self, policy: Policy, sink: LogBackend) -> None:
-        self._policy, self.sink = policy, sink
+        self._policy = policy
+        self.sink = sink
 
     def begin(self, request: Request, access: AccessRequest) -> AuditContext | None:
         """Return the audit context of a request; None when the policy omits it."""
@@ -80,9 +83,13 @@ def _first(rule: Rule, request: Request, access: AccessRequest) -> JsonObject:
     if access.plural:
         version = request.path.split("/")[3 if access.group else 2]
         reference = {
-            "resource": access.plural, "namespace": access.namespace, "name": access.name,
-            "apiGroup": access.group, "apiVersion": version, "subresource": access.subresource,
-        }  # fmt: skip
+            "resource": access.plural,
+            "namespace": access.namespace,
+            "name": access.name,
+            "apiGroup": access.group,
+            "apiVersion": version,
+            "subresource": access.subresource,
+        }
         event["objectRef"] = {name: value for name, value in reference.items() if value}
     return event
 

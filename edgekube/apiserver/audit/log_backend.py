@@ -17,7 +17,8 @@ BATCH_SECONDS = 0.2
 """Seconds in which events gather to be written together."""
 ANONYMOUS_SHARE = 10
 """One in so many bytes of the log may be about requests without valid credentials."""
-ANONYMOUS_EVENTS_PER_SECOND, ANONYMOUS_BURST = 2.0, 500
+ANONYMOUS_EVENTS_PER_SECOND = 2.0
+ANONYMOUS_BURST = 500
 """More would wear a card out; they are lost, and counted."""
 
 

@@ -25,7 +25,9 @@ def certified_user(credentials: Credentials) -> User | None:
 
 @lru_cache(maxsize=64)
 def _user_of(subject: tuple[tuple[tuple[str, str], ...], ...]) -> User | None:
-    name, uid, groups = "", "", []
+    name = ""
+    uid = ""
+    groups = []
     for rdn in subject:
         for attribute, value in rdn:
             if attribute == "commonName":

@@ -19,7 +19,10 @@ from edgekube.apiserver.base.user import (
 )
 from edgekube.apiserver.node.identity import PREFIX, node_user
 
-USER, GROUP, UID, EXTRA = "impersonate-user", "impersonate-group", "impersonate-uid", "impersonate-extra-"
+USER = "impersonate-user"
+GROUP = "impersonate-group"
+UID = "impersonate-uid"
+EXTRA = "impersonate-extra-"
 AUTHENTICATION_GROUP = "authentication.k8s.io"
 VERB = "impersonate"
 
@@ -38,7 +41,8 @@ def impersonated_user(
     Raises Forbidden for what `user` may not be, and InternalError, as Kubernetes does, when
     groups, a uid or extras come without a user.
     """
-    name, uid = headers.get(USER, ""), headers.get(UID, "")
+    name = headers.get(USER, "")
+    uid = headers.get(UID, "")
     groups = tuple(part for part in headers.get(GROUP, "").split("\n") if part)
     extra = {
         unquote(header.removeprefix(EXTRA)): tuple(value.split("\n"))

@@ -24,7 +24,8 @@ BOUND_OBJECTS: Mapping[str, AnyResource] = {"pod": PODS, "secret": SECRETS, "nod
 """Objects besides the account whose end is the token's end, by their claim."""
 BOUND_IN_EXTRA = frozenset({"pod", "node"})
 """Bound objects that the user's extra names."""
-VERIFIED_LIMIT, VERIFIED_LENGTH = 4096, 2048
+VERIFIED_LIMIT = 4096
+VERIFIED_LENGTH = 2048
 """Tokens whose claims are kept, and their characters: users choose the audiences."""
 DELETION_LEEWAY = timedelta(seconds=60)
 """How long after its deletionTimestamp an object that a finalizer keeps still has tokens, as in Kubernetes."""
@@ -69,9 +70,14 @@ class ServiceAccountTokens:
         self._verified: dict[bytes, dict[str, Any]] = {}
 
     def issue(
-        self, namespace: str, account: Mapping[str, str], *, seconds: int, audiences: Sequence[str] = (),
+        self,
+        namespace: str,
+        account: Mapping[str, str],
+        *,
+        seconds: int,
+        audiences: Sequence[str] = (),
         bound: Mapping[str, Mapping[str, str]] | None = None,
-    ) -> str:  # fmt: skip
+    ) -> str:
         """Return a token of `account` (name, uid), valid for `seconds`; `bound` is e.g. {"pod": {name, uid}}."""
         now = int(self._times.now())
         claims = {
@@ -108,7 +114,8 @@ class ServiceAccountTokens:
         if not may_have_expired and self._has_expired(claims):
             return None
         private = claims[KUBERNETES_CLAIM]
-        namespace, account = private["namespace"], private["serviceaccount"]
+        namespace = private["namespace"]
+        account = private["serviceaccount"]
         if not await self._lives(SERVICE_ACCOUNTS, namespace, account):
             return None
         extra: dict[str, Sequence[str]] = {}

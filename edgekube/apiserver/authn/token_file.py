@@ -40,7 +40,8 @@ class TokenFileAuthenticator:
 
     def __init__(self, path: Path, clock: Callable[[], float]) -> None:
         """`clock` returns seconds that only grow. Raises OSError, InvalidTokenFile."""
-        self._path, self._clock = path, clock
+        self._path = path
+        self._clock = clock
         self._seen = self._stamp()
         self._tokens = StaticTokenAuthenticator(read_tokens(path.read_text()))
         self._looked = clock()

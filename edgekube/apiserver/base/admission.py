@@ -69,7 +69,8 @@ class Attributes(msgspec.Struct, kw_only=True):
 
     def forbid(self, why: str) -> Forbidden:
         """Return the error that refuses this write."""
-        row, name = self.target.row, self.name
+        row = self.target.row
+        name = self.name
         return Forbidden(
             f'{row.group_resource} "{name}" is forbidden: {why}', group=row.group, kind=row.plural, name=name
         )
@@ -181,7 +182,8 @@ class AdmissionChain:
             try:
                 await call(attributes)
             except Exception:
-                now, verb = perf_counter(), attributes.verb
+                now = perf_counter()
+                verb = attributes.verb
                 self._meter.controller(plugin, verb, phase, rejected=True).observe(now - last)
                 self._meter.step(verb, phase, rejected=True).observe(now - begun)
                 raise

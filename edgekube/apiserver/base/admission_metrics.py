@@ -10,10 +10,13 @@ CONTROLLER_BUCKETS = (0.005, 0.025, 0.1, 0.5, 1.0, 2.5)
 WEBHOOK_BUCKETS = (0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0)
 """Upper bounds, seconds."""
 PLUGIN_NAMES = {
-    "ClaimResize": "PersistentVolumeClaimResize", "StorageProtection": "StorageObjectInUseProtection",
-    "MutatingAdmissionPolicies": "MutatingAdmissionPolicy", "MutatingWebhooks": "MutatingAdmissionWebhook",
-    "ValidatingAdmissionPolicies": "ValidatingAdmissionPolicy", "ValidatingWebhooks": "ValidatingAdmissionWebhook",
-}  # fmt: skip
+    "ClaimResize": "PersistentVolumeClaimResize",
+    "StorageProtection": "StorageObjectInUseProtection",
+    "MutatingAdmissionPolicies": "MutatingAdmissionPolicy",
+    "MutatingWebhooks": "MutatingAdmissionWebhook",
+    "ValidatingAdmissionPolicies": "ValidatingAdmissionPolicy",
+    "ValidatingWebhooks": "ValidatingAdmissionWebhook",
+}
 """What Kubernetes calls plug-ins that have other names here."""
 PHASES = {"readmit": "admit"}
 
@@ -44,16 +47,20 @@ class AdmissionMetrics:
         """Return the histogram of one plug-in's durations."""
         own = type(plugin).__name__
         labels = (
-            ("name", PLUGIN_NAMES.get(own, own)), ("operation", operation.upper()), ("rejected", _flag(rejected=rejected)),
+            ("name", PLUGIN_NAMES.get(own, own)),
+            ("operation", operation.upper()),
+            ("rejected", _flag(rejected=rejected)),
             ("type", PHASES.get(phase, phase)),
-        )  # fmt: skip
+        )
         return self._histogram("controller_admission_duration_seconds", labels, CONTROLLER_BUCKETS)
 
     def step(self, operation: str, phase: str, *, rejected: bool) -> Histogram:
         """Return the histogram of a whole phase's durations."""
         labels = (
-            ("operation", operation.upper()), ("rejected", _flag(rejected=rejected)), ("type", PHASES.get(phase, phase)),
-        )  # fmt: skip
+            ("operation", operation.upper()),
+            ("rejected", _flag(rejected=rejected)),
+            ("type", PHASES.get(phase, phase)),
+        )
         return self._histogram("step_admission_duration_seconds", labels, CONTROLLER_BUCKETS)
 
     def webhook(
@@ -61,16 +68,23 @@ class AdmissionMetrics:
     ) -> None:
         """Count a webhook call that was answered with `code`."""
         labels = (
-            ("name", name), ("operation", operation), ("rejected", _flag(rejected=rejected)), ("type", phase),
-        )  # fmt: skip
+            ("name", name),
+            ("operation", operation),
+            ("rejected", _flag(rejected=rejected)),
+            ("type", phase),
+        )
         self._histogram("webhook_admission_duration_seconds", labels, WEBHOOK_BUCKETS).observe(seconds)
         self._count("webhook_request_total", (("code", str(code)), *labels))
 
     def refused(self, name: str, operation: str, phase: str, *, error: str, code: int) -> None:
         """Count a write that a webhook's answer, or an `error` of calling it, rejected."""
         labels = (
-            ("error_type", error), ("name", name), ("operation", operation), ("rejection_code", str(code)), ("type", phase),
-        )  # fmt: skip
+            ("error_type", error),
+            ("name", name),
+            ("operation", operation),
+            ("rejection_code", str(code)),
+            ("type", phase),
+        )
         self._count("webhook_rejection_count", labels)
 
     def failed_open(self, name: str, phase: str) -> None:

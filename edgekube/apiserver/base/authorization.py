@@ -154,5 +154,7 @@ def forbidden_error(user: User, access: AccessRequest, *, reason: str = "") -> F
     why = f'User "{user.name}" cannot {access}' + (f": {reason}" if reason else "")
     return Forbidden(
         f"{subject if access.plural else 'forbidden'}: {why}",
-        group=access.group, kind=access.plural, name=access.name,
-    )  # fmt: skip
+        group=access.group,
+        kind=access.plural,
+        name=access.name,
+    )

@@ -25,7 +25,8 @@ from edgekube.lib.json_types import JsonObject
 
 OBJECT_META = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"
 ACCEPTED_TYPES = "application/json, application/yaml, application/vnd.kubernetes.protobuf"
-MAX_FAULTS, MAX_SHOWN_PATH = 100, 2048
+MAX_FAULTS = 100
+MAX_SHOWN_PATH = 2048
 """Duplicate and unknown fields that are named (as by sigs.k8s.io/json), and characters of the way to each."""
 MAX_YAML_VALUES = 20_000
 """Of an answer in block style, which costs a hundred times as much as JSON."""
@@ -83,7 +84,8 @@ def _sent(tree: JsonObject, duplicates: Sequence[str], *, yaml: bool = False) ->
     if not duplicates:
         return tree
     sent = DuplicateFieldBody(tree)
-    sent.duplicates, sent.yaml = duplicates, yaml
+    sent.duplicates = duplicates
+    sent.yaml = yaml
     return sent
 
 
@@ -234,7 +236,8 @@ class Codec:
             obj["metadata"] = found.tree
             return [f"metadata.{path}" for path in found.unknown]
 
-        sent, tree = tree, dict(tree)
+        sent = tree
+        tree = dict(tree)
         unknown = [*prune_metadata(tree), *kind.prune(tree, prune_metadata)]
         normalise_numbers(tree)
         self._report(sent, unknown, validation, warnings)

@@ -7,7 +7,31 @@ from dataclasses import dataclass, field
 from edgekube.apiserver.base.authorization import AccessRequest
 from edgekube.lib.metrics import Histogram, MetricFamily, Sample
 
-BUCKETS = (0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0, 20.0, 30.0, 45.0, 60.0)  # fmt: skip
+BUCKETS = (
+    0.005,
+    0.025,
+    0.05,
+    0.1,
+    0.2,
+    0.4,
+    0.6,
+    0.8,
+    1.0,
+    1.25,
+    1.5,
+    2.0,
+    3.0,
+    4.0,
+    5.0,
+    6.0,
+    8.0,
+    10.0,
+    15.0,
+    20.0,
+    30.0,
+    45.0,
+    60.0,
+)
 """Upper bounds, seconds (a part of those of kube-apiserver)."""
 SERIES_LIMIT = 1024
 """Kinds of requests counted apart; what comes after that is counted together, so that no client can fill the memory."""
@@ -77,24 +101,44 @@ class RequestMetrics:
         """Yield everything that was counted."""
         every = sorted(self._series.items())
         yield MetricFamily(
-            "apiserver_request_total", "counter", "Requests by verb, resource and response code.", (*LABELS, "code"),
-            [Sample((*labels, str(code)), n) for labels, one in every for code, n in sorted(one.codes.items())],
-        )  # fmt: skip
+            "apiserver_request_total",
+            "counter",
+            "Requests by verb, resource and response code.",
+            (*LABELS, "code"),
+            [
+                Sample((*labels, str(code)), n)
+                for labels, one in every
+                for code, n in sorted(one.codes.items())
+            ],
+        )
         yield MetricFamily(
-            "apiserver_request_duration_seconds", "histogram", "Response latency by verb and resource.", LABELS,
+            "apiserver_request_duration_seconds",
+            "histogram",
+            "Response latency by verb and resource.",
+            LABELS,
             [Sample(labels, one.durations.copy()) for labels, one in every],
-        )  # fmt: skip
+        )
         yield MetricFamily(
-            "apiserver_longrunning_requests", "gauge", "Open watches.", ("verb",), [Sample(("WATCH",), self.watchers)],
-        )  # fmt: skip
+            "apiserver_longrunning_requests",
+            "gauge",
+            "Open watches.",
+            ("verb",),
+            [Sample(("WATCH",), self.watchers)],
+        )
         yield MetricFamily(
-            "apiserver_current_inflight_requests", "gauge", "Requests being served.", ("request_kind",),
+            "apiserver_current_inflight_requests",
+            "gauge",
+            "Requests being served.",
+            ("request_kind",),
             [Sample((kind,), n) for kind, n in self.inflight.items()],
-        )  # fmt: skip
+        )
         yield MetricFamily(
-            "authentication_attempts", "counter", "Authenticated requests by result.", ("result",),
+            "authentication_attempts",
+            "counter",
+            "Authenticated requests by result.",
+            ("result",),
             [Sample((result,), n) for result, n in self.attempts.items()],
-        )  # fmt: skip
+        )
 
 
 def _labels(access: AccessRequest) -> Labels:

@@ -13,7 +13,9 @@ from edgekube.lib.workers import WorkerThreads
 
 P = ParamSpec("P")
 T = TypeVar("T")
-LARGE_JSON_BYTES, LARGE_PROTOBUF_BYTES, LARGE_YAML_BYTES = 16 << 10, 8 << 10, 1 << 10
+LARGE_JSON_BYTES = 16 << 10
+LARGE_PROTOBUF_BYTES = 8 << 10
+LARGE_YAML_BYTES = 1 << 10
 LARGE_STORED_BYTES = 32 << 10
 """Much of a stored object is its managed fields, which cost little."""
 GROUPS_WITH_EXPRESSIONS = frozenset(

@@ -65,9 +65,15 @@ class Response:
     __slots__ = ("code", "content_type", "events", "headers", "parts", "separator")
 
     def __init__(
-        self, *, code: int = 200, body: bytes | Sequence[bytes] = b"", content_type: str = JSON,
-        headers: list[tuple[str, str]] | None = None, events: Events | None = None, separator: bytes = b",",
-    ) -> None:  # fmt: skip
+        self,
+        *,
+        code: int = 200,
+        body: bytes | Sequence[bytes] = b"",
+        content_type: str = JSON,
+        headers: list[tuple[str, str]] | None = None,
+        events: Events | None = None,
+        separator: bytes = b",",
+    ) -> None:
         self.code = code
         self.parts: Sequence[bytes] = (body,) if isinstance(body, bytes) else body
         """What the body is made of: a long list need never be in memory as a whole."""
@@ -83,7 +89,8 @@ class Response:
 
     @body.setter
     def body(self, body: bytes) -> None:
-        self.parts, self.separator = (body,), b","
+        self.parts = (body,)
+        self.separator = b","
 
     @property
     def length(self) -> int:

@@ -17,4 +17,4 @@ __all__ = [
     "Watcher",
     "entry_decoder",
     "with_revision",
-]  # fmt: skip
+]

@@ -62,5 +62,6 @@ class WatcherQueue:
         if self._due:
             asyncio.get_running_loop().call_soon(self._turn)
             return
-        self._rested, self._spent = now + min(PAUSE_FACTOR * self._spent, MAX_PAUSE_SECONDS), 0.0
+        self._rested = now + min(PAUSE_FACTOR * self._spent, MAX_PAUSE_SECONDS)
+        self._spent = 0.0
         self._going = False

@@ -19,8 +19,14 @@ def _paths(*labels: str) -> Paths:
 
 FIELDS: Mapping[str, Paths] = {
     "pods": _paths(
-        "spec.nodeName", "spec.restartPolicy", "spec.schedulerName", "spec.serviceAccountName",
-        "spec.hostNetwork", "status.phase", "status.podIP", "status.nominatedNodeName",
+        "spec.nodeName",
+        "spec.restartPolicy",
+        "spec.schedulerName",
+        "spec.serviceAccountName",
+        "spec.hostNetwork",
+        "status.phase",
+        "status.podIP",
+        "status.nominatedNodeName",
     ),
     "nodes": _paths("spec.unschedulable"),
     "namespaces": _paths("status.phase"),
@@ -28,9 +34,16 @@ FIELDS: Mapping[str, Paths] = {
     "services": _paths("spec.clusterIP", "spec.type"),
     "events": {
         **_paths(
-            "involvedObject.kind", "involvedObject.namespace", "involvedObject.name", "involvedObject.uid",
-            "involvedObject.apiVersion", "involvedObject.resourceVersion", "involvedObject.fieldPath", "reason",
-            "type", "reportingComponent",
+            "involvedObject.kind",
+            "involvedObject.namespace",
+            "involvedObject.name",
+            "involvedObject.uid",
+            "involvedObject.apiVersion",
+            "involvedObject.resourceVersion",
+            "involvedObject.fieldPath",
+            "reason",
+            "type",
+            "reportingComponent",
         ),
         "source": ("source", "component"),
     },
@@ -41,7 +54,7 @@ FIELDS: Mapping[str, Paths] = {
     "certificatesigningrequests.certificates.k8s.io": _paths("spec.signerName"),
     "clustertrustbundles.certificates.k8s.io": _paths("spec.signerName"),
     "podcertificaterequests.certificates.k8s.io": _paths("spec.signerName", "spec.podName", "spec.nodeName"),
-}  # fmt: skip
+}
 FALLBACK_FIELDS: Mapping[tuple[str, str], str] = {("events", "source"): "reportingComponent"}
 """The field that a label selects by where its own is not there (pkg/registry/core/event)."""
 CONVERTED_LABELS: Mapping[str, Mapping[str, str]] = {

@@ -14,7 +14,8 @@ from edgekube.apiserver.cache import CacheEntry, WatchCache
 from edgekube.lib.json_types import JsonObject
 from edgekube.lib.time_budget import TimeBudget
 
-ITEMS, END = b'"items":[', b"]}"
+ITEMS = b'"items":['
+END = b"]}"
 MAX_BATCH_ITEMS = 64
 MAX_BATCH_BYTES = 256 << 10
 """The size of a batch bounds the memory for decoded items, and the size of a request to a conversion webhook."""
@@ -55,7 +56,8 @@ def without_items(listed: Response) -> JsonObject:
 
 async def item_batches(listed: Response) -> AsyncIterator[Sequence[bytes]]:
     """Yield the encoded items of a list in batches. The caller's work on them counts against a time budget."""
-    parts, type_meta = list(listed.parts), listed.separator[1:]
+    parts = list(listed.parts)
+    type_meta = listed.separator[1:]
     parts[0] = parts[0].partition(ITEMS + type_meta)[2]
     parts[-1] = parts[-1].removesuffix(END)
     budget = TimeBudget()

@@ -25,7 +25,8 @@ def roll_back(entries: list[CacheEntry], paths: Sequence[str], past: Mapping[str
     """Put former entries in place of the current ones, which are at `paths`; None: the object was not there."""
     # From the end, so that the places before stay what they are.
     for path in sorted(past, reverse=True):
-        place, former = bisect_left(paths, path), past[path]
+        place = bisect_left(paths, path)
+        former = past[path]
         exists = place < len(paths) and paths[place] == path
         entries[place : place + exists] = () if former is None else (former,)
 

@@ -62,8 +62,11 @@ class WatchCache:
         """The oldest revision a watch may start after."""
         self.told = 0
         """How many events watchers were given."""
-        self._store, self._decode = store, decode
-        self._window, self._window_bytes, self._buffer = window, window_bytes, buffer
+        self._store = store
+        self._decode = decode
+        self._window = window
+        self._window_bytes = window_bytes
+        self._buffer = buffer
         self._entries: dict[str, CacheEntry] = {}
         self._paths: list[str] = []
         self._listed: list[CacheEntry] = []
@@ -129,7 +132,8 @@ class WatchCache:
 
     def _range(self, chosen: WatchFilter) -> tuple[int, int]:
         """Return the part of the paths that a filter can match."""
-        namespace, name = chosen.namespace, chosen.exact("metadata.name")
+        namespace = chosen.namespace
+        name = chosen.exact("metadata.name")
         path = f"{namespace}/{name}" if namespace else name or ""
         if name is not None and (namespace or path in self._entries):
             start = bisect_left(self._paths, path)
@@ -329,7 +333,8 @@ class WatchCache:
         self._waiting = still
 
     def _store_entry(self, cache_event: CacheEvent) -> None:
-        entry, path = cache_event.entry, cache_event.entry.path
+        entry = cache_event.entry
+        path = cache_event.entry.path
         place = bisect_left(self._paths, path)
         replaced = slice(place, place + (path in self._entries))
         if cache_event.deleted:
@@ -337,7 +342,8 @@ class WatchCache:
             del self._entries[path], self._paths[place], self._listed[place]
             return
         self._index.splice(replaced, (entry,))
-        self._paths[replaced], self._listed[replaced] = (path,), (entry,)
+        self._paths[replaced] = (path,)
+        self._listed[replaced] = (entry,)
         self._entries[path] = entry
         self._type_metas.add(entry.type_meta)
 

@@ -73,7 +73,8 @@ class _EntryDecoders:
 
     def decoder(self, row: AnyResource) -> Decode:
         """Return what makes entries; custom resources from before a default was there get it now."""
-        decode, custom = entry_decoder(self.selectable), row.custom
+        decode = entry_decoder(self.selectable)
+        custom = row.custom
         if not self.defaults or custom is None:
             return decode
 
@@ -99,7 +100,8 @@ class WatchCaches:
             self._add(row)
 
     def _add(self, row: AnyResource) -> WatchCache:
-        path, looks = (row.group, row.plural), _EntryDecoders.of(row)
+        path = (row.group, row.plural)
+        looks = _EntryDecoders.of(row)
         self._looks[path] = looks
         cache = self._caches[path] = WatchCache(self.store, prefix_of(row), looks.decoder(row))
         return cache
@@ -185,19 +187,25 @@ class WatchCaches:
     def collect_metrics(self, rows: Iterable[AnyResource]) -> Iterable[MetricFamily]:
         """Yield the numbers of objects and of watch events; `rows` name the versions."""
         yield MetricFamily(
-            "apiserver_storage_objects", "gauge", "Stored objects by resource.", ("resource",),
+            "apiserver_storage_objects",
+            "gauge",
+            "Stored objects by resource.",
+            ("resource",),
             [Sample((name,), len(cache)) for name, cache in self],
-        )  # fmt: skip
+        )
         versions = {(row.group, row.plural): row.version for row in rows}
         yield MetricFamily(
-            "apiserver_watch_events_total", "counter", "Events sent to watches.", ("group", "version", "resource"),
+            "apiserver_watch_events_total",
+            "counter",
+            "Events sent to watches.",
+            ("group", "version", "resource"),
             [
                 Sample((group, versions.get((group, plural), ""), plural), cache.told)
                 for name, cache in self
                 for plural, _, group in (name.partition("."),)
                 if cache.told
             ],
-        )  # fmt: skip
+        )
 
     async def filled(self) -> None:
         """Wait until every cache has its first list."""

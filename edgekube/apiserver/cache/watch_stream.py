@@ -50,12 +50,14 @@ class WatchStream:
     """The unchanged events of a watch cache, which may be written without a task for each."""
 
     def __init__(self, row: AnyResource, watcher: Watcher, terms: WatchOptions) -> None:
-        self._events, self._watcher = follow(row, watcher, terms), watcher
+        self._events = follow(row, watcher, terms)
+        self._watcher = watcher
         self._framing: Framing | None = None
 
     def reframe(self, framing: Framing) -> None:
         """Encode the events otherwise than as lines of JSON; before the first is read."""
-        self._events, self._framing = reframed(self._events, framing), framing
+        self._events = reframed(self._events, framing)
+        self._framing = framing
 
     def deliver_to(self, write: Callable[[Sequence[bytes]], None]) -> None:
         """Have the frames of later events written at once; only the rest is iterated over then."""

@@ -12,7 +12,8 @@ from edgekube.apiserver.cache.entry import CacheEntry
 from edgekube.apiserver.cache.event import CacheEvent, EventType, WatchEvent
 from edgekube.apiserver.cache.fanout import WatcherQueue
 
-INITIAL_BATCH, INITIAL_BATCH_BYTES = 64, 128 * 1024
+INITIAL_BATCH = 64
+INITIAL_BATCH_BYTES = 128 * 1024
 """How many initial objects are handed out at once, so that a large list is not encoded in one go."""
 PENDING_BYTES = 32 << 20
 """Bytes of objects that may wait for one watcher before it is cut off."""
@@ -85,7 +86,7 @@ class Watcher:
         "_sink",
         "_wake",
         "filter",
-    )  # fmt: skip
+    )
 
     def __init__(
         self,
@@ -148,7 +149,8 @@ class Watcher:
     def _serve(self) -> None:
         # Whoever is awake takes what is pending, after what it still has.
         if self._idle and self._pending and self._sink is not None:
-            events, self._pending = self._pending, []
+            events = self._pending
+            self._pending = []
             if left := self._sink(events):
                 self._pending[:0] = left
                 self._wake.set()
@@ -177,7 +179,8 @@ class Watcher:
             raise Expired("too old resource version: the watch fell too far behind")
         if self._initial:
             return self._initial_batch()
-        events, self._pending = self._pending, []
+        events = self._pending
+        self._pending = []
         if not events:
             self._nudged = False
         return events

@@ -31,7 +31,8 @@ class WatcherIndex:
 
     def remove(self, watcher: Watcher) -> None:
         """Forget a watcher."""
-        bucket, chosen = _bucket(watcher.filter), watcher.filter
+        bucket = _bucket(watcher.filter)
+        chosen = watcher.filter
         groups = self._buckets.get(bucket, {})
         group = groups.get(chosen, {})
         group.pop(watcher, None)

@@ -47,7 +47,8 @@ class ServiceDialer:
     """Resolves Services to ready pods and connects to them."""
 
     def __init__(self, storage: ObjectStorage, gateway: StreamGateway | None) -> None:
-        self._storage, self._gateway = storage, gateway
+        self._storage = storage
+        self._gateway = gateway
 
     @asynccontextmanager
     async def service(self, namespace: str, name: str, port: int | str) -> AsyncIterator[tuple[str, int]]:
@@ -125,9 +126,12 @@ class ServiceDialer:
         assert self._gateway is not None
         assert endpoint.pod is not None
         stream_request = StreamRequest(
-            kind="portforward", namespace=endpoint.pod.namespace, pod=endpoint.pod.name, uid=endpoint.uid,
+            kind="portforward",
+            namespace=endpoint.pod.namespace,
+            pod=endpoint.pod.name,
+            uid=endpoint.uid,
             port=endpoint.port,
-        )  # fmt: skip
+        )
         try:
             stream = await self._gateway.open(endpoint.node, stream_request)
             try:

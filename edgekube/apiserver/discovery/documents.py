@@ -75,9 +75,12 @@ class Discovery:
     """Answers requests below /api and /apis; group versions of extension API servers replace our own."""
 
     def __init__(
-        self, rows: Iterable[AnyResource], extensions: Sequence[ExtensionGroupVersion] = (), *,
+        self,
+        rows: Iterable[AnyResource],
+        extensions: Sequence[ExtensionGroupVersion] = (),
+        *,
         stored: Callable[[AnyResource], AnyResource] = lambda row: row,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`stored` returns the row that a kind's objects are stored as."""
         self._stored = stored
         taken = {(extension.group, extension.version) for extension in extensions}
@@ -104,9 +107,11 @@ class Discovery:
         if body is None:
             items = [_group_item(group, rows) for group, rows in self._groups(core=root == "api").items()]
             tree = {
-                "kind": "APIGroupDiscoveryList", "apiVersion": f"apidiscovery.k8s.io/{version}", "metadata": {},
+                "kind": "APIGroupDiscoveryList",
+                "apiVersion": f"apidiscovery.k8s.io/{version}",
+                "metadata": {},
                 "items": items,
-            }  # fmt: skip
+            }
             body = self._encoded[key] = msgspec.json.encode(tree)
         return Response(
             body=body, content_type=AGGREGATED.format(version=version), headers=[("Vary", "Accept")]
@@ -142,8 +147,11 @@ class Discovery:
             )
         ]
         return {
-            "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": rows[0].api_version, "resources": entries,
-        }  # fmt: skip
+            "kind": "APIResourceList",
+            "apiVersion": "v1",
+            "groupVersion": rows[0].api_version,
+            "resources": entries,
+        }
 
     def _groups(self, *, core: bool) -> dict[str, list[Part]]:
         groups: dict[str, list[Part]] = {}
@@ -205,10 +213,12 @@ def _extension_items(extension: ExtensionGroupVersion) -> Iterable[JsonObject]:
                 items[name].setdefault("subresources", []).append(sub)
             continue
         item = items[name] = {
-            "resource": name, "responseKind": kind,
+            "resource": name,
+            "responseKind": kind,
             "scope": "Namespaced" if entry.get("namespaced") else "Cluster",
-            "singularResource": entry.get("singularName", ""), "verbs": verbs,
-        }  # fmt: skip
+            "singularResource": entry.get("singularName", ""),
+            "verbs": verbs,
+        }
         item |= {field: list(entry[field]) for field in ("shortNames", "categories") if entry.get(field)}
     return items.values()
 
@@ -262,9 +272,12 @@ def _entries(row: AnyResource, stored: AnyResource) -> Iterable[dict[str, Any]]:
     for name in row.subresources:
         sub = SUBRESOURCES.get(name, OTHER_SUBRESOURCE)
         below: dict[str, Any] = {
-            "name": f"{row.plural}/{name}", "singularName": "", "namespaced": row.namespaced,
-            "kind": sub.kind or row.kind, "verbs": list(sub.verbs),
-        }  # fmt: skip
+            "name": f"{row.plural}/{name}",
+            "singularName": "",
+            "namespaced": row.namespaced,
+            "kind": sub.kind or row.kind,
+            "verbs": list(sub.verbs),
+        }
         if sub.kind and (sub.group, sub.version) != (row.group, row.version):
             below |= {"group": sub.group, "version": sub.version}
         yield below

@@ -122,7 +122,8 @@ async def metrics_response(families: Iterable[MetricFamily], *, process: bool = 
     return Response(body=body, content_type=CONTENT_TYPE)
 
 
-ISSUER_PATH, KEYS_PATH = "/.well-known/openid-configuration", "/openid/v1/jwks"
+ISSUER_PATH = "/.well-known/openid-configuration"
+KEYS_PATH = "/openid/v1/jwks"
 
 
 def issuer_pages(tokens: ServiceAccountTokens | None) -> dict[str, PathHandler]:

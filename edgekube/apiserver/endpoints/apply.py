@@ -42,7 +42,8 @@ def apply_update(
     context: RequestContext, config: JsonObject
 ) -> Callable[[JsonObject], Awaitable[JsonObject]]:
     """Return what makes of a live object the one with `config` applied; raises Invalid."""
-    manager, query = context.query.get("fieldManager", ""), context.query
+    manager = context.query.get("fieldManager", "")
+    query = context.query
     if not manager:
         cause = Cause("FieldValueRequired", "Required value: is required for apply patch", "fieldManager")
         raise errors.invalid("PatchOptions", "meta.k8s.io", "", [cause])
@@ -73,7 +74,10 @@ class _ApplyPatch:
     """The change of a live object that applies a configuration."""
 
     def __init__(self, context: RequestContext, config: JsonObject, *, manager: str, force: bool) -> None:
-        self._context, self._config, self._manager, self._force = context, config, manager, force
+        self._context = context
+        self._config = config
+        self._manager = manager
+        self._force = force
 
     async def of(self, live: JsonObject) -> JsonObject:
         """Return the object to store."""
@@ -110,21 +114,38 @@ class _ApplyPatch:
     async def _merged(
         self, row: AnyResource, before: managed_fields.Managers, bare: JsonObject, *, force: bool
     ) -> managed_fields.ApplyResult:
-        registry, target = self._context.services.registry, self._context.target
+        registry = self._context.services.registry
+        target = self._context.target
         who = managed_fields.manager(managed_fields.APPLY, self._manager, row.api_version, target.subresource)
-        now, untouched = format_time(registry.now()), reset_fields(row, target.subresource)
+        now = format_time(registry.now())
+        untouched = reset_fields(row, target.subresource)
         try:
             if any(owned.api_version != row.api_version for owned in before.values()) and (
                 forms := registry.fields.forms(target.row)
             ):
                 return await managed_fields.versioned_entries.applied(
-                    before, bare, self._config, forms=forms, who=who, version=row.api_version, now=now,
-                    force=force, ignored=untouched,
-                )  # fmt: skip
+                    before,
+                    bare,
+                    self._config,
+                    forms=forms,
+                    who=who,
+                    version=row.api_version,
+                    now=now,
+                    force=force,
+                    ignored=untouched,
+                )
             return await self._context.offload.run(
-                managed_fields.applied, before, bare, self._config, field_schema=registry.fields.field_schema_of(row), who=who, version=row.api_version,
-                now=now, force=force, ignored=untouched,
-            )  # fmt: skip
+                managed_fields.applied,
+                before,
+                bare,
+                self._config,
+                field_schema=registry.fields.field_schema_of(row),
+                who=who,
+                version=row.api_version,
+                now=now,
+                force=force,
+                ignored=untouched,
+            )
         except managed_fields.SchemaMismatch as error:
             name = f"{target.namespace}/{target.name}; {row.api_version}, Kind={row.kind}"
             raise BadRequest(f"failed to create typed patch object ({name}): {error}") from error

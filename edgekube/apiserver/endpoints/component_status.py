@@ -22,9 +22,15 @@ Component = Callable[[], Awaitable[str]]
 CHECK_TIMEOUT_SECONDS = 5.0
 """Seconds a part may take to answer."""
 COMPONENT_STATUSES: AnyResource = Resource(
-    "", "v1", "ComponentStatus", "componentstatuses", core_v1.ComponentStatus, scope=Scope.CLUSTER,
-    short_names=("cs",), verbs=("get", "list"),
-)  # fmt: skip
+    "",
+    "v1",
+    "ComponentStatus",
+    "componentstatuses",
+    core_v1.ComponentStatus,
+    scope=Scope.CLUSTER,
+    short_names=("cs",),
+    verbs=("get", "list"),
+)
 
 
 async def get(context: RequestContext) -> Response:

@@ -20,7 +20,8 @@ OPTION_KINDS: Mapping[tuple[str, str], str] = {
     ("services", "proxy"): "ServiceProxyOptions",
     ("nodes", "proxy"): "NodeProxyOptions",
 }
-BOOLEAN_OPTIONS, TEXT_OPTIONS = ("stdin", "stdout", "stderr", "tty"), ("container", "path")
+BOOLEAN_OPTIONS = ("stdin", "stdout", "stderr", "tty")
+TEXT_OPTIONS = ("container", "path")
 
 
 async def connect(context: RequestContext, raw_query: str, *, path: str = "") -> None:
@@ -31,9 +32,14 @@ async def connect(context: RequestContext, raw_query: str, *, path: str = "") ->
         return
     pairs = parse_qsl(raw_query, keep_blank_values=True)
     attributes = Attributes(
-        verb="connect", target=target, obj=options_of(kind, [*pairs, ("path", path)]), user=context.request.user,
-        kind=("v1", kind), warnings=context.warnings, audit_annotations=context.request.audit_annotations,
-    )  # fmt: skip
+        verb="connect",
+        target=target,
+        obj=options_of(kind, [*pairs, ("path", path)]),
+        user=context.request.user,
+        kind=("v1", kind),
+        warnings=context.warnings,
+        audit_annotations=context.request.audit_annotations,
+    )
     await context.services.registry.admission.review(attributes)
 
 

@@ -61,7 +61,8 @@ class ConvertedSelection:
 
     async def _page(self, context: RequestContext) -> tuple[Sequence[bytes], JsonObject]:
         listed = await context.services.list_watch.list(context.target, _unselected(context))
-        items, metadata = list[bytes](), without_items(listed)["metadata"]
+        items = list[bytes]()
+        metadata = without_items(listed)["metadata"]
         metadata.pop("remainingItemCount", None)
         async for some in item_batches(listed):
             items += compress(some, await self._matches(list(map(msgspec.json.decode, some))))

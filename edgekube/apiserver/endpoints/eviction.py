@@ -24,7 +24,8 @@ from edgekube.apiserver.registry.write_request import WriteRequest
 from edgekube.lib.clock import format_time
 from edgekube.lib.json_types import JsonObject
 
-POLICY, BUDGET = "policy/v1", "PodDisruptionBudget"
+POLICY = "policy/v1"
+BUDGET = "PodDisruptionBudget"
 DISRUPTED_PODS_LIMIT = 2000
 """Evictions that a budget's controller has not seen yet."""
 RETRY_SECONDS = 10
@@ -37,14 +38,17 @@ SEVERAL_BUDGETS = (
 )
 GUARDED_PHASES = ("Running", "Unknown", "")
 DISRUPTION_TARGET = {
-    "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
+    "type": "DisruptionTarget",
+    "status": "True",
+    "reason": "EvictionByEvictionAPI",
     "message": "Eviction API: evicting",
-}  # fmt: skip
+}
 
 
 async def evict(context: RequestContext) -> Response:
     """Delete a pod on behalf of a drain; raises TooManyRequests when its budget does not allow it now."""
-    target, action = context.target, context.action()
+    target = context.target
+    action = context.action()
     sent = context.tree()
     if sent.get("apiVersion") == "policy/v1beta1":  # Gone as a version, but still taken here.
         sent["apiVersion"] = POLICY
@@ -98,7 +102,8 @@ def may_evict_unhealthy(budget: JsonObject, pod: JsonObject) -> bool:
 
 def take_disruption(budget: JsonObject, pod_name: str, now: datetime) -> None:
     """Take one disruption from a budget's status; raises TooManyRequests or Forbidden."""
-    fields, state = budget["metadata"], budget.setdefault("status", {})
+    fields = budget["metadata"]
+    state = budget.setdefault("status", {})
     name = fields["name"]
     if state.get("observedGeneration", 0) < fields.get("generation", 0):
         waiting = f"The disruption budget {name} is still being processed by the server."
@@ -123,14 +128,16 @@ async def _permitted(context: RequestContext, action: WriteRequest, pod: JsonObj
     # A mirror pod counts for no budget, and its node chose its labels.
     if not needs_budget(pod) or is_mirror(pod):
         return False
-    registry, row = context.services.registry, context.services.scheme.by_kind(POLICY, BUDGET)
+    registry = context.services.registry
+    row = context.services.scheme.by_kind(POLICY, BUDGET)
     if row is None:
         return False
     labels = pod["metadata"].get("labels") or {}
     found = [
-        budget for budget in await registry.storage.list(row, context.target.namespace)
+        budget
+        for budget in await registry.storage.list(row, context.target.namespace)
         if (selector := budget["spec"].get("selector")) is not None and matches(selector, labels)
-    ]  # fmt: skip
+    ]
     if len(found) > 1:
         raise InternalError(SEVERAL_BUDGETS)
     if not found or may_evict_unhealthy(found[0], pod):
@@ -150,7 +157,8 @@ async def _permitted(context: RequestContext, action: WriteRequest, pod: JsonObj
 
 async def _remove(context: RequestContext, action: WriteRequest, options: DeleteOptions) -> None:
     """Set the pod's condition DisruptionTarget, then delete it."""
-    registry, target = context.services.registry, context.target
+    registry = context.services.registry
+    target = context.target
 
     def condemned(pod: JsonObject) -> JsonObject:
         version = pod["metadata"]["resourceVersion"]
@@ -178,7 +186,8 @@ def _check_uid(target: RequestTarget, options: DeleteOptions, pod: JsonObject) -
 def _condition(obj: JsonObject, condition: JsonObject, now: datetime) -> None:
     """Set a condition; it changes its time only when its status changes."""
     state = obj.setdefault("status", {})
-    others, before = [], None
+    others = []
+    before = None
     for one in state.get("conditions") or ():
         if one.get("type") == condition["type"]:
             before = one
@@ -197,11 +206,14 @@ def _exhausted(budget: JsonObject, now: datetime) -> None:
     _condition(
         budget,
         {
-            "type": "DisruptionAllowed", "status": "False", "reason": "InsufficientPods", "message": "",
+            "type": "DisruptionAllowed",
+            "status": "False",
+            "reason": "InsufficientPods",
+            "message": "",
             "observedGeneration": budget["status"].get("observedGeneration", 0),
         },
         now,
-    )  # fmt: skip
+    )
 
 
 def _why_none(name: str, state: JsonObject) -> str:
@@ -209,7 +221,8 @@ def _why_none(name: str, state: JsonObject) -> str:
         if condition.get("type") == "DisruptionAllowed" and condition.get("reason") == "SyncFailed":
             message = condition.get("message", "")
             return f"The disruption budget {name} does not allow evicting pods currently because it failed sync: {message}"
-    needs, has = state.get("desiredHealthy", 0), state.get("currentHealthy", 0)
+    needs = state.get("desiredHealthy", 0)
+    has = state.get("currentHealthy", 0)
     return f"The disruption budget {name} needs {needs} healthy pods and has {has} currently"
 
 
@@ -220,5 +233,7 @@ def _too_many(why: str, *, retry_after: int = 0) -> TooManyRequests:
 def _forbidden(name: str, why: str) -> Forbidden:
     return Forbidden(
         f'poddisruptionbudgets.policy "{name}" is forbidden: {why}',
-        group="policy", kind="poddisruptionbudgets", name=name,
-    )  # fmt: skip
+        group="policy",
+        kind="poddisruptionbudgets",
+        name=name,
+    )

@@ -85,9 +85,16 @@ class ApiHandler:
     """Authorizes a request, calls the handler of its verb, and encodes the response in the accepted media type."""
 
     def __init__(
-        self, services: ApiServices, transformer: ResponseTransformer, pages: NonResourcePaths, metrics: RequestMetrics, dispatcher: FlowDispatcher, *,
-        auditor: Auditor | None = None, middleware: Middleware | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        services: ApiServices,
+        transformer: ResponseTransformer,
+        pages: NonResourcePaths,
+        metrics: RequestMetrics,
+        dispatcher: FlowDispatcher,
+        *,
+        auditor: Auditor | None = None,
+        middleware: Middleware | None = None,
+    ) -> None:
         self._dispatcher = dispatcher
         self._auditor = auditor
         self.services = services
@@ -180,7 +187,8 @@ class ApiHandler:
             response = await without_item_types(response, context.target.row)
         if context.media.type == YAML and response.events is None:
             text = await self.services.workers.run(owner_of(request.user), lambda: yaml_of(response.body))
-            response.body, response.content_type = text, YAML
+            response.body = text
+            response.content_type = YAML
         elif context.media.type == PROTOBUF:
             response = await _in_protobuf(context, response)
         if context.warnings:
@@ -258,15 +266,20 @@ def access_of(request: Request, address: RequestInfo | None) -> AccessRequest:
         return AccessRequest(verb=request.method.lower(), path=request.path)
     access = AccessRequest(
         verb=verb_of(request.method, address, request.query),
-        group=address.group, plural=address.plural, subresource=address.subresource,
-        namespace=address.namespace, name=address.name, fields=request.query.get("fieldSelector", ""),
-    )  # fmt: skip
+        group=address.group,
+        plural=address.plural,
+        subresource=address.subresource,
+        namespace=address.namespace,
+        name=address.name,
+        fields=request.query.get("fieldSelector", ""),
+    )
     if address.name or not access.fields or access.verb == "create":
         return access
     return msgspec.structs.replace(access, name=access.selected("metadata.name"))
 
 
-WARNINGS_LIMIT, WARNING_LIMIT = 4096, 256
+WARNINGS_LIMIT = 4096
+WARNING_LIMIT = 256
 """Characters of all warnings of an answer, and of one of them when those are too many."""
 
 
@@ -279,7 +292,8 @@ async def _in_protobuf(context: RequestContext, response: Response) -> Response:
         return await protobuf.answer(response, fallback=fallback)
     row = context.target.row
     if context.media.transform or protobuf.encodable(row.api_version, row.kind):
-        response.events, response.content_type = protobuf.events(response.events), protobuf.STREAM
+        response.events = protobuf.events(response.events)
+        response.content_type = protobuf.STREAM
     elif not fallback:
         raise not_acceptable()
     return response
@@ -287,12 +301,14 @@ async def _in_protobuf(context: RequestContext, response: Response) -> Response:
 
 async def _viewed(context: RequestContext, view: ServedVersion, serve: VerbHandler) -> Response:
     """Serve a version through the one that is stored."""
-    shown, context.view = context.target, view
+    shown = context.target
+    context.view = view
     whole = shown.subresource in WHOLE_OBJECT_SUBRESOURCES
     if whole and context.verb in {"create", "update"}:
         tree = context.tree()
         strictness = context.query.get("fieldValidation", "")
-        normalise, run = context.services.codec.normalise, context.offload.run
+        normalise = context.services.codec.normalise
+        run = context.offload.run
         found = await run(normalise, tree, view.row, strictness, context.warnings)
         causes = await run(validation.create_as, view.row, found.tree) if context.verb == "create" else ()
         if wrong := (*found.missing, *causes):

@@ -96,7 +96,8 @@ class ListWatch:
         """Return the `…List`."""
         options = _list_options(target, query)
         cache = await self._fresh(target.row, options.version or 0)
-        page, token = await self._page(cache, options), options.token
+        page = await self._page(cache, options)
+        token = options.token
         if token is None or token.rv == INCONSISTENT:
             shown = 0 if token is None else await self._caches.store.revision()
             token = ContinueToken(page.revision, "", self._issuer, _now(), shown)
@@ -119,7 +120,8 @@ class ListWatch:
         return cache.page(choice.target.namespace, labels=choice.labels, fields=choice.fields).entries
 
     async def _page(self, cache: WatchCache, options: _ListOptions) -> ListPage:
-        target, token = options.choice.target, options.token
+        target = options.choice.target
+        token = options.token
         if token and token.issuer == self._issuer and _now() - token.since > CONTINUE_SECONDS:
             raise _expired(token)
         at = max(options.token.rv, 0) if options.token else (options.version or 0) if options.exact else 0
@@ -155,7 +157,8 @@ class ListWatch:
         )
         try:
             cache = await self._fresh(target.row, version or 0)
-            labels, fields = choice.labels, choice.fields
+            labels = choice.labels
+            fields = choice.fields
             if initial or not version:
                 watcher = await cache.watch_with_initial_events(
                     target.namespace, labels=labels, fields=fields

@@ -32,7 +32,8 @@ async def answer(response: Response, *, fallback: bool) -> Response:
     if encodable(str(tree.get("apiVersion", "")), str(tree.get("kind", ""))):
         more = await _further_items(slices, {"apiVersion": tree["apiVersion"], "kind": tree["kind"]})
         response.parts = encode_parts(tree, more, table=field_table())
-        response.separator, response.content_type = b"", PROTOBUF
+        response.separator = b""
+        response.content_type = PROTOBUF
     elif not fallback and response.content_type == JSON:
         raise not_acceptable()
     return response

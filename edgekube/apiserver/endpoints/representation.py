@@ -31,7 +31,8 @@ class ResponseTransformer:
         include = context.query.get("includeObject", "")
         if include not in INCLUDES:
             raise BadRequest(f'unrecognized includeObject value: "{include}"')
-        row, version = context.target.row, f"meta.k8s.io/{context.media.version}"
+        row = context.target.row
+        version = f"meta.k8s.io/{context.media.version}"
         if response.events is not None:
             response.events = self._events(row, response.events, transform, include, version=version)
             return response
@@ -79,7 +80,8 @@ class ResponseTransformer:
         headers: bool = True,
     ) -> JsonObject:
         """Return a Table of objects."""
-        printer, now = printer_of(row), self._now()
+        printer = printer_of(row)
+        now = self._now()
         table: JsonObject = {"kind": "Table", "apiVersion": META, "metadata": metadata}
         table["columnDefinitions"] = [column.tree() for column in printer.columns] if headers else None
         shown = INCLUDE[include]
@@ -129,7 +131,8 @@ async def _shape_in_batches(
     listed: Response, shape: Callable[[JsonObject], JsonObject], *, decode: Callable[[bytes], JsonObject]
 ) -> Response:
     """Transform a long list, of which only a few items are decoded at a time."""
-    empty, parts = without_items(listed), []
+    empty = without_items(listed)
+    parts = []
     async for items in item_batches(listed):
         some = shape({**empty, "items": list(map(decode, items))})
         parts.append(msgspec.json.encode(some.get("rows") or some["items"])[1:-1])
@@ -167,5 +170,8 @@ def _whole(tree: JsonObject) -> JsonObject | None:
 
 
 INCLUDE: dict[str, Callable[[JsonObject], JsonObject | None]] = {
-    "": _row_metadata, "Metadata": partial_of, "Object": _whole, "None": _nothing,
-}  # fmt: skip
+    "": _row_metadata,
+    "Metadata": partial_of,
+    "Object": _whole,
+    "None": _nothing,
+}

@@ -114,15 +114,27 @@ class RequestContext(msgspec.Struct):
         self.services.authorization.require(self.request.user, access)
 
     async def review(
-        self, asked: JsonObject, kind: tuple[str, str], *, verb: str = "create", old: JsonObject | None = None,
+        self,
+        asked: JsonObject,
+        kind: tuple[str, str],
+        *,
+        verb: str = "create",
+        old: JsonObject | None = None,
         target: RequestTarget | None = None,
-    ) -> JsonObject:  # fmt: skip
+    ) -> JsonObject:
         """Run webhooks and policies for a subresource's request; return the body as they left it."""
         attributes = Attributes(
-            verb=verb, target=target or self.target, obj=asked, old=old, user=self.request.user,
-            dry_run=bool(self.query.get("dryRun")), kind=kind,
-            warnings=self.warnings, audit_annotations=self.request.audit_annotations, offload=self.offload,
-        )  # fmt: skip
+            verb=verb,
+            target=target or self.target,
+            obj=asked,
+            old=old,
+            user=self.request.user,
+            dry_run=bool(self.query.get("dryRun")),
+            kind=kind,
+            warnings=self.warnings,
+            audit_annotations=self.request.audit_annotations,
+            offload=self.offload,
+        )
         await self.services.registry.admission.review(attributes)
         return attributes.obj
 

@@ -45,7 +45,8 @@ class InFlightRequest:
 
     def release_seat(self) -> None:
         """Release the seat, once."""
-        release, self.release = self.release, None
+        release = self.release
+        self.release = None
         if release is not None:
             release()
 
@@ -96,7 +97,8 @@ class RequestFilters:
         if access.subresource not in LONG_RUNNING:
             seat: RequestSeat = self.dispatcher.classify(request.user, access)
             await self.dispatcher.acquire(seat)
-            in_flight.headers, in_flight.release = seat.headers, lambda: self.dispatcher.release(seat)
+            in_flight.headers = seat.headers
+            in_flight.release = lambda: self.dispatcher.release(seat)
         kind = self.metrics.begin(access.verb)
         try:
             yield

@@ -103,7 +103,8 @@ def metrics_of(
 
 async def _selected(context: RequestContext) -> list[bytes]:
     """Return the metrics of the pods or nodes that the request would select."""
-    target, services = context.target, context.services
+    target = context.target
+    services = context.services
     measured = RequestTarget(PODS if target.row is POD_METRICS else NODES, target.namespace, target.name)
     chosen = selection_of(target, context.query)
     by_node: dict[str, list[CacheEntry]] = {}
@@ -116,7 +117,8 @@ async def _selected(context: RequestContext) -> list[bytes]:
             summary = await summary
         return list(metrics_of(target.row, summary or b"", entries=by_node[node]))
 
-    nodes, found = list(by_node), list[tuple[str, bytes]]()
+    nodes = list(by_node)
+    found = list[tuple[str, bytes]]()
     for start in range(0, len(nodes), NODES_AT_ONCE):
         for some in await asyncio.gather(*map(read, nodes[start : start + NODES_AT_ONCE])):
             found += some

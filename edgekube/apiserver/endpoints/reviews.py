@@ -83,7 +83,9 @@ async def self_subject_review(context: RequestContext, tree: JsonObject) -> Resp
 async def token_review(context: RequestContext, tree: JsonObject) -> Response:
     """TokenReview."""
     spec = tree.get("spec") or {}
-    token, asked, tokens = spec.get("token", ""), spec.get("audiences") or (), context.services.tokens
+    token = spec.get("token", "")
+    asked = spec.get("audiences") or ()
+    tokens = context.services.tokens
     if asked and tokens and (user := await tokens.user_of(token, asked)) is not None:
         meant = tokens.audiences(token, asked)
         return _with_status(tree, {"authenticated": True, "user": user.tree(), "audiences": meant})
@@ -102,8 +104,10 @@ async def token_review(context: RequestContext, tree: JsonObject) -> Response:
 
 def _access(tree: JsonObject) -> AccessRequest:
     """Return the authorization attributes of an access review; raises Invalid."""
-    spec, found = tree.get("spec") or {}, FieldErrors()
-    one, other = spec.get("resourceAttributes"), spec.get("nonResourceAttributes")
+    spec = tree.get("spec") or {}
+    found = FieldErrors()
+    one = spec.get("resourceAttributes")
+    other = spec.get("nonResourceAttributes")
     if one is not None and other is not None:
         found.invalid(
             "spec.nonResourceAttributes", other, "cannot be specified in combination with resourceAttributes"
@@ -142,7 +146,8 @@ async def self_subject_access_review(context: RequestContext, tree: JsonObject) 
 
 async def subject_access_review(context: RequestContext, tree: JsonObject) -> Response:
     """SubjectAccessReview."""
-    spec, access = tree.get("spec") or {}, _access(tree)
+    spec = tree.get("spec") or {}
+    access = _access(tree)
     user = User(
         spec.get("user", ""), tuple(spec.get("groups") or ()), spec.get("uid", ""), spec.get("extra") or {}
     )
@@ -159,7 +164,8 @@ async def local_subject_access_review(context: RequestContext, tree: JsonObject)
 
 async def self_subject_rules_review(context: RequestContext, tree: JsonObject) -> Response:
     """SelfSubjectRulesReview: what roles give, or everything."""
-    user, parts = context.request.user, context.services
+    user = context.request.user
+    parts = context.services
     namespace = (tree.get("spec") or {}).get("namespace", "")
     if not namespace:
         raise BadRequest("no namespace on request")

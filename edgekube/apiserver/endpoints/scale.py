@@ -26,8 +26,10 @@ def scale_paths_of(row: AnyResource) -> ScalePaths:
 
 def scale_of(row: AnyResource, obj: JsonObject, version: str) -> JsonObject:
     """Return an object's scale."""
-    places, fields = scale_paths_of(row), obj["metadata"]
-    wanted, selector = _at(obj, places.spec), _selector(_at(obj, places.selector))
+    places = scale_paths_of(row)
+    fields = obj["metadata"]
+    wanted = _at(obj, places.spec)
+    selector = _selector(_at(obj, places.selector))
     return {
         "kind": SCALE_KIND[1],
         "apiVersion": SCALE_KIND[0],

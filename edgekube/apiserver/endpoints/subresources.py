@@ -25,7 +25,8 @@ from edgekube.apiserver.registry.subresource_strategy import (
 from edgekube.lib.clock import format_time, utcnow
 from edgekube.lib.json_types import JsonObject
 
-MIN_TOKEN_SECONDS, MAX_TOKEN_SECONDS = 600, 1 << 32
+MIN_TOKEN_SECONDS = 600
+MAX_TOKEN_SECONDS = 1 << 32
 
 
 # --- pods
@@ -50,7 +51,8 @@ async def bind_pod(context: RequestContext, target: RequestTarget, binding: Json
     meta = {**meta, "labels": {**meta.get("labels", {}), **topology}}
 
     def bound(pod: JsonObject) -> None:
-        name, spec = target.name, pod["spec"]
+        name = target.name
+        spec = pod["spec"]
         if meta.get("uid"):
             pod_uid = pod["metadata"]["uid"]
             if meta["uid"] != pod_uid:
@@ -92,8 +94,9 @@ def _node_of(binding: JsonObject) -> str:
 def _unbindable(target: RequestTarget, why: str) -> Conflict:
     return Conflict(
         f'Operation cannot be fulfilled on pods/binding "{target.name}": {why}',
-        kind="pods/binding", name=target.name,
-    )  # fmt: skip
+        kind="pods/binding",
+        name=target.name,
+    )
 
 
 # --- service accounts
@@ -101,7 +104,8 @@ def _unbindable(target: RequestTarget, why: str) -> Conflict:
 
 async def request_token(context: RequestContext) -> Response:
     """Make a token for an account (authentication.k8s.io/v1 TokenRequest)."""
-    parts, target = context.services, context.target
+    parts = context.services
+    target = context.target
     if parts.tokens is None:
         raise NotFound("the server issues no ServiceAccount tokens")
     wanted = await context.offload.run(
@@ -152,7 +156,8 @@ async def _bound(context: RequestContext, reference: Mapping[str, str]) -> dict[
     """Return the claim for a bound object; raises NotFound or Conflict."""
     if not reference:
         return {}
-    kind, name = reference.get("kind", ""), reference.get("name", "")
+    kind = reference.get("kind", "")
+    name = reference.get("name", "")
     row = context.services.scheme.by_kind(reference.get("apiVersion", "v1"), kind)
     claim = kind.lower()
     if row is None or row is not BOUND_OBJECTS.get(claim):

@@ -74,7 +74,8 @@ async def patch_(context: RequestContext, *, part: SubresourceStrategy = WHOLE_O
         cause = Cause("FieldValueForbidden", "Forbidden: may not be specified for non-apply patch", "force")
         raise errors.invalid("PatchOptions", "meta.k8s.io", "", [cause])
 
-    run, row = context.offload.run, context.target.row
+    run = context.offload.run
+    row = context.target.row
 
     async def plain(tree: JsonObject) -> JsonObject:
         return await run(apply_patch, context, tree, row.api_version, row.kind)
@@ -158,7 +159,8 @@ def delete_options(context: RequestContext) -> DeleteOptions:
         if sent.get("kind", "DeleteOptions") != "DeleteOptions":
             raise BadRequest(f"the body of a deletion holds DeleteOptions, not a {sent['kind']}")
         tree = context.services.codec.check(sent, "v1", "DeleteOptions", "Ignore", []).tree
-    options, row = options_from(tree, context.query), context.target.row
+    options = options_from(tree, context.query)
+    row = context.target.row
     if options.propagation or not strategy_of(row).orphans:
         return options
     if row.group_resource == "jobs.batch":
@@ -173,7 +175,9 @@ async def delete_collection(context: RequestContext) -> Response:
 
 async def delete_each(context: RequestContext, keys: Sequence[Key]) -> Response:
     """Delete objects of the request's resource; answers with what was deleted."""
-    target, options, action = context.target, delete_options(context), context.action()
+    target = context.target
+    options = delete_options(context)
+    action = context.action()
     gone = []
     budget = TimeBudget()
     for key in keys:

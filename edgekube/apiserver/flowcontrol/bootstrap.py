@@ -18,26 +18,63 @@ _LEVELS: dict[str, tuple[int, int, tuple[int, int, int] | None]] = {
 }
 """Shares, percent lendable, and queues, hand size and queue length; None: no queues."""
 _ANYBODY = ("Group system:unauthenticated", "Group system:authenticated")
-_MANAGER, _SCHEDULER = "User system:kube-controller-manager", "User system:kube-scheduler"
+_MANAGER = "User system:kube-controller-manager"
+_SCHEDULER = "User system:kube-scheduler"
 _LEASES = ("get,create,update", "coordination.k8s.io", "leases")
 _SCHEMAS: Sequence[tuple[str, str, int, str, tuple[str, ...], Sequence[tuple[str, str, str]] | str]] = (
     ("exempt", "exempt", 1, "", ("Group system:masters",), ()),
     ("probes", "exempt", 2, "", _ANYBODY, "/healthz,/readyz,/livez"),
-    ("system-leader-election", "leader-election", 100, "ByUser", (_MANAGER, _SCHEDULER, "ServiceAccount kube-system:*"), (_LEASES,)),
-    ("endpoint-controller", "workload-high", 150, "ByUser",
-     (_MANAGER, "ServiceAccount kube-system:endpoint-controller", "ServiceAccount kube-system:endpointslicemirroring-controller"),
-     (("get,create,update", "", "endpoints"),)),
-    ("workload-leader-election", "leader-election", 200, "ByUser", ("Group system:serviceaccounts",), (_LEASES,)),
-    ("system-node-high", "node-high", 400, "ByUser", ("Group system:nodes",),
-     (("*", "", "nodes,nodes/status"), ("*", "coordination.k8s.io", "leases"))),
+    (
+        "system-leader-election",
+        "leader-election",
+        100,
+        "ByUser",
+        (_MANAGER, _SCHEDULER, "ServiceAccount kube-system:*"),
+        (_LEASES,),
+    ),
+    (
+        "endpoint-controller",
+        "workload-high",
+        150,
+        "ByUser",
+        (
+            _MANAGER,
+            "ServiceAccount kube-system:endpoint-controller",
+            "ServiceAccount kube-system:endpointslicemirroring-controller",
+        ),
+        (("get,create,update", "", "endpoints"),),
+    ),
+    (
+        "workload-leader-election",
+        "leader-election",
+        200,
+        "ByUser",
+        ("Group system:serviceaccounts",),
+        (_LEASES,),
+    ),
+    (
+        "system-node-high",
+        "node-high",
+        400,
+        "ByUser",
+        ("Group system:nodes",),
+        (("*", "", "nodes,nodes/status"), ("*", "coordination.k8s.io", "leases")),
+    ),
     ("system-nodes", "system", 500, "ByUser", ("Group system:nodes",), ()),
     ("kube-controller-manager", "workload-high", 800, "ByNamespace", (_MANAGER,), ()),
     ("kube-scheduler", "workload-high", 800, "ByNamespace", (_SCHEDULER,), ()),
-    ("kube-system-service-accounts", "workload-high", 900, "ByNamespace", ("ServiceAccount kube-system:*",), ()),
+    (
+        "kube-system-service-accounts",
+        "workload-high",
+        900,
+        "ByNamespace",
+        ("ServiceAccount kube-system:*",),
+        (),
+    ),
     ("service-accounts", "workload-low", 9000, "ByUser", ("Group system:serviceaccounts",), ()),
     ("global-default", "global-default", 9900, "ByUser", _ANYBODY, ()),
     ("catch-all", "catch-all", 10000, "ByUser", _ANYBODY, ()),
-)  # fmt: skip
+)
 """Name, priority level, precedence, distinguisher, subjects, and resource rules or paths; (): everything."""
 
 
@@ -92,6 +129,9 @@ def _subject(text: str) -> JsonObject:
 
 def _resources(verbs: str, group: str, resources: str) -> JsonObject:
     return {
-        "verbs": verbs.split(","), "apiGroups": [group], "resources": resources.split(","),
-        "clusterScope": True, "namespaces": ["*"],
-    }  # fmt: skip
+        "verbs": verbs.split(","),
+        "apiGroups": [group],
+        "resources": resources.split(","),
+        "clusterScope": True,
+        "namespaces": ["*"],
+    }

@@ -28,7 +28,8 @@ TOTAL_SEATS = 300
 """Requests under way at most, all limited levels together."""
 QUEUE_TIMEOUT_SECONDS = 15.0
 """Seconds a request waits for a seat."""
-CLASSIFIED_LIMIT, CLASSIFIED_LENGTH = 4096, 512
+CLASSIFIED_LIMIT = 4096
+CLASSIFIED_LENGTH = 512
 """Kinds of requests that are remembered, and the characters of one: anybody chooses them."""
 HEADERS = ("X-Kubernetes-PF-FlowSchema-UID", "X-Kubernetes-PF-PriorityLevel-UID")
 MANDATORY = frozenset({"exempt", "catch-all"})
@@ -67,7 +68,8 @@ class FlowDispatcher:
         self, caches: WatchCaches, *, seats: int = TOTAL_SEATS, patience: float = QUEUE_TIMEOUT_SECONDS
     ) -> None:
         self._caches = caches
-        self._seats, self._patience = seats, patience
+        self._seats = seats
+        self._patience = patience
         self._seen: tuple[int, int] | None = None
         self._schemas: list[FlowSchema] = []
         self._priorities: dict[str, tuple[PriorityLevel, QueueSet[Waiter] | None]] = {}
@@ -82,9 +84,15 @@ class FlowDispatcher:
             self._load()
             self._seen = seen
         key = (
-            user.name, user.groups, access.verb, access.group, access.plural, access.subresource,
-            access.namespace, access.path,
-        )  # fmt: skip
+            user.name,
+            user.groups,
+            access.verb,
+            access.group,
+            access.plural,
+            access.subresource,
+            access.namespace,
+            access.path,
+        )
         found = self._known.get(key)
         if found is None:
             if len(self._known) >= CLASSIFIED_LIMIT:
@@ -130,16 +138,23 @@ class FlowDispatcher:
         every = [(name, level) for name, (_, level) in sorted(self._priorities.items()) if level is not None]
         for metric, (text, value) in _GAUGES.items():
             yield MetricFamily(
-                f"apiserver_flowcontrol_{metric}", "gauge", text, ("priority_level",),
+                f"apiserver_flowcontrol_{metric}",
+                "gauge",
+                text,
+                ("priority_level",),
                 [Sample((name,), value(level)) for name, level in every],
-            )  # fmt: skip
+            )
         yield MetricFamily(
-            "apiserver_flowcontrol_rejected_requests_total", "counter", "Rejected requests by priority level and reason.",
-            ("priority_level", "reason"), [Sample(labels, n) for labels, n in sorted(self._refused.items())],
-        )  # fmt: skip
+            "apiserver_flowcontrol_rejected_requests_total",
+            "counter",
+            "Rejected requests by priority level and reason.",
+            ("priority_level", "reason"),
+            [Sample(labels, n) for labels, n in sorted(self._refused.items())],
+        )
 
     def _end(self) -> None:
-        ending, self._ending = self._ending, {}
+        ending = self._ending
+        self._ending = {}
         for level, count in ending.values():
             _start(level, count)
 
@@ -184,7 +199,8 @@ def _merged(found: list[JsonObject], desired: list[JsonObject]) -> list[JsonObje
 def _start(level: QueueSet[Waiter], seats: int) -> None:
     """Give released seats to waiting requests; cancelled ones pass theirs on."""
     while seats:
-        started, seats = level.finished(seats), 0
+        started = level.finished(seats)
+        seats = 0
         for waiter in started:
             if waiter.done():
                 seats += 1

@@ -49,12 +49,16 @@ class PriorityLevel:
 
 def schema_of(tree: JsonObject) -> FlowSchema:
     """Read a FlowSchema."""
-    spec, meta = tree["spec"], tree["metadata"]
+    spec = tree["spec"]
+    meta = tree["metadata"]
     return FlowSchema(
-        meta["name"], meta.get("uid", ""), spec["priorityLevelConfiguration"]["name"],
-        spec.get("matchingPrecedence", 1000), (spec.get("distinguisherMethod") or {}).get("type", ""),
+        meta["name"],
+        meta.get("uid", ""),
+        spec["priorityLevelConfiguration"]["name"],
+        spec.get("matchingPrecedence", 1000),
+        (spec.get("distinguisherMethod") or {}).get("type", ""),
         spec.get("rules") or (),
-    )  # fmt: skip
+    )
 
 
 def priority_levels_of(trees: Sequence[JsonObject], seats: int) -> list[PriorityLevel]:
@@ -64,7 +68,8 @@ def priority_levels_of(trees: Sequence[JsonObject], seats: int) -> list[Priority
     whole = sum(shares[tree["metadata"]["name"]] for tree in trees if tree["spec"]["type"] == "Limited") or 1
     found = []
     for tree in trees:
-        meta, name = tree["metadata"], tree["metadata"]["name"]
+        meta = tree["metadata"]
+        name = tree["metadata"]["name"]
         queuing = None
         if tree["spec"]["type"] == "Limited":
             queuing = _queuing_config(limited[name], ceil(seats * shares[name] / whole))

@@ -34,7 +34,8 @@ class _Queue(Generic[T]):
 def deal_queues(flow: str, queuing: QueuingConfig) -> tuple[int, ...]:
     """Return the distinct queues that a flow may use."""
     value = int.from_bytes(blake2b(flow.encode(), digest_size=16).digest())
-    left, drawn = list(range(queuing.queues)), []
+    left = list(range(queuing.queues))
+    drawn = []
     for _ in range(min(queuing.hand, queuing.queues)):
         value, index = divmod(value, len(left))
         drawn.append(left.pop(index))

@@ -51,7 +51,8 @@ class RangeAllocator:
     def __init__(
         self, first: int, last: int, *, allocations: AllocationMap, band: int, reserved: Iterable[int] = ()
     ) -> None:
-        self.first, self.last = first, last
+        self.first = first
+        self.last = last
         self._reserved = frozenset(reserved)
         self._ledger = allocations
         self._band = first + min(band, last - first)

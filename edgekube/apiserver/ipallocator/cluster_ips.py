@@ -8,7 +8,8 @@ from edgekube.apiserver.ipallocator.allocator import AllocationMap, RangeAllocat
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 DEFAULT_CIDR = "kubernetes"
 """The ServiceCIDR of the configured range."""
-API_SERVICE_OFFSET, DNS_OFFSET = 1, 10
+API_SERVICE_OFFSET = 1
+DNS_OFFSET = 10
 """Offsets that are only given by name: the API's Service and the cluster's DNS."""
 SMALL = 2
 """Networks with so few addresses have none for themselves and for broadcast."""
@@ -61,12 +62,14 @@ class FamilyAllocator:
         return None
 
     def _pool(self, network: Network) -> RangeAllocator:
-        first, last = int(network.network_address), int(network.broadcast_address)
+        first = int(network.network_address)
+        last = int(network.broadcast_address)
         reserved: tuple[int, ...] = ()
         if network == self.network:
             reserved = (first + API_SERVICE_OFFSET, first + DNS_OFFSET)
         if network.num_addresses > SMALL:
-            first, last = first + 1, last - 1
+            first = first + 1
+            last = last - 1
         band = static_address_band(network.num_addresses)
         return RangeAllocator(first, last, allocations=self.allocations, band=band, reserved=reserved)
 

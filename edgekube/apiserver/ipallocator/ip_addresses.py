@@ -31,17 +31,23 @@ def new_ip_address(address: str, owner: Key, now: datetime) -> JsonObject:
     """Return the IPAddress of a Service."""
     family = "IPv6" if ":" in address else "IPv4"
     return {
-        "kind": "IPAddress", "apiVersion": "networking.k8s.io/v1",
+        "kind": "IPAddress",
+        "apiVersion": "networking.k8s.io/v1",
         "metadata": {
-            "name": address, "uid": str(uuid.uuid4()), "creationTimestamp": format_time(now),
+            "name": address,
+            "uid": str(uuid.uuid4()),
+            "creationTimestamp": format_time(now),
             "labels": {FAMILY_LABEL: family, MANAGED_BY_LABEL: MANAGER},
         },
         "spec": {
             "parentRef": {
-                "group": "", "resource": "services", "namespace": owner.namespace, "name": owner.name,
+                "group": "",
+                "resource": "services",
+                "namespace": owner.namespace,
+                "name": owner.name,
             },
         },
-    }  # fmt: skip
+    }
 
 
 def owner_of(address: JsonObject) -> Key | None:
@@ -67,9 +73,11 @@ def plan(services: Iterable[JsonObject], addresses: Iterable[JsonObject], before
         for service in services
         for address in addresses_of(service)
     }
-    missing, stale = dict(wanted), []
+    missing = dict(wanted)
+    stale = []
     for found in addresses:
-        meta, owner = found["metadata"], owner_of(found)
+        meta = found["metadata"]
+        owner = owner_of(found)
         if owner is None or wanted.get(meta["name"]) == owner:
             missing.pop(meta["name"], None)
         elif parse_datetime(meta["creationTimestamp"]) < before:
@@ -95,7 +103,8 @@ class AddressRegistry:
 
     async def claim(self, address: str, owner: Key, now: datetime) -> bool:
         """Create the IPAddress of a Service; False when it exists."""
-        value, key = encode(new_ip_address(address, owner, now)), Key("", address)
+        value = encode(new_ip_address(address, owner, now))
+        key = Key("", address)
         try:
             # What a power cut takes is made again from the Services.
             await self._storage.write(IP_ADDRESSES, key, value, expected=0, durability=Durability.SOFT)

@@ -13,7 +13,8 @@ from edgekube.apiserver.registry.service_fields import HEADLESS
 from edgekube.lib.json_types import JsonObject
 
 DUAL_STACK = ("IPv4", "IPv6")
-SINGLE, REQUIRE = "SingleStack", "RequireDualStack"
+SINGLE = "SingleStack"
+REQUIRE = "RequireDualStack"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +61,8 @@ def default_ip_families(spec: JsonObject, cluster: Sequence[str]) -> AllocationE
 def _finish(spec: JsonObject, families: list[str], policy: str, possible: Sequence[str]) -> None:
     if policy != SINGLE and len(families) == 1:
         families = [*families, *(family for family in possible if family not in families)]
-    spec["ipFamilies"], spec["ipFamilyPolicy"] = families, policy
+    spec["ipFamilies"] = families
+    spec["ipFamilyPolicy"] = policy
 
 
 def _carried(spec: JsonObject, before: JsonObject, addresses: list[str]) -> list[str]:

@@ -34,9 +34,10 @@ RELEASE_CHECK_SECONDS = 1.0
 """Until a range that is in use is looked at again."""
 READY = ("True", "", "Kubernetes Service CIDR is ready")
 IN_USE = (
-    "False", "Terminating",
+    "False",
+    "Terminating",
     "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR",
-)  # fmt: skip
+)
 
 
 def networks_of(cidr: JsonObject) -> Sequence[Network]:
@@ -51,14 +52,19 @@ def ready_conditions(cidr: JsonObject, desired: tuple[str, str, str], now: str) 
     old: JsonObject = next((condition for condition in before if condition["type"] == "Ready"), {})
     since = old.get("lastTransitionTime", now) if old.get("status") == status else now
     ready = {
-        "lastTransitionTime": since, "message": message, "reason": reason, "status": status, "type": "Ready",
-    }  # fmt: skip
+        "lastTransitionTime": since,
+        "message": message,
+        "reason": reason,
+        "status": status,
+        "type": "Ready",
+    }
     return [*(condition for condition in before if condition["type"] != "Ready"), ready]
 
 
 def in_use(mine: Iterable[Network], others: Iterable[Network], taken: Iterable[str]) -> bool:
     """Whether an allocated address is in one of these networks and in none of the others."""
-    mine, others = tuple(mine), tuple(others)
+    mine = tuple(mine)
+    others = tuple(others)
     for text in taken:
         address = ipaddress.ip_address(text)
         if any(address in network for network in mine) and not any(address in network for network in others):
@@ -70,7 +76,9 @@ class ServiceCidrController:
     """Keeps the allocator's ranges and the ServiceCIDRs' conditions up to date."""
 
     def __init__(self, caches: WatchCaches, registry: Registry, ranges: ClusterIpAllocator) -> None:
-        self._caches, self._registry, self._ranges = caches, registry, ranges
+        self._caches = caches
+        self._registry = registry
+        self._ranges = ranges
         self._leaving: set[str] = set()
 
     async def load(self) -> None:
@@ -128,7 +136,8 @@ class ServiceCidrController:
 
     async def _changed(self, cidr: JsonObject, group: asyncio.TaskGroup) -> None:
         meta = cidr["metadata"]
-        name, ours = meta["name"], FINALIZER in (meta.get("finalizers") or ())
+        name = meta["name"]
+        ours = FINALIZER in (meta.get("finalizers") or ())
         self._range(cidr)
         if "deletionTimestamp" in meta:
             if ours and name not in self._leaving:

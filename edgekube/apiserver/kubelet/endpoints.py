@@ -23,7 +23,8 @@ class KubeletEndpoints:
     def __init__(
         self, handler: ApiHandler, summaries: Callable[[str], bytes | Awaitable[bytes | None] | None]
     ) -> None:
-        self._handler, self._summaries = handler, summaries
+        self._handler = handler
+        self._summaries = summaries
         self._pages: Mapping[str, Callable[[str], Awaitable[Response]]] = {
             "healthz": self._health,
             "metrics": self._resources,

@@ -42,7 +42,8 @@ def _field(name: str, unit: float = 1) -> Read:
     return lambda part: part[name] / unit
 
 
-CPU, MEMORY = _field("usageCoreNanoSeconds", 1e9), _field("workingSetBytes")
+CPU = _field("usageCoreNanoSeconds", 1e9)
+MEMORY = _field("workingSetBytes")
 CONTAINERS = (
     SummaryMetric(
         "container_cpu_usage_seconds_total", "counter", "CPU time used by a container.", "cpu", CPU
@@ -109,9 +110,12 @@ def cadvisor(
             status = images.get((where["namespace"], where["pod"], own["name"]), {})
             identity = status.get("containerID", "").rpartition("/")[2]
             labels = {
-                "container": own["name"], "id": f"/pod{pod['podRef']['uid']}/{identity}", "image": status.get("image", ""),
-                "name": identity, **where,
-            }  # fmt: skip
+                "container": own["name"],
+                "id": f"/pod{pod['podRef']['uid']}/{identity}",
+                "image": status.get("image", ""),
+                "name": identity,
+                **where,
+            }
             containers.append((labels, own))
     return [*_families(CONTAINERS, containers), *_families(PODS, pods)]
 

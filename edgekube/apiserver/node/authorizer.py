@@ -51,9 +51,11 @@ class NodeAuthorizer:
         self._caches = caches
         self._graph = PodReferenceCache(caches)
         guarded = {
-            "secrets": self._referred, "configmaps": self._referred,
-            "persistentvolumeclaims": self._referred, "persistentvolumes": self._referred,
-        }  # fmt: skip
+            "secrets": self._referred,
+            "configmaps": self._referred,
+            "persistentvolumeclaims": self._referred,
+            "persistentvolumes": self._referred,
+        }
         self._guarded: dict[Resource, Callable[[str, AccessRequest], bool]] = {
             **{("", plural, ""): check for plural, check in guarded.items()},
             ("", "persistentvolumeclaims", "status"): self._claim_status,

@@ -14,7 +14,8 @@ from edgekube.apiserver.cache.watch_caches import WatchCaches
 from edgekube.apiserver.node.identity import PREFIX, node_of
 from edgekube.apiserver.node.report_limits import is_mirror
 
-MAX_MIRROR_PODS, MAX_CERTIFICATE_REQUESTS = 32, 8
+MAX_MIRROR_PODS = 32
+MAX_CERTIFICATE_REQUESTS = 8
 WRITE_SECONDS = 60.0
 """After which a write counts no more whose outcome was never told, as when the store went away."""
 
@@ -31,15 +32,20 @@ def is_request_of(entry: CacheEntry, node: str) -> bool:
 
 LIMITS: Mapping[str, tuple[int, str, Callable[[CacheEntry, str], bool]]] = {
     "pods": (MAX_MIRROR_PODS, "mirror pods", _is_mirror_pod_of),
-    "certificatesigningrequests.certificates.k8s.io": (MAX_CERTIFICATE_REQUESTS, "certificate requests", is_request_of),
-}  # fmt: skip
+    "certificatesigningrequests.certificates.k8s.io": (
+        MAX_CERTIFICATE_REQUESTS,
+        "certificate requests",
+        is_request_of,
+    ),
+}
 """By resource: how many, of what, and whether an object counts for a node. Events have a retention instead."""
 
 
 class NodeQuota:
     """Counts stored objects and writes under way; other users pass."""
 
-    verbs, resources = frozenset({"create"}), frozenset(LIMITS)
+    verbs = frozenset({"create"})
+    resources = frozenset(LIMITS)
 
     def __init__(self, caches: WatchCaches) -> None:
         self._caches = caches
@@ -48,12 +54,15 @@ class NodeQuota:
 
     async def validate(self, attributes: Attributes) -> None:
         """Raise Forbidden for one too many."""
-        node, row = node_of(attributes.user), attributes.target.row
+        node = node_of(attributes.user)
+        row = attributes.target.row
         if not node or attributes.subresource:
             return
-        (limit, what, counts), key = LIMITS[row.group_resource], (row.group_resource, node)
+        (limit, what, counts) = LIMITS[row.group_resource]
+        key = (row.group_resource, node)
         # Before the wait: a write that ends meanwhile may be missing from the cache.
-        write, now = object(), time.monotonic()
+        write = object()
+        now = time.monotonic()
         self._writing = {each: at for each, at in self._writing.items() if now - at[1] < WRITE_SECONDS}
         self._writing[write] = (key, now)
         writing = sum(whose == key for whose, _ in self._writing.values())

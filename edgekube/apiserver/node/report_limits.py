@@ -17,7 +17,8 @@ POD_REPORT_BYTES = 1024 * 1024
 """The same of a pod, with the termination messages of all its containers."""
 ADDRESSES = 32
 """Addresses of a Node: load balancers and routes are planned with each of them."""
-BROADCAST_KIB_PER_SECOND, BROADCAST_BURST_KIB = 1 / 30, 512
+BROADCAST_KIB_PER_SECOND = 1 / 30
+BROADCAST_BURST_KIB = 512
 """Of a Node's labels, annotations and addresses, which count as a whole at each change: some 2 KiB."""
 _PARTS = (
     ("metadata", "labels"),
@@ -45,7 +46,8 @@ def check_report(attributes: Attributes, node: str) -> None:
         raise attributes.forbid(f'node "{node}" may write at most {REPORT_BYTES} bytes, not {size}')
     limit = POD_REPORT_BYTES if row is PODS else REPORT_BYTES
     for above, name in _PARTS:
-        part, before = _part(attributes.obj, above, name), _part(old, above, name)
+        part = _part(attributes.obj, above, name)
+        before = _part(old, above, name)
         if part == before:
             continue
         where = f"{above}.{name}".strip(".")

@@ -22,15 +22,23 @@ from edgekube.lib.json_types import JsonObject
 
 CLIENT_SIGNER = "kubernetes.io/kube-apiserver-client-kubelet"
 SERVING_SIGNER = "kubernetes.io/kubelet-serving"
-CLAIM_STATUS = frozenset({
-    "capacity", "conditions", "allocatedResources", "allocatedResourceStatuses",
-    "currentVolumeAttributesClassName", "modifyVolumeStatus",
-})  # fmt: skip
+CLAIM_STATUS = frozenset(
+    {
+        "capacity",
+        "conditions",
+        "allocatedResources",
+        "allocatedResourceStatuses",
+        "currentVolumeAttributesClassName",
+        "modifyVolumeStatus",
+    }
+)
 """What a node may say of a claim: how a resize went."""
 NOT_REPORTED = (
-    ("metadata", "labels"), ("metadata", "annotations"),
-    ("status", "resourceClaimStatuses"), ("status", "extendedResourceClaimStatus"),
-)  # fmt: skip
+    ("metadata", "labels"),
+    ("metadata", "annotations"),
+    ("status", "resourceClaimStatuses"),
+    ("status", "extendedResourceClaimStatus"),
+)
 """What a write of a pod's status could change, and controllers act on: a Job's index, a deletion cost, claims."""
 
 
@@ -54,7 +62,8 @@ class NodeRestriction:
     def __init__(
         self, objects: ObjectReader, service_cidrs: Callable[[], Iterable[IPv4Network | IPv6Network]]
     ) -> None:
-        self._objects, self._service_cidrs = objects, service_cidrs
+        self._objects = objects
+        self._service_cidrs = service_cidrs
         self._broadcasts = BroadcastBudgets()
         self._checks: Mapping[str, Callable[[Attributes, str], None]] = {
             "nodes": self._node,

@@ -24,7 +24,8 @@ DEFAULT_TOKEN_SECONDS = 3600
 
 async def check_token(objects: ObjectReader, user: User, *, namespace: str, spec: JsonObject) -> None:
     """Check the spec of a node's TokenRequest; other users pass. Raises Forbidden."""
-    node, reference = node_of(user), spec.get("boundObjectRef") or {}
+    node = node_of(user)
+    reference = spec.get("boundObjectRef") or {}
     if not node:
         return
     if reference.get("kind") != "Pod" or not reference.get("name"):

@@ -28,9 +28,12 @@ class Column:
     def tree(self) -> JsonObject:
         """Return the JSON form."""
         return {
-            "name": self.name, "type": self.type, "format": self.format, "description": "",
+            "name": self.name,
+            "type": self.type,
+            "format": self.format,
+            "description": "",
             "priority": self.priority,
-        }  # fmt: skip
+        }
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from edgekube.apiserver.printers.base import (
     since,
     spec,
     status,
-)  # fmt: skip
+)
 from edgekube.lib.clock import parse_datetime
 from edgekube.lib.formats.duration import format_age
 from edgekube.lib.json_types import JsonObject
@@ -40,7 +40,8 @@ def _state(job: JsonObject) -> str:
 
 
 def _completions(job: JsonObject) -> str:
-    wanted, parallelism = spec(job).get("completions"), spec(job).get("parallelism") or 0
+    wanted = spec(job).get("completions")
+    parallelism = spec(job).get("parallelism") or 0
     done = status(job).get("succeeded", 0)
     if wanted is not None:
         return f"{done}/{wanted}"
@@ -48,7 +49,8 @@ def _completions(job: JsonObject) -> str:
 
 
 def _duration(job: JsonObject, now: datetime) -> str:
-    started, ended = status(job).get("startTime"), status(job).get("completionTime")
+    started = status(job).get("startTime")
+    ended = status(job).get("completionTime")
     if not started:
         return ""
     return format_age(((parse_datetime(ended) if ended else now) - parse_datetime(started)).total_seconds())
@@ -58,21 +60,34 @@ def job_cells(job: JsonObject, now: datetime) -> list[Any]:
     """Return a Job's cells."""
     names, images = containers((spec(job).get("template") or {}).get("spec") or {})
     return [
-        name(job), _state(job), _completions(job), _duration(job, now), age(job, now), names, images,
+        name(job),
+        _state(job),
+        _completions(job),
+        _duration(job, now),
+        age(job, now),
+        names,
+        images,
         label_selector(spec(job).get("selector")),
-    ]  # fmt: skip
+    ]
 
 
 def cron_job_cells(cron: JsonObject, now: datetime) -> list[Any]:
     """Return a CronJob's cells."""
-    about, state = spec(cron), status(cron)
+    about = spec(cron)
+    state = status(cron)
     made = (about.get("jobTemplate") or {}).get("spec") or {}
     last = since(state["lastScheduleTime"], now) if state.get("lastScheduleTime") else NONE
     return [
-        name(cron), about.get("schedule", ""), about.get("timeZone") or NONE,
-        "True" if about.get("suspend") else "False", len(state.get("active") or ()), last, age(cron, now),
-        *containers((made.get("template") or {}).get("spec") or {}), label_selector(made.get("selector")),
-    ]  # fmt: skip
+        name(cron),
+        about.get("schedule", ""),
+        about.get("timeZone") or NONE,
+        "True" if about.get("suspend") else "False",
+        len(state.get("active") or ()),
+        last,
+        age(cron, now),
+        *containers((made.get("template") or {}).get("spec") or {}),
+        label_selector(made.get("selector")),
+    ]
 
 
 PRINTERS = {

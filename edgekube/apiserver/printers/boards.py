@@ -18,13 +18,23 @@ def board_cells(board: JsonObject, now: datetime) -> list[Any]:
         return f"{usage[field]}{unit}" if field in usage else "-"
 
     return [
-        name(board), board.get("status", "") + (",SchedulingDisabled" if board.get("unschedulable") else ""),
-        ",".join(problem["type"] for problem in problems) or NONE, board.get("model", NONE), board.get("place", NONE),
-        figure("temperatureCelsius", "C"), figure("cpuPercent"), figure("memoryPercent"), figure("diskPercent"),
-        board.get("pods", 0), age(board, now), figure("flashWearPercent"), board.get("address", NONE),
-        board.get("serial", NONE), board.get("version", NONE),
+        name(board),
+        board.get("status", "") + (",SchedulingDisabled" if board.get("unschedulable") else ""),
+        ",".join(problem["type"] for problem in problems) or NONE,
+        board.get("model", NONE),
+        board.get("place", NONE),
+        figure("temperatureCelsius", "C"),
+        figure("cpuPercent"),
+        figure("memoryPercent"),
+        figure("diskPercent"),
+        board.get("pods", 0),
+        age(board, now),
+        figure("flashWearPercent"),
+        board.get("address", NONE),
+        board.get("serial", NONE),
+        board.get("version", NONE),
         f"{worst.get('remedy', '')} {worst.get('command', '')}".strip() or NONE,
-    ]  # fmt: skip
+    ]
 
 
 def interruption_cells(found: JsonObject, now: datetime) -> list[Any]:
@@ -53,11 +63,20 @@ def workload_problem_cells(problem: JsonObject, now: datetime) -> list[Any]:
 PRINTERS = {
     "boards.edgekube.io": Printer(
         columns(
-            "Status", "Problems", "Model", "Place", "Temp", "CPU", "Memory", "Disk", integer("Pods"), AGE,
+            "Status",
+            "Problems",
+            "Model",
+            "Place",
+            "Temp",
+            "CPU",
+            "Memory",
+            "Disk",
+            integer("Pods"),
+            AGE,
             wide=("Wear", "Address", "Serial", "Version", "Remedy"),
         ),
         board_cells,
     ),
     "interruptions.edgekube.io": Printer(columns("Board", "Type", "Duration", AGE), interruption_cells),
     "workloadproblems.edgekube.io": Printer(columns("Type", "Ready", AGE, "Message"), workload_problem_cells),
-}  # fmt: skip
+}

@@ -23,9 +23,12 @@ from edgekube.lib.json_types import JsonObject
 def priority_cells(kind: JsonObject, now: datetime) -> list[Any]:
     """Return a PriorityClass' cells."""
     return [
-        name(kind), kind.get("value", 0), kind.get("globalDefault", False), age(kind, now),
+        name(kind),
+        kind.get("value", 0),
+        kind.get("globalDefault", False),
+        age(kind, now),
         kind.get("preemptionPolicy", "PreemptLowerPriority"),
-    ]  # fmt: skip
+    ]
 
 
 def runtime_cells(kind: JsonObject, now: datetime) -> list[Any]:
@@ -47,9 +50,13 @@ def request_cells(request: JsonObject, now: datetime) -> list[Any]:
     about = spec(request)
     seconds = about.get("expirationSeconds")
     return [
-        name(request), age(request, now), about.get("signerName") or NONE, about.get("username", ""),
-        NONE if seconds is None else format_age(seconds), _csr_state(request),
-    ]  # fmt: skip
+        name(request),
+        age(request, now),
+        about.get("signerName") or NONE,
+        about.get("username", ""),
+        NONE if seconds is None else format_age(seconds),
+        _csr_state(request),
+    ]
 
 
 def trust_bundle_cells(bundle: JsonObject, _now: datetime) -> list[Any]:
@@ -120,13 +127,19 @@ def flow_cells(schema: JsonObject, now: datetime) -> list[Any]:
 def level_cells(level: JsonObject, now: datetime) -> list[Any]:
     """Return a PriorityLevelConfiguration's cells."""
     about = spec(level)
-    limited, exempt = about.get("limited") or {}, about.get("exempt") or {}
+    limited = about.get("limited") or {}
+    exempt = about.get("exempt") or {}
     queuing = (limited.get("limitResponse") or {}).get("queuing") or {}
     shares = (limited or exempt).get("nominalConcurrencyShares", NONE)
     return [
-        name(level), about.get("type", ""), shares, queuing.get("queues", NONE), queuing.get("handSize", NONE),
-        queuing.get("queueLengthLimit", NONE), age(level, now),
-    ]  # fmt: skip
+        name(level),
+        about.get("type", ""),
+        shares,
+        queuing.get("queues", NONE),
+        queuing.get("handSize", NONE),
+        queuing.get("queueLengthLimit", NONE),
+        age(level, now),
+    ]
 
 
 def component_cells(component: JsonObject, _now: datetime) -> list[Any]:
@@ -137,11 +150,13 @@ def component_cells(component: JsonObject, _now: datetime) -> list[Any]:
 
 
 _WEBHOOKS = Printer(columns(integer("Webhooks"), AGE), webhooks_cells)
-_ADMISSION, _FLOW = "admissionregistration.k8s.io", "flowcontrol.apiserver.k8s.io"
+_ADMISSION = "admissionregistration.k8s.io"
+_FLOW = "flowcontrol.apiserver.k8s.io"
 PRINTERS = {
     "componentstatuses": Printer(columns("Status", "Message", "Error"), component_cells),
     "priorityclasses.scheduling.k8s.io": Printer(
-        columns(integer("Value"), Column("Global-Default", type="boolean"), AGE, "PreemptionPolicy"), priority_cells
+        columns(integer("Value"), Column("Global-Default", type="boolean"), AGE, "PreemptionPolicy"),
+        priority_cells,
     ),
     "runtimeclasses.node.k8s.io": Printer(columns("Handler", AGE), runtime_cells),
     "certificatesigningrequests.certificates.k8s.io": Printer(
@@ -167,9 +182,11 @@ PRINTERS = {
     ),
     "apiservices.apiregistration.k8s.io": Printer(columns("Service", "Available", AGE), api_service_cells),
     f"flowschemas.{_FLOW}": Printer(
-        columns("PriorityLevel", integer("MatchingPrecedence"), "DistinguisherMethod", AGE, "MissingPL"), flow_cells
+        columns("PriorityLevel", integer("MatchingPrecedence"), "DistinguisherMethod", AGE, "MissingPL"),
+        flow_cells,
     ),
     f"prioritylevelconfigurations.{_FLOW}": Printer(
-        columns("Type", "NominalConcurrencyShares", "Queues", "HandSize", "QueueLengthLimit", AGE), level_cells
+        columns("Type", "NominalConcurrencyShares", "Queues", "HandSize", "QueueLengthLimit", AGE),
+        level_cells,
     ),
-}  # fmt: skip
+}

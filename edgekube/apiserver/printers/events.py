@@ -24,10 +24,17 @@ def event_cells(event: JsonObject, now: datetime) -> list[Any]:
     thing = f"{regarding.get('kind', '').lower()}/{regarding.get('name', '')}"
     count = series.get("count") or event.get("count") or 1
     return [
-        since(last, now), event.get("type", ""), event.get("reason", ""), thing,
-        regarding.get("fieldPath", ""), _source(event), (event.get("message") or "").strip(),
-        since(first, now), count, name(event),
-    ]  # fmt: skip
+        since(last, now),
+        event.get("type", ""),
+        event.get("reason", ""),
+        thing,
+        regarding.get("fieldPath", ""),
+        _source(event),
+        (event.get("message") or "").strip(),
+        since(first, now),
+        count,
+        name(event),
+    ]
 
 
 def lease_cells(lease: JsonObject, now: datetime) -> list[Any]:
@@ -37,10 +44,17 @@ def lease_cells(lease: JsonObject, now: datetime) -> list[Any]:
 
 EVENTS = "events.k8s.io/v1"
 EVENT_COLUMNS = (
-    Column("Last Seen"), Column("Type"), Column("Reason"), Column("Object"), Column("Subobject", priority=1),
-    Column("Source", priority=1), Column("Message"), Column("First Seen", priority=1),
-    Column("Count", priority=1), Column("Name", format="name", priority=1),
-)  # fmt: skip
+    Column("Last Seen"),
+    Column("Type"),
+    Column("Reason"),
+    Column("Object"),
+    Column("Subobject", priority=1),
+    Column("Source", priority=1),
+    Column("Message"),
+    Column("First Seen", priority=1),
+    Column("Count", priority=1),
+    Column("Name", format="name", priority=1),
+)
 
 PRINTERS = {
     "events": Printer(EVENT_COLUMNS, event_cells),

@@ -7,12 +7,16 @@ from edgekube.apiserver.printers.base import AGE, UNKNOWN, Printer, age, columns
 from edgekube.lib.json_types import JsonObject
 
 AUTO = "<auto>"
-UNSET, SHOWN_METRICS = "<unset>", 2
+UNSET = "<unset>"
+SHOWN_METRICS = 2
 WORKLOAD = "N/A"
 SOURCES = {
-    "Resource": "resource", "Pods": "pods", "Object": "object", "External": "external",
+    "Resource": "resource",
+    "Pods": "pods",
+    "Object": "object",
+    "External": "external",
     "ContainerResource": "containerResource",
-}  # fmt: skip
+}
 
 
 def _metric(kind: str, target: JsonObject, found: JsonObject) -> str:
@@ -22,15 +26,18 @@ def _metric(kind: str, target: JsonObject, found: JsonObject) -> str:
     current = (found.get(source) or {}).get("current") or {} if found.get("type") == kind else {}
     resource = kind in ("Resource", "ContainerResource")
     if kind == "Pods" or goal.get("averageValue") is not None:
-        now, goal = current.get("averageValue", UNKNOWN), str(goal.get("averageValue", ""))
+        now = current.get("averageValue", UNKNOWN)
+        goal = str(goal.get("averageValue", ""))
         if kind in ("Object", "External"):
             goal += " (avg)"
     elif resource:
-        share, wanted = current.get("averageUtilization"), goal.get("averageUtilization")
+        share = current.get("averageUtilization")
+        wanted = goal.get("averageUtilization")
         now = UNKNOWN if share is None else f"{share}%"
         goal = AUTO if wanted is None else f"{wanted}%"
     else:
-        now, goal = current.get("value", UNKNOWN), str(goal.get("value", ""))
+        now = current.get("value", UNKNOWN)
+        goal = str(goal.get("value", ""))
     prefix = f"{target[source].get('name', '')}: " if resource and source in target else ""
     return f"{prefix}{now}/{goal}"
 
@@ -54,15 +61,20 @@ def autoscaler_cells(autoscaler: JsonObject, now: datetime) -> list[Any]:
     target = about.get("scaleTargetRef") or {}
     least = about.get("minReplicas")
     return [
-        name(autoscaler), f"{target.get('kind', '')}/{target.get('name', '')}", _targets(autoscaler),
-        UNSET if least is None else str(least), about.get("maxReplicas", 0),
-        status(autoscaler).get("currentReplicas", 0), age(autoscaler, now),
-    ]  # fmt: skip
+        name(autoscaler),
+        f"{target.get('kind', '')}/{target.get('name', '')}",
+        _targets(autoscaler),
+        UNSET if least is None else str(least),
+        about.get("maxReplicas", 0),
+        status(autoscaler).get("currentReplicas", 0),
+        age(autoscaler, now),
+    ]
 
 
 def budget_cells(budget: JsonObject, now: datetime) -> list[Any]:
     """Return a PodDisruptionBudget's cells."""
-    least, most = spec(budget).get("minAvailable"), spec(budget).get("maxUnavailable")
+    least = spec(budget).get("minAvailable")
+    most = spec(budget).get("maxUnavailable")
     allowed = status(budget).get("disruptionsAllowed", 0)
     shown = [WORKLOAD if value is None else str(value) for value in (least, most)]
     return [name(budget), *shown, allowed, age(budget, now)]
@@ -70,7 +82,8 @@ def budget_cells(budget: JsonObject, now: datetime) -> list[Any]:
 
 def quota_cells(quota: JsonObject, now: datetime) -> list[Any]:
     """Return a ResourceQuota's cells: limits apart from all else, used/hard each."""
-    hard, used = status(quota).get("hard") or {}, status(quota).get("used") or {}
+    hard = status(quota).get("hard") or {}
+    used = status(quota).get("used") or {}
     requests: list[str] = []
     limits: list[str] = []
     for resource in sorted(hard):

@@ -6,7 +6,8 @@ from typing import Any
 from edgekube.apiserver.printers.base import AGE, NONE, UNKNOWN, Printer, age, columns, name, spec, status
 from edgekube.lib.json_types import JsonObject
 
-ROLE, OLD_ROLE = "node-role.kubernetes.io/", "kubernetes.io/role"
+ROLE = "node-role.kubernetes.io/"
+OLD_ROLE = "kubernetes.io/role"
 WIDE = ("Internal-IP", "External-IP", "OS-Image", "Kernel-Version", "Container-Runtime")
 
 
@@ -36,10 +37,17 @@ def node_cells(node: JsonObject, now: datetime) -> list[Any]:
     """Return a node's cells."""
     info = status(node).get("nodeInfo") or {}
     return [
-        name(node), _state(node), _roles(node), age(node, now), info.get("kubeletVersion", ""),
-        _address(node, "InternalIP"), _address(node, "ExternalIP"), info.get("osImage") or UNKNOWN,
-        info.get("kernelVersion") or UNKNOWN, info.get("containerRuntimeVersion") or UNKNOWN,
-    ]  # fmt: skip
+        name(node),
+        _state(node),
+        _roles(node),
+        age(node, now),
+        info.get("kubeletVersion", ""),
+        _address(node, "InternalIP"),
+        _address(node, "ExternalIP"),
+        info.get("osImage") or UNKNOWN,
+        info.get("kernelVersion") or UNKNOWN,
+        info.get("containerRuntimeVersion") or UNKNOWN,
+    ]
 
 
 def namespace_cells(namespace: JsonObject, now: datetime) -> list[Any]:

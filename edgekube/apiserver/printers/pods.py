@@ -18,7 +18,7 @@ from edgekube.apiserver.printers.base import (
     since,
     spec,
     status,
-)  # fmt: skip
+)
 from edgekube.lib.json_types import JsonObject
 
 WIDE = ("IP", "Node", "Nominated Node", "Readiness Gates")
@@ -81,7 +81,8 @@ def _init(pod: JsonObject, reason: str, sidecars: set[str]) -> tuple[_Tally, _Ta
         if sidecar and container.get("started"):
             ready += bool(container.get("ready"))
             continue
-        reason, initializing = _init_reason(state, index, total), True
+        reason = _init_reason(state, index, total)
+        initializing = True
         break
     return (
         _Tally(reason, ready, restarts, last, initializing=initializing),
@@ -147,10 +148,16 @@ def cells(pod: JsonObject, now: datetime) -> list[Any]:
         restarts += f" ({since(tally.last, now)} ago)"
     addresses = [item["ip"] for item in status(pod).get("podIPs") or ()] or [status(pod).get("podIP", "")]
     return [
-        name(pod), f"{tally.ready}/{total}", tally.reason, restarts, age(pod, now),
-        addresses[0] or NONE, spec(pod).get("nodeName") or NONE, status(pod).get("nominatedNodeName") or NONE,
+        name(pod),
+        f"{tally.ready}/{total}",
+        tally.reason,
+        restarts,
+        age(pod, now),
+        addresses[0] or NONE,
+        spec(pod).get("nodeName") or NONE,
+        status(pod).get("nominatedNodeName") or NONE,
         _gates(pod),
-    ]  # fmt: skip
+    ]
 
 
 def _only(names: str, **nested: Any) -> Any:
@@ -167,12 +174,15 @@ def _shape() -> Any:
     return _only(
         "",
         metadata=_only(" ".join(ObjectMeta.__struct_encode_fields__)),
-        spec=_only("nodeName readinessGates", containers=_each(""), initContainers=_each("name restartPolicy")),
+        spec=_only(
+            "nodeName readinessGates", containers=_each(""), initContainers=_each("name restartPolicy")
+        ),
         status=_only(
             "phase reason podIP podIPs nominatedNodeName initContainerStatuses",
-            conditions=_each("type status reason"), containerStatuses=_each("ready restartCount state lastState"),
+            conditions=_each("type status reason"),
+            containerStatuses=_each("ready restartCount state lastState"),
         ),
-    )  # fmt: skip
+    )
 
 
 PRINTERS = {

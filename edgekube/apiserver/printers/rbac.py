@@ -14,7 +14,8 @@ def role_cells(role: JsonObject, _now: datetime) -> list[Any]:
 
 def binding_cells(binding: JsonObject, now: datetime) -> list[Any]:
     """Return a binding's cells."""
-    ref, subjects = binding.get("roleRef") or {}, binding.get("subjects") or ()
+    ref = binding.get("roleRef") or {}
+    subjects = binding.get("subjects") or ()
     accounts = [f"{s.get('namespace', '')}/{s['name']}" for s in subjects if s["kind"] == "ServiceAccount"]
     users = [s["name"] for s in subjects if s["kind"] == "User"]
     groups = [s["name"] for s in subjects if s["kind"] == "Group"]

@@ -15,7 +15,7 @@ from edgekube.apiserver.printers.base import (
     name,
     spec,
     status,
-)  # fmt: skip
+)
 from edgekube.lib.json_types import JsonObject
 
 PENDING = "<pending>"
@@ -45,9 +45,14 @@ def service_cells(service: JsonObject, now: datetime) -> list[Any]:
     """Return a Service's cells."""
     addresses = spec(service).get("clusterIPs") or [spec(service).get("clusterIP") or NONE]
     return [
-        name(service), spec(service).get("type", "ClusterIP"), addresses[0] or NONE, _external(service),
-        _ports(service), age(service, now), labels(spec(service).get("selector")),
-    ]  # fmt: skip
+        name(service),
+        spec(service).get("type", "ClusterIP"),
+        addresses[0] or NONE,
+        _external(service),
+        _ports(service),
+        age(service, now),
+        labels(spec(service).get("selector")),
+    ]
 
 
 def _endpoints(endpoints: JsonObject) -> str:
@@ -72,8 +77,12 @@ def slice_cells(piece: JsonObject, now: datetime) -> list[Any]:
     addresses = [address for e in piece.get("endpoints") or () for address in e.get("addresses") or ()]
     shown = more(ports) if ports else UNSET
     return [
-        name(piece), piece.get("addressType", ""), shown, more(addresses) if addresses else UNSET, age(piece, now),
-    ]  # fmt: skip
+        name(piece),
+        piece.get("addressType", ""),
+        shown,
+        more(addresses) if addresses else UNSET,
+        age(piece, now),
+    ]
 
 
 PRINTERS = {

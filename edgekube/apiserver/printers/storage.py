@@ -28,10 +28,13 @@ def class_cells(kind: JsonObject, now: datetime) -> list[Any]:
     annotations = kind["metadata"].get("annotations") or {}
     default = any(annotations.get(key) == "true" for key in DEFAULT_CLASS)
     return [
-        f"{name(kind)} (default)" if default else name(kind), kind.get("provisioner", ""),
-        kind.get("reclaimPolicy", "Delete"), kind.get("volumeBindingMode", "Immediate"),
-        kind.get("allowVolumeExpansion", False), age(kind, now),
-    ]  # fmt: skip
+        f"{name(kind)} (default)" if default else name(kind),
+        kind.get("provisioner", ""),
+        kind.get("reclaimPolicy", "Delete"),
+        kind.get("volumeBindingMode", "Immediate"),
+        kind.get("allowVolumeExpansion", False),
+        age(kind, now),
+    ]
 
 
 def attachment_cells(attachment: JsonObject, now: datetime) -> list[Any]:
@@ -40,9 +43,13 @@ def attachment_cells(attachment: JsonObject, now: datetime) -> list[Any]:
     volume = (about.get("source") or {}).get("persistentVolumeName", "")
     attached = bool(status(attachment).get("attached"))
     return [
-        name(attachment), about.get("attacher", ""), volume, about.get("nodeName", ""), attached,
+        name(attachment),
+        about.get("attacher", ""),
+        volume,
+        about.get("nodeName", ""),
+        attached,
         age(attachment, now),
-    ]  # fmt: skip
+    ]
 
 
 def driver_cells(driver: JsonObject, now: datetime) -> list[Any]:
@@ -50,10 +57,15 @@ def driver_cells(driver: JsonObject, now: datetime) -> list[Any]:
     about = spec(driver)
     audiences = ",".join(request.get("audience", "") for request in about.get("tokenRequests") or ())
     return [
-        name(driver), about.get("attachRequired", True), about.get("podInfoOnMount", False),
-        about.get("storageCapacity", False), audiences or UNSET, about.get("requiresRepublish", False),
-        ",".join(about.get("volumeLifecycleModes") or ()), age(driver, now),
-    ]  # fmt: skip
+        name(driver),
+        about.get("attachRequired", True),
+        about.get("podInfoOnMount", False),
+        about.get("storageCapacity", False),
+        audiences or UNSET,
+        about.get("requiresRepublish", False),
+        ",".join(about.get("volumeLifecycleModes") or ()),
+        age(driver, now),
+    ]
 
 
 def node_cells(node: JsonObject, now: datetime) -> list[Any]:
@@ -84,11 +96,17 @@ PRINTERS = {
     ),
     "csidrivers.storage.k8s.io": Printer(
         columns(
-            _flag("AttachRequired"), _flag("PodInfoOnMount"), _flag("StorageCapacity"), "TokenRequests",
-            _flag("RequiresRepublish"), "Modes", AGE,
-        ), driver_cells,
+            _flag("AttachRequired"),
+            _flag("PodInfoOnMount"),
+            _flag("StorageCapacity"),
+            "TokenRequests",
+            _flag("RequiresRepublish"),
+            "Modes",
+            AGE,
+        ),
+        driver_cells,
     ),
     "csinodes.storage.k8s.io": Printer(columns(integer("Drivers"), AGE), node_cells),
     "csistoragecapacities.storage.k8s.io": Printer(columns("StorageClassName", "Capacity"), capacity_cells),
     "volumeattributesclasses.storage.k8s.io": Printer(columns("DriverName", AGE), attributes_cells),
-}  # fmt: skip
+}

@@ -22,37 +22,71 @@ def _class(obj: JsonObject) -> str:
 
 def volume_cells(volume: JsonObject, now: datetime) -> list[Any]:
     """Return a PersistentVolume's cells."""
-    about, state, claim = spec(volume), status(volume), spec(volume).get("claimRef") or {}
+    about = spec(volume)
+    state = status(volume)
+    claim = spec(volume).get("claimRef") or {}
     phase = "Terminating" if "deletionTimestamp" in volume["metadata"] else state.get("phase", "")
     return [
-        name(volume), (about.get("capacity") or {}).get("storage", ""), _modes(about.get("accessModes")),
-        about.get("persistentVolumeReclaimPolicy", ""), phase,
-        f"{claim.get('namespace', '')}/{claim.get('name', '')}" if claim else "", _class(volume),
-        about.get("volumeAttributesClassName") or UNSET, state.get("reason", ""), age(volume, now),
+        name(volume),
+        (about.get("capacity") or {}).get("storage", ""),
+        _modes(about.get("accessModes")),
+        about.get("persistentVolumeReclaimPolicy", ""),
+        phase,
+        f"{claim.get('namespace', '')}/{claim.get('name', '')}" if claim else "",
+        _class(volume),
+        about.get("volumeAttributesClassName") or UNSET,
+        state.get("reason", ""),
+        age(volume, now),
         about.get("volumeMode") or UNSET,
-    ]  # fmt: skip
+    ]
 
 
 def claim_cells(claim: JsonObject, now: datetime) -> list[Any]:
     """Return a PersistentVolumeClaim's cells."""
-    about, state = spec(claim), status(claim)
+    about = spec(claim)
+    state = status(claim)
     phase = "Terminating" if "deletionTimestamp" in claim["metadata"] else state.get("phase", "")
     bound = bool(about.get("volumeName"))
     return [
-        name(claim), phase, about.get("volumeName", ""),
+        name(claim),
+        phase,
+        about.get("volumeName", ""),
         (state.get("capacity") or {}).get("storage", "") if bound else "",
-        _modes(state.get("accessModes")) if bound else "", _class(claim),
-        about.get("volumeAttributesClassName") or UNSET, age(claim, now), about.get("volumeMode") or UNSET,
-    ]  # fmt: skip
+        _modes(state.get("accessModes")) if bound else "",
+        _class(claim),
+        about.get("volumeAttributesClassName") or UNSET,
+        age(claim, now),
+        about.get("volumeMode") or UNSET,
+    ]
 
 
 PRINTERS = {
     "persistentvolumes": Printer(
-        columns("Capacity", "Access Modes", "Reclaim Policy", "Status", "Claim", "StorageClass",
-                "VolumeAttributesClass", "Reason", AGE, wide=("VolumeMode",)), volume_cells,
+        columns(
+            "Capacity",
+            "Access Modes",
+            "Reclaim Policy",
+            "Status",
+            "Claim",
+            "StorageClass",
+            "VolumeAttributesClass",
+            "Reason",
+            AGE,
+            wide=("VolumeMode",),
+        ),
+        volume_cells,
     ),
     "persistentvolumeclaims": Printer(
-        columns("Status", "Volume", "Capacity", "Access Modes", "StorageClass", "VolumeAttributesClass", AGE,
-                wide=("VolumeMode",)), claim_cells,
+        columns(
+            "Status",
+            "Volume",
+            "Capacity",
+            "Access Modes",
+            "StorageClass",
+            "VolumeAttributesClass",
+            AGE,
+            wide=("VolumeMode",),
+        ),
+        claim_cells,
     ),
-}  # fmt: skip
+}

@@ -16,7 +16,7 @@ from edgekube.apiserver.printers.base import (
     name,
     spec,
     status,
-)  # fmt: skip
+)
 from edgekube.lib.json_types import JsonObject
 
 WIDE = ("Containers", "Images", "Selector")
@@ -34,7 +34,8 @@ def deployment_cells(obj: JsonObject, now: datetime) -> list[Any]:
     """Return a Deployment's cells."""
     state = status(obj)
     ready = f"{state.get('readyReplicas', 0)}/{spec(obj).get('replicas', 0)}"
-    updated, available = state.get("updatedReplicas", 0), state.get("availableReplicas", 0)
+    updated = state.get("updatedReplicas", 0)
+    available = state.get("availableReplicas", 0)
     return [name(obj), ready, updated, available, age(obj, now), *_template(obj)]
 
 
@@ -63,8 +64,12 @@ def daemon_set_cells(obj: JsonObject, now: datetime) -> list[Any]:
     """Return a DaemonSet's cells."""
     state = status(obj)
     fields = (
-        "desiredNumberScheduled", "currentNumberScheduled", "numberReady", "updatedNumberScheduled", "numberAvailable",
-    )  # fmt: skip
+        "desiredNumberScheduled",
+        "currentNumberScheduled",
+        "numberReady",
+        "updatedNumberScheduled",
+        "numberAvailable",
+    )
     counts = [state.get(field, 0) for field in fields]
     inner = (spec(obj).get("template") or {}).get("spec") or {}
     return [name(obj), *counts, labels(inner.get("nodeSelector")), age(obj, now), *_template(obj)]

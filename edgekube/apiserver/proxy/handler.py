@@ -35,10 +35,21 @@ from edgekube.lib.net.hosts import url_host
 log = logging.getLogger(__name__)
 
 CONNECT_SECONDS = 30.0
-HOP_BY_HOP_HEADERS = frozenset({
-    "connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailers", "transfer-encoding",
-    "upgrade", "host", "authorization", "content-length",
-})  # fmt: skip
+HOP_BY_HOP_HEADERS = frozenset(
+    {
+        "connection",
+        "keep-alive",
+        "proxy-authenticate",
+        "proxy-authorization",
+        "te",
+        "trailers",
+        "transfer-encoding",
+        "upgrade",
+        "host",
+        "authorization",
+        "content-length",
+    }
+)
 """Headers that end here (RFC 9110 §7.6.1), and credentials, which are for the API server only."""
 SCHEMES = ("", "http", "https")
 CLIENT_DEFAULT_HEADERS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
@@ -74,10 +85,13 @@ class ProxyHandler:
     """Serves proxy requests; returns None for others."""
 
     def __init__(self, handler: ApiHandler, dialer: ServiceDialer, kubelet: KubeletEndpoints) -> None:
-        self._handler, self._dialer, self._kubelet = handler, dialer, kubelet
+        self._handler = handler
+        self._dialer = dialer
+        self._kubelet = kubelet
         self._targets: Mapping[str, Callable[[RequestInfo, ProxyTarget], Awaitable[Endpoint]]] = {
-            "pods": self._pod, "services": self._service,
-        }  # fmt: skip
+            "pods": self._pod,
+            "services": self._service,
+        }
 
     async def serve(self, raw: web.BaseRequest, request: Request) -> web.StreamResponse | None:
         """Return the finished response; raises StatusError before it has begun."""
@@ -91,7 +105,8 @@ class ProxyHandler:
             or address.plural not in (*self._targets, NODES)
         ):
             return None
-        access, upgrade = access_of(request, address), bool(requested_protocol(raw))
+        access = access_of(request, address)
+        upgrade = bool(requested_protocol(raw))
         async with self._handler.filters.of(request, access, upgrade=upgrade) as in_flight:
             return await self._pass(raw, request, address, in_flight)
 
@@ -143,7 +158,8 @@ class ProxyHandler:
             if target.port and not target.port.isdigit():
                 raise BadRequest(f"pod {target.name} has no port {target.port!r}")
             number = int(target.port) if target.port else (ports[0]["containerPort"] if ports else 80)
-        key, node = Key(address.namespace, target.name), stored["spec"].get("nodeName", "")
+        key = Key(address.namespace, target.name)
+        node = stored["spec"].get("nodeName", "")
         return Endpoint(ip, number, node, key, stored["metadata"]["uid"])
 
     async def _node(
@@ -196,22 +212,34 @@ async def _forward(
         + (f"?{query}" if query else "")
     )
     headers = {name: value for name, value in raw.headers.items() if name.lower() not in HOP_BY_HOP_HEADERS}
-    headers["X-Forwarded-Uri"], headers["X-Forwarded-Host"] = raw.path, raw.headers.get("Host", "")
+    headers["X-Forwarded-Uri"] = raw.path
+    headers["X-Forwarded-Host"] = raw.headers.get("Host", "")
     timeout = ClientTimeout(total=None, connect=CONNECT_SECONDS)
     connector = TCPConnector(ssl=False)
     async with ClientSession(timeout=timeout, connector=connector, auto_decompress=False) as session:
         pairs = list(headers.items())
         return await relay(
-            raw, request, session, url, pairs, links=links,
+            raw,
+            request,
+            session,
+            url,
+            pairs,
+            links=links,
             response_started=response_started,
-        )  # fmt: skip
+        )
 
 
 async def relay(
-    raw: web.BaseRequest, request: Request, session: ClientSession, url: str, headers: Headers, *,
-    server_hostname: str | None = None, links: LinkRewriter | None = None,
+    raw: web.BaseRequest,
+    request: Request,
+    session: ClientSession,
+    url: str,
+    headers: Headers,
+    *,
+    server_hostname: str | None = None,
+    links: LinkRewriter | None = None,
     response_started: Begun,
-) -> web.StreamResponse:  # fmt: skip
+) -> web.StreamResponse:
     """
     Forward a request and stream its response back; raises ClientError before that has begun.
 
@@ -220,9 +248,14 @@ async def relay(
     protocol = requested_protocol(raw)
     upgrading = (("Connection", "Upgrade"), ("Upgrade", protocol)) if protocol else ()
     async with session.request(
-        raw.method, url, headers=[*_without_token(headers), *upgrading], data=request.body or None,
-        allow_redirects=False, server_hostname=server_hostname, skip_auto_headers=CLIENT_DEFAULT_HEADERS,
-    ) as answer:  # fmt: skip
+        raw.method,
+        url,
+        headers=[*_without_token(headers), *upgrading],
+        data=request.body or None,
+        allow_redirects=False,
+        server_hostname=server_hostname,
+        skip_auto_headers=CLIENT_DEFAULT_HEADERS,
+    ) as answer:
         if answer.status == SWITCHING_PROTOCOLS and not protocol:
             # It would get the connection's next requests, with their credentials.
             raise ServiceUnavailable("the backend switched protocols, which the request did not ask for")

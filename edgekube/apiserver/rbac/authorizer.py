@@ -109,7 +109,8 @@ class RbacAuthorizer:
         if seen != self._seen:
             scopes = {"", *(entry.namespace for entry in self._caches.of(ROLE_BINDINGS).page().entries)}
             self._scopes = {scope: self._scopes.get(scope) or SubjectRules() for scope in scopes}
-            self._seen, self._fresh = seen, set()
+            self._seen = seen
+            self._fresh = set()
 
     def _current(self, scope: str) -> SubjectRules:
         if scope not in self._fresh:
@@ -123,7 +124,8 @@ class RbacAuthorizer:
         return self._scopes[scope]
 
     def _build(self, bindings: Sequence[CacheEntry], revisions: tuple[int, ...]) -> SubjectRules:
-        built, role = SubjectRules(revisions), functools.cache(self.role)
+        built = SubjectRules(revisions)
+        role = functools.cache(self.role)
         for entry in bindings:
             # A ClusterRoleBinding has the same fields.
             binding = msgspec.json.decode(entry.raw, type=RoleBinding)
@@ -152,7 +154,8 @@ def _aggregated(
 
 
 def _source(binding: RoleBinding, subject: Subject) -> str:
-    namespace, ref = binding.metadata.namespace, binding.role_ref
+    namespace = binding.metadata.namespace
+    ref = binding.role_ref
     kind = "RoleBinding" if namespace else "ClusterRoleBinding"
     name = f"{binding.metadata.name}/{namespace}" if namespace else binding.metadata.name
     account = subject.kind == "ServiceAccount"

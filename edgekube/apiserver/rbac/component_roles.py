@@ -145,7 +145,9 @@ ROLES: dict[tuple[str, str], str] = {
 }
 """Roles, by namespace and name."""
 
-GROUP, USER, ACCOUNT = "Group", "User", "ServiceAccount"
+GROUP = "Group"
+USER = "User"
+ACCOUNT = "ServiceAccount"
 CLUSTER_ROLE_SUBJECTS: dict[str, tuple[tuple[str, str], ...]] = {
     "cluster-admin": ((GROUP, "system:masters"),),
     "system:monitoring": ((GROUP, "system:monitoring"),),
@@ -165,18 +167,37 @@ CLUSTER_ROLE_SUBJECTS: dict[str, tuple[tuple[str, str], ...]] = {
 """Who has the ClusterRoles; accounts are those of kube-system."""
 
 ROLE_SUBJECTS: dict[tuple[str, str, str], tuple[tuple[str, str], ...]] = {
-    ("kube-system", "system::extension-apiserver-authentication-reader", "extension-apiserver-authentication-reader"): (
-        (USER, "system:kube-controller-manager"), (USER, "system:kube-scheduler"),
+    (
+        "kube-system",
+        "system::extension-apiserver-authentication-reader",
+        "extension-apiserver-authentication-reader",
+    ): (
+        (USER, "system:kube-controller-manager"),
+        (USER, "system:kube-scheduler"),
     ),
-    ("kube-system", "system:controller:bootstrap-signer", "system:controller:bootstrap-signer"): ((ACCOUNT, "bootstrap-signer"),),
-    ("kube-system", "system:controller:cloud-provider", "system:controller:cloud-provider"): ((ACCOUNT, "cloud-provider"),),
-    ("kube-system", "system:controller:token-cleaner", "system:controller:token-cleaner"): ((ACCOUNT, "token-cleaner"),),
-    ("kube-system", "system::leader-locking-kube-controller-manager", "system::leader-locking-kube-controller-manager"): (
-        (USER, "system:kube-controller-manager"), (ACCOUNT, "kube-controller-manager"),
+    ("kube-system", "system:controller:bootstrap-signer", "system:controller:bootstrap-signer"): (
+        (ACCOUNT, "bootstrap-signer"),
+    ),
+    ("kube-system", "system:controller:cloud-provider", "system:controller:cloud-provider"): (
+        (ACCOUNT, "cloud-provider"),
+    ),
+    ("kube-system", "system:controller:token-cleaner", "system:controller:token-cleaner"): (
+        (ACCOUNT, "token-cleaner"),
+    ),
+    (
+        "kube-system",
+        "system::leader-locking-kube-controller-manager",
+        "system::leader-locking-kube-controller-manager",
+    ): (
+        (USER, "system:kube-controller-manager"),
+        (ACCOUNT, "kube-controller-manager"),
     ),
     ("kube-system", "system::leader-locking-kube-scheduler", "system::leader-locking-kube-scheduler"): (
-        (USER, "system:kube-scheduler"), (ACCOUNT, "kube-scheduler"),
+        (USER, "system:kube-scheduler"),
+        (ACCOUNT, "kube-scheduler"),
     ),
-    ("kube-public", "system:controller:bootstrap-signer", "system:controller:bootstrap-signer"): ((ACCOUNT, "bootstrap-signer"),),
-}  # fmt: skip
+    ("kube-public", "system:controller:bootstrap-signer", "system:controller:bootstrap-signer"): (
+        (ACCOUNT, "bootstrap-signer"),
+    ),
+}
 """Who has the Roles, by namespace, binding and role."""

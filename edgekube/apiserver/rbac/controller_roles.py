@@ -222,4 +222,4 @@ EVENTS core+events.k8s.io events
 get core configmaps kube-apiserver-legacy-service-account-token-tracking
 delete,patch core secrets
 """,
-}  # fmt: skip
+}

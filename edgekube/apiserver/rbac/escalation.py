@@ -19,7 +19,8 @@ VERBS = {True: "escalate", False: "bind"}
 """The verb on the role that allows it all the same: by whether a role itself is written."""
 MAX_PERMISSIONS = 20_000
 """That are compared one by one; four lists of a hundred words are a hundred million."""
-MAX_COMPARISONS, WORDS_PER_COMPARISON = 2_000_000, 32
+MAX_COMPARISONS = 2_000_000
+WORDS_PER_COMPARISON = 32
 """Of a permission with a rule of the writer, who can give themselves any number of rules."""
 EVERYTHING = (
     PolicyRule(verbs=("*",), api_groups=("*",), resources=("*",)),
@@ -40,7 +41,9 @@ class EscalationCheck:
 
     async def admit(self, attributes: Attributes) -> None:
         """Compare the permissions granted with those of the writer; raises Forbidden."""
-        target, obj, user = attributes.target, attributes.obj, attributes.user
+        target = attributes.target
+        obj = attributes.obj
+        user = attributes.user
         is_role = target.row.group_resource in ROLE_KINDS
         ref = None if is_role else msgspec.convert(obj["roleRef"], RoleRef)
         plural, name = (

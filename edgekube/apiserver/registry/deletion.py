@@ -82,8 +82,10 @@ def _seconds(grace: int) -> int:
 def _invalid(reason: str, message: str) -> Invalid:
     return Invalid(
         f'DeleteOptions.meta.k8s.io "" is invalid: propagationPolicy: {message}',
-        group="meta.k8s.io", kind="DeleteOptions", causes=[Cause(reason, message, "propagationPolicy")],
-    )  # fmt: skip
+        group="meta.k8s.io",
+        kind="DeleteOptions",
+        causes=[Cause(reason, message, "propagationPolicy")],
+    )
 
 
 def plan(row: AnyResource, obj: JsonObject, options: DeleteOptions, now: datetime) -> DeletionDecision:
@@ -147,7 +149,8 @@ def _set(fields: JsonObject, name: str, value: object) -> None:
 
 def _pod_grace(pod: JsonObject, options: DeleteOptions) -> int:
     """A pod that no kubelet runs needs no grace (pod strategy CheckGracefulDelete)."""
-    spec, fields = pod["spec"], pod["metadata"]
+    spec = pod["spec"]
+    fields = pod["metadata"]
     if not spec.get("nodeName") or (pod.get("status") or {}).get("phase") in TERMINAL_PHASES:
         return 0
     own = spec.get("terminationGracePeriodSeconds", DEFAULT_GRACE)

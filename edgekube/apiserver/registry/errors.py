@@ -8,7 +8,8 @@ from edgekube.api.resource import AnyResource
 
 MODIFIED = "the object has been modified; please apply your changes to the latest version and try again"
 
-MAX_CAUSES, MAX_WARNINGS = 1000, 16
+MAX_CAUSES = 1000
+MAX_WARNINGS = 16
 
 
 def not_found(row: AnyResource, name: str) -> NotFound:
@@ -27,8 +28,10 @@ def conflict(row: AnyResource, name: str, why: str = MODIFIED) -> Conflict:
     """The object was modified concurrently, or a precondition failed."""
     return Conflict(
         f'Operation cannot be fulfilled on {row.group_resource} "{name}": {why}',
-        group=row.group, kind=row.plural, name=name,
-    )  # fmt: skip
+        group=row.group,
+        kind=row.plural,
+        name=name,
+    )
 
 
 def precondition(row: AnyResource, name: str, wanted: str, found: str) -> Conflict:

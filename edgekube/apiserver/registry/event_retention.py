@@ -31,7 +31,8 @@ class EventRetention:
     """
 
     def __init__(self, *, limit: int = EVENT_BYTES, clock: Callable[[], float] = monotonic) -> None:
-        self._limit, self._clock = limit, clock
+        self._limit = limit
+        self._clock = clock
         self._namespaces: dict[str, dict[Key, RetainedEvent]] = {}
         """By namespace, the oldest first."""
         self._sizes: dict[str, int] = {}

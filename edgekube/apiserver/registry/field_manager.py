@@ -13,7 +13,8 @@ from edgekube.lib.json_types import JsonObject
 
 RESET_ENTRIES: list[JsonObject] = [{}]
 """What a client sends to forget all owners."""
-NOT_STATUS, OTHER = frozenset({"f:status"}), frozenset({"f:spec", "f:data"})
+NOT_STATUS = frozenset({"f:status"})
+OTHER = frozenset({"f:spec", "f:data"})
 
 
 class FieldManager:
@@ -41,9 +42,16 @@ class FieldManager:
         return managed_fields.DEDUCED if name is None else self._built_in.of(name)
 
     def record_update(
-        self, row: AnyResource, new: JsonObject, old: JsonObject | None, *, manager: str, subresource: str, now: str,
+        self,
+        row: AnyResource,
+        new: JsonObject,
+        old: JsonObject | None,
+        *,
+        manager: str,
+        subresource: str,
+        now: str,
         sent: bytes | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """
         Set the managed fields of `new`, which an update by `manager` made of `old` (None: it was created).
 
@@ -57,9 +65,14 @@ class FieldManager:
         who = Manager(managed_fields.UPDATE, manager, row.api_version, subresource)
         owners = self._owners(new, old or {})
         found = managed_fields.updated(
-            owners, _bare(old or {}), _bare(msgspec.json.decode(sent) if sent else new), field_schema=self.field_schema_of(row), who=who, now=now,
+            owners,
+            _bare(old or {}),
+            _bare(msgspec.json.decode(sent) if sent else new),
+            field_schema=self.field_schema_of(row),
+            who=who,
+            now=now,
             ignored=reset_fields(row, subresource),
-        )  # fmt: skip
+        )
         set_managed_fields(new, found)
 
     def owned_in_other_version(self, row: AnyResource, owned: JsonObject | None, version: str) -> bool:
@@ -84,18 +97,30 @@ class FieldManager:
         return versioned_entries.VersionedSchema(self.field_schema_of(row), converted)
 
     async def update_across_versions(
-        self, row: AnyResource, new: JsonObject, old: JsonObject | None, *, manager: str, version: str, subresource: str,
-        now: str, sent: bytes | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        row: AnyResource,
+        new: JsonObject,
+        old: JsonObject | None,
+        *,
+        manager: str,
+        version: str,
+        subresource: str,
+        now: str,
+        sent: bytes | None = None,
+    ) -> None:
         """Set the managed fields of `new`, stored as `row`, after an update through `version`; see `record_update`."""
         if row.durability is Durability.VOLATILE:
             new["metadata"].pop("managedFields", None)
             return
         found = await versioned_entries.updated(
-            self._owners(new, old or {}), _bare(old or {}), _bare(msgspec.json.decode(sent) if sent else new), forms=self.forms(row),
-            who=Manager(managed_fields.UPDATE, manager, version, subresource), now=now,
+            self._owners(new, old or {}),
+            _bare(old or {}),
+            _bare(msgspec.json.decode(sent) if sent else new),
+            forms=self.forms(row),
+            who=Manager(managed_fields.UPDATE, manager, version, subresource),
+            now=now,
             ignored=reset_fields(row, subresource),
-        )  # fmt: skip
+        )
         set_managed_fields(new, found)
 
     @staticmethod

@@ -65,7 +65,8 @@ IMMUTABLE_METADATA = (
 
 def keep_immutable_metadata(new: JsonObject, old: JsonObject) -> None:
     """Carry over what an update may not change."""
-    meta, before = new["metadata"], old["metadata"]
+    meta = new["metadata"]
+    before = old["metadata"]
     meta.pop("selfLink", None)
     _drop_repeated_owners(meta)
     for field in IMMUTABLE_METADATA:

@@ -12,7 +12,8 @@ class ReadOnlyObjects:
     """Gives the only writer of a read-only resource access to its stored objects. Methods raise StoreError."""
 
     def __init__(self, storage: ObjectStorage, row: AnyResource) -> None:
-        self._storage, self._row = storage, row
+        self._storage = storage
+        self._row = row
 
     async def keys(self) -> Sequence[Key]:
         """Return the keys of all objects."""

@@ -52,9 +52,14 @@ class Registry:
     """The generic registry: all writes, and reads of single objects."""
 
     def __init__(
-        self, storage: ObjectStorage, codec: Codec, admission: AdmissionChain, *, now: Callable[[], datetime] = utcnow,
+        self,
+        storage: ObjectStorage,
+        codec: Codec,
+        admission: AdmissionChain,
+        *,
+        now: Callable[[], datetime] = utcnow,
         versions: VersionRegistry | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.storage = storage
         self.codec = codec
         self.admission = admission
@@ -109,11 +114,13 @@ class Registry:
 
     async def _insert(self, action: WriteRequest, obj: JsonObject, *, tries: int) -> StoredObject:
         """Write a new object; a generated name that is taken is drawn again."""
-        row, fields = action.target.row, obj["metadata"]
+        row = action.target.row
+        fields = obj["metadata"]
         for attempt in range(tries):
             if attempt:
                 fields["name"] = metadata.generated_name(fields["generateName"])
-            key, value = Key(action.target.namespace, fields["name"]), encode(obj)
+            key = Key(action.target.namespace, fields["name"])
+            value = encode(obj)
             check_object(value)
             if action.dry_run:
                 if await self.storage.read(row, key) is None:
@@ -156,7 +163,8 @@ class Registry:
 
         Raises Conflict for an update that carries another resourceVersion than the stored object's.
         """
-        target, warned = action.target, len(action.warnings)
+        target = action.target
+        warned = len(action.warnings)
 
         async def attempt() -> WriteResult:
             del action.warnings[warned:]
@@ -176,7 +184,8 @@ class Registry:
         self, action: WriteRequest, update_internally: Callable[[JsonObject], None]
     ) -> None:
         """Update an object on the server's behalf: without validation, admission or a field manager."""
-        target, row = action.target, action.target.row
+        target = action.target
+        row = action.target.row
 
         async def attempt() -> None:
             stored = await self.stored(target)
@@ -200,7 +209,8 @@ class Registry:
         *,
         part: SubresourceStrategy,
     ) -> WriteResult:
-        row, new = action.target.row, found.tree
+        row = action.target.row
+        new = found.tree
         new["metadata"].pop("resourceVersion", None)
         metadata.keep_immutable_metadata(new, old)
         await action.offload.run(defaults.apply, row, new)
@@ -232,10 +242,17 @@ class Registry:
         return outcome
 
     async def _save(
-        self, action: WriteRequest, new: JsonObject, old: JsonObject, stored: StoredObject, *, part: SubresourceStrategy,
+        self,
+        action: WriteRequest,
+        new: JsonObject,
+        old: JsonObject,
+        stored: StoredObject,
+        *,
+        part: SubresourceStrategy,
         sent: bytes | None,
-    ) -> WriteResult:  # fmt: skip
-        row, key = action.target.row, action.target.key
+    ) -> WriteResult:
+        row = action.target.row
+        key = action.target.key
         gone = deletion.finished(row, new)
         if new == old and not gone:
             return WriteResult(stored.body)
@@ -259,18 +276,33 @@ class Registry:
         """Update the managed fields, unless the object has them already."""
         if action.applied:
             return
-        row, subresource = action.target.row, action.target.subresource
+        row = action.target.row
+        subresource = action.target.subresource
         made = new["metadata"].get("creationTimestamp") if old is None else None
         now = made or format_time(self.now())
         version = action.version or row.api_version
         if self.fields.owned_in_other_version(row, old, version):
             await self.fields.update_across_versions(
-                row, new, old, manager=action.manager, version=version, subresource=subresource, now=now, sent=sent
-            )  # fmt: skip
+                row,
+                new,
+                old,
+                manager=action.manager,
+                version=version,
+                subresource=subresource,
+                now=now,
+                sent=sent,
+            )
         else:
             await action.offload.run(
-                self.fields.record_update, row, new, old, manager=action.manager, subresource=subresource, now=now, sent=sent
-            )  # fmt: skip
+                self.fields.record_update,
+                row,
+                new,
+                old,
+                manager=action.manager,
+                subresource=subresource,
+                now=now,
+                sent=sent,
+            )
 
     async def delete(self, action: WriteRequest, options: DeleteOptions) -> WriteResult:
         """Delete an object, or mark it for deletion; raises NotFound or Conflict (preconditions)."""
@@ -287,7 +319,8 @@ class Registry:
     async def _delete(
         self, action: WriteRequest, options: DeleteOptions, old: JsonObject, stored: StoredObject
     ) -> WriteResult:
-        row, key = action.target.row, action.target.key
+        row = action.target.row
+        key = action.target.key
         attributes = self._attributes("delete", action, old)
         attributes.dry_run = action.dry_run or options.dry_run
         await self.admission.admit(attributes)
@@ -333,10 +366,17 @@ class Registry:
         self, verb: str, action: WriteRequest, obj: JsonObject, old: JsonObject | None = None
     ) -> Attributes:
         return Attributes(
-            verb=verb, target=action.target, obj=obj, old=old, user=action.user, dry_run=action.dry_run,
-            warnings=action.warnings, audit_annotations=action.audit_annotations, reviewed=action.reviewed,
+            verb=verb,
+            target=action.target,
+            obj=obj,
+            old=old,
+            user=action.user,
+            dry_run=action.dry_run,
+            warnings=action.warnings,
+            audit_annotations=action.audit_annotations,
+            reviewed=action.reviewed,
             offload=action.offload,
-        )  # fmt: skip
+        )
 
     def _validate(
         self,
@@ -347,5 +387,6 @@ class Registry:
     ) -> None:
         lacking = found.missing if missing is None else missing
         if (lacking or causes) and (wrong := errors.refusals(lacking, causes, warnings=action.warnings)):
-            row, name = action.target.row, found.tree["metadata"].get("name", "")
+            row = action.target.row
+            name = found.tree["metadata"].get("name", "")
             raise errors.invalid(row.kind, row.group, name, wrong)

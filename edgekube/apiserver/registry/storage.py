@@ -34,7 +34,8 @@ class StoredObject(msgspec.Struct, frozen=True, gc=False):
 T = TypeVar("T")
 ReadOnlyTree = Mapping[str, Any]
 """A decoded object that is shared, and so must not be changed."""
-SHARED_LIMIT, SHARED_BYTES = 256, 32 << 10
+SHARED_LIMIT = 256
+SHARED_BYTES = 32 << 10
 """How many objects of what size are kept decoded: Namespaces, ServiceAccounts, classes, which every write asks for."""
 
 

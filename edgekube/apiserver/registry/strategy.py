@@ -50,9 +50,11 @@ class Strategy:
 
 
 SCHEDULING_GATED = {
-    "type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
+    "type": "PodScheduled",
+    "status": "False",
+    "reason": "SchedulingGated",
     "message": "Scheduling is blocked due to non-empty scheduling gates",
-}  # fmt: skip
+}
 
 
 def set_pod_pending(pod: JsonObject) -> None:
@@ -127,7 +129,8 @@ def set_volume_pending(obj: JsonObject) -> None:
 
 def stamp_phase(new: JsonObject, old: JsonObject | None = None) -> None:
     """Set a PersistentVolume's lastPhaseTransitionTime, unless its writer does (KEP-3762)."""
-    status, before = new.setdefault("status", {}), (old or {}).get("status", {})
+    status = new.setdefault("status", {})
+    before = (old or {}).get("status", {})
     field = "lastPhaseTransitionTime"
     if status.get("phase") != before.get("phase") and status.get(field) in {None, before.get(field)}:
         status[field] = format_time(utcnow())
@@ -167,11 +170,15 @@ def set_local_available(service: JsonObject) -> None:
     """An APIService that this server serves itself is available at once."""
     service["status"] = {}
     if "service" not in service.get("spec", {}):
-        service["status"]["conditions"] = [{
-            "lastTransitionTime": service["metadata"]["creationTimestamp"],
-            "message": "Local APIServices are always available", "reason": "Local", "status": "True",
-            "type": "Available",
-        }]  # fmt: skip
+        service["status"]["conditions"] = [
+            {
+                "lastTransitionTime": service["metadata"]["creationTimestamp"],
+                "message": "Local APIServices are always available",
+                "reason": "Local",
+                "status": "True",
+                "type": "Available",
+            }
+        ]
 
 
 def set_definition_defaults(definition: JsonObject) -> None:
@@ -289,39 +296,63 @@ WORKLOADS: Mapping[str, Strategy] = {
 RBAC = ("roles", "rolebindings", "clusterroles", "clusterrolebindings")
 
 STRATEGIES: Mapping[str, Strategy] = {
-    "pods": Strategy(on_create=(set_empty_status,), on_admitted=(set_pod_pending, pods.merge_label_keys),
-                     on_update=(keep_qos, keep_pod_resources, match_pod_ips),
-                     status_keeps=("ownerReferences",), returns_deleted=True),
+    "pods": Strategy(
+        on_create=(set_empty_status,),
+        on_admitted=(set_pod_pending, pods.merge_label_keys),
+        on_update=(keep_qos, keep_pod_resources, match_pod_ips),
+        status_keeps=("ownerReferences",),
+        returns_deleted=True,
+    ),
     "nodes": Strategy(generation_of=(), keeps_status=True),
     "namespaces": Strategy(
-        on_create=(set_namespace_active,), on_update=(keep_finalizers,), generation_of=(),
-        status_durability=Durability.DURABLE, protected=frozenset({"default", "kube-system", "kube-public"}),
+        on_create=(set_namespace_active,),
+        on_update=(keep_finalizers,),
+        generation_of=(),
+        status_durability=Durability.DURABLE,
+        protected=frozenset({"default", "kube-system", "kube-public"}),
     ),
     "configmaps": PLAIN,
     "secrets": Strategy(on_create=(merge_string_data,), on_update=(merge_string_data,), generation_of=()),
-    "serviceaccounts": Strategy(on_create=(keep_secret_names,), on_update=(keep_secret_names,), generation_of=(), returns_deleted=True),
+    "serviceaccounts": Strategy(
+        on_create=(keep_secret_names,), on_update=(keep_secret_names,), generation_of=(), returns_deleted=True
+    ),
     "services": Strategy(
         on_create=(set_empty_load_balancer,),
-        on_update=(services.drop_type_dependent_fields, services.patch_allocated_values), generation_of=(), allow_create_on_update=True, returns_deleted=True,
+        on_update=(services.drop_type_dependent_fields, services.patch_allocated_values),
+        generation_of=(),
+        allow_create_on_update=True,
+        returns_deleted=True,
         status_durability=Durability.DURABLE,
     ),
     "endpoints": CREATED_BY_UPDATE,
-    "endpointslices.discovery.k8s.io": Strategy(generation_of=("endpoints", "ports", "addressType", "labels")),
+    "endpointslices.discovery.k8s.io": Strategy(
+        generation_of=("endpoints", "ports", "addressType", "labels")
+    ),
     "events": Strategy(generation_of=(), allow_create_on_update=True, keeps_status=True),
     "leases.coordination.k8s.io": Strategy(
         generation_of=(), allow_create_on_update=True, durable_change=leases.changes_holder
     ),
-    "persistentvolumes": Strategy(on_create=(set_volume_pending, stamp_phase), on_update=(stamp_phase,), generation_of=(),
-                                  returns_deleted=True, status_durability=Durability.DURABLE),
-    "persistentvolumeclaims": Strategy(on_create=(set_volume_pending,), on_admitted=(claims.match_data_sources,),
-                                       on_update=(claims.match_data_sources,), generation_of=(), returns_deleted=True,
-                                       status_durability=Durability.DURABLE),
+    "persistentvolumes": Strategy(
+        on_create=(set_volume_pending, stamp_phase),
+        on_update=(stamp_phase,),
+        generation_of=(),
+        returns_deleted=True,
+        status_durability=Durability.DURABLE,
+    ),
+    "persistentvolumeclaims": Strategy(
+        on_create=(set_volume_pending,),
+        on_admitted=(claims.match_data_sources,),
+        on_update=(claims.match_data_sources,),
+        generation_of=(),
+        returns_deleted=True,
+        status_durability=Durability.DURABLE,
+    ),
     **{f"{plural}.rbac.authorization.k8s.io": CREATED_BY_UPDATE for plural in RBAC},
     **WORKLOADS,
     **NETWORKING,
     **STORAGE,
     **CONFIGURATION,
-}  # fmt: skip
+}
 
 
 def strategy_of(row: AnyResource) -> Strategy:

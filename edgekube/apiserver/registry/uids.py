@@ -16,9 +16,12 @@ class UidGenerator:
 
     def draw(self) -> str:
         """Return a new UUID of 36 characters."""
-        start, self._used = self._used, self._used + SIZE
+        start = self._used
+        self._used = self._used + SIZE
         if self._used > len(self._block):
-            self._block, start, self._used = os.urandom(BLOCK), 0, SIZE
+            self._block = os.urandom(BLOCK)
+            start = 0
+            self._used = SIZE
         number = bytearray(self._block[start : self._used])
         number[6] = number[6] & 0x0F | 0x40
         number[8] = number[8] & 0x3F | 0x80

@@ -141,6 +141,7 @@ async def refuse_conversion(trees: list[JsonObject], api_version: str) -> list[J
     """Refuse what only a webhook can convert: objects that merely claim the version would lose fields."""
     for tree in trees:
         if tree.get("apiVersion") != api_version:
-            before, kind = tree.get("apiVersion", ""), tree.get("kind", "")
+            before = tree.get("apiVersion", "")
+            kind = tree.get("kind", "")
             raise InternalError(f"conversion webhook for {before}, Kind={kind} is not available")
     return trees

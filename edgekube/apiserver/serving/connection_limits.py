@@ -13,9 +13,11 @@ STRANGERS_CONNECTIONS = 256
 USERS_CONNECTIONS = 16_384
 """Connections of authenticated users, all together; fewer where half of the open files allowed are fewer."""
 FAMILIAR_ADDRESSES = 4096
-BULKY_CONNECTIONS, BULKY_BYTES = 16, 64 * 1024
+BULKY_CONNECTIONS = 16
+BULKY_BYTES = 64 * 1024
 """So many of strangers' connections may have brought more than so much."""
-SWEEP_SECONDS, GRACE_SWEEPS = 0.05, 5
+SWEEP_SECONDS = 0.05
+GRACE_SWEEPS = 5
 """A user's large first request is authenticated within that many turns of the event loop."""
 TCPI_BYTES_RECEIVED = slice(128, 136)
 """Of struct tcp_info (linux/tcp.h)."""
@@ -53,7 +55,8 @@ class ConnectionLimits:
     def _sweep(self) -> None:
         """End bulky connections beyond their number. The kernel counts, whichever buffer or parser holds the bytes."""
         found = (sock for sock in self.strangers.sockets() if _bytes_received(sock) > BULKY_BYTES)
-        self._bulky, self._timer = {sock: self._bulky.get(sock, 0) + 1 for sock in found}, None
+        self._bulky = {sock: self._bulky.get(sock, 0) + 1 for sock in found}
+        self._timer = None
         for sock in [sock for sock, sweeps in self._bulky.items() if sweeps > GRACE_SWEEPS][
             BULKY_CONNECTIONS:
         ]:

@@ -33,7 +33,8 @@ class Reauthorizer:
     """Authenticates and authorizes long-running requests again; run `run`."""
 
     def __init__(self, authentication: AuthenticatorChain, authorization: AuthorizerChain) -> None:
-        self._authentication, self._authorization = authentication, authorization
+        self._authentication = authentication
+        self._authorization = authorization
         self._running: dict[object, tuple[asyncio.Transport, RequestHead]] = {}
 
     @contextmanager

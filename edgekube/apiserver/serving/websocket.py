@@ -18,7 +18,8 @@ from edgekube.apiserver.authn.authenticator import TOKEN_SUBPROTOCOL
 from edgekube.apiserver.base.request import Events
 from edgekube.apiserver.serving.upgrade import requested_protocol
 
-BINARY, BASE64 = "binary.k8s.io", "base64.binary.k8s.io"
+BINARY = "binary.k8s.io"
+BASE64 = "base64.binary.k8s.io"
 LOG_PROTOCOLS = (BINARY, BASE64)
 MESSAGE_LIMIT = 4096
 """Bytes of a message from a client that has nothing to say."""

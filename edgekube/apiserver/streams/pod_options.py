@@ -38,7 +38,8 @@ def request_of(kind: str, pod: core_v1.Pod, query: MultiMapping[str]) -> StreamR
 
 
 def _log(pod: core_v1.Pod, container: str, query: MultiMapping[str]) -> StreamRequest:
-    tail, since = _number(query, "tailLines"), _number(query, "sinceSeconds")
+    tail = _number(query, "tailLines")
+    since = _number(query, "sinceSeconds")
     limit = _number(query, "limitBytes")
     if since is not None and query.get("sinceTime"):
         raise BadRequest("at most one of `sinceTime` or `sinceSeconds` may be specified")
@@ -60,7 +61,8 @@ def _log(pod: core_v1.Pod, container: str, query: MultiMapping[str]) -> StreamRe
 
 def _container(pod: core_v1.Pod, name: str) -> str:
     """Return the container meant; without a name, the annotated or the only one."""
-    spec, meta = pod.spec, pod.metadata
+    spec = pod.spec
+    meta = pod.metadata
     every = [
         c.name for group in (spec.containers, spec.init_containers, spec.ephemeral_containers) for c in group
     ]

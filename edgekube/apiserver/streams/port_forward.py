@@ -95,7 +95,8 @@ class _Tunnel:
             await self._carrier.send(event.data)
 
     async def _opened(self, event: spdy.StreamOpened) -> None:
-        request, kind = event.headers.get("requestid", ""), event.headers.get("streamtype")
+        request = event.headers.get("requestid", "")
+        kind = event.headers.get("streamtype")
         pair = self._pairs.setdefault(request, _Pair())
         if len(self._pairs) > MAX_UNPAIRED or {"error": pair.error, "data": pair.data}.get(kind or "", 1):
             raise spdy.SpdyError("streams must come in pairs of error and data")

@@ -20,7 +20,10 @@ from edgekube.transport.base import ERROR, RESIZE, STDERR, STDIN, STDOUT, Stream
 
 log = logging.getLogger(__name__)
 
-V4, V3, V2, V1 = "v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io", "channel.k8s.io"
+V4 = "v4.channel.k8s.io"
+V3 = "v3.channel.k8s.io"
+V2 = "v2.channel.k8s.io"
+V1 = "channel.k8s.io"
 PROTOCOLS = (V4, V3, V2, V1)
 RESIZING = frozenset({V4, V3})
 CHANNELS = {"error": ERROR, "stdin": STDIN, "stdout": STDOUT, "stderr": STDERR, "resize": RESIZE}
@@ -53,7 +56,9 @@ class RemoteCommand:
     def __init__(
         self, carrier: SpdyTransport, stream: Stream, stream_request: StreamRequest, protocol: str
     ) -> None:
-        self._carrier, self._stream, self._protocol = carrier, stream, protocol
+        self._carrier = carrier
+        self._stream = stream
+        self._protocol = protocol
         self._spdy = spdy.SpdyConnection()
         self._missing = set(_channels(stream_request, protocol))
         self._ids: dict[int, int] = {}
@@ -96,7 +101,8 @@ class RemoteCommand:
                 await self._carrier.send(spdy.reset(event.stream))
                 return
             self._missing.discard(channel)
-            self._ids[channel], self._channels[event.stream] = event.stream, channel
+            self._ids[channel] = event.stream
+            self._channels[event.stream] = channel
             await self._carrier.send(self._spdy.reply(event.stream))
             if not self._missing:
                 self._opened.set()

@@ -13,7 +13,14 @@ from dataclasses import dataclass
 from edgekube.lib.errors import EdgekubeError
 
 VERSION = 3
-SYN_STREAM, SYN_REPLY, RST_STREAM, SETTINGS, PING, GOAWAY, HEADERS, WINDOW_UPDATE = 1, 2, 3, 4, 6, 7, 8, 9
+SYN_STREAM = 1
+SYN_REPLY = 2
+RST_STREAM = 3
+SETTINGS = 4
+PING = 6
+GOAWAY = 7
+HEADERS = 8
+WINDOW_UPDATE = 9
 FIN = 1
 LARGEST = 16 << 20
 """Bytes of the largest frame taken."""
@@ -100,7 +107,8 @@ class SpdyConnection:
         events: list[Event] = []
         while len(self._buffer) >= 8:
             first, second = struct.unpack_from(">II", self._buffer)
-            length, flags = second & 0xFFFFFF, second >> 24
+            length = second & 0xFFFFFF
+            flags = second >> 24
             if length > LARGEST:
                 raise SpdyError(f"frame of {length} bytes is too large")
             if len(self._buffer) < 8 + length:
@@ -135,7 +143,8 @@ class SpdyConnection:
         try:
             plain = self._inflate.decompress(block, LARGEST_HEADERS)
             (count,) = struct.unpack_from(">I", plain)
-            position, words = 4, []
+            position = 4
+            words = []
             for _ in range(2 * count):
                 (size,) = struct.unpack_from(">I", plain, position)
                 words.append(plain[position + 4 : position + 4 + size].decode())

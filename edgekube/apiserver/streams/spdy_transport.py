@@ -67,7 +67,8 @@ class UpgradedTransport:
     """SPDY frames on an upgraded connection, which ends with the request."""
 
     def __init__(self, reader: StreamReader, writer: StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         """Yield received bytes."""
@@ -97,7 +98,8 @@ def negotiate_protocol(request: web.BaseRequest, served: Sequence[str]) -> str:
     for name in choices:
         if name in served:
             return name
-    offered, accepted = " ".join(choices), " ".join(served)
+    offered = " ".join(choices)
+    accepted = " ".join(served)
     raise Forbidden(
         f"unable to upgrade: unable to negotiate protocol: client supports [{offered}], server accepts [{accepted}]"
     )

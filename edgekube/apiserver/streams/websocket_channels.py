@@ -18,9 +18,10 @@ from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.transport.base import ERROR, RESIZE, STDIN, Stream, StreamClosed
 
 V5 = "v5.channel.k8s.io"
-V4, V4_TEXT, PLAIN, PLAIN_TEXT = (
-    "v4.channel.k8s.io", "v4.base64.channel.k8s.io", "channel.k8s.io", "base64.channel.k8s.io",
-)  # fmt: skip
+V4 = "v4.channel.k8s.io"
+V4_TEXT = "v4.base64.channel.k8s.io"
+PLAIN = "channel.k8s.io"
+PLAIN_TEXT = "base64.channel.k8s.io"
 PROTOCOLS = (V5, V4, V4_TEXT, PLAIN, PLAIN_TEXT)
 IN_TEXT = frozenset({V4_TEXT, PLAIN_TEXT})
 WITHOUT_STATUS = frozenset({None, PLAIN, PLAIN_TEXT})

@@ -25,7 +25,8 @@ class BrokerList:
         *,
         transport: MqttTransport,
     ) -> None:
-        self._joined, self._transport = joined, transport
+        self._joined = joined
+        self._transport = transport
         self._learned: list[str] = []
         slices.subscribe(self._slice_changed)
 

@@ -64,7 +64,8 @@ async def serve_ingresses(
     cluster_cidrs: Sequence[str],
 ) -> None:
     """Run controller and proxy until cancelled."""
-    informers, now = Informers(client), datetime.now(UTC)
+    informers = Informers(client)
+    now = datetime.now(UTC)
     proxy = HaProxy(replace(options, unprivileged=os.geteuid() == 0))
     name = "edgekube default certificate"
     pair = pki.issue(

@@ -46,14 +46,20 @@ from edgekube.node.log import node_logs
 log = logging.getLogger(__name__)
 
 SUBRESOURCES = {
-    "stats": ("stats",), "metrics": ("metrics",), "logs": ("log",), "pods": ("pods", "proxy"), "healthz": ("healthz", "proxy"),
+    "stats": ("stats",),
+    "metrics": ("metrics",),
+    "logs": ("log",),
+    "pods": ("pods", "proxy"),
+    "healthz": ("healthz", "proxy"),
     "configz": ("configz", "proxy"),
-}  # fmt: skip
+}
 """Of nodes, by the first part of the path: a caller needs `get` on one of them. All else needs `proxy`."""
-REVIEW_SECONDS, REVIEWS = 30.0, 256
+REVIEW_SECONDS = 30.0
+REVIEWS = 256
 """How long, and how many, answers of the API server are kept."""
 RETRY_SECONDS = 2.0
-OPEN_FILES, STRANGERS_CONNECTIONS = 256, 32
+OPEN_FILES = 256
+STRANGERS_CONNECTIONS = 32
 CERTIFICATE_CHECK_SECONDS = 10.0
 
 
@@ -61,7 +67,10 @@ class KubeletApi:
     """Answers requests for one node; `api` has the node's own rights."""
 
     def __init__(self, api: HttpsTransport, node: str, *, summary: Path, configz: bytes) -> None:
-        self._api, self._node, self._summary, self._configz = api, node, summary, configz
+        self._api = api
+        self._node = node
+        self._summary = summary
+        self._configz = configz
         self._reviews: dict[bytes, tuple[float, Any]] = {}
         self.limits = ConnectionLimits(STRANGERS_CONNECTIONS)
         self._asking = asyncio.Semaphore(2)
@@ -189,7 +198,8 @@ async def _tls(client: Client, node: str, *, folder: Path) -> ssl.SSLContext:
         except (StatusError, Unreachable) as error:
             log.debug("waiting for the API server: %s", error)
             await asyncio.sleep(RETRY_SECONDS)
-    now, files = datetime.now(UTC), (folder / "kubelet.crt", folder / "kubelet.key")
+    now = datetime.now(UTC)
+    files = (folder / "kubelet.crt", folder / "kubelet.key")
     pki.issue(
         pki.new_authority(f"{node}-ca"[-64:], now), pki.Subject(name=node[:64], hosts=(node,)), now
     ).save(*files)
@@ -201,7 +211,8 @@ async def _tls(client: Client, node: str, *, folder: Path) -> ssl.SSLContext:
 
 async def serve(port: int, paths: AgentPaths, *, summary: Path, configz: bytes) -> None:
     """Serve until the node's certificate is renewed; the agent starts another process then."""
-    member, certificate = membership.load(paths.membership), paths.api_certificate.read_bytes()
+    member = membership.load(paths.membership)
+    certificate = paths.api_certificate.read_bytes()
     # The Service `kubernetes` has the first address of the range, DNS the tenth.
     address = ip_address(member.facts.cluster_dns) - 9
     access = ClientConfig(

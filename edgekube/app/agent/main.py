@@ -137,31 +137,43 @@ async def _until_signalled(
 
 async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, told: asyncio.Event) -> None:
     """Compose the agent and run it until `told` to end, or cancelled."""
-    facts, name, own = member.facts, member.node_name, (member.facts.cluster_dns,)
+    facts = member.facts
+    name = member.node_name
     transport = open_transport(_transport(options, facts, name, paths))
     link = NodeLink(transport, facts.cluster, name, paths.desired_state)
     brokers = BrokerList(_brokers(options, facts), link.cache.endpoint_slices, transport=transport)
     network = await _node_network(options, paths, member=member, link=link)
     policies = NetworkPolicyEnforcer(
-        link.cache, NftablesPolicyRules(), network.open, node_name=name,
+        link.cache,
+        NftablesPolicyRules(),
+        network.open,
+        node_name=name,
         cluster_cidrs=tuple(filter(None, (facts.cluster_cidr, facts.cluster_cidr6))),
-    )  # fmt: skip
+    )
     service = PodmanService(ServicePaths(paths.podman, options.run_dir))
     runtime, images = _runtime(options.runtime or service.url, options, paths, lan=network.lan(paths))
     rules = NftablesServiceRules(
         ClusterCidrs(
-            service_cidr=facts.service_cidr, cluster_cidr=facts.cluster_cidr,
-            service_cidr6=facts.service_cidr6, cluster_cidr6=facts.cluster_cidr6,
+            service_cidr=facts.service_cidr,
+            cluster_cidr=facts.cluster_cidr,
+            service_cidr6=facts.service_cidr6,
+            cluster_cidr6=facts.cluster_cidr6,
         )
-    )  # fmt: skip
+    )
     usage = ServiceUsage(
         link.cache, link.service_usage, node_name=name, file=paths.desired_state / "used-services.json"
     )
     proxy = ServiceProxy(
-        link.cache, rules, name, network=policies.open_network, own_addresses=own, health_port=proxy_health.PORT,
+        link.cache,
+        rules,
+        name,
+        network=policies.open_network,
+        own_addresses=(facts.cluster_dns,),
+        health_port=proxy_health.PORT,
         status_port=proxy_health.STATUS_PORT,
-        guard=PortGuard(name, servers=_servers(options, facts), reporter=link.reporter), usage=usage,
-    )  # fmt: skip
+        guard=PortGuard(name, servers=_servers(options, facts), reporter=link.reporter),
+        usage=usage,
+    )
     config = network.announce(_kubelet(options, facts, name, network.node_ips))
     board_devices = BoardDevices(SystemFiles(Path("/")))
     kubelet, offline = _compose_kubelet(
@@ -175,9 +187,9 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
     )
     dns = DnsServer(
         link.cache,
-        addresses=own,
+        addresses=(facts.cluster_dns,),
         domain=facts.cluster_domain,
-        upstreams=nameservers.read(own, settings=config.resolv_conf),
+        upstreams=nameservers.read((facts.cluster_dns,), settings=config.resolv_conf),
         port=DNS_LISTEN_PORT,
         usage=usage,
     )
@@ -228,7 +240,8 @@ async def serve(options: AgentOptions, paths: AgentPaths, member: Membership, to
         if config.port:
             group.create_task(_serve_kubelet_api(config), name="kubelet-api")
         group.create_task(
-            nameservers.follow(own, dns.set_upstreams, settings=config.resolv_conf), name="nameservers"
+            nameservers.follow((facts.cluster_dns,), dns.set_upstreams, settings=config.resolv_conf),
+            name="nameservers",
         )
         group.create_task(announcer.run(), name="announcer")
         group.create_task(ServiceAddressAnnouncer(link.cache, announcer, name).run(), name="announced")
@@ -304,7 +317,8 @@ async def _farewell(
     """End the agent when told to; and before it the pods, if it is the machine that ends."""
     (options.run_dir / MARKER).unlink(missing_ok=True)  # Of a shutdown that is over.
     await told.wait()
-    grace, critical = options.node.shutdown_grace, options.node.shutdown_grace_critical
+    grace = options.node.shutdown_grace
+    critical = options.node.shutdown_grace_critical
     if await is_machine_shutting_down(options.run_dir):
         if grace > 0:
             await kubelet.shut_down(grace=grace, critical=critical)
@@ -319,7 +333,8 @@ async def _farewell(
 
 def _brokers(options: AgentOptions, facts: ClusterFacts) -> tuple[str, ...]:
     """Return the brokers, at last that of the server we were told of: it may have another address than it had."""
-    host, port = urlsplit(options.server).hostname, urlsplit(facts.brokers[0]).port
+    host = urlsplit(options.server).hostname
+    port = urlsplit(facts.brokers[0]).port
     told = (f"mqtts://{url_host(host)}:{port}",) if host and port else ()
     return tuple(dict.fromkeys((*facts.brokers, *told)))
 
@@ -332,10 +347,14 @@ def _servers(options: AgentOptions, facts: ClusterFacts) -> set[tuple[str, int]]
 
 def _transport(options: AgentOptions, facts: ClusterFacts, name: str, paths: AgentPaths) -> TransportOptions:
     chosen = TransportOptions(
-        brokers=_brokers(options, facts), client_id=f"{facts.cluster}-{name}", ca_certificate=paths.broker_authority,
-        certificate=paths.broker_certificate, key=paths.key, will=Message(Topics(facts.cluster).node_will(name), b""),
+        brokers=_brokers(options, facts),
+        client_id=f"{facts.cluster}-{name}",
+        ca_certificate=paths.broker_authority,
+        certificate=paths.broker_certificate,
+        key=paths.key,
+        will=Message(Topics(facts.cluster).node_will(name), b""),
         check_dates=False,
-    )  # fmt: skip
+    )
     return replace(chosen, keep_alive_seconds=KEEP_ALIVE_SECONDS) if len(facts.brokers) > 1 else chosen
 
 
@@ -361,12 +380,23 @@ def _kubelet(
 ) -> KubeletConfig:
     node = options.node
     config = KubeletConfig(
-        node_name=name, node_ip=node_ips[0], other_ip=node_ips[1], data_dir=options.data_dir, cluster_dns=(facts.cluster_dns,),
-        cluster_domain=facts.cluster_domain, cgroup_root=options.cgroup_root, service_cidr=facts.service_cidr,
-        run_dir=options.run_dir, max_pods=node.max_pods, kube_reserved=node.kube_reserved,
-        system_reserved=node.system_reserved, eviction=node.eviction, image_gc=node.image_gc, manifests=node.manifests,
+        node_name=name,
+        node_ip=node_ips[0],
+        other_ip=node_ips[1],
+        data_dir=options.data_dir,
+        cluster_dns=(facts.cluster_dns,),
+        cluster_domain=facts.cluster_domain,
+        cgroup_root=options.cgroup_root,
+        service_cidr=facts.service_cidr,
+        run_dir=options.run_dir,
+        max_pods=node.max_pods,
+        kube_reserved=node.kube_reserved,
+        system_reserved=node.system_reserved,
+        eviction=node.eviction,
+        image_gc=node.image_gc,
+        manifests=node.manifests,
         **node.kubelet,
-    )  # fmt: skip
+    )
     # The guard finds pods by their cgroups, which a runtime that is not ours may name otherwise.
     return (
         replace(config, labels={**config.labels, FENCING_LABEL: fencing_kind()})

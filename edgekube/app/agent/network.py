@@ -56,8 +56,14 @@ class NodeNetwork:
     """The pod network, and the tasks that keep its routes and the node's address up to date."""
 
     def __init__(
-        self, preference: NetworkOptions, facts: ClusterFacts, cache: ClusterCache, name: str, *, node_ips: tuple[str, str]
-    ) -> None:  # fmt: skip
+        self,
+        preference: NetworkOptions,
+        facts: ClusterFacts,
+        cache: ClusterCache,
+        name: str,
+        *,
+        node_ips: tuple[str, str],
+    ) -> None:
         self._preference = preference
         self._facts = facts
         self._cache = cache
@@ -131,8 +137,13 @@ class NodeNetwork:
 
         async with LinuxHostAddresses() as host:
             await NodeAddressLoop(
-                host, self._preference.node, tell, known=self.node_ips, dual=self._facts.dual_stack, ipv6=self._facts.ipv6_first
-            ).run()  # fmt: skip
+                host,
+                self._preference.node,
+                tell,
+                known=self.node_ips,
+                dual=self._facts.dual_stack,
+                ipv6=self._facts.ipv6_first,
+            ).run()
 
     def rules_changed(self) -> None:
         """Look whether pods' packet rules are still there: some program changed nftables."""

@@ -19,5 +19,6 @@ class RemovalNotice(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Replace the message, and let every record pass."""
         if ALERT in record.getMessage():
-            record.msg, record.args = self._text, ()
+            record.msg = self._text
+            record.args = ()
         return True

@@ -40,25 +40,39 @@ class SiteRoutes:
     """PeerRoutes that lead directly to neighbours only, and into the tunnel for all other pods."""
 
     def __init__(
-        self, network: LinuxPodNetwork, parts: AgentParts, *, name: str, probe_key: str, resync: Callable[[], None]
-    ) -> None:  # fmt: skip
-        self._network, self._parts, self._name = network, parts, name
+        self,
+        network: LinuxPodNetwork,
+        parts: AgentParts,
+        *,
+        name: str,
+        probe_key: str,
+        resync: Callable[[], None],
+    ) -> None:
+        self._network = network
+        self._parts = parts
+        self._name = name
         self._cidrs = tuple(filter(None, (network.config.cluster_cidr, network.config.cluster_cidr6)))
         access = TunnelAccess(
-            open=self._open_tunnel, request=parts.link.requests.tunnel, hosts=parts.transport.hosts,
+            open=self._open_tunnel,
+            request=parts.link.requests.tunnel,
+            hosts=parts.transport.hosts,
             warn=lambda message: self._warn("TunnelUnavailable", message),
-        )  # fmt: skip
+        )
         self.sites = Sites(
-            NeighbourTable(name, probe_key), parts.proxy, access=access, cluster_cidrs=self._cidrs,
+            NeighbourTable(name, probe_key),
+            parts.proxy,
+            access=access,
+            cluster_cidrs=self._cidrs,
             effects=SiteEffects(resync_routes=resync, warn=self._warn, release=_release),
-        )  # fmt: skip
+        )
         self.own = ""
         """The address that other nodes know this one by."""
         self._trap = PacketTrap(self.sites.trapped)
 
     async def run(self) -> None:
         """Work until cancelled."""
-        link, sites = self._parts.link, self.sites
+        link = self._parts.link
+        sites = self.sites
         link.dispatcher.register(
             MessageKind.TUNNEL_CHANGED, TunnelChanged, lambda _e, _body: sites.tunnel.refresh()
         )

@@ -41,16 +41,15 @@ class Addons:
     def __init__(
         self, options: ServerOptions, client: Client, *, informers: Informers, scheme: Scheme
     ) -> None:
-        self._options, self._client = options, client
+        self._options = options
+        self._client = client
         self._events = EventBroadcaster(client, time.time)
         self._manifests = ManifestDeployer(
             options.data_dir / "manifests", client, scheme=scheme, events=self._events
         )
         self._nodes = informers.of(NODES)
-        self._ingresses, self._classes = (
-            informers.of(networking.INGRESSES),
-            informers.of(networking.INGRESS_CLASSES),
-        )
+        self._ingresses = informers.of(networking.INGRESSES)
+        self._classes = informers.of(networking.INGRESS_CLASSES)
         self._ingresses_changed = asyncio.Event()
         for cache in (self._ingresses, self._classes):
             cache.subscribe(lambda _old, _new: self._ingresses_changed.set())
@@ -70,7 +69,8 @@ class Addons:
 
     async def reconcile(self, key: Key) -> None:
         """Give the roles to the Node whose key lies beside this server's files: a name or an address anybody may claim."""
-        node, file = self._nodes.get(key), AgentPaths(self._options.data_dir.parent / "agent").key
+        node = self._nodes.get(key)
+        file = AgentPaths(self._options.data_dir.parent / "agent").key
         if node is None or ROLES.keys() & node.metadata.labels.keys():
             return
         with contextlib.suppress(OSError, ValueError):

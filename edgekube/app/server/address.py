@@ -21,7 +21,8 @@ class ServerAddressFollower:
     name = "residence"
 
     def __init__(self, address: str, move: Callable[[str], Awaitable[None]]) -> None:
-        self._address, self._move = address, move
+        self._address = address
+        self._move = move
         self._moved = asyncio.Event()
 
     async def run(self, surroundings: HostAddresses) -> None:

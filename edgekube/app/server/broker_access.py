@@ -45,9 +45,15 @@ class BoardAccess:
     """
 
     def __init__(
-        self, broker: Broker, informers: Informers, authority: pki.KeyPair, end_connections: Callable[[str], None]
-    ) -> None:  # fmt: skip
-        self._broker, self._authority, self._end_connections = broker, authority, end_connections
+        self,
+        broker: Broker,
+        informers: Informers,
+        authority: pki.KeyPair,
+        end_connections: Callable[[str], None],
+    ) -> None:
+        self._broker = broker
+        self._authority = authority
+        self._end_connections = end_connections
         self._nodes = informers.of(core.NODES)
         self._admitted: Mapping[str, str] = {}
         """Nodes by the identities of boards, as mosquitto knows them."""
@@ -93,7 +99,8 @@ class BoardAccess:
         """Return when the board of a Node is let in; raises TimeoutError."""
         async with asyncio.timeout(ADMISSION_SECONDS):
             while True:
-                changed, node = self._changed, self._nodes.get(Key("", name))
+                changed = self._changed
+                node = self._nodes.get(Key("", name))
                 if node is not None and board_identity(node.metadata.annotations) in self._admitted:
                     return
                 await changed.wait()
@@ -105,14 +112,18 @@ class BoardAccess:
         options = self._broker.options
         pair = pki.issue(self._authority, pki.Subject(name=identity), datetime.now(UTC))
         with TemporaryDirectory() as folder:
-            certificate, key = Path(folder) / "client.crt", Path(folder) / "client.key"
+            certificate = Path(folder) / "client.crt"
+            key = Path(folder) / "client.key"
             pair.save(certificate, key)
             transport = open_transport(
                 TransportOptions(
-                    brokers=(f"mqtts://{options.bind or '127.0.0.1'}:{options.port}",), client_id=identity, ca_certificate=options.authority,
-                    certificate=certificate, key=key,
+                    brokers=(f"mqtts://{options.bind or '127.0.0.1'}:{options.port}",),
+                    client_id=identity,
+                    ca_certificate=options.authority,
+                    certificate=certificate,
+                    key=key,
                 )
-            )  # fmt: skip
+            )
             up = asyncio.Event()
             transport.on_connection_change(
                 lambda state: up.set() if state is ConnectionState.CONNECTED else None

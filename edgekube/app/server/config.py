@@ -43,10 +43,12 @@ def scheduler_profiles(options: ServerOptions) -> Mapping[str, Plugins] | None:
 def bootstrap_config(options: ServerOptions, secret: Credentials) -> BootstrapConfig:
     """Return what the objects of a new cluster are made from."""
     return BootstrapConfig(
-        address="" if options.is_replicated else options.advertise, port=options.port, service_cidr=options.service_cidr.partition(",")[0],
+        address="" if options.is_replicated else options.advertise,
+        port=options.port,
+        service_cidr=options.service_cidr.partition(",")[0],
         client_authority=secret.authorities.client.certificate.decode(),
         front_proxy_authority=secret.authorities.front_proxy.certificate.decode(),
-    )  # fmt: skip
+    )
 
 
 def component_client(api: ApiServer, user: str) -> Client:
@@ -78,37 +80,51 @@ def api_config(options: ServerOptions, secret: Credentials, paths: ServerPaths) 
 def controller_options(options: ServerOptions, secret: Credentials, scheme: Scheme) -> ControllerOptions:
     """Return the options of the controllers."""
     return ControllerOptions(
-        cluster_cidr=options.cluster_cidr, root_ca=secret.authorities.server.certificate.decode(), scheme=scheme,
-        sign=signer(secret.authorities.client), sign_board=board_signer(secret.authorities),
-        cloud=open_cloud(options.cloud_url) if options.cloud else None, server_ports=options.server_ports,
-    )  # fmt: skip
+        cluster_cidr=options.cluster_cidr,
+        root_ca=secret.authorities.server.certificate.decode(),
+        scheme=scheme,
+        sign=signer(secret.authorities.client),
+        sign_board=board_signer(secret.authorities),
+        cloud=open_cloud(options.cloud_url) if options.cloud else None,
+        server_ports=options.server_ports,
+    )
 
 
 def hub_transport(options: ServerOptions, paths: ServerPaths) -> TransportOptions:
     """Return the options of the connection by which the hub hears nodes."""
     tls = paths.tls
     return TransportOptions(
-        brokers=(options.broker or f"mqtts://127.0.0.1:{options.broker_port}",), client_id=f"{options.cluster}-hub",
-        ca_certificate=tls / "broker-ca.crt", certificate=tls / "hub.crt", key=tls / "hub.key",
+        brokers=(options.broker or f"mqtts://127.0.0.1:{options.broker_port}",),
+        client_id=f"{options.cluster}-hub",
+        ca_certificate=tls / "broker-ca.crt",
+        certificate=tls / "hub.crt",
+        key=tls / "hub.key",
         will=Message(Topics(options.cluster).hub_will, b""),
-    )  # fmt: skip
+    )
 
 
 def downward_transport(options: ServerOptions, paths: ServerPaths) -> TransportOptions:
     """Return the options of the hub's second connection: the broker lets each certificate have one."""
     return replace(
-        hub_transport(options, paths), client_id=f"{options.cluster}-hub-down", will=None,
-        certificate=paths.tls / "hub-down.crt", key=paths.tls / "hub-down.key",
-    )  # fmt: skip
+        hub_transport(options, paths),
+        client_id=f"{options.cluster}-hub-down",
+        will=None,
+        certificate=paths.tls / "hub-down.crt",
+        key=paths.tls / "hub-down.key",
+    )
 
 
 def broker_options(options: ServerOptions, paths: ServerPaths) -> BrokerOptions:
     """Return the settings of this server's mosquitto."""
     tls = paths.tls
     return BrokerOptions(
-        directory=paths.broker, cluster=options.cluster, port=options.broker_port,
-        authority=tls / "broker-ca.crt", certificate=tls / "broker.crt", key=tls / "broker.key",
-    )  # fmt: skip
+        directory=paths.broker,
+        cluster=options.cluster,
+        port=options.broker_port,
+        authority=tls / "broker-ca.crt",
+        certificate=tls / "broker.crt",
+        key=tls / "broker.key",
+    )
 
 
 def cluster_facts(options: ServerOptions) -> ClusterFacts:

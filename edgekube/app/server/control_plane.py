@@ -84,15 +84,19 @@ class ControlPlane:
         gateway: StreamGateway,
         replica: ReplicaHooks | None = None,
     ) -> None:
-        self.options, self.secret = options, secret
+        self.options = options
+        self.secret = secret
         self.paths = paths = ServerPaths(options.data_dir)
         self.leader: Leader | None = None
         """None while another server leads."""
         self.joining = JoinHandler(
-            client_for=lambda token: Client(self.api.audited(_joining_user(token))), facts=cluster_facts(options),
-            authority=secret.authorities.server.certificate, needs_token=not options.discovery,
-            broker_authority=secret.authorities.broker.certificate, admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - made below
-        )  # fmt: skip
+            client_for=lambda token: Client(self.api.audited(_joining_user(token))),
+            facts=cluster_facts(options),
+            authority=secret.authorities.server.certificate,
+            needs_token=not options.discovery,
+            broker_authority=secret.authorities.broker.certificate,
+            admitted=lambda node: self.access.wait_admitted(node),  # noqa: PLW0108 - made below
+        )
         self.snapshots = Snapshots(encryption, paths.snapshot_key)
         self._routes = dict(
             _routes(self.joining, secret.authorities.server.certificate, self.snapshots, encryption)
@@ -162,7 +166,8 @@ class ControlPlane:
     async def start(self, group: asyncio.TaskGroup, routes: Mapping[str, Extra] | None = None) -> None:
         """Start serving in tasks of `group`, with the given additional routes. The API must be ready."""
         self._routes.update(routes or {})
-        options, context = self.options, tls_context(self.paths)
+        options = self.options
+        context = tls_context(self.paths)
         await self.access.load(self.manager)
         group.create_task(self.api.serve(listening_sockets(options), context), name="http")
         group.create_task(self.access.controller.run(), name="board-access")

@@ -6,7 +6,8 @@ from edgekube.api.resource import key_of
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.client.typed import Client
 
-NAMESPACE, NAME = "kube-system", "kube-dns"
+NAMESPACE = "kube-system"
+NAME = "kube-dns"
 
 
 async def ensure(client: Client, address: str) -> None:

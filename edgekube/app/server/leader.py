@@ -32,24 +32,41 @@ from edgekube.transport.wire import HISTORY_REQUEST
 
 
 def build_hub(
-    options: ServerOptions, secret: Credentials, *, api: ApiServer, informers: Informers, transport: Transport,
+    options: ServerOptions,
+    secret: Credentials,
+    *,
+    api: ApiServer,
+    informers: Informers,
+    transport: Transport,
     downward: Transport,
-) -> Hub:  # fmt: skip
+) -> Hub:
     """Return a hub that reads and writes through this server's API."""
     return Hub(
-        transport, component_client(api, "system:edgekube-hub"), informers, Topics(options.cluster), epoch=secrets.token_hex(6),
-        clients=lambda node: Client(api.local(node_user(node)), field_manager="kubelet"), sign_certificate=board_renewer(secret.authorities),
-        downward=downward, system_clock=LinuxClock(),
-    )  # fmt: skip
+        transport,
+        component_client(api, "system:edgekube-hub"),
+        informers,
+        Topics(options.cluster),
+        epoch=secrets.token_hex(6),
+        clients=lambda node: Client(api.local(node_user(node)), field_manager="kubelet"),
+        sign_certificate=board_renewer(secret.authorities),
+        downward=downward,
+        system_clock=LinuxClock(),
+    )
 
 
 class Leader:
     """The leader's parts for one term; the caller runs the hub's connections, `transport` and `downward`."""
 
     def __init__(
-        self, options: ServerOptions, secret: Credentials, *, api: ApiServer, informers: Informers,
-        transport: Transport, downward: Transport,
-    ) -> None:  # fmt: skip
+        self,
+        options: ServerOptions,
+        secret: Credentials,
+        *,
+        api: ApiServer,
+        informers: Informers,
+        transport: Transport,
+        downward: Transport,
+    ) -> None:
         manager = component_client(api, "system:kube-controller-manager")
         self.hub = hub = build_hub(
             options, secret, api=api, informers=informers, transport=transport, downward=downward

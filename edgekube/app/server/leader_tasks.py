@@ -15,7 +15,8 @@ class LeaderTasks:
     """Tasks that run while this server is the leader; a server that stands by is healthy."""
 
     def __init__(self, informers: Informers, *, tick: Clock = time.monotonic) -> None:
-        self._informers, self._tick = informers, tick
+        self._informers = informers
+        self._tick = tick
         self._since: float | None = None
 
     def begin(self) -> None:

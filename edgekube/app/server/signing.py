@@ -12,7 +12,8 @@ from edgekube.hub.requests.certificates import SignCertificate as RenewCertifica
 from edgekube.lib import pki
 from edgekube.security.credentials import Authorities
 
-NODES, USER_PREFIX = "system:nodes", "system:node:"
+NODES = "system:nodes"
+USER_PREFIX = "system:node:"
 
 
 def signer(authority: pki.KeyPair) -> SignCertificate:
@@ -35,7 +36,8 @@ def board_signer(authorities: Authorities) -> SignBoard:
     """
 
     def sign(name: str, identity: str, request: bytes) -> bytes:
-        now, client = datetime.now(UTC), pki.Subject(name=identity)
+        now = datetime.now(UTC)
+        client = pki.Subject(name=identity)
         user = pki.Subject(name=f"{USER_PREFIX}{name}", organizations=(NODES,), uid=identity)
         return pki.sign_request(authorities.client, request, user, now) + pki.sign_request(
             authorities.broker, request, client, now, serial_number=int(identity, 16)

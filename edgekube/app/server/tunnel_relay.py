@@ -60,7 +60,8 @@ class RelayProcess:
         told: dict[bytes, bytes] = {}
         with suppress(TimeoutError):
             while True:
-                before, told = told, dict(self._keys)
+                before = told
+                told = dict(self._keys)
                 changed = before.keys() ^ told.keys()
                 commands.write(
                     "".join(f"{each.hex()} {told.get(each, b'').hex()}\n" for each in changed).encode()

@@ -8,12 +8,17 @@ from edgekube.board.boot_folder import cmdline_files, find_boot_folder
 from edgekube.board.checks.inputs import CheckInputs
 from edgekube.board.system_files import SystemFiles
 
-ENABLE, DISABLE = "cgroup_enable=memory", "cgroup_disable=memory"
-DISABLED, REBOOT_PENDING, NOT_APPLIED = "MemoryCgroupDisabled", "RebootPending", "BootFileNotRead"
+ENABLE = "cgroup_enable=memory"
+DISABLE = "cgroup_disable=memory"
+DISABLED = "MemoryCgroupDisabled"
+REBOOT_PENDING = "RebootPending"
+NOT_APPLIED = "BootFileNotRead"
 FIX_AND_REBOOT, UNDO_AND_REBOOT = (f"sudo edgekube doctor {flag} && {REBOOT}" for flag in ("--fix", "--undo"))
 OTHER_BOOT_FILES = {
-    "/boot/armbianEnv.txt": "", "/boot/extlinux/extlinux.conf": "", "/etc/default/grub": ", run sudo update-grub",
-}  # fmt: skip
+    "/boot/armbianEnv.txt": "",
+    "/boot/extlinux/extlinux.conf": "",
+    "/etc/default/grub": ", run sudo update-grub",
+}
 """Where other boot loaders keep the kernel command line → what else they need."""
 _OFF = "the kernel's memory cgroup controller is off: pods with a memory limit cannot run"
 
@@ -55,8 +60,14 @@ def memory(inputs: CheckInputs) -> Iterator[PreflightFailure]:
         words = files.text(name).partition("\n")[0].split()
         if ENABLE not in words or any(map(_disables_memory, words)):
             yield PreflightFailure(
-                _OFF, FIX_AND_REBOOT, fatal=True, reason=DISABLED, file=name, line=" ".join(with_memory(words)), undo=UNDO_AND_REBOOT
-            )  # fmt: skip
+                _OFF,
+                FIX_AND_REBOOT,
+                fatal=True,
+                reason=DISABLED,
+                file=name,
+                line=" ".join(with_memory(words)),
+                undo=UNDO_AND_REBOOT,
+            )
             return
     yield _despite_the_file(names[0], booted, was_rebooted=inputs.was_rebooted)
 
@@ -85,8 +96,10 @@ def _despite_the_file(name: str, booted: Sequence[str], *, was_rebooted: bool) -
         return PreflightFailure(
             f"{_OFF}; {name} has {ENABLE}, but the kernel did not get it at the last boot",
             f"find what the board boots from (another card, USB, the network, U-Boot) and add {ENABLE} there; compare /proc/cmdline",
-            fatal=True, reason=NOT_APPLIED, file=name,
-        )  # fmt: skip
+            fatal=True,
+            reason=NOT_APPLIED,
+            file=name,
+        )
     return PreflightFailure(
         f"{_OFF}; {name} is right, but not booted yet", REBOOT, fatal=True, reason=REBOOT_PENDING, file=name
     )

@@ -16,14 +16,26 @@ EXPIRY_WARNING_SECONDS = 14 * 86400.0
 LEAST_FREE_BYTES = 1 << 30
 SAVE_VOLUMES = "save its volumes in /var/lib/rancher/k3s/storage, which this deletes:"
 LEFTOVERS = (
-    ("/usr/local/bin/k3s-uninstall.sh", "k3s is installed", f"{SAVE_VOLUMES} sudo /usr/local/bin/k3s-uninstall.sh"),
-    ("/usr/local/bin/k3s-agent-uninstall.sh", "k3s is installed", f"{SAVE_VOLUMES} sudo /usr/local/bin/k3s-agent-uninstall.sh"),
+    (
+        "/usr/local/bin/k3s-uninstall.sh",
+        "k3s is installed",
+        f"{SAVE_VOLUMES} sudo /usr/local/bin/k3s-uninstall.sh",
+    ),
+    (
+        "/usr/local/bin/k3s-agent-uninstall.sh",
+        "k3s is installed",
+        f"{SAVE_VOLUMES} sudo /usr/local/bin/k3s-agent-uninstall.sh",
+    ),
     ("/snap/microk8s", "MicroK8s is installed", "sudo snap remove microk8s"),
     ("/etc/kubernetes/kubelet.conf", "a kubelet is configured", "sudo kubeadm reset"),
     ("/sys/class/net/cni0", "another cluster's link cni0 is left", "sudo ip link delete cni0"),
     ("/sys/class/net/flannel.1", "another cluster's link flannel.1 is left", "sudo ip link delete flannel.1"),
-    ("/sys/class/net/docker0", "Docker has set up its network", "sudo systemctl disable docker.socket docker.service && sudo reboot"),
-)  # fmt: skip
+    (
+        "/sys/class/net/docker0",
+        "Docker has set up its network",
+        "sudo systemctl disable docker.socket docker.service && sudo reboot",
+    ),
+)
 """A file that gives it away, what it is, and how to remove it."""
 
 
@@ -67,15 +79,18 @@ def swap(inputs: CheckInputs) -> Iterator[PreflightFailure]:
     for line in () if inputs.is_container else inputs.files.text("/proc/swaps").splitlines()[1:]:
         name, kind = line.split()[:2]
         if (name if kind == "partition" else _mount_of(inputs, name)[0]).startswith("/dev/mmcblk"):
-            file, fix = "/etc/fstab", f"sudo swapoff {name}, and remove its line from /etc/fstab"
+            file = "/etc/fstab"
+            fix = f"sudo swapoff {name}, and remove its line from /etc/fstab"
             if inputs.files.exists("/etc/dphys-swapfile"):
-                file, fix = "/etc/dphys-swapfile", "sudo systemctl disable --now dphys-swapfile"
+                file = "/etc/dphys-swapfile"
+                fix = "sudo systemctl disable --now dphys-swapfile"
             yield PreflightFailure(f"swap in {name} wears out the card", fix, reason="SwapOnFlash", file=file)
 
 
 def disk(inputs: CheckInputs) -> Iterator[PreflightFailure]:
     """Check the file system of the data directory: writable, lasting, with room and without errors."""
-    folder, files = inputs.data_dir, inputs.files
+    folder = inputs.data_dir
+    files = inputs.files
     device, point, kind, options = _mount_of(inputs, folder)
     if not point:
         return

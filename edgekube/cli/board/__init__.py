@@ -26,9 +26,11 @@ VERBS = (
     Verb("approve", "let boards in that wait for approval", "approve", api=True),
     Verb("deny", "refuse boards that wait for approval", "deny", api=True),
     Verb("prepare", "prepare a flashed card, or this running board, to be a node", "prepare"),
-    Verb("try", "boot a new kernel or system once, and keep it if the node is healthy", "try_boot", linux=True),
+    Verb(
+        "try", "boot a new kernel or system once, and keep it if the node is healthy", "try_boot", linux=True
+    ),
     Verb("remove", "remove boards from the cluster and refuse their certificates", "remove", api=True),
-)  # fmt: skip
+)
 
 
 def add(parser: argparse.ArgumentParser) -> None:

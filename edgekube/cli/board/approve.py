@@ -18,7 +18,8 @@ from edgekube.cli.cluster.token import authority_hash
 from edgekube.cli.parsing import UsageError, node_name, timeout
 from edgekube.cli.session import Session, open_server_session
 
-SIGNING_SECONDS, POLL_SECONDS = 15.0, 0.25
+SIGNING_SECONDS = 15.0
+POLL_SECONDS = 0.25
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -27,9 +28,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--code", default="", help="approve only if this is the board's code")
     parser.add_argument("--name", type=node_name, default="", help="the node that it becomes")
     parser.add_argument(
-        "--replace", action="store_true",
+        "--replace",
+        action="store_true",
         help="take the node of that name over, with labels and taints; the board that had it is refused from then on",
-    )  # fmt: skip
+    )
     parser.add_argument("--pin", type=_pin, default="", help="what a board shows that sees several clusters")
     parser.add_argument(
         "--wait", type=timeout, default=0.0, metavar="DURATION", help="for the board to ask, e.g. 60s"

@@ -33,9 +33,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options."""
     group = parser.add_argument_group("first boot of a card")
     group.add_argument(
-        "--name", nargs="+", type=_names, action="extend",
+        "--name",
+        nargs="+",
+        type=_names,
+        action="extend",
         help="of the host and the node; several, or pi-{01..10}, for one card after the other",
-    )  # fmt: skip
+    )
     group.add_argument(
         "--role",
         choices=["agent", "server", "both"],

@@ -22,18 +22,27 @@ POLL_SECONDS = 0.3
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     parser.add_argument(
-        "boot", nargs="?", type=Path, metavar="BOOT",
+        "boot",
+        nargs="?",
+        type=Path,
+        metavar="BOOT",
         help="where the boot partition of a flashed card is mounted; without it: this running board",
-    )  # fmt: skip
-    features, parts = catalog.features(), [running.FIRMWARE, *running.PARTS]
+    )
+    features = catalog.features()
+    parts = [running.FIRMWARE, *running.PARTS]
     parser.add_argument(
-        "--features", type=lambda text: _some_of(text, features), metavar="LIST",
+        "--features",
+        type=lambda text: _some_of(text, features),
+        metavar="LIST",
         help=f"what to switch on in config.txt: {','.join(features)}; default: as the last time",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--skip", type=lambda text: _some_of(text, parts), default=(), metavar="LIST",
+        "--skip",
+        type=lambda text: _some_of(text, parts),
+        default=(),
+        metavar="LIST",
         help=f"what to leave as it is: {','.join(parts)}",
-    )  # fmt: skip
+    )
     parser.add_argument("--dry-run", action="store_true", help="print a diff and change nothing")
     parser.add_argument("--undo", action="store_true", help="restore the files as they were")
     parser.add_argument("-o", "--output", choices=["json"], help="print the result for programs")
@@ -102,7 +111,8 @@ def _prepare_board(options: argparse.Namespace) -> None:
 
 
 def _prepare_cards(options: argparse.Namespace) -> None:
-    boot, done = options.boot, list[str]()
+    boot = options.boot
+    done = list[str]()
     catalog.layout_of(boot)
     left = card_flags.names_of(options) or [card.name_on(boot)]
     settings = card_flags.settings_of(options)
@@ -129,7 +139,8 @@ def _await_next_card(boot: Path, done: Collection[str]) -> None:
     sightings = 0
     while sightings < 2:
         time.sleep(POLL_SECONDS)
-        previous, sightings = sightings, 0
+        previous = sightings
+        sightings = 0
         with contextlib.suppress(OSError):
             if is_boot_folder(boot) and card.name_on(boot) not in done:
                 sightings = previous + 1

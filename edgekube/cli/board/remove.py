@@ -15,9 +15,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("names", nargs="+", type=node_name, metavar="NAME")
     parser.add_argument("--ignore-not-found", action="store_true", help="succeed if there is no such board")
     parser.add_argument(
-        "--revoke-token", action="store_true",
+        "--revoke-token",
+        action="store_true",
         help="first delete the join token that it came with, by which a thief would be back at once",
-    )  # fmt: skip
+    )
     parser.epilog = (
         "The board need not be reachable. One that still runs is not told to stop its pods: "
         "move them first, with `edgekube drain NAME --ignore-daemonsets`."

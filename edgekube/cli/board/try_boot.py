@@ -25,19 +25,28 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     default = trials.Trial(slot="slot-a")
     parser.add_argument(
-        "source", nargs="?", type=Path, metavar="DIR",
+        "source",
+        nargs="?",
+        type=Path,
+        metavar="DIR",
         help="with a kernel, initramfs, device trees, overlays/ or cmdline.txt; what it lacks stays as it is. "
         "Default: the top of the boot partition, where apt puts them",
-    )  # fmt: skip
+    )
     parser.add_argument("--reboot", action="store_true", help="try it now; default: at the next boot")
     parser.add_argument(
-        "--timeout", type=timeout, default=default.timeout_seconds, metavar="DURATION",
+        "--timeout",
+        type=timeout,
+        default=default.timeout_seconds,
+        metavar="DURATION",
         help="how long the new system may take to become healthy; default: 10m",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--settle", type=timeout, default=default.settle_seconds, metavar="DURATION",
+        "--settle",
+        type=timeout,
+        default=default.settle_seconds,
+        metavar="DURATION",
         help="how long it must stay healthy; default: 30s",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--new-root", type=Path, metavar="DIR", help="where the new cmdline.txt's root= is mounted"
     )
@@ -57,7 +66,8 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Stage, resume, cancel or show a trial."""
-    files, boot = SystemFiles(options.root), find_boot_folder(options.root)
+    files = SystemFiles(options.root)
+    boot = find_boot_folder(options.root)
     if boot is None:
         raise UsageError(
             "tryboot needs the firmware of a Raspberry Pi, and no boot partition of one is mounted here"
@@ -68,7 +78,8 @@ def run(options: argparse.Namespace) -> int:
         raise UsageError("--root: only the running board can be rebooted")
     if options.root == Path("/") and not options.dry_run:
         need_root("board", "try")
-    trial, notes = trials.load(boot), []
+    trial = trials.load(boot)
+    notes = []
     if options.resume:
         own = [(str(each),) for each in files.glob(trial_gate.OWN_CHECKS) if os.access(each, os.X_OK)]
         checks = [(*program(sudo=True), "status", "--local"), *own]
@@ -91,7 +102,8 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _plan_stage(options: argparse.Namespace, boot: Path) -> list[Step]:
-    files, source = SystemFiles(options.root), options.source or boot
+    files = SystemFiles(options.root)
+    source = options.source or boot
     if options.timeout <= options.settle:
         raise UsageError("--timeout must be longer than --settle")
     trial = trials.Trial(

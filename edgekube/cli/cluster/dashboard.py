@@ -69,7 +69,8 @@ def _serve(session: Session, options: argparse.Namespace) -> None:
 
     from edgekube.dashboards.web import laptop  # noqa: PLC0415
 
-    config, is_first = session.client.config, True
+    config = session.client.config
+    is_first = True
     has_screen = sys.platform != "linux" or any(
         map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER"))
     )

@@ -108,12 +108,15 @@ def _check(options: argparse.Namespace, node: Any) -> list[PreflightFailure]:
     known = {failure.condition for failure in found}
     return found + [
         PreflightFailure(
-            each.get("message", ""), "see the remedy in: edgekube get boards -o wide", fatal=each["type"] == "Ready",
-            reason=each.get("reason", ""), condition=each["type"],
+            each.get("message", ""),
+            "see the remedy in: edgekube get boards -o wide",
+            fatal=each["type"] == "Ready",
+            reason=each.get("reason", ""),
+            condition=each["type"],
         )
         for each in conditions
         if each["status"] == ("False" if each["type"] == "Ready" else "True") and each["type"] not in known
-    ]  # fmt: skip
+    ]
 
 
 def _ask(options: argparse.Namespace, name: str) -> list[PreflightFailure]:

@@ -94,6 +94,12 @@ def _wait(options: argparse.Namespace) -> list[dict[str, Any]]:
 
 def _row(member: dict[str, Any]) -> list[str]:
     return [
-        member["name"] or "<starting>", member["address"], "voter" if member["voter"] else "learner", str(member["healthy"]),
-        str(member["leader"]), member["version"] or "-", f"{member['dbSize'] / 2**20:.1f}Mi", member["problem"],
-    ]  # fmt: skip
+        member["name"] or "<starting>",
+        member["address"],
+        "voter" if member["voter"] else "learner",
+        str(member["healthy"]),
+        str(member["leader"]),
+        member["version"] or "-",
+        f"{member['dbSize'] / 2**20:.1f}Mi",
+        member["problem"],
+    ]

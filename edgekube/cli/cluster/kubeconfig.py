@@ -25,13 +25,18 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="of the cluster, as for `up`",
     )
     parser.add_argument(
-        "--merge", action="store_true",
+        "--merge",
+        action="store_true",
         help="add a context to $KUBECONFIG or ~/.kube/config; what is there stays",
-    )  # fmt: skip
+    )
     parser.add_argument("--into", type=Path, metavar="FILE", help="merge into this file, and touch no other")
     parser.add_argument(
-        "--from", dest="source", type=Path, metavar="FILE", help="what this command printed on a server; - for standard input"
-    )  # fmt: skip
+        "--from",
+        dest="source",
+        type=Path,
+        metavar="FILE",
+        help="what this command printed on a server; - for standard input",
+    )
     parser.add_argument("--server", default="", metavar="URL", help="where this computer reaches the API")
     parser.add_argument("--name", default="", help="of the context; default: the cluster's")
     parser.add_argument("--dry-run", action="store_true", help="only say whether merging changes the file")

@@ -25,15 +25,19 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     option = parser.add_argument
     option(
-        "action", choices=tuple(ACTIONS),
+        "action",
+        choices=tuple(ACTIONS),
         help="connect URL: publish to a broker of yours, e.g. Home Assistant's; add-user NAME: let a dashboard connect "
         "to the server's own, and print its password",
-    )  # fmt: skip
+    )
     option("target", nargs="?", default="", metavar="URL|NAME")
     option(
-        "--allow", action="append", default=[], metavar="COMMAND",
+        "--allow",
+        action="append",
+        default=[],
+        metavar="COMMAND",
         help="cordon, reboot, restart, or one topic: node/NAME/reboot, deployment/NAMESPACE.NAME/restart; default: none",
-    )  # fmt: skip
+    )
     option("--name", default=DEFAULT_NAME, help="connect: tells several brokers apart")
     option("--username", default="", metavar="NAME", help="connect: the user at that broker")
     option(
@@ -73,9 +77,12 @@ def run(options: argparse.Namespace) -> int:
 
 def _connect(session: Session, options: argparse.Namespace) -> None:
     values = {
-        "url": options.target, "username": options.username, "allow": ",".join(options.allow),
-        "discovery-prefix": options.discovery_prefix, "ca.crt": options.ca_file.read_text() if options.ca_file else "",
-    }  # fmt: skip
+        "url": options.target,
+        "username": options.username,
+        "allow": ",".join(options.allow),
+        "discovery-prefix": options.discovery_prefix,
+        "ca.crt": options.ca_file.read_text() if options.ca_file else "",
+    }
     settings.parse_broker(values)
     secret = _save(
         session,
@@ -101,7 +108,8 @@ def _password(options: argparse.Namespace) -> str:
 
 
 def _add_user(session: Session, options: argparse.Namespace) -> None:
-    name, password = USER_PREFIX + options.target, secrets.token_hex(16)
+    name = USER_PREFIX + options.target
+    password = secrets.token_hex(16)
     values = {
         "password-hash": settings.hash_password(password, secrets.token_bytes(12)),
         "allow": ",".join(options.allow),
@@ -170,10 +178,15 @@ def _remove(session: Session, options: argparse.Namespace) -> None:
 
 def _list(session: Session, _options: argparse.Namespace) -> None:
     rows = [
-        [word, each["metadata"]["name"].removeprefix(prefix), settings.decode_data(each.get("data", {})).get("allow") or "<none>", *_state(session, each)]
+        [
+            word,
+            each["metadata"]["name"].removeprefix(prefix),
+            settings.decode_data(each.get("data", {})).get("allow") or "<none>",
+            *_state(session, each),
+        ]
         for word, prefix, kind in (("broker", BROKER_PREFIX, BROKER_TYPE), ("user", USER_PREFIX, USER_TYPE))
         for each in session.get(SECRETS, fieldSelector=f"type={kind}")["items"]
-    ]  # fmt: skip
+    ]
     print_table(["TYPE", "NAME", "COMMANDS", "STATUS", "MESSAGE"], rows)
 
 
@@ -184,5 +197,10 @@ def _print_authority(session: Session, _options: argparse.Namespace) -> None:
 
 
 ACTIONS = {
-    "connect": _connect, "disconnect": _remove, "add-user": _add_user, "remove-user": _remove, "list": _list, "ca": _print_authority,
-}  # fmt: skip
+    "connect": _connect,
+    "disconnect": _remove,
+    "add-user": _add_user,
+    "remove-user": _remove,
+    "list": _list,
+    "ca": _print_authority,
+}

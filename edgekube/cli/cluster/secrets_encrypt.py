@@ -11,9 +11,10 @@ from edgekube.config.paths import ENCRYPTION_PATH
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     parser.add_argument(
-        "action", choices=("status", "rotate-keys"),
+        "action",
+        choices=("status", "rotate-keys"),
         help="show the keys; or encrypt all Secrets with a new key and erase the old one",
-    )  # fmt: skip
+    )
 
 
 def run(options: argparse.Namespace) -> int:

@@ -170,10 +170,12 @@ def _evict(session: Session, pod: Pod) -> str:
     """Request an eviction. Return the reason for a temporary refusal, or "" if the server accepted it."""
     namespace, name, uid = (pod["metadata"][field] for field in ("namespace", "name", "uid"))
     body = {
-        "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},
+        "apiVersion": "policy/v1",
+        "kind": "Eviction",
+        "metadata": {"namespace": namespace, "name": name},
         # A StatefulSet's next pod has the same name, maybe on another node.
         "deleteOptions": {"preconditions": {"uid": uid}},
-    }  # fmt: skip
+    }
     try:
         session.client.send("POST", session.pods.path(namespace, name, "eviction"), body)
     except TooManyRequests as error:

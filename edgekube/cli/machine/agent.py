@@ -34,9 +34,11 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--await-token-file", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--node-name", type=node_name, default="", help="default: the host name")
     parser.add_argument(
-        "--node-ip", default="", metavar="ADDRESS",
+        "--node-ip",
+        default="",
+        metavar="ADDRESS",
         help="default: that of the default route's interface, followed as it changes",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--node-interface", default="", metavar="NAME", help="the one with the node's address"
     )

@@ -12,10 +12,15 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     for name, kind, metavar, text in (
         ("--package", Path, "DEB", "edgekube's package (make deb); default: those in ./dist"),
-        ("--release", dns_label, "NAME", f"the boards' Debian release; default: {' and '.join(bundle.RELEASES)}"),
+        (
+            "--release",
+            dns_label,
+            "NAME",
+            f"the boards' Debian release; default: {' and '.join(bundle.RELEASES)}",
+        ),
         ("--image", Path, "ARCHIVE", "what `podman save` or `docker save` wrote"),
         ("--include", str, "PACKAGE", "another Debian package to install, e.g. etcd-server or nfs-common"),
-    ):  # fmt: skip
+    ):
         parser.add_argument(
             name, type=kind, action="append", default=[], metavar=metavar, help=f"{text}; may be repeated"
         )

@@ -32,9 +32,10 @@ def add_cluster(parser: argparse.ArgumentParser) -> None:
         "--node-name", type=node_name, default="", metavar="NAME", help=f"default: {default.node_name}"
     )
     parser.add_argument(
-        "--sandbox", action=argparse.BooleanOptionalAction,
+        "--sandbox",
+        action=argparse.BooleanOptionalAction,
         help="keep node, pods and Services in network namespaces; the default where this is not a board",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--offline",
         action=argparse.BooleanOptionalAction,

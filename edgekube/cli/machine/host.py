@@ -15,17 +15,25 @@ NETWORKS = ("auto", "routes", "vxlan")
 def add_network(parser: argparse.ArgumentParser, *, remembered: bool = False) -> None:
     """Declare what a whole cluster's network is like; defaults are left to what the cluster remembers."""
     parser.add_argument(
-        "--ip-families", dest="families", choices=FAMILIES, default=None if remembered else FAMILIES[0],
+        "--ip-families",
+        dest="families",
+        choices=FAMILIES,
+        default=None if remembered else FAMILIES[0],
         help=f"of pods' and Services' addresses, the primary one first; default: {FAMILIES[0]}",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--dual-stack", dest="families", action="store_const", const="IPv4,IPv6",
+        "--dual-stack",
+        dest="families",
+        action="store_const",
+        const="IPv4,IPv6",
         help="short for --ip-families IPv4,IPv6",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--network", choices=NETWORKS, default=None if remembered else NETWORKS[0],
+        "--network",
+        choices=NETWORKS,
+        default=None if remembered else NETWORKS[0],
         help="how pods reach other nodes' pods; auto: routes on a shared LAN, VXLAN through routers, else WireGuard",
-    )  # fmt: skip
+    )
 
 
 def own_address(*, ipv6: bool = False) -> str:

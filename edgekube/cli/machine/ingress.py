@@ -35,9 +35,13 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="published in Ingresses; again for more; default: this machine's",
     )
     parser.add_argument(
-        "--cluster-cidr", action="append", default=[], type=ip_network, metavar="CIDR",
+        "--cluster-cidr",
+        action="append",
+        default=[],
+        type=ip_network,
+        metavar="CIDR",
         help="a range of pods or Services, to which no ExternalName may lead; again for more; default: what is in use",
-    )  # fmt: skip
+    )
     parser.add_argument("-v", "--verbose", action="store_true")
 
 
@@ -53,8 +57,11 @@ def run(options: argparse.Namespace) -> int:
     access = config_of(options)
     return ingress.run(
         ingress.IngressOptions(
-            access=access._replace(server=options.server or access.server), addresses=tuple(options.address) or (own_address(),),
-            proxy=ProxyOptions(directory=options.run_dir, http=options.http, https=options.https, ipv6=has_ipv6()),
+            access=access._replace(server=options.server or access.server),
+            addresses=tuple(options.address) or (own_address(),),
+            proxy=ProxyOptions(
+                directory=options.run_dir, http=options.http, https=options.https, ipv6=has_ipv6()
+            ),
             cluster_cidrs=tuple(map(str, options.cluster_cidr)),
         )
-    )  # fmt: skip
+    )

@@ -57,7 +57,8 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Check everything, then change what differs."""
-    root, live = options.root or installation.ROOT, options.root is None
+    root = options.root or installation.ROOT
+    live = options.root is None
     if live:
         need_root("install")
     wanted, new_token = _take_token(_wanted(options, root))
@@ -102,7 +103,8 @@ def _wanted(options: argparse.Namespace, root: Path) -> Settings:
     role = options.role or base.role or settings.load(root).role
     if not role:
         raise UsageError("nothing is installed yet; name a role: server, agent or both")
-    given, flags = service_flags.given(options), service_flags.flag_table()
+    given = service_flags.given(options)
+    flags = service_flags.flag_table()
     settings.check_keys(
         Settings(role, dict.fromkeys({*options.unset, *given} - set(base.values), "/any")), flags
     )

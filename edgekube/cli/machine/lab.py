@@ -45,9 +45,13 @@ def add(parser: argparse.ArgumentParser) -> None:
     up.add_argument("--port", type=port_number, default=16443, help="of the API on 127.0.0.1")
     add_network(up)
     up.add_argument(
-        "--image", type=Path, action="append", default=[], metavar="FILE",
+        "--image",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FILE",
         help="an image archive (podman save) to import on every node",
-    )  # fmt: skip
+    )
     up.add_argument(
         "--online",
         action="store_true",
@@ -181,10 +185,21 @@ def _up(options: argparse.Namespace, directory: Path) -> int:
     images = (*sorted((directory / "images").glob("*.tar")), *(image.absolute() for image in options.image))
     lab = Lab(
         LabOptions(
-            directory=directory, name=options.name or NAME, nodes=options.nodes, masters=options.masters, cells=options.cells, lans=options.lan, sites=options.sites, port=options.port,
-            network=options.network, families=options.families, images=images, online=options.online, publish_address=publish_address,
+            directory=directory,
+            name=options.name or NAME,
+            nodes=options.nodes,
+            masters=options.masters,
+            cells=options.cells,
+            lans=options.lan,
+            sites=options.sites,
+            port=options.port,
+            network=options.network,
+            families=options.families,
+            images=images,
+            online=options.online,
+            publish_address=publish_address,
         )
-    )  # fmt: skip
+    )
     _register(directory, lab.options.name)
     began = time.monotonic()
     name = () if lab.options.name == NAME and not options.directory else ("--name", lab.options.name)
@@ -238,12 +253,22 @@ def _status(_options: argparse.Namespace, directory: Path) -> int:
     lab = _find(directory)
     rows = []
     for place in lab.places.values():
-        state, running = lab.machine(place.name), lab.running(place.name)
+        state = lab.machine(place.name)
+        running = lab.running(place.name)
         ready = ("True" if lab.ready(place.name) else "False") if place.name in lab.names and running else "-"
         rows.append(
-            [place.name, place.role, ",".join(f"lan{cable.lan + 1}" for cable in place.cables) or "-", place.address or "-",
-             "on" if running else "off", state.link, f"{state.loss:g}%", f"{state.latency:g}ms", ready]
-        )  # fmt: skip
+            [
+                place.name,
+                place.role,
+                ",".join(f"lan{cable.lan + 1}" for cable in place.cables) or "-",
+                place.address or "-",
+                "on" if running else "off",
+                state.link,
+                f"{state.loss:g}%",
+                f"{state.latency:g}ms",
+                ready,
+            ]
+        )
     print_table(["MACHINE", "ROLE", "LAN", "ADDRESS", "POWER", "LINK", "LOSS", "LATENCY", "READY"], rows)
     merge = sudo_command_line("kubeconfig", "--merge", "--data-dir", str(lab.server_paths.root.parent))
     print(f"\nThese addresses are reachable only from the lab's machines. To use kubectl, run: {merge}")
@@ -285,6 +310,12 @@ def _find(directory: Path) -> "Lab":
 
 
 ACTIONS: Mapping[str, Callable[[argparse.Namespace, Path], int]] = {
-    "up": _up, "down": _down, "status": _status, "exec": _exec,
-    "power": _power, "link": _link, "loss": _loss, "latency": _latency,
-}  # fmt: skip
+    "up": _up,
+    "down": _down,
+    "status": _status,
+    "exec": _exec,
+    "power": _power,
+    "link": _link,
+    "loss": _loss,
+    "latency": _latency,
+}

@@ -47,13 +47,19 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="TCP: of the MQTT broker this server starts; UDP: of the relay between sites",
     )
     parser.add_argument(
-        "--dashboard-port", type=lambda text: 0 if text == "0" else port_number(text), default=DASHBOARD, metavar="PORT",
+        "--dashboard-port",
+        type=lambda text: 0 if text == "0" else port_number(text),
+        default=DASHBOARD,
+        metavar="PORT",
         help="of the web page, open while `edgekube dashboard --phone` has a link or session; 0: never",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--dashboard-broker-port", type=port_number, default=DASHBOARD_BROKER, metavar="PORT",
+        "--dashboard-broker-port",
+        type=port_number,
+        default=DASHBOARD_BROKER,
+        metavar="PORT",
         help="of the MQTT broker for dashboards, open while `edgekube mqtt add-user` has users",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--store",
         default="",
@@ -78,27 +84,37 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="refuse requests without credentials",
     )
     parser.add_argument(
-        "--no-discovery", dest="discovery", action="store_false",
+        "--no-discovery",
+        dest="discovery",
+        action="store_false",
         help="do not answer CoAP on the LAN, and refuse new boards that have no join token",
-    )  # fmt: skip
+    )
     _add_audit(parser, default)
     parser.add_argument(
-        "--cluster-cidr", default=default.cluster_cidr, metavar="CIDR[,CIDR]",
+        "--cluster-cidr",
+        default=default.cluster_cidr,
+        metavar="CIDR[,CIDR]",
         help="pods' addresses, of IPv4 or IPv6; with a CIDR of the other family after it every pod gets two",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--service-cidr", default=default.service_cidr, metavar="CIDR[,CIDR]",
+        "--service-cidr",
+        default=default.service_cidr,
+        metavar="CIDR[,CIDR]",
         help="Services' addresses, the same family first; with two CIDRs Services may have two",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--external-ip-cidr", default=default.external_ip_cidr, metavar="CIDR[,CIDR]",
+        "--external-ip-cidr",
+        default=default.external_ip_cidr,
+        metavar="CIDR[,CIDR]",
         help="where Services may have externalIPs; default: nowhere, for they redirect all nodes' connections",
-    )  # fmt: skip
+    )
     parser.add_argument("--cluster-domain", default=default.cluster_domain)
     parser.add_argument(
-        "--network", choices=NETWORKS, default=default.network,
+        "--network",
+        choices=NETWORKS,
+        default=default.network,
         help="the way to other nodes' pods: auto is a route on a shared LAN, VXLAN through routers, else WireGuard",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--cloud",
         default=default.cloud,

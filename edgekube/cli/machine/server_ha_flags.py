@@ -16,7 +16,8 @@ TOKEN_WITHOUT_SERVER = (
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare them."""
-    default, group = ServerOptions(), parser.add_argument_group("several servers")
+    default = ServerOptions()
+    group = parser.add_argument_group("several servers")
     group.add_argument(
         "--cluster-init",
         action="store_true",

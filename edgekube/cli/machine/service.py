@@ -31,7 +31,8 @@ def run(options: argparse.Namespace) -> int:
             current = settings.in_effect()
         stop_pods(current)
         return 0
-    current, flags = settings.in_effect(), service_flags.flag_table()
+    current = settings.in_effect()
+    flags = service_flags.flag_table()
     if options.name not in current.services:
         raise UsageError(
             f"the role in {settings.CONFIG_FILE} has no {options.name}; run: sudo edgekube install"

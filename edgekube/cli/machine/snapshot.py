@@ -15,29 +15,38 @@ from edgekube.config.paths import RUN, SCHEDULED_SNAPSHOTS_PATH, SNAPSHOT_KEY_PA
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments."""
     parser.add_argument(
-        "action", choices=("save", "restore", "undo", "key", "ls", "prune"),
+        "action",
+        choices=("save", "restore", "undo", "key", "ls", "prune"),
         help="save to a file; restore a file into a stopped server; undo the last restore; print the key of snapshots; list or prune the scheduled ones of the server that answers",
-    )  # fmt: skip
+    )
     parser.add_argument("file", nargs="?", type=Path, help="encrypted: another machine needs the key, too")
     parser.add_argument(
-        "--data-dir", type=Path, metavar="DIR",
+        "--data-dir",
+        type=Path,
+        metavar="DIR",
         help="for restore and undo: of the stopped cluster; default: the one whose kubeconfig is in use, or the only one",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--key-file", type=Path, metavar="FILE",
+        "--key-file",
+        type=Path,
+        metavar="FILE",
         help="for restore on another machine: what `edgekube snapshot key` printed",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--force", action="store_true", help="for restore: replace the state of another cluster, too"
     )
     parser.add_argument(
-        "--remove-board", action="append", default=[], metavar="NAME",
+        "--remove-board",
+        action="append",
+        default=[],
+        metavar="NAME",
         help="for restore on another machine: a board that was removed after the snapshot; may be repeated",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--keep-tokens", action="store_true",
+        "--keep-tokens",
+        action="store_true",
         help="for restore on another machine: the snapshot's join tokens stay valid, also those deleted or used up since",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--snapshot-retention",
         type=int,
@@ -102,7 +111,8 @@ def _restore(options: argparse.Namespace) -> int:
     paths = ServerPaths(server_directory(options.data_dir, options.kubeconfig))
     with restore.opened(paths, options.file, options.key_file) as snapshot, migration.restoring(paths):
         replaced = restore.check(paths, snapshot.state, force=options.force)
-        admitted, is_new = restore.admitted_by(snapshot), restore.is_new_machine(paths, snapshot)
+        admitted = restore.admitted_by(snapshot)
+        is_new = restore.is_new_machine(paths, snapshot)
         if unknown := set(options.remove_board).difference(admitted.boards):
             raise UsageError(f"--remove-board: {options.file} has no board {', '.join(sorted(unknown))}")
         if paths.store.exists():

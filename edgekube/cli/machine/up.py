@@ -27,9 +27,12 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the arguments of `up`."""
     add_cluster(parser)
     parser.add_argument(
-        "--agent-flag", action="append", default=[], metavar="FLAG",
+        "--agent-flag",
+        action="append",
+        default=[],
+        metavar="FLAG",
         help="an option for the node's agent, e.g. --agent-flag=--max-pods=20; may be repeated",
-    )  # fmt: skip
+    )
     parser.add_argument(
         "--ingress",
         action=argparse.BooleanOptionalAction,
@@ -38,9 +41,13 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--demo", action="store_true", help="deploy a small web server and print its URL")
     parser.add_argument(
-        "--timeout", dest="patience", type=timeout, default=UpOptions().patience, metavar="DURATION",
+        "--timeout",
+        dest="patience",
+        type=timeout,
+        default=UpOptions().patience,
+        metavar="DURATION",
         help="how long to wait until the node is Ready",
-    )  # fmt: skip
+    )
 
 
 def run(options: argparse.Namespace) -> int:

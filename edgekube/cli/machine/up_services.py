@@ -58,9 +58,14 @@ def _settings_for(cluster: UpOptions, before: Settings) -> Settings:
         return Settings(SANDBOX, {"cluster": cluster.name})
     _, pods, _, services = family_flags(cluster.families)
     first = {
-        "cluster": cluster.name, "node-name": cluster.node_name, "cgroup-root": up.cgroup_of(cluster), "port": cluster.port,
-        "cluster-cidr": pods, "service-cidr": services, "network": cluster.network,
-    }  # fmt: skip
+        "cluster": cluster.name,
+        "node-name": cluster.node_name,
+        "cgroup-root": up.cgroup_of(cluster),
+        "port": cluster.port,
+        "cluster-cidr": pods,
+        "service-cidr": services,
+        "network": cluster.network,
+    }
     port = {} if cluster.port == last_port else {"port": cluster.port}
     ingress = {} if cluster.ingress else {"no-ingress": True}
     return Settings(BOTH, {**first, **before.values, **port, **ingress, **_agent_settings(cluster)})

@@ -76,9 +76,13 @@ def _add_supervised(report: StatusReport, cluster: UpOptions) -> None:
     crashes = supervisor.crashes_of(logs, time.monotonic()) if running else []
     status = ("restarting" if crashes else "running") if running else "stopped"
     report.rows |= {
-        "Cluster": cluster.name, "Status": "; ".join([status, *crashes]), "API server": f"https://127.0.0.1:{cluster.port}",
-        "Data": str(cluster.data_dir), "Logs": str(logs), "Kubeconfig": str(ServerPaths(cluster.data_dir / SERVER).kubeconfig),
-    }  # fmt: skip
+        "Cluster": cluster.name,
+        "Status": "; ".join([status, *crashes]),
+        "API server": f"https://127.0.0.1:{cluster.port}",
+        "Data": str(cluster.data_dir),
+        "Logs": str(logs),
+        "Kubeconfig": str(ServerPaths(cluster.data_dir / SERVER).kubeconfig),
+    }
     if crashes:
         report.fail("Restarting", "a part of the cluster keeps ending", fix=f"read the logs in {logs}")
     elif not running:
@@ -112,7 +116,8 @@ def _add_pending(report: StatusReport, installed: Settings, observed: ObservedSe
     try:
         arguments = service_flags.checked_arguments(installed, has_token=settings.TOKEN_FILE.exists())
     except EdgekubeError as error:
-        problem, fix = str(error).partition("\n")[0], f"correct {settings.CONFIG_FILE}, then: {APPLY}"
+        problem = str(error).partition("\n")[0]
+        fix = f"correct {settings.CONFIG_FILE}, then: {APPLY}"
         report.fail("InvalidSettings", problem, fix=fix, fatal=False)
         return
     written = settings.load().values

@@ -31,8 +31,10 @@ class Account:
                 "--cloud libcloud:// needs an optional library. Run: pip install apache-libcloud"
             ) from error
         parts = urlsplit(url)
-        self.driver_name, self._settings = parts.netloc, dict(parse_qsl(parts.query))
-        self._file, self._endpoint = self._settings.pop("credentials", ""), self._settings.pop("endpoint", "")
+        self.driver_name = parts.netloc
+        self._settings = dict(parse_qsl(parts.query))
+        self._file = self._settings.pop("credentials", "")
+        self._endpoint = self._settings.pop("endpoint", "")
         self.region = self._settings.get("region", "")
         try:
             self._driver_class = get_driver(self.driver_name)
@@ -58,10 +60,8 @@ class Account:
         if self._endpoint:
             parts = urlsplit(self._endpoint)
             connection.secure = parts.scheme == "https"
-            connection.host, connection.port = (
-                parts.hostname,
-                parts.port or (443 if connection.secure else 80),
-            )
+            connection.host = parts.hostname
+            connection.port = parts.port or (443 if connection.secure else 80)
         connection.connect()
         return driver
 

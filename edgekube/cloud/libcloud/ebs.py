@@ -58,9 +58,14 @@ def _create(request: VolumeRequest, driver: Any) -> CloudVolume:
     settings = {"VolumeType": "gp3"} | {PARAMETERS[name]: value for name, value in request.parameters.items()}
     # Not the driver's method: it names the volume by a second call, before which we may die.
     answer = query(
-        driver, "CreateVolume", Size=request.gibibytes, AvailabilityZone=request.zone, ClientToken=request.name,
-        TagSpecification=[{"ResourceType": "volume", "Tag": [{"Key": "Name", "Value": request.name}]}], **settings,
-    )  # fmt: skip
+        driver,
+        "CreateVolume",
+        Size=request.gibibytes,
+        AvailabilityZone=request.zone,
+        ClientToken=request.name,
+        TagSpecification=[{"ResourceType": "volume", "Tag": [{"Key": "Name", "Value": request.name}]}],
+        **settings,
+    )
     return CloudVolume(texts(answer, "volumeId")[0], request.gibibytes, request.zone)
 
 
@@ -68,7 +73,8 @@ def _attach(volume: str, instance: str, driver: Any) -> tuple[str, ...]:
     found = next(iter(_find(driver, volume)), None)
     if found is None:
         raise CloudError(f"volume {volume} does not exist")
-    holder, device = found.extra["instance_id"], found.extra["device"]
+    holder = found.extra["instance_id"]
+    device = found.extra["device"]
     if holder and (holder != instance or found.extra["attachment_status"] == "detaching"):
         raise CloudError(f"volume {volume} is still attached to {holder}")
     if not holder:

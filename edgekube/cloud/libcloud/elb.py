@@ -34,12 +34,14 @@ def plan(balancer: LoadBalancer, instances: list[Instance]) -> DesiredElb:
         raise AddressUnavailable("spec.ports: an ELB forwards TCP only, and needs node ports")
     ranges = [each for each in balancer.source_ranges or ("0.0.0.0/0",) if ":" not in each]
     return DesiredElb(
-        service=balancer.name, scheme="internet-facing" if balancer.annotations.get(INTERNAL, "false") == "false" else "internal",
+        service=balancer.name,
+        scheme="internet-facing" if balancer.annotations.get(INTERNAL, "false") == "false" else "internal",
         listeners=frozenset((str(port[1]), str(balancer.node_ports[port])) for port in balancer.ports),
         rules=frozenset((str(port), each) for _, port in balancer.ports for each in ranges),
-        instances=frozenset(each.id for each in instances), vpc=instances[0].extra["vpc_id"] if instances else "",
+        instances=frozenset(each.id for each in instances),
+        vpc=instances[0].extra["vpc_id"] if instances else "",
         subnets={each.metadata.zone: each.extra["subnet_id"] for each in instances},
-    )  # fmt: skip
+    )
 
 
 class Elb:
@@ -51,7 +53,8 @@ class Elb:
         self._name = ("a" + uid.replace("-", ""))[:32]
         self._group_name = f"k8s-elb-{self._name}"
         self._driver = account.connected(ElasticLBDriver(ec2.key, ec2.secret, account.region, ec2.token))
-        self._elb, self._ec2 = partial(query, self._driver, LoadBalancerName=self._name), partial(query, ec2)
+        self._elb = partial(query, self._driver, LoadBalancerName=self._name)
+        self._ec2 = partial(query, ec2)
 
     def ensure(self, desired: DesiredElb) -> str:
         """Create or update it; return its host name."""
@@ -63,10 +66,13 @@ class Elb:
         group = self._ensure_group(desired)
         if found is None:
             self._elb(
-                "CreateLoadBalancer", Listeners=_listeners(desired.listeners), Subnets={"member": list(desired.subnets.values())},
-                SecurityGroups={"member": [group]}, Scheme=desired.scheme,
+                "CreateLoadBalancer",
+                Listeners=_listeners(desired.listeners),
+                Subnets={"member": list(desired.subnets.values())},
+                SecurityGroups={"member": [group]},
+                Scheme=desired.scheme,
                 Tags={"member": [{"Key": "kubernetes.io/service-name", "Value": desired.service}]},
-            )  # fmt: skip
+            )
             found = self._describe()
         self._update_listeners(found, desired)
         if zones := desired.subnets.keys() - texts(found, "AvailabilityZones/member"):

@@ -34,16 +34,25 @@ class Instance:
 
 def instance_of(machine: Any, *, prefix: str, region: str) -> Instance:
     """Return a node of libcloud in our terms."""
-    extra, public = machine.extra, tuple(dict.fromkeys(filter(None, machine.public_ips)))
+    extra = machine.extra
+    public = tuple(dict.fromkeys(filter(None, machine.public_ips)))
     host = extra.get("private_dns") or ""
     return Instance(
-        id=machine.id, extra=extra, addresses=frozenset((*public, *machine.private_ips)),
-        names=frozenset(name.lower() for name in (machine.id, machine.name, host, host.partition(".")[0]) if name),
-        metadata=InstanceMetadata(
-            provider_id=prefix + machine.id, zone=_fact(extra, ZONES), region=region or _fact(extra, REGIONS), type=_fact(extra, TYPES),
-            shut_down=machine.state in {"stopped", "suspended", "paused"}, external_addresses=public,
+        id=machine.id,
+        extra=extra,
+        addresses=frozenset((*public, *machine.private_ips)),
+        names=frozenset(
+            name.lower() for name in (machine.id, machine.name, host, host.partition(".")[0]) if name
         ),
-    )  # fmt: skip
+        metadata=InstanceMetadata(
+            provider_id=prefix + machine.id,
+            zone=_fact(extra, ZONES),
+            region=region or _fact(extra, REGIONS),
+            type=_fact(extra, TYPES),
+            shut_down=machine.state in {"stopped", "suspended", "paused"},
+            external_addresses=public,
+        ),
+    )
 
 
 def _fact(extra: Mapping[str, Any], paths: tuple[str, ...]) -> str:
@@ -64,7 +73,8 @@ class Inventory:
     def __init__(self, account: Account) -> None:
         self._account = account
         self._prefix = f"libcloud://{account.driver_name}/{account.region}/"
-        self._lock, self._listed_at = asyncio.Lock(), -math.inf
+        self._lock = asyncio.Lock()
+        self._listed_at = -math.inf
         self._instances: dict[str, Instance] = {}
         self._failure = ""
 
@@ -85,7 +95,8 @@ class Inventory:
         async with self._lock:
             if time.monotonic() - self._listed_at >= LIST_SECONDS:
                 try:
-                    self._instances, self._failure = await self._account.call(self._list), ""
+                    self._instances = await self._account.call(self._list)
+                    self._failure = ""
                 except CloudError as error:
                     if str(error) != self._failure:
                         log.warning("cannot list instances: %s", error)

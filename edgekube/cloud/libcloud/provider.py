@@ -28,7 +28,9 @@ class LibcloudProvider:
     name = "libcloud"
 
     def __init__(self, account: Account) -> None:
-        self._account, self._inventory, self._edge = account, Inventory(account), EdgeCloud()
+        self._account = account
+        self._inventory = Inventory(account)
+        self._edge = EdgeCloud()
         self._is_aws = account.driver_name == "ec2"
         self._ensured: dict[str, tuple[DesiredElb, str]] = {}
         """By uid, with the host name: every change of any node asks for all load balancers again."""

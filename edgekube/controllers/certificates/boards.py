@@ -46,7 +46,8 @@ class BoardRequests:
         self._client = context.client
         self._writer = ObjectWriter(context.client, self.requests)
         self._node_writer = ObjectWriter(context.client, self.nodes)
-        self._clock, self._sign = context.clock, context.options.sign_board
+        self._clock = context.clock
+        self._sign = context.options.sign_board
 
     async def reconcile(self, key: Key) -> float | None:
         """Take one request as far as it gets without a person."""
@@ -110,7 +111,8 @@ class BoardRequests:
         secret = await find_token(self._client, token)
         if secret is None:
             return "TokenDeleted", f"join token {token} was deleted"
-        terms, use = TokenTerms.parse(secret.data), request.metadata.uid[-12:]
+        terms = TokenTerms.parse(secret.data)
+        use = request.metadata.uid[-12:]
         if use in terms.listed(USED_BY):
             return None  # Counted before a crash.
         objection = terms.objection(asked.name.removeprefix(signers.NODE), asked.serial, now=self._clock())
@@ -129,7 +131,8 @@ class BoardRequests:
         if decision.reason == KNOWN_KEY:
             return decision
         notes = request.metadata.annotations if is_from_join(request) else {}
-        chosen, replaces = notes.get(boards.CHOSEN_NAME_ANNOTATION), notes.get(boards.REPLACES_ANNOTATION, "")
+        chosen = notes.get(boards.CHOSEN_NAME_ANNOTATION)
+        replaces = notes.get(boards.REPLACES_ANNOTATION, "")
         name = chosen or notes.get(boards.NAME_ANNOTATION) or asked.name.removeprefix(signers.NODE)
         if not chosen and not replaces and _key(self.nodes.get(Key("", name))):
             name = distinct_name(asked)
@@ -146,7 +149,8 @@ class BoardRequests:
         if _key(node) not in {"", asked.key, decision.replaces}:
             await self._fail(request, "Taken", f"the name {name} belongs to another board")
             return
-        identity, pem = board_identity({KEY_ANNOTATION: asked.key}), base64.b64decode(request.spec.request)
+        identity = board_identity({KEY_ANNOTATION: asked.key})
+        pem = base64.b64decode(request.spec.request)
         try:
             made = await asyncio.to_thread(self._sign, name, identity, pem)
         except (EdgekubeError, ValueError) as error:

@@ -21,9 +21,13 @@ def condition_patch(
 
 def _trees(conditions: Sequence[certificates.CertificateSigningRequestCondition]) -> list[dict[str, str]]:
     names = {
-        "type": "type", "status": "status", "reason": "reason", "message": "message",
-        "last_update_time": "lastUpdateTime", "last_transition_time": "lastTransitionTime",
-    }  # fmt: skip
+        "type": "type",
+        "status": "status",
+        "reason": "reason",
+        "message": "message",
+        "last_update_time": "lastUpdateTime",
+        "last_transition_time": "lastTransitionTime",
+    }
     return [
         {name: value for field, name in names.items() if (value := getattr(each, field))}
         for each in conditions

@@ -15,9 +15,13 @@ from edgekube.controllers.context import ControllerContext
 
 GROUP = "certificates.k8s.io"
 REVIEWS = Resource(
-    "authorization.k8s.io", "v1", "SubjectAccessReview", "subjectaccessreviews",
-    authorization.SubjectAccessReview, scope=Scope.CLUSTER,
-)  # fmt: skip
+    "authorization.k8s.io",
+    "v1",
+    "SubjectAccessReview",
+    "subjectaccessreviews",
+    authorization.SubjectAccessReview,
+    scope=Scope.CLUSTER,
+)
 
 Request = certificates.CertificateSigningRequest
 
@@ -29,7 +33,8 @@ class CertificateSigningRequestReconciler:
         self.requests = context.informers.of(CERTIFICATE_SIGNING_REQUESTS)
         self._client = context.client
         self._writer = ObjectWriter(context.client, self.requests)
-        self._clock, self._times = context.clock, context.recorded_times()
+        self._clock = context.clock
+        self._times = context.recorded_times()
         self._sign = context.options.sign
 
     async def reconcile(self, key: Key) -> float | None:

@@ -8,7 +8,9 @@ from edgekube.api.edge.boards import KEY_ANNOTATION, SERIAL_ANNOTATION
 from edgekube.api.types import core_v1
 from edgekube.controllers.certificates import signers
 
-KNOWN_KEY, NEW_CARD, NAME_TAKEN = "KnownKey", "NewCard", "NameTaken"
+KNOWN_KEY = "KnownKey"
+NEW_CARD = "NewCard"
+NAME_TAKEN = "NameTaken"
 SUFFIX_LENGTH = 8
 MAX_NAME_LENGTH = 64 - len(signers.NODE)
 """A certificate's common name has at most 64 characters (RFC 5280, ub-common-name)."""

@@ -15,7 +15,8 @@ class PodCertificateRequestCleaner:
     def __init__(self, context: ControllerContext) -> None:
         self.requests = context.informers.of(POD_CERTIFICATE_REQUESTS)
         self._writer = ObjectWriter(context.client, self.requests)
-        self._clock, self._times = context.clock, context.recorded_times()
+        self._clock = context.clock
+        self._times = context.recorded_times()
 
     async def reconcile(self, key: Key) -> float | None:
         """Delete a request, or return the seconds until that is due."""

@@ -10,12 +10,14 @@ from edgekube.api.types.certificates_v1 import CertificateSigningRequest, Certif
 API_CLIENT = "kubernetes.io/kube-apiserver-client"
 KUBELET_CLIENT = "kubernetes.io/kube-apiserver-client-kubelet"
 KUBELET_SERVING = "kubernetes.io/kubelet-serving"
-NODES, NODE = "system:nodes", "system:node:"
+NODES = "system:nodes"
+NODE = "system:node:"
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?")
 SERIAL = re.compile(r"[A-Za-z0-9.:-]{0,64}")
 JOIN_TOKEN = "edgekube.io/join-token"  # noqa: S105 - a key
 """Extra field of the user who requests a board's certificates: the ID of the join token."""
-MIN_LIFETIME_SECONDS, MAX_LIFETIME_SECONDS = 600.0, 365 * 86400.0
+MIN_LIFETIME_SECONDS = 600.0
+MAX_LIFETIME_SECONDS = 365 * 86400.0
 """Limits of spec.expirationSeconds."""
 
 

@@ -14,7 +14,8 @@ from edgekube.controllers.cloud.load_balancers import IdleReconciler
 from edgekube.controllers.cloud.plan import VOLUME_FINALIZER, finalizer_patch
 from edgekube.controllers.context import ControllerContext
 
-HANDLE, PROVIDER_ID = f"{CLOUD_DRIVER}/volume-handle", f"{CLOUD_DRIVER}/provider-id"
+HANDLE = f"{CLOUD_DRIVER}/volume-handle"
+PROVIDER_ID = f"{CLOUD_DRIVER}/provider-id"
 """Annotations of a VolumeAttachment: what to detach from where, should PersistentVolume or Node be gone by then."""
 RETRY_SECONDS = 5.0
 
@@ -25,7 +26,9 @@ class CloudAttacher:
     def __init__(self, context: ControllerContext, disks: VolumeProvider) -> None:
         of = context.informers.of
         self.attachments = of(storage.VOLUME_ATTACHMENTS)
-        self.volumes, self.nodes, self._disks = of(core.PERSISTENT_VOLUMES), of(core.NODES), disks
+        self.volumes = of(core.PERSISTENT_VOLUMES)
+        self.nodes = of(core.NODES)
+        self._disks = disks
         self._writer = ObjectWriter(context.client, self.attachments)
 
     async def reconcile(self, key: Key) -> float | None:
@@ -49,7 +52,8 @@ class CloudAttacher:
         node = self.nodes.get(Key("", found.spec.node_name))
         if volume is None or volume.spec.csi is None or node is None:
             raise CloudError("the PersistentVolume or the Node does not exist")
-        handle, machine = volume.spec.csi.volume_handle, node.spec.provider_id
+        handle = volume.spec.csi.volume_handle
+        machine = node.spec.provider_id
         if not machine:
             raise CloudError(f"node {node.metadata.name} is no instance of the cloud")
         if VOLUME_FINALIZER not in found.metadata.finalizers:

@@ -13,8 +13,10 @@ from edgekube.controllers.context import ControllerContext
 from edgekube.controllers.nodes.health import is_node_ready
 
 LABELS = {
-    "zone": "topology.kubernetes.io/zone", "region": "topology.kubernetes.io/region", "type": "node.kubernetes.io/instance-type",
-}  # fmt: skip
+    "zone": "topology.kubernetes.io/zone",
+    "region": "topology.kubernetes.io/region",
+    "type": "node.kubernetes.io/instance-type",
+}
 SHUT_DOWN = core_v1.Taint(key="node.cloudprovider.kubernetes.io/shutdown", effect="NoSchedule")
 SYNC_PERIOD_SECONDS = 60.0
 

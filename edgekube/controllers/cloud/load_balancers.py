@@ -55,7 +55,8 @@ class LoadBalancerReconciler:
         self._writer = ObjectWriter(context.client, self.services)
         self._slices_of = Index(self.slices, service_keys)
         self._events = context.events.recorder("service-controller")
-        self._cloud, self._balancers = cloud, balancers
+        self._cloud = cloud
+        self._balancers = balancers
         self._server_ports = context.options.server_ports
         self._adopted = False
         self._served: dict[Key, str] = {}

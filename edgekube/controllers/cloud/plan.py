@@ -32,16 +32,22 @@ def wants_load_balancer(service: core_v1.Service, provider: str) -> bool:
 
 def load_balancer_of(service: core_v1.Service) -> LoadBalancer:
     """Return the load balancer that the Service asks for."""
-    meta, spec = service.metadata, service.spec
+    meta = service.metadata
+    spec = service.spec
     ingress = service.status.load_balancer.ingress if service.status.load_balancer else ()
     ranges = ",".join(spec.load_balancer_source_ranges) or meta.annotations.get(SOURCE_RANGES, "")
     return LoadBalancer(
-        uid=meta.uid, name=f"{meta.namespace}/{meta.name}",
+        uid=meta.uid,
+        name=f"{meta.namespace}/{meta.name}",
         ports=frozenset((port.protocol or "TCP", port.port) for port in spec.ports),
-        ip_families=spec.ip_families or ("IPv4",), requested_ip=spec.load_balancer_ip, annotations=meta.annotations, current_ips=tuple(item.ip for item in ingress if item.ip),
+        ip_families=spec.ip_families or ("IPv4",),
+        requested_ip=spec.load_balancer_ip,
+        annotations=meta.annotations,
+        current_ips=tuple(item.ip for item in ingress if item.ip),
         node_ports={(port.protocol or "TCP", port.port): port.node_port or 0 for port in spec.ports},
-        source_ranges=tuple(ranges.replace(",", " ").split()), provider=(spec.load_balancer_class or "").removeprefix(CLASS_PREFIX),
-    )  # fmt: skip
+        source_ranges=tuple(ranges.replace(",", " ").split()),
+        provider=(spec.load_balancer_class or "").removeprefix(CLASS_PREFIX),
+    )
 
 
 def finalizer_patch(meta: meta_v1.ObjectMeta, *, present: bool, **more: Any) -> dict[str, Any]:
@@ -71,9 +77,11 @@ def cloud_node(node: core_v1.Node) -> CloudNode:
     known = [a for a in node.status.addresses if a.type in _ORDER and _is_machine_address(a.address)]
     addresses = sorted(known, key=lambda address: _ORDER[address.type])
     return CloudNode(
-        name=node.metadata.name, addresses=tuple(dict.fromkeys(a.address for a in addresses)),
-        provider_id=node.spec.provider_id, labels=node.metadata.labels,
-    )  # fmt: skip
+        name=node.metadata.name,
+        addresses=tuple(dict.fromkeys(a.address for a in addresses)),
+        provider_id=node.spec.provider_id,
+        labels=node.metadata.labels,
+    )
 
 
 def _is_machine_address(text: str) -> bool:

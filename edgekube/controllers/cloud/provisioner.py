@@ -48,14 +48,25 @@ def new_volume(claim: Claim, found: storage_v1.StorageClass, *, disk: CloudVolum
         node_selector_terms=(core_v1.NodeSelectorTerm(match_expressions=(in_zone,)),)
     )
     return Volume(
-        metadata=meta_v1.ObjectMeta(name=_volume_name(claim), annotations={PROVISIONED_BY: CLOUD_DRIVER}, finalizers=(VOLUME_FINALIZER,)),
-        spec=core_v1.PersistentVolumeSpec(
-            capacity={"storage": f"{disk.gibibytes}Gi"}, access_modes=claim.spec.access_modes, volume_mode=claim.spec.volume_mode,
-            persistent_volume_reclaim_policy=found.reclaim_policy or "Delete", storage_class_name=found.metadata.name,
-            mount_options=found.mount_options, claim_ref=rules.claim_reference(claim), node_affinity=core_v1.VolumeNodeAffinity(required=selector),
-            csi=core_v1.CSIPersistentVolumeSource(driver=CLOUD_DRIVER, volume_handle=disk.id, fs_type=found.parameters.get(FS_TYPE, "")),
+        metadata=meta_v1.ObjectMeta(
+            name=_volume_name(claim),
+            annotations={PROVISIONED_BY: CLOUD_DRIVER},
+            finalizers=(VOLUME_FINALIZER,),
         ),
-    )  # fmt: skip
+        spec=core_v1.PersistentVolumeSpec(
+            capacity={"storage": f"{disk.gibibytes}Gi"},
+            access_modes=claim.spec.access_modes,
+            volume_mode=claim.spec.volume_mode,
+            persistent_volume_reclaim_policy=found.reclaim_policy or "Delete",
+            storage_class_name=found.metadata.name,
+            mount_options=found.mount_options,
+            claim_ref=rules.claim_reference(claim),
+            node_affinity=core_v1.VolumeNodeAffinity(required=selector),
+            csi=core_v1.CSIPersistentVolumeSource(
+                driver=CLOUD_DRIVER, volume_handle=disk.id, fs_type=found.parameters.get(FS_TYPE, "")
+            ),
+        ),
+    )
 
 
 class CloudProvisioner:
@@ -63,12 +74,13 @@ class CloudProvisioner:
 
     def __init__(self, context: ControllerContext, disks: VolumeProvider) -> None:
         of = context.informers.of
-        self.claims, self.volumes = of(core.PERSISTENT_VOLUME_CLAIMS), of(core.PERSISTENT_VOLUMES)
-        self.nodes, self.classes, self._disks = of(core.NODES), of(storage.STORAGE_CLASSES), disks
-        self._claim_writer, self._volume_writer = (
-            ObjectWriter(context.client, self.claims),
-            ObjectWriter(context.client, self.volumes),
-        )
+        self.claims = of(core.PERSISTENT_VOLUME_CLAIMS)
+        self.volumes = of(core.PERSISTENT_VOLUMES)
+        self.nodes = of(core.NODES)
+        self.classes = of(storage.STORAGE_CLASSES)
+        self._disks = disks
+        self._claim_writer = ObjectWriter(context.client, self.claims)
+        self._volume_writer = ObjectWriter(context.client, self.volumes)
         self._events = context.events.recorder(CLOUD_DRIVER)
 
     async def reconcile(self, key: Key) -> float | None:
@@ -86,7 +98,8 @@ class CloudProvisioner:
         return None
 
     async def _serve(self, claim: Claim) -> None:
-        name, has_volume = _volume_name(claim), self.volumes.get(Key("", _volume_name(claim))) is not None
+        name = _volume_name(claim)
+        has_volume = self.volumes.get(Key("", _volume_name(claim))) is not None
         if not (has_volume or claim.spec.volume_name or claim.metadata.deletion_timestamp):
             await self._provision(claim)
         elif VOLUME_FINALIZER in claim.metadata.finalizers:
@@ -126,7 +139,8 @@ class CloudProvisioner:
         self._events.normal(claim, "ProvisioningSucceeded", f"Successfully provisioned volume {request.name}")
 
     async def _reclaim(self, volume: Volume) -> None:
-        meta, spec = volume.metadata, volume.spec
+        meta = volume.metadata
+        spec = volume.spec
         # A volume that is deleted before its claim keeps its disk until the claim is gone (KEP-2644).
         if (
             not meta.deletion_timestamp

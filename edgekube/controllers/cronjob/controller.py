@@ -45,7 +45,8 @@ class CronJobReconciler:
         self.nodes = context.informers.of(NODES)
         self._writer = ObjectWriter(context.client, self.cron_jobs)
         self._job_writer = ObjectWriter(context.client, self.jobs)
-        self._clock, self._zone = context.clock, context.options.time_zone
+        self._clock = context.clock
+        self._zone = context.options.time_zone
         self._events = context.events.recorder("cronjob-controller")
         self._by_owner = Index(self.jobs, owner_or_namespace)
 
@@ -110,11 +111,14 @@ def _job(owner: batch_v1.CronJob, due: float, *, local: tzinfo) -> batch_v1.Job:
     when = datetime.fromtimestamp(due, zone).isoformat().replace("+00:00", "Z")
     return batch_v1.Job(
         metadata=meta_v1.ObjectMeta(
-            name=job_name(owner, due), namespace=owner.metadata.namespace, labels=meta.labels,
-            annotations={**meta.annotations, SCHEDULED_TIMESTAMP: when}, owner_references=(controller_reference(owner),),
+            name=job_name(owner, due),
+            namespace=owner.metadata.namespace,
+            labels=meta.labels,
+            annotations={**meta.annotations, SCHEDULED_TIMESTAMP: when},
+            owner_references=(controller_reference(owner),),
         ),
         spec=template.spec,
-    )  # fmt: skip
+    )
 
 
 def _owner(job: batch_v1.Job) -> Iterable[Key]:

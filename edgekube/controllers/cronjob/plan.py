@@ -88,7 +88,8 @@ def with_started_job(status: batch_v1.CronJobStatus, job: batch_v1.Job, due: flo
 def _start(
     owner: batch_v1.CronJob, jobs: Sequence[batch_v1.Job], due: float, *, now: float, done: Plan
 ) -> Plan:
-    deadline, policy = owner.spec.starting_deadline_seconds, owner.spec.concurrency_policy
+    deadline = owner.spec.starting_deadline_seconds
+    policy = owner.spec.concurrency_policy
     running = [job for job in jobs if not finished_condition(job) and not job.metadata.deletion_timestamp]
     twin = next((job for job in jobs if job.metadata.name == job_name(owner, due)), None)
     if twin is not None:
@@ -103,7 +104,12 @@ def _start(
         missed = f"Missed scheduled time to start a job: {format_time(due)}"
         return _with_event(done, WARNING, "MissSchedule", missed)
     if policy == "Forbid" and done.status.active:
-        return _with_event(done, NORMAL, "JobAlreadyActive", "Not starting job because prior execution is running and concurrency policy is Forbid")  # fmt: skip
+        return _with_event(
+            done,
+            NORMAL,
+            "JobAlreadyActive",
+            "Not starting job because prior execution is running and concurrency policy is Forbid",
+        )
     stop = tuple(running) if policy == "Replace" else ()
     return replace(done, start=due, replace=stop)
 
@@ -177,9 +183,13 @@ def _jobs_over_history_limit(
 def _reference(job: batch_v1.Job) -> core_v1.ObjectReference:
     meta = job.metadata
     return core_v1.ObjectReference(
-        api_version=job.api_version, kind=job.kind, namespace=meta.namespace, name=meta.name, uid=meta.uid,
+        api_version=job.api_version,
+        kind=job.kind,
+        namespace=meta.namespace,
+        name=meta.name,
+        uid=meta.uid,
         resource_version=meta.resource_version,
-    )  # fmt: skip
+    )
 
 
 def _with_event(done: Plan, type_: str, reason: str, message: str) -> Plan:

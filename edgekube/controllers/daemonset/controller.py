@@ -48,7 +48,8 @@ class DaemonSetReconciler:
         self.revisions = ControllerRevisions(context)
         self._writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
-        self._clock, self._times = context.clock, context.recorded_times()
+        self._clock = context.clock
+        self._times = context.recorded_times()
         self._tick = context.tick
         self._events = context.events.recorder("daemonset-controller")
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
@@ -124,7 +125,9 @@ class DaemonSetReconciler:
         self, owner: apps_v1.DaemonSet, failed: Sequence[core_v1.Pod]
     ) -> tuple[Sequence[core_v1.Pod], float | None]:
         """Return the failed pods whose back-off is over, and the seconds until the next one's is."""
-        due, waits, now = [], [], self._tick()
+        due = []
+        waits = []
+        now = self._tick()
         for pod in failed:
             place = (owner.metadata.uid, pod.spec.node_name)
             patient_until = self._patience.get(place, 0.0)

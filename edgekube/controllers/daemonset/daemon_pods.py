@@ -37,7 +37,8 @@ def node_fit(owner: apps_v1.DaemonSet, node: core_v1.Node) -> NodeFit:
         return NodeFit(should_run=False, may_stay=False)
     if not matches_node(spec, node.metadata.name, node.metadata.labels):
         return NodeFit(should_run=False, may_stay=False)
-    tolerations, found = daemon_tolerations(spec), node.spec.taints if node.spec else ()
+    tolerations = daemon_tolerations(spec)
+    found = node.spec.taints if node.spec else ()
     if taints.find_untolerated_taint(found, tolerations, (taints.NO_EXECUTE,)) is not None:
         return NodeFit(should_run=False, may_stay=False)
     return NodeFit(
@@ -67,12 +68,15 @@ def new_pod(owner: apps_v1.DaemonSet, node: str, label: str) -> core_v1.Pod:
     )
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
-            generate_name=f"{owner.metadata.name}-", namespace=owner.metadata.namespace,
-            labels={**meta.labels, **marks}, annotations=meta.annotations, finalizers=meta.finalizers,
+            generate_name=f"{owner.metadata.name}-",
+            namespace=owner.metadata.namespace,
+            labels={**meta.labels, **marks},
+            annotations=meta.annotations,
+            finalizers=meta.finalizers,
             owner_references=(controller_reference(owner),),
         ),
         spec=spec,
-    )  # fmt: skip
+    )
 
 
 def target_node(pod: core_v1.Pod) -> str:

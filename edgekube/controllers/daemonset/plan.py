@@ -133,7 +133,8 @@ def _surplus_pods(facts: ObservedDaemonSet, running: Sequence[core_v1.Pod]) -> S
 def _rolling_update(facts: ObservedDaemonSet, decided: Plan, nodes: Sequence[_DaemonNode]) -> None:
     """Replace pods of older revisions: with maxSurge create first, delete later; else within maxUnavailable."""
     active = [node for node in nodes if node.node_fit.should_run]
-    surge, fewer = _max_surge(facts, len(active)), _max_unavailable(facts, len(active))
+    surge = _max_surge(facts, len(active))
+    fewer = _max_unavailable(facts, len(active))
     old = [(node, pod) for node in active for pod in _staying(node) if not is_updated(facts, pod)]
     if surge:
         surging = sum(len(_staying(node)) > 1 for node in active)

@@ -43,7 +43,8 @@ class DeploymentReconciler:
         self.pods = context.informers.of(core.PODS)
         self._writer = ObjectWriter(context.client, self.deployments)
         self._set_writer = ObjectWriter(context.client, self.sets)
-        self._clock, self._times = context.clock, context.recorded_times()
+        self._clock = context.clock
+        self._times = context.recorded_times()
         self._events = context.events.recorder("deployment-controller")
         self._by_owner = Index(self.sets, owner_or_namespace)
         self._in_namespace = Index(self.deployments, namespace_of)
@@ -120,10 +121,8 @@ class DeploymentReconciler:
         return True
 
     async def _refused(self, owner: apps_v1.Deployment, rs: apps_v1.ReplicaSet, error: StatusError) -> None:
-        reason, message = (
-            "ReplicaSetCreateError",
-            f'Failed to create new replica set "{rs.metadata.name}": {error}',
-        )
+        reason = "ReplicaSetCreateError"
+        message = f'Failed to create new replica set "{rs.metadata.name}": {error}'
         self._events.warning(owner, reason, message)
         conditions = Conditions(owner.status.conditions, self._clock())
         conditions.set(PROGRESSING, "False", reason, message)

@@ -39,9 +39,13 @@ class _Step:
 
 
 def plan(
-    deployment: apps_v1.Deployment, sets: Sequence[apps_v1.ReplicaSet], running: Mapping[str, int], now: float,
-    *, parse: ParseTime = parse_time,
-) -> Plan:  # fmt: skip
+    deployment: apps_v1.Deployment,
+    sets: Sequence[apps_v1.ReplicaSet],
+    running: Mapping[str, int],
+    now: float,
+    *,
+    parse: ParseTime = parse_time,
+) -> Plan:
     """Plan the next step for a Deployment with ReplicaSets `sets`; `running` counts pods by ReplicaSet uid."""
     new = find_new_replica_set(deployment, sets)
     olds = [rs for rs in replica_counts.oldest_first(sets) if rs is not new]
@@ -126,9 +130,11 @@ def new_replica_set(deployment: apps_v1.Deployment, size: int, revision: int) ->
 
 
 def _step(
-    deployment: apps_v1.Deployment, new: apps_v1.ReplicaSet | None, olds: Sequence[apps_v1.ReplicaSet],
+    deployment: apps_v1.Deployment,
+    new: apps_v1.ReplicaSet | None,
+    olds: Sequence[apps_v1.ReplicaSet],
     running: Mapping[str, int],
-) -> _Step:  # fmt: skip
+) -> _Step:
     if rollout.is_recreate(deployment):
         if sizes := rollout.scale_to_zero(olds):
             return _Step(sizes)
@@ -148,7 +154,8 @@ def _draft(
     deployment: apps_v1.Deployment, rs: apps_v1.ReplicaSet, sizes: Mapping[str, int], revision: int
 ) -> apps_v1.ReplicaSet:
     """Return `rs` with its new size and annotations; `revision` is 0 for old ReplicaSets, which keep theirs."""
-    annotations, spec = dict(rs.metadata.annotations), rs.spec
+    annotations = dict(rs.metadata.annotations)
+    spec = rs.spec
     if rs.metadata.name in sizes:
         annotations |= _sizing(deployment)
         spec = msgspec.structs.replace(spec, replicas=sizes[rs.metadata.name])
@@ -171,9 +178,11 @@ def _sizing(deployment: apps_v1.Deployment) -> dict[str, str]:
 
 
 def _update_progressing(
-    deployment: apps_v1.Deployment, new: apps_v1.ReplicaSet | None, created: apps_v1.ReplicaSet | None,
+    deployment: apps_v1.Deployment,
+    new: apps_v1.ReplicaSet | None,
+    created: apps_v1.ReplicaSet | None,
     conditions: Conditions,
-) -> None:  # fmt: skip
+) -> None:
     if not status.has_deadline(deployment):
         return
     if created is not None:
@@ -185,9 +194,13 @@ def _update_progressing(
 
 
 def _status(
-    deployment: apps_v1.Deployment, new: apps_v1.ReplicaSet | None, sets: Sequence[apps_v1.ReplicaSet],
-    conditions: Conditions, *, rolling: bool,
-) -> apps_v1.DeploymentStatus:  # fmt: skip
+    deployment: apps_v1.Deployment,
+    new: apps_v1.ReplicaSet | None,
+    sets: Sequence[apps_v1.ReplicaSet],
+    conditions: Conditions,
+    *,
+    rolling: bool,
+) -> apps_v1.DeploymentStatus:
     counts = status.count_replicas(deployment, new, sets, conditions)
     if not rolling:
         return counts

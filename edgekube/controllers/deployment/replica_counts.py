@@ -9,10 +9,16 @@ from edgekube.controllers.pods import desired_replicas
 REVISION = "deployment.kubernetes.io/revision"
 DESIRED_REPLICAS = "deployment.kubernetes.io/desired-replicas"
 MAX_REPLICAS = "deployment.kubernetes.io/max-replicas"
-NOT_COPIED = frozenset({
-    REVISION, DESIRED_REPLICAS, MAX_REPLICAS, "deployment.kubernetes.io/revision-history",
-    "kubectl.kubernetes.io/last-applied-configuration", "deprecated.deployment.rollback.to",
-})  # fmt: skip
+NOT_COPIED = frozenset(
+    {
+        REVISION,
+        DESIRED_REPLICAS,
+        MAX_REPLICAS,
+        "deployment.kubernetes.io/revision-history",
+        "kubectl.kubernetes.io/last-applied-configuration",
+        "deprecated.deployment.rollback.to",
+    }
+)
 """Annotations of a Deployment that are not copied to its ReplicaSets."""
 
 

@@ -15,7 +15,9 @@ from edgekube.controllers.pods import desired_replicas
 from edgekube.lib.clock import ParseTime, format_time, parse_time
 
 Condition = apps_v1.DeploymentCondition
-PROGRESSING, AVAILABLE, FAILURE = "Progressing", "Available", "ReplicaFailure"
+PROGRESSING = "Progressing"
+AVAILABLE = "Available"
+FAILURE = "ReplicaFailure"
 COMPLETE = "NewReplicaSetAvailable"
 TIMED_OUT = "ProgressDeadlineExceeded"
 NO_DEADLINE = 2**31 - 1
@@ -26,7 +28,8 @@ class Conditions:
 
     def __init__(self, conditions: Sequence[Condition], now: float, parse: ParseTime = parse_time) -> None:
         self._conditions = {condition.type: condition for condition in conditions}
-        self._now, self._parse = now, parse
+        self._now = now
+        self._parse = parse
 
     def get(self, kind: str) -> Condition | None:
         """Return the condition of that type."""
@@ -64,9 +67,11 @@ class Conditions:
 
 
 def count_replicas(
-    deployment: apps_v1.Deployment, new: apps_v1.ReplicaSet | None, sets: Sequence[apps_v1.ReplicaSet],
+    deployment: apps_v1.Deployment,
+    new: apps_v1.ReplicaSet | None,
+    sets: Sequence[apps_v1.ReplicaSet],
     conditions: Conditions,
-) -> apps_v1.DeploymentStatus:  # fmt: skip
+) -> apps_v1.DeploymentStatus:
     """Return the status with new replica counts and the Available condition."""
     up = sum(map(available_replicas, sets))
     if up >= desired_replicas(deployment) - max_unavailable(deployment):
@@ -96,9 +101,11 @@ def is_complete(deployment: apps_v1.Deployment, status: apps_v1.DeploymentStatus
 
 
 def update_progress(
-    deployment: apps_v1.Deployment, new: apps_v1.ReplicaSet | None, status: apps_v1.DeploymentStatus,
+    deployment: apps_v1.Deployment,
+    new: apps_v1.ReplicaSet | None,
+    status: apps_v1.DeploymentStatus,
     conditions: Conditions,
-) -> apps_v1.DeploymentStatus:  # fmt: skip
+) -> apps_v1.DeploymentStatus:
     """Return `status` with the Progressing condition updated."""
     current = conditions.get(PROGRESSING)
     if not has_deadline(deployment):
@@ -111,9 +118,11 @@ def update_progress(
 
 
 def _progress(
-    deployment: apps_v1.Deployment, new: apps_v1.ReplicaSet | None, status: apps_v1.DeploymentStatus,
+    deployment: apps_v1.Deployment,
+    new: apps_v1.ReplicaSet | None,
+    status: apps_v1.DeploymentStatus,
     conditions: Conditions,
-) -> None:  # fmt: skip
+) -> None:
     subject = f'ReplicaSet "{new.metadata.name}"' if new else f'Deployment "{deployment.metadata.name}"'
     if is_complete(deployment, status):
         conditions.set(PROGRESSING, "True", COMPLETE, f"{subject} has successfully progressed.")

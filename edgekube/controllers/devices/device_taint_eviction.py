@@ -42,7 +42,8 @@ class DeviceTaintReconciler:
         self._by_pool = Index(self.slices, lambda each: [_pool_of(each)])
         self._writer = ObjectWriter(context.client, self.pods)
         self._events = context.events.recorder("device-taint-eviction-controller")
-        self._clock, self._tick = context.clock, context.tick
+        self._clock = context.clock
+        self._tick = context.tick
         self._first_seen: dict[Key, dict[core_v1.Taint, float]] = {}
         self._rule_writer = ObjectWriter(context.client, self.rules)
         self._evicted: Counter[Key] = Counter()
@@ -73,7 +74,9 @@ class DeviceTaintReconciler:
 
     async def _evict(self, key: Key) -> float | None:
         """Delete the claim's pods when its tolerations have expired."""
-        claim, now, before = self.claims.get(key), self._tick(), self._first_seen.pop(key, {})
+        claim = self.claims.get(key)
+        now = self._tick()
+        before = self._first_seen.pop(key, {})
         deadlines = []
         for result in results_of(claim) if claim else ():
             if taints := {taint: before.get(taint, now) for taint in self._taints(device_id(result))}:

@@ -75,7 +75,8 @@ class PodClaimReconciler:
         pod = self.pods.get(key)
         if pod is None or not is_active(pod) or pod.status.phase == "Running":
             return None
-        claims, classes = pod_resource_claims(pod), self._driver_classes(pod)
+        claims = pod_resource_claims(pod)
+        classes = self._driver_classes(pod)
         if pod.spec.node_name:
             claims.pop(EXTENDED, None)
         elif classes:
@@ -113,7 +114,8 @@ class PodClaimReconciler:
         }
 
     async def _reserve(self, pod: core_v1.Pod, claim: resource_v1.ResourceClaim | None) -> None:
-        meta, node = pod.metadata, self.nodes.get(Key("", pod.spec.node_name))
+        meta = pod.metadata
+        node = self.nodes.get(Key("", pod.spec.node_name))
         if (
             node is None
             or claim is None
@@ -121,7 +123,8 @@ class PodClaimReconciler:
             or claim.metadata.deletion_timestamp
         ):
             return
-        users, place = claim.status.reserved_for, claim.status.allocation.node_selector
+        users = claim.status.reserved_for
+        place = claim.status.allocation.node_selector
         reached = place is None or matches_node_selector(place, node.metadata.name, node.metadata.labels)
         if reached and all(each.uid != meta.uid for each in users):
             user = resource_v1.ResourceClaimConsumerReference(resource="pods", name=meta.name, uid=meta.uid)
@@ -134,16 +137,21 @@ class PodClaimReconciler:
         """Create a claim from a template (None: from the pod's limits); return why that fails, else ""."""
         key = generated_claim(pod, entry)
         if template_name is None:
-            template, notes = extended_template(pod.spec, classes), {}
+            template = extended_template(pod.spec, classes)
+            notes = {}
         elif found := self.templates.get(Key(key.namespace, template_name)):
-            template, notes = found.spec, {"resource.kubernetes.io/pod-claim-name": entry}
+            template = found.spec
+            notes = {"resource.kubernetes.io/pod-claim-name": entry}
         else:
             return f'resource claim template "{template_name}" not found'
         given = template.metadata or meta_v1.ObjectMeta()
         meta = meta_v1.ObjectMeta(
-            name=key.name, namespace=key.namespace, labels=given.labels, annotations=given.annotations | notes,
+            name=key.name,
+            namespace=key.namespace,
+            labels=given.labels,
+            annotations=given.annotations | notes,
             owner_references=(controller_reference(pod),),
-        )  # fmt: skip
+        )
         try:
             await self._writer.create(
                 resource_v1.ResourceClaim(

@@ -58,8 +58,10 @@ class ResourceSliceReconciler:
         if key == CLASSES:
             await self._create_classes()
             return None
-        name, node = f"{key.name}-{devices.DRIVER}", self.nodes.get(key)
-        known, wanted = self.slices.get(Key("", name)), listed_devices(node) if node else ()
+        name = f"{key.name}-{devices.DRIVER}"
+        node = self.nodes.get(key)
+        known = self.slices.get(Key("", name))
+        wanted = listed_devices(node) if node else ()
         if node is None or not wanted:
             if known is not None:
                 await self._writer.delete(known)

@@ -42,11 +42,16 @@ def is_settled(rule: resource_v1.DeviceTaintRule) -> bool:
 def plan(rule: resource_v1.DeviceTaintRule, effect: RuleEffect, *, now: str) -> tuple[meta_v1.Condition, ...]:
     """Return the rule's conditions."""
     conditions = {each.type: each for each in rule.status.conditions}
-    (status, reason, message), old = _verdict(rule.spec.taint.effect, effect), conditions.get(IN_PROGRESS)
+    (status, reason, message) = _verdict(rule.spec.taint.effect, effect)
+    old = conditions.get(IN_PROGRESS)
     conditions[IN_PROGRESS] = meta_v1.Condition(
-        type=IN_PROGRESS, status=status, reason=reason, message=message, observed_generation=rule.metadata.generation,
+        type=IN_PROGRESS,
+        status=status,
+        reason=reason,
+        message=message,
+        observed_generation=rule.metadata.generation,
         last_transition_time=old.last_transition_time if old and old.status == status else now,
-    )  # fmt: skip
+    )
     return tuple(conditions.values())
 
 

@@ -35,7 +35,8 @@ class DisruptionReconciler:
         self._budgets = Index(self.budgets, namespace_of)
         self._writer = ObjectWriter(context.client, self.budgets)
         self._events = context.events.recorder("controllermanager")
-        self._clock, self._times = context.clock, context.recorded_times()
+        self._clock = context.clock
+        self._times = context.recorded_times()
 
     def of_pod(self, pod: core_v1.Pod) -> Iterable[Key]:
         """Return the keys of the budgets that select a pod."""

@@ -44,7 +44,8 @@ class ScaleFinder:
             self.deployments,
             *self._readers.values(),
         )
-        self._client, self._scheme = context.client, context.options.scheme
+        self._client = context.client
+        self._scheme = context.options.scheme
 
     async def expected_scale(self, pods: Iterable[core_v1.Pod]) -> ExpectedScale:
         """Return the expected scale of all controllers of `pods`; raises UnknownScale."""

@@ -48,9 +48,13 @@ def desired_healthy(spec: policy_v1.PodDisruptionBudgetSpec, *, pods: int, scale
 
 
 def plan(
-    budget: policy_v1.PodDisruptionBudget, pods: Sequence[core_v1.Pod], aim: DesiredHealthy, *, now: float,
+    budget: policy_v1.PodDisruptionBudget,
+    pods: Sequence[core_v1.Pod],
+    aim: DesiredHealthy,
+    *,
+    now: float,
     parse: ParseTime = parse_time,
-) -> Plan:  # fmt: skip
+) -> Plan:
     """Plan the new status; `parse` reads when pods were evicted."""
     pending, late, waits = _disrupted(budget, pods, now, parse)
     healthy = sum(
@@ -94,7 +98,8 @@ def _disrupted(
     budget: policy_v1.PodDisruptionBudget, pods: Sequence[core_v1.Pod], now: float, parse: ParseTime
 ) -> tuple[dict[str, str], tuple[core_v1.Pod, ...], list[float]]:
     pending: dict[str, str] = {}
-    late, waits = [], []
+    late = []
+    waits = []
     for pod in pods:
         evicted = budget.status.disrupted_pods.get(pod.metadata.name)
         if evicted is None or pod.metadata.deletion_timestamp:
@@ -126,6 +131,10 @@ def _condition(
     same = before is not None and before.status == status
     since = before.last_transition_time if before is not None and same else format_time(now)
     return meta_v1.Condition(
-        type=ALLOWED, status=status, reason=reason, message=message, last_transition_time=since,
+        type=ALLOWED,
+        status=status,
+        reason=reason,
+        message=message,
+        last_transition_time=since,
         observed_generation=budget.metadata.generation,
-    )  # fmt: skip
+    )

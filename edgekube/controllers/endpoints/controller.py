@@ -88,7 +88,8 @@ class EndpointSliceReconciler:
 
     async def _mirror_when_due(self, service: core_v1.Service, found: Sequence[PodEndpoint]) -> float | None:
         """Write the Endpoints object, or return the seconds until that is due."""
-        key, is_large = key_of(service), len(found) > MAX_ENDPOINTS_PER_SLICE
+        key = key_of(service)
+        is_large = len(found) > MAX_ENDPOINTS_PER_SLICE
         if is_large and (wait := self._mirror_due.get(key, -math.inf) - self._tick()) > 0:
             return wait
         before = self.endpoints.get(key)

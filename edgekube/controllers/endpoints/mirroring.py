@@ -59,9 +59,12 @@ def desired_endpoints(endpoints: core_v1.Endpoints) -> DesiredEndpoints:
         for address, ready in every[:MAX_ENDPOINTS_PER_SUBSET]:
             family = "IPv6" if ":" in address.ip else "IPv4"
             made = discovery_v1.Endpoint(
-                addresses=(address.ip,), conditions=discovery_v1.EndpointConditions(ready=ready),
-                hostname=address.hostname, node_name=address.node_name, target_ref=address.target_ref,
-            )  # fmt: skip
+                addresses=(address.ip,),
+                conditions=discovery_v1.EndpointConditions(ready=ready),
+                hostname=address.hostname,
+                node_name=address.node_name,
+                target_ref=address.target_ref,
+            )
             found.setdefault((family, ports), {})[made.addresses] = made
     return found
 
@@ -81,9 +84,10 @@ def plan(endpoints: core_v1.Endpoints, existing: Sequence[Slice]) -> Plan:
                 update += [fresh] if fresh != piece else []
         for fill in fills[len(pieces) :]:
             meta = meta_v1.ObjectMeta(
-                generate_name=f"{endpoints.metadata.name}-", namespace=endpoints.metadata.namespace,
+                generate_name=f"{endpoints.metadata.name}-",
+                namespace=endpoints.metadata.namespace,
                 owner_references=(controller_reference(endpoints),),
-            )  # fmt: skip
+            )
             create.append(_filled(Slice(metadata=meta, address_type=family, ports=ports), endpoints, fill))
     return Plan(tuple(create), tuple(update), tuple(left.values()))
 

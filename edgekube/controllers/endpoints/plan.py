@@ -136,13 +136,17 @@ def endpoints_object(
 ) -> core_v1.Endpoints:
     """Return the Endpoints object with the same endpoints, for older clients."""
     found = {
-        **service.metadata.labels, SKIP_MIRROR: "true", ENDPOINTS_MANAGED_BY: ENDPOINTS_MANAGER,
-    }  # fmt: skip
+        **service.metadata.labels,
+        SKIP_MIRROR: "true",
+        ENDPOINTS_MANAGED_BY: ENDPOINTS_MANAGER,
+    }
     if is_headless(service):
         found[HEADLESS] = ""
-    base = existing.metadata if existing else meta_v1.ObjectMeta(
-        name=service.metadata.name, namespace=service.metadata.namespace
-    )  # fmt: skip
+    base = (
+        existing.metadata
+        if existing
+        else meta_v1.ObjectMeta(name=service.metadata.name, namespace=service.metadata.namespace)
+    )
     return core_v1.Endpoints(
         metadata=msgspec.structs.replace(base, labels=found),
         subsets=tuple(_subsets(list(backends)[:MAX_ENDPOINTS])),
@@ -173,6 +177,8 @@ def _subsets(backends: Iterable[PodEndpoint]) -> Iterator[core_v1.EndpointSubset
 
 def _address(endpoint: discovery_v1.Endpoint) -> core_v1.EndpointAddress:
     return core_v1.EndpointAddress(
-        ip=endpoint.addresses[0], hostname=endpoint.hostname, node_name=endpoint.node_name,
+        ip=endpoint.addresses[0],
+        hostname=endpoint.hostname,
+        node_name=endpoint.node_name,
         target_ref=endpoint.target_ref,
-    )  # fmt: skip
+    )

@@ -19,7 +19,8 @@ _Made = dict[str, tuple[core_v1.Pod, Sequence[PodEndpoint]]]
 
 def _labels(pod: core_v1.Pod) -> Iterable[Label]:
     """A pod without an address is no endpoint."""
-    meta, status = pod.metadata, pod.status
+    meta = pod.metadata
+    status = pod.status
     return (
         [(meta.namespace, *pair) for pair in meta.labels.items()] if status.pod_ip or status.pod_ips else ()
     )
@@ -42,10 +43,8 @@ class SelectedPods:
 
     def __init__(self, informers: Informers) -> None:
         self._services = informers.of(core.SERVICES)
-        self._pods_with, self._pods_on = (
-            informers.index(core.PODS, _labels),
-            informers.index(core.PODS, node_of),
-        )
+        self._pods_with = informers.index(core.PODS, _labels)
+        self._pods_on = informers.index(core.PODS, node_of)
         self._services_with = Index(self._services, lambda service: _selector(service)[:1])
         self._by_topology = Index(
             self._services, lambda service: [""] * topology_hints.is_topology_aware(service)
@@ -71,7 +70,8 @@ class SelectedPods:
         """Return the endpoints of a Service with a selector, sorted by address."""
         key = key_of(service)
         families = self._made.setdefault(key, {}) if self._services.get(key) is service else {}
-        before, made = families.get(family, {}), _Made()
+        before = families.get(family, {})
+        made = _Made()
         for pod in self._pods_with.of(min(_selector(service), key=self._pods_with.count)):
             known = before.get(pod.metadata.name)
             if known is None or known[0] is not pod:

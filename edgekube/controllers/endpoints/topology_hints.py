@@ -37,7 +37,8 @@ def zone_cpu_ratios(nodes: Iterable[core_v1.Node]) -> Mapping[str, float]:
     for node in nodes:
         if not is_node_ready(node) or not is_worker(node):
             continue
-        zone, amount = node.metadata.labels.get(ZONE, ""), allocatable_millicores(node)
+        zone = node.metadata.labels.get(ZONE, "")
+        amount = allocatable_millicores(node)
         if not zone or not amount:
             return {}
         cpu[zone] += amount

@@ -50,7 +50,8 @@ class GarbageCollector:
 
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
-        self._client, self._scheme = context.client, context.options.scheme
+        self._client = context.client
+        self._scheme = context.options.scheme
         self.graph = OwnershipGraph()
         self._loop = Controller[str](self.name, self, workers=WORKERS)
         self._monitors: dict[tuple[str, str], Informer[Any]] = {}
@@ -95,9 +96,12 @@ class GarbageCollector:
             if decided.propagation:
                 # Fails if the object got another owner meanwhile.
                 await self._client.delete(
-                    item.row, item.key, uid=uid, resource_version=item.meta.resource_version,
+                    item.row,
+                    item.key,
+                    uid=uid,
+                    resource_version=item.meta.resource_version,
                     propagation=decided.propagation,
-                )  # fmt: skip
+                )
             elif decided.drop:
                 await self._remove_owners(item, decided.drop)
         except NotFound:

@@ -10,7 +10,8 @@ import msgspec
 from edgekube.api.resource import AnyResource, Key
 from edgekube.api.types import meta_v1
 
-FOREGROUND, ORPHAN = "foregroundDeletion", "orphan"
+FOREGROUND = "foregroundDeletion"
+ORPHAN = "orphan"
 
 
 class OwnerState(Enum):
@@ -98,7 +99,8 @@ class OwnershipGraph:
 
     def dependents(self, uid: str) -> Iterable[ObjectNode]:
         """Return the objects with a valid owner reference to `uid`."""
-        owner, items = self._items.get(uid), (self._items[found] for found in self._dependents.get(uid, ()))
+        owner = self._items.get(uid)
+        items = (self._items[found] for found in self._dependents.get(uid, ()))
         return [item for item in items if owner is None or owner.may_own(item)]
 
     def has_living_owners(self, item: ObjectNode) -> bool:
@@ -115,7 +117,8 @@ class OwnershipGraph:
 
     def set(self, item: ObjectNode) -> None:
         """Add or update an object."""
-        uid, owners = item.meta.uid, item.meta.owner_references
+        uid = item.meta.uid
+        owners = item.meta.owner_references
         known = self._items.get(uid)
         if known is None or known.meta.owner_references != owners:
             self._unlink(uid)

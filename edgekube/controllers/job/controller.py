@@ -46,7 +46,8 @@ class JobReconciler:
         self.pods = context.informers.of(core.PODS)
         self._writer = ObjectWriter(context.client, self.jobs)
         self._pod_writer = ObjectWriter(context.client, self.pods)
-        self._clock, self._times = context.clock, context.recorded_times()
+        self._clock = context.clock
+        self._times = context.recorded_times()
         self._events = context.events.recorder("job-controller")
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
         self._in_namespace = Index(self.jobs, namespace_of)

@@ -20,7 +20,8 @@ def parse_ranges(text: str, limit: int) -> list[range]:
     found = []
     for part in text.split(","):
         first, _, last = part.partition("-")
-        start, stop = _number(first), _number(last or first) + 1
+        start = _number(first)
+        stop = _number(last or first) + 1
         if 0 <= start < min(stop, limit):
             found.append(range(start, min(stop, limit)))
     return found

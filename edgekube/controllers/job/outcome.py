@@ -11,8 +11,10 @@ from edgekube.controllers.job.pod_tracking import PodCounts
 from edgekube.controllers.job.pods import has_backoff_limit_per_index
 from edgekube.lib.clock import format_time
 
-COMPLETE, FAILED = "Complete", "Failed"
-FAILURE_TARGET, SUCCESS_CRITERIA_MET = "FailureTarget", "SuccessCriteriaMet"
+COMPLETE = "Complete"
+FAILED = "Failed"
+FAILURE_TARGET = "FailureTarget"
+SUCCESS_CRITERIA_MET = "SuccessCriteriaMet"
 DEFAULT_BACKOFF_LIMIT = 6
 
 
@@ -107,7 +109,11 @@ def _with(status: batch_v1.JobStatus, said: JobOutcome, kind: str, now: float) -
     if has_condition(status.conditions, kind):
         return status
     new = batch_v1.JobCondition(
-        type=kind, status="True", reason=said.reason, message=said.message,
-        last_probe_time=format_time(now), last_transition_time=format_time(now),
-    )  # fmt: skip
+        type=kind,
+        status="True",
+        reason=said.reason,
+        message=said.message,
+        last_probe_time=format_time(now),
+        last_transition_time=format_time(now),
+    )
     return msgspec.structs.replace(status, conditions=(*status.conditions, new))

@@ -21,7 +21,8 @@ from edgekube.controllers.pod_creation import creatable
 from edgekube.controllers.pods import max_restart_count, ready_since
 from edgekube.lib.clock import ParseTime, format_time, parse_time
 
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 10.0, 600.0
+MIN_BACKOFF_SECONDS = 10.0
+MAX_BACKOFF_SECONDS = 600.0
 """Back-off before a failed pod is replaced; doubled with every failure up to the limit."""
 
 
@@ -170,7 +171,8 @@ def _taken_indexes(job: batch_v1.Job, counts: PodCounts) -> set[int]:
 def _create_by_index(
     job: batch_v1.Job, decided: Plan, counts: PodCounts, now: float, *, missing: int, parse: ParseTime
 ) -> None:
-    taken, waits = _taken_indexes(job, counts), []
+    taken = _taken_indexes(job, counts)
+    waits = []
     last: dict[int, core_v1.Pod] = {}
     for pod in counts.failed_pods:
         index = index_of(pod)
@@ -234,13 +236,18 @@ def _status(
 
 def _suspended_condition(job: batch_v1.Job, now: float) -> tuple[batch_v1.JobCondition, ...]:
     """Return the conditions with Suspended updated."""
-    conditions, desired = job.status.conditions, bool(job.spec.suspend)
+    conditions = job.status.conditions
+    desired = bool(job.spec.suspend)
     old = find_condition(conditions, "Suspended")
     if (old is not None and old.status == "True") == desired:
         return conditions
     words = ("JobSuspended", "Job suspended") if desired else ("JobResumed", "Job resumed")
     new = batch_v1.JobCondition(
-        type="Suspended", status=str(desired), reason=words[0], message=words[1],
-        last_probe_time=format_time(now), last_transition_time=format_time(now),
-    )  # fmt: skip
+        type="Suspended",
+        status=str(desired),
+        reason=words[0],
+        message=words[1],
+        last_probe_time=format_time(now),
+        last_transition_time=format_time(now),
+    )
     return (*(c for c in conditions if c is not old), new)

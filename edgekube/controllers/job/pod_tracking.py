@@ -60,7 +60,8 @@ def only_replaces_failed_pods(job: batch_v1.Job) -> bool:
 
 def count_pods(job: batch_v1.Job, pods: Sequence[core_v1.Pod], *, ending: bool) -> PodCounts:
     """Count a Job's pods; with `ending`, pods still running were stopped with the Job and count as failed."""
-    status, completions = job.status, (job.spec.completions or 0) if is_indexed(job) else 0
+    status = job.status
+    completions = (job.spec.completions or 0) if is_indexed(job) else 0
     counts = PodCounts(
         succeeded=status.succeeded or 0,
         failed=status.failed or 0,
@@ -91,7 +92,8 @@ def _settle(counts: PodCounts, uid: str, held: set[str], *, success: bool) -> No
 
 
 def _sort(job: batch_v1.Job, counts: PodCounts, pod: core_v1.Pod, *, ending: bool) -> None:
-    phase, going = pod.status.phase, bool(pod.metadata.deletion_timestamp)
+    phase = pod.status.phase
+    going = bool(pod.metadata.deletion_timestamp)
     if phase == "Succeeded":
         _succeeded(job, counts, pod)
     elif phase == "Failed" or (

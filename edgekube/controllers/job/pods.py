@@ -60,8 +60,12 @@ def finished_at(pod: core_v1.Pod, parse: ParseTime) -> float:
 def new_pod(job: batch_v1.Job, index: int | None, *, failures: int = 0) -> core_v1.Pod:
     """Return a pod from the template; `failures` counts earlier failed pods of its index."""
     template = job.spec.template
-    meta, spec, name = template.metadata or meta_v1.ObjectMeta(), template.spec, job.metadata.name
-    annotations, labels, prefix = dict(meta.annotations), dict(meta.labels), f"{name}-"
+    meta = template.metadata or meta_v1.ObjectMeta()
+    spec = template.spec
+    name = job.metadata.name
+    annotations = dict(meta.annotations)
+    labels = dict(meta.labels)
+    prefix = f"{name}-"
     if index is not None:
         annotations[COMPLETION_INDEX] = labels[COMPLETION_INDEX] = str(index)
         prefix = f"{name}-{index}-"
@@ -75,11 +79,15 @@ def new_pod(job: batch_v1.Job, index: int | None, *, failures: int = 0) -> core_
         annotations[INDEX_FAILURE_COUNT] = str(failures)
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
-            generate_name=prefix, namespace=job.metadata.namespace, labels=labels, annotations=annotations,
-            finalizers=(*meta.finalizers, TRACKING_FINALIZER), owner_references=(controller_reference(job),),
+            generate_name=prefix,
+            namespace=job.metadata.namespace,
+            labels=labels,
+            annotations=annotations,
+            finalizers=(*meta.finalizers, TRACKING_FINALIZER),
+            owner_references=(controller_reference(job),),
         ),
         spec=spec,
-    )  # fmt: skip
+    )
 
 
 def _with_index(container: core_v1.Container) -> core_v1.Container:

@@ -7,7 +7,10 @@ from typing import NamedTuple
 from edgekube.api.types import batch_v1, core_v1
 from edgekube.controllers.job.indexes import count_within, parse_ranges
 
-COUNT, IGNORE, FAIL_JOB, FAIL_INDEX = "Count", "Ignore", "FailJob", "FailIndex"
+COUNT = "Count"
+IGNORE = "Ignore"
+FAIL_JOB = "FailJob"
+FAIL_INDEX = "FailIndex"
 
 
 class PodFailureAction(NamedTuple):

@@ -29,7 +29,8 @@ def update_heartbeats(
     found = {}
     for node in nodes:
         name = node.metadata.name
-        renewed, before = renewals.get(name, ""), known.get(name)
+        renewed = renewals.get(name, "")
+        before = known.get(name)
         same = before is not None and before.renewed == renewed
         found[name] = before if before is not None and same else Heartbeat(renewed, now)
     return found
@@ -73,18 +74,24 @@ def _unknown_conditions(node: core_v1.Node, now: float) -> tuple[core_v1.NodeCon
         before = known.get(kind)
         if before is None:
             known[kind] = core_v1.NodeCondition(
-                type=kind, status="Unknown", reason="NodeStatusNeverUpdated",
-                message="Kubelet never posted node status.", last_transition_time=format_time(now),
+                type=kind,
+                status="Unknown",
+                reason="NodeStatusNeverUpdated",
+                message="Kubelet never posted node status.",
+                last_transition_time=format_time(now),
                 last_heartbeat_time=node.metadata.creation_timestamp,
-            )  # fmt: skip
+            )
         elif before.reason == KUBELET_STOPPED:
             # It said goodbye: why and since when stay known.
             known[kind] = msgspec.structs.replace(before, status="Unknown")
         elif before.status != "Unknown":
             known[kind] = msgspec.structs.replace(
-                before, status="Unknown", reason="NodeStatusUnknown",
-                message="Kubelet stopped posting node status.", last_transition_time=format_time(now),
-            )  # fmt: skip
+                before,
+                status="Unknown",
+                reason="NodeStatusUnknown",
+                message="Kubelet stopped posting node status.",
+                last_transition_time=format_time(now),
+            )
     return tuple(known.values())
 
 

@@ -17,7 +17,8 @@ Network = IPv4Network | IPv6Network
 
 def allocate_cidr(cluster: Network, prefix: int, used: Iterable[str]) -> str | None:
     """Return the first subnet of `cluster` that overlaps none of `used`; None if there is none left."""
-    first, step = int(cluster.network_address), 1 << (cluster.max_prefixlen - prefix)
+    first = int(cluster.network_address)
+    step = 1 << (cluster.max_prefixlen - prefix)
     version = cluster.version
     for family, start, end in sorted(map(_span, used)):
         if family == version and start < first + step and end >= first:

@@ -33,11 +33,10 @@ class NodeLifecycleReconciler:
         self.nodes = context.informers.of(core.NODES)
         self.leases = context.informers.of(coordination.LEASES)
         self._writer = ObjectWriter(context.client, self.nodes)
-        self._clock, self._tick = context.clock, context.tick
-        self._grace, self._is_connected = (
-            context.options.node_monitor_grace_seconds,
-            context.options.is_connected,
-        )
+        self._clock = context.clock
+        self._tick = context.tick
+        self._grace = context.options.node_monitor_grace_seconds
+        self._is_connected = context.options.is_connected
         self._events = context.events.recorder("node-controller")
         self._heartbeats: dict[str, Heartbeat] = {}
         self._disrupted = False
@@ -86,7 +85,8 @@ class NodeLifecycleReconciler:
             # The server was cut off and is back: every node gets the full grace period again.
             self._heartbeats = {name: Heartbeat(sign.renewed, now) for name, sign in self._heartbeats.items()}
             lost = set()
-        self._disrupted, self._lost = disrupted, lost
+        self._disrupted = disrupted
+        self._lost = lost
         await self._write_changed(nodes)
         waits = [
             self._heartbeats[n.metadata.name].observed_at + self._grace - now
@@ -101,7 +101,8 @@ class NodeLifecycleReconciler:
         """Let connected and awaited nodes count as heard of just now; all nodes, when this look came late."""
         late = now - self._due > LATE_SECONDS
         # Who was connected at the last look may have been so until now.
-        before, self._connected = self._connected, set(filter(self._is_connected, self._heartbeats))
+        before = self._connected
+        self._connected = set(filter(self._is_connected, self._heartbeats))
         if self._awaited_until is None:
             self._awaited = set(self._heartbeats)
             self._awaited_until = now + reconnect_allowance(len(self._awaited))
@@ -141,7 +142,8 @@ class NodeLifecycleReconciler:
             ): node
             for node in nodes
         }
-        changed, errors = [node for state, node in states.items() if state not in self._settled], []
+        changed = [node for state, node in states.items() if state not in self._settled]
+        errors = []
         for start in range(0, len(changed), WRITTEN_AT_ONCE):
             writes = (
                 self._write(

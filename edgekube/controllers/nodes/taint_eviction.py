@@ -106,7 +106,8 @@ class TaintEvictionReconciler:
         """Return the NoExecute taints, with the time they were first seen."""
         if node is None:
             return {}
-        name, now = node.metadata.name, self._tick()
+        name = node.metadata.name
+        now = self._tick()
         before = self._first.pop(name, {})
         if found := {taint: before.get(taint, now) for taint in no_execute_taints(node)}:
             self._first[name] = found
@@ -122,7 +123,8 @@ class TaintEvictionReconciler:
         """Evict the pod when its toleration has expired; take it back with its node."""
         pod = self.pods.get(key)
         node = self.nodes.get(Key("", pod.spec.node_name)) if pod is not None else None
-        taints, now = self._first_seen(node), self._tick()
+        taints = self._first_seen(node)
+        now = self._tick()
         if not taints:
             self._exposed.pop(key, None)
         if pod is None or node is None:

@@ -51,10 +51,13 @@ class HorizontalPodAutoscalerReconciler:
 
     def __init__(self, context: ControllerContext) -> None:
         self.autoscalers = context.informers.of(autoscaling.HORIZONTAL_POD_AUTOSCALERS)
-        self._client, self._scheme = context.client, context.options.scheme
+        self._client = context.client
+        self._scheme = context.options.scheme
         self._pods = context.informers.index(core.PODS, namespace_of)
         self._writer = ObjectWriter(context.client, self.autoscalers)
-        self._clock, self._tick, self._times = context.clock, context.tick, context.recorded_times()
+        self._clock = context.clock
+        self._tick = context.tick
+        self._times = context.recorded_times()
         self._events = context.events.recorder("horizontal-pod-autoscaler")
         self._readings = MetricsClient(context.client, self._scheme)
         self._seen: dict[Key, _LastSync] = {}
@@ -65,7 +68,8 @@ class HorizontalPodAutoscalerReconciler:
         if owner is None or owner.metadata.deletion_timestamp:
             self._seen.pop(key, None)
             return None
-        seen, now = self._seen.get(key, _LastSync()), self._tick()
+        seen = self._seen.get(key, _LastSync())
+        now = self._tick()
         same = (seen.uid, seen.generation) == (owner.metadata.uid, owner.metadata.generation)
         if same and now - seen.time < SYNC_PERIOD_SECONDS:
             return SYNC_PERIOD_SECONDS - (now - seen.time)
@@ -76,7 +80,8 @@ class HorizontalPodAutoscalerReconciler:
         return SYNC_PERIOD_SECONDS
 
     async def _evaluate(self, owner: v2.HorizontalPodAutoscaler) -> None:
-        about, namespace = owner.spec.scale_target_ref, owner.metadata.namespace
+        about = owner.spec.scale_target_ref
+        namespace = owner.metadata.namespace
         row = self._scheme.by_kind(about.api_version or "v1", about.kind)
         if row is None:
             await self._failed(owner, f'no matches for kind "{about.kind}" in group "{about.api_version}"')
@@ -97,12 +102,17 @@ class HorizontalPodAutoscalerReconciler:
     async def _update_replicas(
         self, owner: v2.HorizontalPodAutoscaler, scale: v1.Scale, row: Resource[v1.Scale]
     ) -> None:
-        now, current = self._clock(), scale.spec.replicas or 0
+        now = self._clock()
+        current = scale.spec.replicas or 0
         selector = scale.status.selector if scale.status else ""
         target = ScaleTarget(
-            owner, tuple(self._matching(owner.metadata.namespace, selector)), selector, current,
-            scale.status.replicas if scale.status else 0, now,
-        )  # fmt: skip
+            owner,
+            tuple(self._matching(owner.metadata.namespace, selector)),
+            selector,
+            current,
+            scale.status.replicas if scale.status else 0,
+            now,
+        )
         low = 1 if owner.spec.min_replicas is None else owner.spec.min_replicas
         readings = []
         if low <= current <= owner.spec.max_replicas and not is_paused(owner, current):
@@ -130,7 +140,11 @@ class HorizontalPodAutoscalerReconciler:
         try:
             await self._client.update(row, wanted, subresource="scale")
         except StatusError as error:
-            self._events.warning(owner, "FailedRescale", f"New size: {decided.desired}; reason: {decided.reason}; error: {error}")  # fmt: skip
+            self._events.warning(
+                owner,
+                "FailedRescale",
+                f"New size: {decided.desired}; reason: {decided.reason}; error: {error}",
+            )
             raise
         self._events.normal(
             owner, "SuccessfulRescale", f"New size: {decided.desired}; reason: {decided.reason}"

@@ -31,10 +31,8 @@ from edgekube.controllers.podautoscaler.replica_calculator import (
 )
 from edgekube.lib.clock import parse_time
 
-CUSTOM_METRICS, EXTERNAL_METRICS = (
-    ("custom.metrics.k8s.io", "v1beta2"),
-    ("external.metrics.k8s.io", "v1beta1"),
-)
+CUSTOM_METRICS = ("custom.metrics.k8s.io", "v1beta2")
+EXTERNAL_METRICS = ("external.metrics.k8s.io", "v1beta1")
 _WINDOW = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:([\d.]+)s)?")
 
 
@@ -67,20 +65,28 @@ class ScaleTarget:
         )
         average = quantity.milli(desired.average_value) if desired.average_value else None
         return MetricTarget(
-            utilization=None if average is not None else desired.average_utilization, average=average,
-            resource=resource, container=container, up=up, down=down,
-        )  # fmt: skip
+            utilization=None if average is not None else desired.average_utilization,
+            average=average,
+            resource=resource,
+            container=container,
+            up=up,
+            down=down,
+        )
 
 
 class MetricsClient:
     """Reads metrics and calculates the replicas that each recommends."""
 
     def __init__(self, client: Client, scheme: Scheme) -> None:
-        self._client, self._scheme = client, scheme
+        self._client = client
+        self._scheme = scheme
         self._sources: Mapping[str, Callable[[ScaleTarget, v2.MetricSpec], Awaitable[MetricResult]]] = {
-            "Resource": self._resource, "ContainerResource": self._container, "Pods": self._pods,
-            "Object": self._object, "External": self._external,
-        }  # fmt: skip
+            "Resource": self._resource,
+            "ContainerResource": self._container,
+            "Pods": self._pods,
+            "Object": self._object,
+            "External": self._external,
+        }
 
     async def read(self, subject: ScaleTarget, metric: v2.MetricSpec) -> MetricResult | MetricUnavailable:
         """Return the result for a metric, or why it is unavailable."""
@@ -118,7 +124,8 @@ class MetricsClient:
         call = _custom("pods", source.metric, subject, name="*")
         samples = {}
         for item in await self._items(call, subject.selector):
-            time, window = parse_time(item.get("timestamp", "")), float(item.get("windowSeconds") or 60)
+            time = parse_time(item.get("timestamp", ""))
+            window = float(item.get("windowSeconds") or 60)
             samples[item["describedObject"]["name"]] = PodMetric(
                 time, window, {"": quantity.milli(item["value"])}
             )
@@ -175,9 +182,13 @@ class MetricsClient:
     async def _items(self, call: ApiRequest, selector: str) -> list[dict[str, Any]]:
         if selector:
             call = ApiRequest(
-                verb=call.verb, resource=call.resource, namespace=call.namespace, name=call.name,
-                subresource=call.subresource, query={**call.query, "labelSelector": selector},
-            )  # fmt: skip
+                verb=call.verb,
+                resource=call.resource,
+                namespace=call.namespace,
+                name=call.name,
+                subresource=call.subresource,
+                query={**call.query, "labelSelector": selector},
+            )
         tree = msgspec.json.decode(await self._client.transport.do(call))
         items: list[dict[str, Any]] = tree.get("items") or []
         if not items:

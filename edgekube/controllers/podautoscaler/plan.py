@@ -19,7 +19,9 @@ from edgekube.controllers.podautoscaler.replica_calculator import MetricUnavaila
 from edgekube.lib.clock import format_time
 
 SCALED_TO_ZERO = "ScaledToZero"
-ABLE, ACTIVE, LIMITED = "AbleToScale", "ScalingActive", "ScalingLimited"
+ABLE = "AbleToScale"
+ACTIVE = "ScalingActive"
+LIMITED = "ScalingLimited"
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +112,8 @@ def plan(
     """Plan one evaluation; `current` is the target's spec.replicas."""
     old = owner.status or v2.HorizontalPodAutoscalerStatus(desired_replicas=0)
     low = 1 if owner.spec.min_replicas is None else owner.spec.min_replicas
-    high, rules = owner.spec.max_replicas, scaling_rules(owner.spec.behavior)
+    high = owner.spec.max_replicas
+    rules = scaling_rules(owner.spec.behavior)
     history = history.since(now - rules.longest_window)
     conditions = _Conditions(old.conditions, now)
     conditions.set(
@@ -130,9 +133,11 @@ def plan(
             "scaling is disabled since the replica count of the target is zero",
         )
     elif current > high:
-        desired, reason = high, "Current number of replicas above Spec.MaxReplicas"
+        desired = high
+        reason = "Current number of replicas above Spec.MaxReplicas"
     elif current < low:
-        desired, reason = low, "Current number of replicas below Spec.MinReplicas"
+        desired = low
+        reason = "Current number of replicas below Spec.MinReplicas"
     else:
         wanted, reason, warnings = _highest_recommendation(readings, good, current, conditions)
         desired = current
@@ -141,10 +146,13 @@ def plan(
                 wanted, rules, history, conditions, current=current, low=low, high=high, now=now
             )
     status = v2.HorizontalPodAutoscalerStatus(
-        conditions=conditions.all(), current_metrics=tuple(r.status for r in good) or old.current_metrics,
-        current_replicas=current, desired_replicas=desired, last_scale_time=old.last_scale_time,
+        conditions=conditions.all(),
+        current_metrics=tuple(r.status for r in good) or old.current_metrics,
+        current_replicas=current,
+        desired_replicas=desired,
+        last_scale_time=old.last_scale_time,
         observed_generation=owner.metadata.generation,
-    )  # fmt: skip
+    )
     return Plan(desired=desired, status=status, history=history, reason=reason, warnings=warnings)
 
 
@@ -157,7 +165,12 @@ def is_paused(owner: v2.HorizontalPodAutoscaler, current: int) -> bool:
 def after_rescale(decided: Plan, current: int, now: float) -> Plan:
     """Return the plan after the target's scale was updated."""
     conditions = _Conditions(decided.status.conditions, now)
-    conditions.set(ABLE, "True", "SucceededRescale", f"the HPA controller was able to update the target scale to {decided.desired}")  # fmt: skip
+    conditions.set(
+        ABLE,
+        "True",
+        "SucceededRescale",
+        f"the HPA controller was able to update the target scale to {decided.desired}",
+    )
     if not decided.desired:
         conditions.set(
             SCALED_TO_ZERO, "True", SCALED_TO_ZERO, "the HPA controller scaled the workload to zero"
@@ -191,7 +204,12 @@ def _highest_recommendation(
         value = f"failed to get {first.value}: " if first.value else ""
         text = f"invalid metrics ({len(bad)} invalid out of {len(readings)}), first error is: {value}{first}"
         return None, "", (*each, ("FailedComputeMetricsReplicas", text))
-    conditions.set(ACTIVE, "True", "ValidMetricFound", f"the HPA was able to successfully calculate a replica count from {best.name}")  # fmt: skip
+    conditions.set(
+        ACTIVE,
+        "True",
+        "ValidMetricFound",
+        f"the HPA was able to successfully calculate a replica count from {best.name}",
+    )
     reason = f"{best.name} above target" if best.replicas > current else "All metrics below target"
     return best.replicas, reason, each
 

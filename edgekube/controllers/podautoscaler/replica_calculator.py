@@ -30,7 +30,8 @@ class MetricUnavailable(EdgekubeError):
 
     def __init__(self, message: str, reason: str = "", value: str = "") -> None:
         super().__init__(message)
-        self.reason, self.value = reason, value
+        self.reason = reason
+        self.value = value
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +115,8 @@ def _replicas(
     current: int,
 ) -> int:
     ratio = _usage_ratio(used, targets)
-    growing, starting = ratio > 1.0, bool(groups.unready) and ratio > 1.0
+    growing = ratio > 1.0
+    starting = bool(groups.unready) and ratio > 1.0
     if not starting and not groups.missing:
         return current if target.is_within_tolerance(ratio) else round_up(ratio * len(groups.ready))
     filled = dict(used)
@@ -138,7 +140,9 @@ def group_pods(
     pods: Sequence[core_v1.Pod], samples: Mapping[str, PodMetric], resource: str, *, now: float
 ) -> PodGroups:
     """Group pods by state of their metric; terminating and failed pods are left out."""
-    ready, unready, missing = set(), set(), set()
+    ready = set()
+    unready = set()
+    missing = set()
     for pod in pods:
         name = pod.metadata.name
         if pod.metadata.deletion_timestamp or pod.status.phase == "Failed":
@@ -160,7 +164,8 @@ def _is_initializing(pod: core_v1.Pod, sample: PodMetric, now: float) -> bool:
     started = parse_time(pod.status.start_time)
     if condition is None or not started:
         return True
-    changed, ready = parse_time(condition.last_transition_time), condition.status != "False"
+    changed = parse_time(condition.last_transition_time)
+    ready = condition.status != "False"
     if started + CPU_INITIALIZATION_SECONDS > now:
         return not ready or sample.time < changed + sample.window
     return not ready and started + INITIAL_READINESS_DELAY_SECONDS > changed

@@ -65,7 +65,8 @@ class ReplicaSetReconciler(Generic[T]):
         self._adapter = form
         self._set_writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
-        self._clock, self._times = context.clock, context.recorded_times()
+        self._clock = context.clock
+        self._times = context.recorded_times()
         self._events = context.events.recorder(f"{form.kind.lower()}-controller")
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
         self._families = Index(self.sets, lambda rs: [ref.uid for ref in [get_controller_of(rs)] if ref])

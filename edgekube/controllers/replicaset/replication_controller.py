@@ -16,11 +16,13 @@ def as_replica_set(owner: core_v1.ReplicationController) -> apps_v1.ReplicaSet:
         kind=owner.kind,
         metadata=owner.metadata,
         spec=apps_v1.ReplicaSetSpec(
-            selector=meta_v1.LabelSelector(match_labels=spec.selector), replicas=spec.replicas,
-            min_ready_seconds=spec.min_ready_seconds, template=spec.template,
+            selector=meta_v1.LabelSelector(match_labels=spec.selector),
+            replicas=spec.replicas,
+            min_ready_seconds=spec.min_ready_seconds,
+            template=spec.template,
         ),
         status=status,
-    )  # fmt: skip
+    )
 
 
 def with_status(

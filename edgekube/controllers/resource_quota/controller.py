@@ -32,8 +32,10 @@ SYNC_CHECK_SECONDS = 5.0
 """Until a quota is looked at again whose objects could not be listed yet."""
 WORKERS = 5
 SHARED_INFORMERS: Mapping[str, AnyResource] = {
-    "pods": core.PODS, "services": core.SERVICES, "persistentvolumeclaims": core.PERSISTENT_VOLUME_CLAIMS,
-}  # fmt: skip
+    "pods": core.PODS,
+    "services": core.SERVICES,
+    "persistentvolumeclaims": core.PERSISTENT_VOLUME_CLAIMS,
+}
 
 
 class ResourceQuotaReconciler:
@@ -90,7 +92,8 @@ class ResourceQuotaReconciler:
 
     def _settling(self, key: Key, found: core_v1.ResourceQuota) -> float:
         """Return the seconds until a lower usage may be written."""
-        version, now = found.metadata.resource_version, asyncio.get_running_loop().time()
+        version = found.metadata.resource_version
+        now = asyncio.get_running_loop().time()
         known, since = self._seen.get(key, ("", now))
         if known != version:
             known, since = self._seen[key] = (version, now)
@@ -98,7 +101,8 @@ class ResourceQuotaReconciler:
 
     def _count(self, found: core_v1.ResourceQuota) -> dict[str, str]:
         tree = msgspec.to_builtins(found)
-        namespace, now = found.metadata.namespace, self._context.clock()
+        namespace = found.metadata.namespace
+        now = self._context.clock()
         usages: list[Mapping[str, str]] = []
         for resource in evaluation.resources_of(found.spec.hard):
             evaluator = evaluation.evaluator_of(resource)

@@ -54,7 +54,8 @@ class StatefulSetReconciler:
         self._writer = ObjectWriter(context.client, self.sets)
         self._pod_writer = ObjectWriter(context.client, self.pods)
         self._claim_writer = ObjectWriter(context.client, self.claims)
-        self._clock, self._times = context.clock, context.recorded_times()
+        self._clock = context.clock
+        self._times = context.recorded_times()
         self._events = context.events.recorder("statefulset-controller")
         self._by_owner = context.informers.index(core.PODS, owner_or_namespace)
         self._in_namespace = Index(self.sets, namespace_of)

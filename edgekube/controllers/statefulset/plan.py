@@ -25,7 +25,8 @@ from edgekube.controllers.pods import (
 from edgekube.controllers.statefulset.pods import pods_by_ordinal, start_ordinal
 from edgekube.lib.clock import ParseTime, parse_time
 
-PARALLEL, ON_DELETE = "Parallel", "OnDelete"
+PARALLEL = "Parallel"
+ON_DELETE = "OnDelete"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -205,17 +206,20 @@ def _rolling_update(facts: ObservedStatefulSet, decided: Plan, pods: Sequence[co
 
 def status(facts: ObservedStatefulSet, collisions: int) -> apps_v1.StatefulSetStatus:
     """Return the new status; `collisions` is collisionCount."""
-    owner, pods = facts.owner, list(pods_by_ordinal(facts.owner, facts.pods).values())
+    owner = facts.owner
+    pods = list(pods_by_ordinal(facts.owner, facts.pods).values())
     old = owner.status or apps_v1.StatefulSetStatus(replicas=0)
     staying = [pod for pod in pods if not pod.metadata.deletion_timestamp]
     ready = [pod for pod in pods if ready_since(pod) is not None and pod.status.phase == "Running"]
     updated = sum(revision_of(pod) == facts.update_revision for pod in staying)
     current = sum(revision_of(pod) == facts.current_revision for pod in staying)
-    goal, running = desired_replicas(owner), facts.current_revision
+    goal = desired_replicas(owner)
+    running = facts.current_revision
     strategy = owner.spec.update_strategy
     rolls = strategy is None or strategy.type != ON_DELETE
     if rolls and updated == len(ready) == len(pods) == goal:
-        running, current = facts.update_revision, updated
+        running = facts.update_revision
+        current = updated
     return apps_v1.StatefulSetStatus(
         replicas=len(pods),
         ready_replicas=len(ready) or None,

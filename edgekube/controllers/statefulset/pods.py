@@ -35,7 +35,8 @@ def new_pod(
     owner: apps_v1.StatefulSet, ordinal: int, revision: str, template: core_v1.PodTemplateSpec
 ) -> core_v1.Pod:
     """Return the pod with this ordinal, from `template` of `revision`."""
-    meta, spec = template.metadata or meta_v1.ObjectMeta(), template.spec
+    meta = template.metadata or meta_v1.ObjectMeta()
+    spec = template.spec
     name = pod_name(owner, ordinal)
     claims = {template.metadata.name for template in owner.spec.volume_claim_templates}
     volumes = (
@@ -45,11 +46,15 @@ def new_pod(
     identity = {POD_NAME: name, POD_INDEX: str(ordinal), REVISION_LABEL: revision}
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
-            name=name, namespace=owner.metadata.namespace, labels={**meta.labels, **identity},
-            annotations=meta.annotations, finalizers=meta.finalizers, owner_references=(controller_reference(owner),),
+            name=name,
+            namespace=owner.metadata.namespace,
+            labels={**meta.labels, **identity},
+            annotations=meta.annotations,
+            finalizers=meta.finalizers,
+            owner_references=(controller_reference(owner),),
         ),
         spec=msgspec.structs.replace(spec, hostname=name, subdomain=owner.spec.service_name, volumes=volumes),
-    )  # fmt: skip
+    )
 
 
 def _volume(

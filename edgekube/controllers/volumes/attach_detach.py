@@ -44,12 +44,15 @@ class AttachDetach:
 
     def __init__(self, context: ControllerContext) -> None:
         of = context.informers.of
-        self._volumes, self._claims = of(core.PERSISTENT_VOLUMES), of(core.PERSISTENT_VOLUME_CLAIMS)
-        self._nodes, self._drivers = of(core.NODES), of(storage.CSI_DRIVERS)
+        self._volumes = of(core.PERSISTENT_VOLUMES)
+        self._claims = of(core.PERSISTENT_VOLUME_CLAIMS)
+        self._nodes = of(core.NODES)
+        self._drivers = of(storage.CSI_DRIVERS)
         attachments = of(storage.VOLUME_ATTACHMENTS)
         pods = context.informers.subset(core.PODS, has_volume_claims)
         self._pods = Index(pods, lambda pod: [key for key, _ in pod_claims(pod)])
-        self._by_volume, by_node = Index(attachments, _volume_of), Index(attachments, node_of)
+        self._by_volume = Index(attachments, _volume_of)
+        by_node = Index(attachments, node_of)
         self._writer = ObjectWriter(context.client, attachments)
         self._events = context.events.recorder("attachdetach-controller")
         self.controller: Controller[str] = Controller("attach-detach", self)
@@ -75,9 +78,11 @@ class AttachDetach:
         pods = self._users(volume, source.driver)
         attached = {each.spec.node_name: each for each in self._by_volume.of(name)}
         decided = plan(
-            {pod.spec.node_name for pod in pods}, set(attached), in_use=[node for node in attached if self._uses(node, source)],
+            {pod.spec.node_name for pod in pods},
+            set(attached),
+            in_use=[node for node in attached if self._uses(node, source)],
             exclusive=not any(mode.endswith("Many") for mode in volume.spec.access_modes),
-        )  # fmt: skip
+        )
         for node in decided.detach:
             if not attached[node].metadata.deletion_timestamp:
                 await self._writer.delete(attached[node])
@@ -98,7 +103,8 @@ class AttachDetach:
 
     def _users(self, volume: core_v1.PersistentVolume, driver_name: str) -> list[core_v1.Pod]:
         """Return the pods that need a volume attached."""
-        driver, ref = self._drivers.get(Key("", driver_name)), volume.spec.claim_ref
+        driver = self._drivers.get(Key("", driver_name))
+        ref = volume.spec.claim_ref
         if ref is None or (driver is not None and driver.spec.attach_required is False):
             return []
         claim = self._claims.get(key := Key(ref.namespace, ref.name))

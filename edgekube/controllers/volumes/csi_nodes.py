@@ -22,24 +22,30 @@ def plan(annotation: str) -> storage_v1.CSINodeSpec:
     return storage_v1.CSINodeSpec(
         drivers=tuple(
             storage_v1.CSINodeDriver(
-                name=name, node_id=driver.node_id, topology_keys=tuple(sorted(driver.topology)),
-                allocatable=storage_v1.VolumeNodeResources(count=min(driver.max_volumes, 2**31 - 1)) if driver.max_volumes > 0 else None,
+                name=name,
+                node_id=driver.node_id,
+                topology_keys=tuple(sorted(driver.topology)),
+                allocatable=storage_v1.VolumeNodeResources(count=min(driver.max_volumes, 2**31 - 1))
+                if driver.max_volumes > 0
+                else None,
             )
             for name, driver in sorted(drivers.items())
         )
-    )  # fmt: skip
+    )
 
 
 class CsiNodes:
     """Keys are nodes."""
 
     def __init__(self, context: ControllerContext) -> None:
-        self.nodes, self.csi_nodes = context.informers.of(core.NODES), context.informers.of(storage.CSI_NODES)
+        self.nodes = context.informers.of(core.NODES)
+        self.csi_nodes = context.informers.of(storage.CSI_NODES)
         self._writer = ObjectWriter(context.client, self.csi_nodes)
 
     async def reconcile(self, key: Key) -> None:
         """Write one node's CSINode."""
-        node, found = self.nodes.get(key), self.csi_nodes.get(key)
+        node = self.nodes.get(key)
+        found = self.csi_nodes.get(key)
         if node is None or DRIVERS_ANNOTATION not in node.metadata.annotations:
             return
         spec = plan(node.metadata.annotations[DRIVERS_ANNOTATION])

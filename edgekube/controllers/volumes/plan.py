@@ -54,13 +54,18 @@ def plan_claim(
     if volume is not None:
         return ClaimPlan(bind=volume)
     if waiting:
-        return ClaimPlan(event=EventToRecord(NORMAL, "WaitForFirstConsumer", "waiting for first consumer to be created before binding"))  # fmt: skip
+        return ClaimPlan(
+            event=EventToRecord(
+                NORMAL, "WaitForFirstConsumer", "waiting for first consumer to be created before binding"
+            )
+        )
     return _provision(claim, classes)
 
 
 def _names_volume_of_other_class(claim: Claim, volumes: Mapping[str, Volume]) -> bool:
     """Quotas go by the claim's class. Only its status shows that it was bound: annotations are its user's."""
-    volume, phase = volumes.get(claim.spec.volume_name), claim.status.phase if claim.status else ""
+    volume = volumes.get(claim.spec.volume_name)
+    phase = claim.status.phase if claim.status else ""
     if volume is None or volume.spec.claim_ref is not None or phase == "Bound":
         return False
     return rules.storage_class_name(volume) != rules.storage_class_name(claim)
@@ -107,9 +112,10 @@ def with_claim_ref(volume: Volume, claim: Claim) -> Volume:
     if ref is None:
         marks = {**marks, rules.BOUND_BY_CONTROLLER: "yes"}
     return msgspec.structs.replace(
-        volume, metadata=msgspec.structs.replace(volume.metadata, annotations=marks),
+        volume,
+        metadata=msgspec.structs.replace(volume.metadata, annotations=marks),
         spec=msgspec.structs.replace(volume.spec, claim_ref=rules.claim_reference(claim)),
-    )  # fmt: skip
+    )
 
 
 def with_volume(claim: Claim, volume: Volume) -> Claim:
@@ -119,9 +125,10 @@ def with_volume(claim: Claim, volume: Volume) -> Claim:
         marks[rules.BOUND_BY_CONTROLLER] = "yes"
     marks[rules.BIND_COMPLETED] = "yes"
     return msgspec.structs.replace(
-        claim, metadata=msgspec.structs.replace(claim.metadata, annotations=marks),
+        claim,
+        metadata=msgspec.structs.replace(claim.metadata, annotations=marks),
         spec=msgspec.structs.replace(claim.spec, volume_name=volume.metadata.name),
-    )  # fmt: skip
+    )
 
 
 def bound_claim_status(claim: Claim, volume: Volume) -> core_v1.PersistentVolumeClaimStatus:
@@ -178,9 +185,10 @@ def without_claim_ref(volume: Volume) -> Volume:
     """Return the volume without a claimRef."""
     marks = {k: v for k, v in volume.metadata.annotations.items() if k != rules.BOUND_BY_CONTROLLER}
     return msgspec.structs.replace(
-        volume, metadata=msgspec.structs.replace(volume.metadata, annotations=marks),
+        volume,
+        metadata=msgspec.structs.replace(volume.metadata, annotations=marks),
         spec=msgspec.structs.replace(volume.spec, claim_ref=None),
-    )  # fmt: skip
+    )
 
 
 def is_claim_in_use(pods: Sequence[core_v1.Pod], claim: Claim) -> bool:

@@ -23,7 +23,8 @@ from edgekube.transport.base import Disconnected, Message, Transport
 
 log = logging.getLogger(__name__)
 
-MAX_WAITING, MAX_PAYLOAD_BYTES = 1000, 256
+MAX_WAITING = 1000
+MAX_PAYLOAD_BYTES = 256
 PAUSE_SECONDS = 0.2
 """After each command: it is a write to flash."""
 SWITCH = {b"true": True, b"on": True, b"false": False, b"off": False}
@@ -51,10 +52,19 @@ class CommandHandler:
     """Obeys the commands that `topics` allows, one after the other; of several on one topic the last."""
 
     def __init__(
-        self, transport: Transport, topics: DashboardTopics, *, client: Client, boards: Lister[Board], clock: Clock = time.time
-    ) -> None:  # fmt: skip
-        self._transport, self._topics = transport, topics
-        self._client, self._boards, self._clock = client, boards, clock
+        self,
+        transport: Transport,
+        topics: DashboardTopics,
+        *,
+        client: Client,
+        boards: Lister[Board],
+        clock: Clock = time.time,
+    ) -> None:
+        self._transport = transport
+        self._topics = topics
+        self._client = client
+        self._boards = boards
+        self._clock = clock
         self._waiting: dict[str, Message] = {}
         self._arrived = asyncio.Event()
         for command in SHORT_FORMS if topics.allowed else ():
@@ -83,7 +93,8 @@ class CommandHandler:
 
     async def _obey(self, message: Message) -> None:
         """Run one command, and publish whether it was accepted."""
-        (subject, command), refusal = split_topic(message.topic), ""
+        (subject, command) = split_topic(message.topic)
+        refusal = ""
         try:
             resource, patch = plan_command(message, self._boards.get(subject.key), now=self._clock())
             if resource is DEPLOYMENTS and (await self._client.get(DEPLOYMENTS, subject.key)).spec.paused:

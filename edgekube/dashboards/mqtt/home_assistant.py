@@ -17,7 +17,13 @@ def _sensor(name: str, **more: Any) -> JsonObject:
 
 
 def _flag(name: str, device_class: str) -> JsonObject:
-    return {"platform": "binary_sensor", "name": name, "device_class": device_class, "payload_on": "True", "payload_off": "False"}  # fmt: skip
+    return {
+        "platform": "binary_sensor",
+        "name": name,
+        "device_class": device_class,
+        "payload_on": "True",
+        "payload_off": "False",
+    }
 
 
 def _figure(name: str, unit: str = "", **more: Any) -> JsonObject:
@@ -57,12 +63,16 @@ WORKLOAD_STATES = {
 }
 COMMANDS: Mapping[str, JsonObject] = {
     "cordon": {
-        "platform": "switch", "name": "Cordoned", "icon": "mdi:traffic-cone", "payload_on": "true", "payload_off": "false",
+        "platform": "switch",
+        "name": "Cordoned",
+        "icon": "mdi:traffic-cone",
+        "payload_on": "true",
+        "payload_off": "false",
         "value_template": "{{ value_json.unschedulable | lower }}",
     },
     "reboot": {"platform": "button", "name": "Reboot", "device_class": "restart"},
     "restart": {"platform": "button", "name": "Restart", "device_class": "restart"},
-}  # fmt: skip
+}
 
 
 def board_device(board: Board, state: JsonObject, *, topics: DashboardTopics) -> JsonObject:
@@ -72,9 +82,13 @@ def board_device(board: Board, state: JsonObject, *, topics: DashboardTopics) ->
         field: each for field, each in (BOARD_STATES | BOARD_FIGURES).items() if state.get(field, "") != ""
     }
     facts = {
-        "name": subject.name, "model": board.model, "serial_number": board.serial, "sw_version": board.version,
-        "suggested_area": board.place, "via_device": topics.device_id(FLEET),
-    }  # fmt: skip
+        "name": subject.name,
+        "model": board.model,
+        "serial_number": board.serial,
+        "sw_version": board.version,
+        "suggested_area": board.place,
+        "via_device": topics.device_id(FLEET),
+    }
     return _device(subject, facts, entities=entities, commands=("cordon", "reboot"), topics=topics)
 
 
@@ -93,9 +107,15 @@ def workload_device(subject: TopicSubject, topics: DashboardTopics) -> JsonObjec
 
 
 def _device(
-    subject: TopicSubject, facts: Mapping[str, str], *, entities: Mapping[str, JsonObject], commands: tuple[str, ...], topics: DashboardTopics
-) -> JsonObject:  # fmt: skip
-    identity, server = topics.device_id(subject), {"topic": topics.of(FLEET, "availability")}
+    subject: TopicSubject,
+    facts: Mapping[str, str],
+    *,
+    entities: Mapping[str, JsonObject],
+    commands: tuple[str, ...],
+    topics: DashboardTopics,
+) -> JsonObject:
+    identity = topics.device_id(subject)
+    server = {"topic": topics.of(FLEET, "availability")}
 
     def component(key: str, config: JsonObject) -> JsonObject:
         own = (
@@ -117,8 +137,12 @@ def _device(
         # A platform alone removes the entity, should the command have been allowed before.
         components[name] = offered if topics.allows(subject, name) else {"platform": offered["platform"]}
     return {
-        "device": {"identifiers": [identity], "manufacturer": "edgekube", **{name: text for name, text in facts.items() if text}},
+        "device": {
+            "identifiers": [identity],
+            "manufacturer": "edgekube",
+            **{name: text for name, text in facts.items() if text},
+        },
         "origin": {"name": "edgekube", "sw_version": __version__},
         "state_topic": topics.of(subject, "state"),
         "components": components,
-    }  # fmt: skip
+    }

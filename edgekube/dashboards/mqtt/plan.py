@@ -19,27 +19,41 @@ def plan_board(board: Board, topics: DashboardTopics) -> Retained:
     """Return a board's messages. Its state is flat, and has figures only while they are of now."""
     worst = board.problems[0] if board.problems else None
     state = {
-        "status": board.status, "since": board.since, "online": board.is_online, "health": board.health,
-        "problem": _has_problem(board), "problems": ",".join(each.type for each in board.problems),
+        "status": board.status,
+        "since": board.since,
+        "online": board.is_online,
+        "health": board.health,
+        "problem": _has_problem(board),
+        "problems": ",".join(each.type for each in board.problems),
         "summary": ", ".join(each.summary for each in board.problems)[:MAX_STATE] or "Working",
         "message": worst.message if worst else "",
         "remedy": (f"{worst.remedy} {worst.command}".strip()[:MAX_STATE] if worst else "") or "Nothing",
-        "unschedulable": board.unschedulable, "pods": board.pods, "place": board.place, "model": board.model,
-        "version": board.version, "kernel": board.kernel, "firmware": board.firmware,
-    }  # fmt: skip
+        "unschedulable": board.unschedulable,
+        "pods": board.pods,
+        "place": board.place,
+        "model": board.model,
+        "version": board.version,
+        "kernel": board.kernel,
+        "firmware": board.firmware,
+    }
     measured = state | (msgspec.to_builtins(board.usage) or {})
     return _messages(
-        TopicSubject(NODE, board.metadata.name), topics, device=board_device(board, measured, topics=topics),
-        availability=ONLINE if board.is_online else OFFLINE, state=measured if board.is_online else state,
-    )  # fmt: skip
+        TopicSubject(NODE, board.metadata.name),
+        topics,
+        device=board_device(board, measured, topics=topics),
+        availability=ONLINE if board.is_online else OFFLINE,
+        state=measured if board.is_online else state,
+    )
 
 
 def plan_workload(subject: TopicSubject, workload: Any, *, topics: DashboardTopics) -> Retained:
     """Return the messages of a Deployment, StatefulSet or DaemonSet."""
     if subject.kind == "daemonset":
-        desired, ready = workload.status.desired_number_scheduled or 0, workload.status.number_ready or 0
+        desired = workload.status.desired_number_scheduled or 0
+        ready = workload.status.number_ready or 0
     else:
-        desired, ready = workload.spec.replicas or 0, workload.status.ready_replicas or 0
+        desired = workload.spec.replicas or 0
+        ready = workload.status.ready_replicas or 0
     state = {"desired": desired, "ready": ready, "problem": ready < desired}
     return _messages(
         subject, topics, device=workload_device(subject, topics), availability=ONLINE, state=state
@@ -54,9 +68,11 @@ def plan_fleet(boards: Sequence[Board], topics: DashboardTopics) -> Retained:
     said = [f"{board.metadata.name} {board.problems[0].singular}" for board in troubled[:2]]
     more = f" and {len(troubled) - 2} more need a look" if len(troubled) > 2 else ""
     state = {
-        "boards": len(boards), "ready": sum(board.status == "Ready" for board in boards), "problem": bool(troubled),
+        "boards": len(boards),
+        "ready": sum(board.status == "Ready" for board in boards),
+        "problem": bool(troubled),
         "summary": (", ".join(said) + more)[:MAX_STATE] or "All boards are well",
-    }  # fmt: skip
+    }
     return _messages(FLEET, topics, device=fleet_device(topics), availability=ONLINE, state=state)
 
 
@@ -70,8 +86,13 @@ def _has_problem(board: Board) -> bool:
 
 
 def _messages(
-    subject: TopicSubject, topics: DashboardTopics, *, device: JsonObject | None, availability: bytes, state: JsonObject | None
-) -> Retained:  # fmt: skip
+    subject: TopicSubject,
+    topics: DashboardTopics,
+    *,
+    device: JsonObject | None,
+    availability: bytes,
+    state: JsonObject | None,
+) -> Retained:
     trees = {topics.of(subject, "state"): state} | (
         {topics.discovery(subject): device} if topics.discovery_prefix else {}
     )

@@ -21,10 +21,12 @@ from edgekube.dashboards.mqtt.topics import (
 from edgekube.transport.base import ConnectionState, Disconnected, Message, Transport
 
 REPEAT_SECONDS = EXPIRE_SECONDS / 3
-WORKERS, PAUSE_SECONDS = 8, 0.05
+WORKERS = 8
+PAUSE_SECONDS = 0.05
 """160 subjects a second at most: a thousand boards are spread over some seconds, also on a slow link."""
 GATHER_SECONDS = RETRY_SECONDS = 1.0
-MAX_SUBJECTS, MAX_TOPIC_LENGTH = 10_000, 512
+MAX_SUBJECTS = 10_000
+MAX_TOPIC_LENGTH = 512
 """Beyond them, subjects that only the broker knows are not removed: it may name any number."""
 EVERYTHING = TopicSubject("", "")
 """The key that has all messages sent again: however often it is asked for, it waits once."""
@@ -45,7 +47,9 @@ class RetainedPublisher:
     def __init__(
         self, transport: Transport, topics: DashboardTopics, *, caches: Mapping[str, Lister[Any]]
     ) -> None:
-        self._transport, self._topics, self._caches = transport, topics, caches
+        self._transport = transport
+        self._topics = topics
+        self._caches = caches
         self._sent: dict[TopicSubject, dict[str, int]] = {}
         """Hashes of the payloads that the broker has, by topic."""
         self._controller: Controller[TopicSubject] = Controller("mqtt-dashboard", self, workers=WORKERS)
@@ -84,7 +88,8 @@ class RetainedPublisher:
         if subject == EVERYTHING:
             self._repeat(self._subjects())
             return None
-        wanted, sent = self._plan(subject), self._sent.setdefault(subject, {})
+        wanted = self._plan(subject)
+        sent = self._sent.setdefault(subject, {})
         try:
             for topic, payload in wanted.items():
                 if sent.get(topic) != hash(payload):

@@ -10,8 +10,10 @@ from urllib.parse import urlsplit
 from edgekube.lib.errors import EdgekubeError
 
 NAMESPACE = "kube-system"
-BROKER_TYPE, USER_TYPE = "edgekube.io/mqtt-broker", "edgekube.io/mqtt-user"
-BROKER_PREFIX, USER_PREFIX = "mqtt-broker-", "mqtt-user-"
+BROKER_TYPE = "edgekube.io/mqtt-broker"
+USER_TYPE = "edgekube.io/mqtt-user"
+BROKER_PREFIX = "mqtt-broker-"
+USER_PREFIX = "mqtt-user-"
 DISCOVERY_PREFIX = "homeassistant"
 SHORT_FORMS = {"cordon": "node/+/cordon", "reboot": "node/+/reboot", "restart": "+/+/restart"}
 _NAME = r"(\+|[a-z0-9][a-z0-9.-]*)"
@@ -58,7 +60,8 @@ def decode_data(data: Mapping[str, str]) -> dict[str, str]:
 
 def parse_broker(values: Mapping[str, str]) -> BrokerSettings:
     """Return the settings in a Secret of BROKER_TYPE; raises InvalidSettings."""
-    url, prefix = values.get("url", "").strip(), values.get("discovery-prefix", DISCOVERY_PREFIX)
+    url = values.get("url", "").strip()
+    prefix = values.get("discovery-prefix", DISCOVERY_PREFIX)
     try:
         parts = urlsplit(url)
         valid = (
@@ -75,9 +78,13 @@ def parse_broker(values: Mapping[str, str]) -> BrokerSettings:
             f"discovery-prefix {prefix!r}: must consist of letters, digits, '-', '_' and '/'"
         )
     return BrokerSettings(
-        url=url, username=values.get("username", ""), password=values.get("password", ""),
-        authority=values.get("ca.crt", ""), allowed=_allowed(values), discovery_prefix=prefix,
-    )  # fmt: skip
+        url=url,
+        username=values.get("username", ""),
+        password=values.get("password", ""),
+        authority=values.get("ca.crt", ""),
+        allowed=_allowed(values),
+        discovery_prefix=prefix,
+    )
 
 
 def parse_user(name: str, values: Mapping[str, str]) -> BrokerUser:

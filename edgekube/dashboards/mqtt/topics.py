@@ -9,11 +9,14 @@ from edgekube.api.resource import AnyResource, Key
 from edgekube.transport.base import Message
 from edgekube.transport.topics import matches
 
-ONLINE, OFFLINE = b"online", b"offline"
+ONLINE = b"online"
+OFFLINE = b"offline"
 NODE = "node"
 WORKLOADS: Mapping[str, AnyResource] = {
-    "deployment": apps_v1.DEPLOYMENTS, "statefulset": apps_v1.STATEFUL_SETS, "daemonset": apps_v1.DAEMON_SETS,
-}  # fmt: skip
+    "deployment": apps_v1.DEPLOYMENTS,
+    "statefulset": apps_v1.STATEFUL_SETS,
+    "daemonset": apps_v1.DAEMON_SETS,
+}
 
 
 class TopicSubject(NamedTuple):

@@ -10,9 +10,12 @@ from aiohttp import web
 
 FOLDER = Path(__file__).with_name("static")
 TYPES = {
-    ".html": "text/html; charset=utf-8", ".css": "text/css; charset=utf-8", ".js": "text/javascript; charset=utf-8",
-    ".woff2": "font/woff2", ".LICENSE": "text/plain; charset=utf-8",
-}  # fmt: skip
+    ".html": "text/html; charset=utf-8",
+    ".css": "text/css; charset=utf-8",
+    ".js": "text/javascript; charset=utf-8",
+    ".woff2": "font/woff2",
+    ".LICENSE": "text/plain; charset=utf-8",
+}
 SECURITY_HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; font-src 'self'; "
     "img-src 'self' data:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
@@ -36,8 +39,11 @@ class StaticFile:
     def answer(self, request: web.BaseRequest) -> web.Response:
         """Return the file, or that the browser has it."""
         headers = SECURITY_HEADERS | {
-            "Content-Type": self.content_type, "ETag": self.etag, "Cache-Control": "no-cache", "Vary": "Accept-Encoding",
-        }  # fmt: skip
+            "Content-Type": self.content_type,
+            "ETag": self.etag,
+            "Cache-Control": "no-cache",
+            "Vary": "Accept-Encoding",
+        }
         if request.headers.get("If-None-Match") == self.etag:
             return web.Response(status=304, headers=headers)
         if "gzip" in request.headers.get("Accept-Encoding", ""):

@@ -26,9 +26,11 @@ from edgekube.dashboards.web.upstream import (
 from edgekube.lib.aio import drop
 from edgekube.lib.net.metered_server import UNLIMITED, MeteredServer, renew_allowance
 
-KEY_HEADER, CODE_HEADER = "X-Edgekube-Key", "X-Edgekube-Code"
+KEY_HEADER = "X-Edgekube-Key"
+CODE_HEADER = "X-Edgekube-Code"
 SESSION_SECONDS = 12 * 3600
-MAX_WATCHES, MAX_REQUESTS_PER_SESSION = 8, 32
+MAX_WATCHES = 8
+MAX_REQUESTS_PER_SESSION = 32
 
 
 class Sessions(Protocol):
@@ -47,23 +49,32 @@ class PageGateway:
     """`facts` are told to a page that signs in; `authenticated(request, user)` is called for each known request."""
 
     def __init__(
-        self, upstream: ApiUpstream, sessions: Sessions, *, facts: Mapping[str, str], port: int,
+        self,
+        upstream: ApiUpstream,
+        sessions: Sessions,
+        *,
+        facts: Mapping[str, str],
+        port: int,
         authenticated: Callable[[web.BaseRequest, ClientConfig], None] = lambda _request, _user: None,
-    ) -> None:  # fmt: skip
-        self._upstream, self._sessions, self._facts, self._authenticated = (
-            upstream,
-            sessions,
-            facts,
-            authenticated,
-        )
-        self._cookie, self._files = f"edgekube-{port}", load_files()
+    ) -> None:
+        self._upstream = upstream
+        self._sessions = sessions
+        self._facts = facts
+        self._authenticated = authenticated
+        self._cookie = f"edgekube-{port}"
+        self._files = load_files()
         self._under_way: Counter[str] = Counter()
         # aiohttp logs each malformed request: strangers could fill the disk.
         quiet = logging.getLogger(f"{__name__}.protocol")
         quiet.setLevel(logging.DEBUG if logging.root.isEnabledFor(logging.DEBUG) else logging.CRITICAL)
         self.protocols = MeteredServer(
-            self._serve, access_log=None, logger=quiet, handler_cancellation=True, keepalive_timeout=75, auto_decompress=False
-        )  # fmt: skip
+            self._serve,
+            access_log=None,
+            logger=quiet,
+            handler_cancellation=True,
+            keepalive_timeout=75,
+            auto_decompress=False,
+        )
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.method in {"GET", "HEAD"} and request.path in self._files:
@@ -107,7 +118,9 @@ class PageGateway:
             return _broken(request)
 
     async def _sign_in(self, request: web.BaseRequest) -> web.Response:
-        code, cookie, key = request.headers.get(CODE_HEADER, ""), secrets.token_hex(16), secrets.token_hex(16)
+        code = request.headers.get(CODE_HEADER, "")
+        cookie = secrets.token_hex(16)
+        key = secrets.token_hex(16)
         if not (code.isascii() and await self._sessions.sign_in(code, f"{cookie}.{key}")):
             return _refusal(401, "the link was used already, or is too old")
         response = web.json_response({**self._facts, "key": key}, headers=SECURITY_HEADERS)

@@ -22,7 +22,8 @@ class LaptopSessions:
     """
 
     def __init__(self, config: ClientConfig, show: Callable[[str], None]) -> None:
-        self._config, self._show = config, show
+        self._config = config
+        self._show = show
         self._digests: deque[bytes] = deque(maxlen=MAX_SESSIONS)
         self._draw_code()
 

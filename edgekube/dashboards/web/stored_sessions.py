@@ -24,9 +24,12 @@ from edgekube.control.informer import Informer
 from edgekube.dashboards.web.gateway import SESSION_SECONDS
 from edgekube.lib.clock import Clock
 
-TYPE, NAMESPACE = "edgekube.io/dashboard-session", "kube-system"
-LINK, SESSION = "dashboard-link-", "dashboard-session-"
-LINK_SECONDS, CLOCK_SLACK_SECONDS = 600, 300
+TYPE = "edgekube.io/dashboard-session"
+NAMESPACE = "kube-system"
+LINK = "dashboard-link-"
+SESSION = "dashboard-session-"
+LINK_SECONDS = 600
+CLOCK_SLACK_SECONDS = 300
 MAX_PER_USER = 10
 """One more link ends the user's oldest link or session."""
 
@@ -42,7 +45,9 @@ class StoredSessions:
     """The caller runs `informer`. `access` may impersonate; `key` is one that all servers have."""
 
     def __init__(self, client: Client, access: ClientConfig, *, key: bytes, clock: Clock = time.time) -> None:
-        self._client, self._access, self._clock = client, access, clock
+        self._client = client
+        self._access = access
+        self._clock = clock
         self._key = hmac.digest(key, TYPE.encode(), "sha256")
         self._linking = asyncio.Lock()
         self.informer = Informer(client, SECRETS, fields=f"metadata.namespace={NAMESPACE},type={TYPE}")

@@ -25,7 +25,8 @@ ALLOWED: Mapping[str, str] = {
     "PUT": rf"{_REQUESTS}/{_NAME}/approval",
 }
 """By method. A session is good for nothing else, whatever its user may do: no Secrets, no exec, no proxy."""
-BEAT_SECONDS, ANSWER_SECONDS = 3.0, 8.0
+BEAT_SECONDS = 3.0
+ANSWER_SECONDS = 8.0
 UNREACHABLE = (aiohttp.ClientError, OSError)
 
 
@@ -40,9 +41,11 @@ class ApiUpstream:
     def __init__(self, config: ClientConfig) -> None:
         tls = config.ssl_context() if config.server.startswith("https") else False
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls, limit=0), auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar(),
+            connector=aiohttp.TCPConnector(ssl=tls, limit=0),
+            auto_decompress=False,
+            cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=None, connect=ANSWER_SECONDS),
-        )  # fmt: skip
+        )
 
     async def __aenter__(self) -> Self:
         return self
@@ -114,6 +117,10 @@ class ApiUpstream:
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         headers = [*user.headers(), ("Content-Type", "application/json"), ("Accept-Encoding", coding)]
         return self._session.request(
-            method, user.server.rstrip("/") + target, data=body or None, headers=headers, allow_redirects=False,
+            method,
+            user.server.rstrip("/") + target,
+            data=body or None,
+            headers=headers,
+            allow_redirects=False,
             server_hostname=user.server_name or None,
-        )  # fmt: skip
+        )

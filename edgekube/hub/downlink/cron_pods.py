@@ -22,11 +22,15 @@ from edgekube.control.informer import Informers
 from edgekube.control.object_cache import ObjectCache
 from edgekube.control.reconcile import Controller
 
-ADMIT_SECONDS, REFUSED_SECONDS = 900.0, 60.0
+ADMIT_SECONDS = 900.0
+REFUSED_SECONDS = 60.0
 """Until admission is asked again."""
-FIRST_ROUND_SECONDS, POLL_SECONDS = 2.0, 0.05
+FIRST_ROUND_SECONDS = 2.0
+POLL_SECONDS = 0.05
 """How long nodes wait for these pods at the hub's start: a webhook may need those nodes."""
-MAX_PER_NODE, MAX_PER_NAMESPACE, MAX_POD_BYTES = 48, 32, 32 << 10
+MAX_PER_NODE = 48
+MAX_PER_NAMESPACE = 32
+MAX_POD_BYTES = 32 << 10
 """On one node; no namespace has all places."""
 
 
@@ -35,7 +39,8 @@ def draft(owner: batch_v1.CronJob) -> core_v1.Pod | None:
     job = owner.spec.job_template.spec
     if job is None or job.suspend or owner.metadata.deletion_timestamp or "@every" in owner.spec.schedule:
         return None
-    meta, spec = job.template.metadata or meta_v1.ObjectMeta(), job.template.spec
+    meta = job.template.metadata or meta_v1.ObjectMeta()
+    spec = job.template.spec
     is_one_pod = {job.parallelism, job.completions} <= {None, 1} and job.completion_mode != "Indexed"
     needs_server = (
         spec.resource_claims or spec.scheduling_gates or any(each.ephemeral for each in spec.volumes)
@@ -56,7 +61,9 @@ def draft(owner: batch_v1.CronJob) -> core_v1.Pod | None:
 
 def schedule_of(owner: batch_v1.CronJob) -> CronSchedule:
     """Return what the node is told of a CronJob."""
-    spec, job, offset = owner.spec, owner.spec.job_template.spec, datetime.now().astimezone().utcoffset()
+    spec = owner.spec
+    job = owner.spec.job_template.spec
+    offset = datetime.now().astimezone().utcoffset()
     return CronSchedule(
         schedule=spec.schedule,
         time_zone=spec.time_zone,
@@ -73,8 +80,11 @@ class CronPods:
 
     def __init__(self, client: Client, informers: Informers) -> None:
         self.pods: ObjectCache[core_v1.Pod] = ObjectCache()
-        self._on_node, self._nodes = Index(self.pods, node_of), informers.of(NODES)
-        self._client, self._cron_jobs, self._version = client, informers.of(CRON_JOBS), 0
+        self._on_node = Index(self.pods, node_of)
+        self._nodes = informers.of(NODES)
+        self._client = client
+        self._cron_jobs = informers.of(CRON_JOBS)
+        self._version = 0
         self.controller: Controller[Key] = Controller("hub-cron-pods", self, workers=2)
         self.controller.wait_for(self._nodes)
         self._cron_jobs.subscribe(self._changed)
@@ -113,7 +123,8 @@ class CronPods:
         return ADMIT_SECONDS
 
     async def _admit(self, key: Key, pod: core_v1.Pod) -> core_v1.Pod | None:
-        body, node = msgspec.json.encode(pod), self._nodes.get(Key("", pod.spec.node_name))
+        body = msgspec.json.encode(pod)
+        node = self._nodes.get(Key("", pod.spec.node_name))
         # Whoever joins may have any free name: the other labels count, too.
         if node is None or not matches_node(pod.spec, node.metadata.name, node.metadata.labels):
             return None

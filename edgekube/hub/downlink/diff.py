@@ -36,7 +36,8 @@ def split_messages(deltas: Iterable[ObjectDelta]) -> Iterator[tuple[ObjectDelta,
     for delta in deltas:
         if batch and size + len(delta.raw) > MAX_MESSAGE_BYTES:
             yield tuple(batch)
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(delta)
         size += len(delta.raw)
     if batch:

@@ -18,11 +18,14 @@ from edgekube.hub.downlink.node_view import content_version
 from edgekube.hub.object_refs import SLICES, ObjectRef
 from edgekube.lib.rate_limit import TokenBucket
 
-SHARED_CHANGES, SAMPLE_RENEWALS, REFILL_SECONDS = 20, 3, 3600.0
+SHARED_CHANGES = 20
+SAMPLE_RENEWALS = 3
+REFILL_SECONDS = 3600.0
 """Changes of a Service that all nodes get, and renewals of its sample; one more of each every REFILL_SECONDS."""
 CALM_SECONDS = 30.0
 """Without a change, after which a sample is renewed, or a small Service goes to all again."""
-UPDATES_PER_SECOND, MAX_GATHER_SECONDS = 200, 5.0
+UPDATES_PER_SECOND = 200
+MAX_GATHER_SECONDS = 5.0
 """Changes of a Service that many nodes use are gathered, to make no more messages than that."""
 SERVERS = Key("default", "kubernetes")
 """The Service that every node needs."""
@@ -45,8 +48,10 @@ class EndpointDistribution:
     """
 
     def __init__(self, slices: Lister[Slice], node_changed: Callable[[str, float], None]) -> None:
-        self.shared, self.parts = ObjectCache[Slice](), ObjectCache[Slice]()
-        self.samples, self.subscriptions = ObjectCache[EndpointSample](), ObjectCache[EndpointSubscription]()
+        self.shared = ObjectCache[Slice]()
+        self.parts = ObjectCache[Slice]()
+        self.samples = ObjectCache[EndpointSample]()
+        self.subscriptions = ObjectCache[EndpointSubscription]()
         self._node_changed = node_changed
         self._services: dict[Key, _ServiceState] = {}
         self._changed: dict[Key, dict[Key, Slice | None]] = {}
@@ -64,7 +69,8 @@ class EndpointDistribution:
 
     def node_objects(self, node: str) -> dict[ObjectRef, str]:
         """Return what a node gets besides what all do, and the versions."""
-        desired, used = dict(self._hosted.get(node, ())), self._used.get(node, ())
+        desired = dict(self._hosted.get(node, ()))
+        used = self._used.get(node, ())
         for key in map(key_of, self.subscriptions) if used is None else used:
             if (state := self._services.get(key)) and state.parts:
                 desired |= state.parts
@@ -72,7 +78,8 @@ class EndpointDistribution:
 
     def update(self, now: float) -> float | None:
         """Take up changes of slices; return the seconds until there is more to do. `now` is monotonic."""
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         for service, slices in changed.items():
             self._apply(service, slices, now=now)
         for service in [service for service, due in self._calm_at.items() if due <= now]:
@@ -138,7 +145,8 @@ class EndpointDistribution:
         self._tell_users(service)
 
     def _calm_down(self, service: Key, now: float) -> None:
-        state, sample = self._services[service], self.samples.get(service)
+        state = self._services[service]
+        sample = self.samples.get(service)
         slices = state.slices.values()
         self._calm_at[service] = now + CALM_SECONDS
         if sample is None:
@@ -159,13 +167,15 @@ class EndpointDistribution:
         """Bring the parts of one slice up to date."""
         if state.parts is None:
             return
-        before, after = by_node(old), by_node(new)
+        before = by_node(old)
+        after = by_node(new)
         is_alike = old and new and (old.ports, old.address_type) == (new.ports, new.address_type)
         for node in before.keys() | after.keys():
             if is_alike and before.get(node) == after.get(node):
                 continue
             name = part_key(key, node)
-            ref, hosted = ObjectRef(SLICES, *name), self._hosted.setdefault(node, {})
+            ref = ObjectRef(SLICES, *name)
+            hosted = self._hosted.setdefault(node, {})
             if new is not None and node in after:
                 self.parts.set(part := part_of(new, node, after[node]))
                 state.parts[ref] = hosted[ref] = content_version(SLICES, part)

@@ -33,11 +33,14 @@ def part_of(whole: Slice, node: str, endpoints: Iterable[discovery_v1.Endpoint])
     meta = whole.metadata
     return Slice(
         metadata=meta_v1.ObjectMeta(
-            name=part_key(Key(meta.namespace, meta.name), node).name, namespace=meta.namespace,
+            name=part_key(Key(meta.namespace, meta.name), node).name,
+            namespace=meta.namespace,
             labels={SERVICE_NAME_LABEL: meta.labels[SERVICE_NAME_LABEL]},
         ),
-        address_type=whole.address_type, ports=whole.ports, endpoints=tuple(endpoints),
-    )  # fmt: skip
+        address_type=whole.address_type,
+        ports=whole.ports,
+        endpoints=tuple(endpoints),
+    )
 
 
 def is_small(slices: Iterable[Slice]) -> bool:

@@ -48,9 +48,17 @@ from edgekube.transport.wire import ObjectDelta
 DNS_CONFIG_MAP = ObjectRef(CONFIG_MAPS, *DNS_CONFIG)
 """What every node gets though no pod may name it."""
 PER_NODE_RESOURCES: tuple[AnyResource, ...] = (
-    core.PODS, core.CONFIG_MAPS, core.SECRETS, core.PERSISTENT_VOLUME_CLAIMS, core.PERSISTENT_VOLUMES,
-    networking.NETWORK_POLICIES, core.NAMESPACES, RESOURCE_CLAIMS, storage.VOLUME_ATTACHMENTS, CLUSTER_TRUST_BUNDLES,
-)  # fmt: skip
+    core.PODS,
+    core.CONFIG_MAPS,
+    core.SECRETS,
+    core.PERSISTENT_VOLUME_CLAIMS,
+    core.PERSISTENT_VOLUMES,
+    networking.NETWORK_POLICIES,
+    core.NAMESPACES,
+    RESOURCE_CLAIMS,
+    storage.VOLUME_ATTACHMENTS,
+    CLUSTER_TRUST_BUNDLES,
+)
 
 
 class NodeObjects:
@@ -63,7 +71,8 @@ class NodeObjects:
         *,
         cron_pods: ObjectCache[core_v1.Pod],
     ) -> None:
-        self._node_changed, self._versions = node_changed, ViewVersions()
+        self._node_changed = node_changed
+        self._versions = ViewVersions()
         self._references: dict[str, tuple[core_v1.Pod, frozenset[ObjectRef]]] = {}
         """By uid. Replicas share one set."""
         self._shared = lru_cache(64)(frozenset[ObjectRef])
@@ -77,10 +86,8 @@ class NodeObjects:
         self._pods_by_reference = Index(
             pods, lambda pod: self._references_of(pod) if pod.spec.node_name else ()
         )
-        self._cron_pods_by_node, self._cron_pods_by_reference = (
-            Index(cron_pods, node_of),
-            Index(cron_pods, pod_references),
-        )
+        self._cron_pods_by_node = Index(cron_pods, node_of)
+        self._cron_pods_by_reference = Index(cron_pods, pod_references)
         self._volumes_by_secret = Index(informers.of(core.PERSISTENT_VOLUMES), volume_secrets)
         self._bundles_by_signer = Index(
             informers.of(CLUSTER_TRUST_BUNDLES), lambda bundle: filter(None, [bundle.spec.signer_name])
@@ -110,7 +117,8 @@ class NodeObjects:
     def versions(self, node: str) -> dict[ObjectRef, str]:
         """Return what a node should have of its own: its pods, and what they refer to."""
         desired = self.endpoints.node_objects(node)
-        held, ahead = self._pods_by_node.of(node), self._cron_pods_by_node.of(node)
+        held = self._pods_by_node.of(node)
+        ahead = self._cron_pods_by_node.of(node)
         desired |= self._policies.node_objects(node, held + ahead)
         self._add_version(desired, DNS_CONFIG_MAP)
         referred: set[ObjectRef] = set()

@@ -29,10 +29,17 @@ from edgekube.transport.wire import ObjectDelta
 replace = msgspec.structs.replace
 
 NODES = "v1/nodes"
-KUBELET_CONDITIONS = frozenset({
-    "Initialized", "Ready", "ContainersReady", "PodReadyToStartContainers", "PodResizePending", "PodResizeInProgress",
-    "AllContainersRestarting",
-})  # fmt: skip
+KUBELET_CONDITIONS = frozenset(
+    {
+        "Initialized",
+        "Ready",
+        "ContainersReady",
+        "PodReadyToStartContainers",
+        "PodResizePending",
+        "PodResizeInProgress",
+        "AllContainersRestarting",
+    }
+)
 """Pod conditions that the node reports itself."""
 SHARED_CHARACTERS = 1024
 READ_PREFIXES = ("edgekube.io/", "kubernetes.io/", "service.kubernetes.io/", "endpointslice.kubernetes.io/")
@@ -95,10 +102,12 @@ def _shared(obj: Any) -> Any:
 
 def _few(pairs: Mapping[str, str]) -> dict[str, str]:
     """Return what fits into SHARED_CHARACTERS, first what agents may read."""
-    kept, left = {}, SHARED_CHARACTERS
+    kept = {}
+    left = SHARED_CHARACTERS
     for name in sorted(pairs, key=lambda name: not name.startswith(READ_PREFIXES)):
         if (size := len(name) + len(pairs[name])) <= left:
-            kept[name], left = pairs[name], left - size
+            kept[name] = pairs[name]
+            left = left - size
     return kept
 
 
@@ -139,7 +148,8 @@ def _anchors(pem: str) -> tuple[str, ...]:
 
 def _resource_claim(claim: resource_v1.ResourceClaim) -> ClaimedDevices:
     """Return which devices of which node are whose."""
-    meta, results = claim.metadata, results_of(claim)
+    meta = claim.metadata
+    results = results_of(claim)
     own = [each for each in results if each.driver == DRIVER]
     return ClaimedDevices(
         metadata=meta_v1.ObjectMeta(
@@ -165,8 +175,10 @@ SENT_FIELDS: Mapping[str, Callable[[Any], Any]] = {
 }
 """Path → what is sent instead of the object."""
 VERSIONED_FIELDS: Mapping[str, Callable[[Any], Any]] = {
-    PODS: _pod, CLAIMS: lambda claim: replace(claim, status=None), VOLUMES: lambda volume: replace(volume, status=None),
-}  # fmt: skip
+    PODS: _pod,
+    CLAIMS: lambda claim: replace(claim, status=None),
+    VOLUMES: lambda volume: replace(volume, status=None),
+}
 """Path → what of that makes the version."""
 
 

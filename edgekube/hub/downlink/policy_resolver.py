@@ -149,7 +149,8 @@ class NetworkPolicyResolver:
         if name in self._queries:
             return
         self._queries[name] = query
-        self._matches[name], self._slice_versions[name] = {}, {}
+        self._matches[name] = {}
+        self._slice_versions[name] = {}
         self._peer_index.put(name, query.namespace, query.pods)
         pods = self._pods_by_namespace.of(query.namespace) if query.namespace else self._pods
         touched: set[int] = set()
@@ -202,7 +203,8 @@ class NetworkPolicyResolver:
 
     def _count_selected(self, pod: core_v1.Pod, count: int) -> None:
         """Count the pod where it is selected; its own node looks anyway, because it has changed."""
-        namespace, node = pod.metadata.namespace, _node_name(pod)
+        namespace = pod.metadata.namespace
+        node = _node_name(pod)
         for key in self._subject_index.candidates(namespace, pod.metadata.labels):
             if selects(self._policies_by_namespace[namespace][key], pod):
                 counts = self._selected_per_node[key]
@@ -215,7 +217,8 @@ class NetworkPolicyResolver:
         found: dict[tuple[str, int, Key], _PeerPod | None] = {}
         for pod in (old, new):
             if pod is not None:
-                bucket, key = bucket_of(_node_name(pod)), key_of(pod)
+                bucket = bucket_of(_node_name(pod))
+                key = key_of(pod)
                 for name in self._peer_index.candidates(pod.metadata.namespace, pod.metadata.labels):
                     found[name, bucket, key] = self._match(self._queries[name], pod) if pod is new else None
         for (name, bucket, key), peer in found.items():
@@ -230,7 +233,8 @@ class NetworkPolicyResolver:
 
     def _match(self, query: PeerQuery, pod: core_v1.Pod) -> _PeerPod | None:
         """Return the pod as an answer, or None if it is none or has no address yet."""
-        addresses, meta = addresses_of(pod), pod.metadata
+        addresses = addresses_of(pod)
+        meta = pod.metadata
         if not addresses or not is_policy_target(pod) or is_mirror_pod(pod):
             return None
         space = self._namespaces.get(Key("", meta.namespace))
@@ -241,7 +245,8 @@ class NetworkPolicyResolver:
 
     def _publish_slice(self, name: str, bucket: int) -> None:
         """Publish a slice, or withdraw an empty one."""
-        pods, ref = self._matches[name][bucket], ObjectRef(PEER_SLICES_PATH, "", _slice_name(name, bucket))
+        pods = self._matches[name][bucket]
+        ref = ObjectRef(PEER_SLICES_PATH, "", _slice_name(name, bucket))
         if not pods:
             del self._matches[name][bucket]
             del self._slice_versions[name][ref]

@@ -29,7 +29,8 @@ class SharedObjects:
 
     def take_changes(self) -> list[ObjectDelta]:
         """Return what changed for nodes since the last call; it counts as broadcast from now on."""
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         deltas = (
             ObjectDelta(*ref, "", b"")
             if obj is None

@@ -26,7 +26,8 @@ from edgekube.lib.pod_pki import read_certificates
 from edgekube.lib.rate_limit import SourceBuckets, TokenBucket
 from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
-REQUESTS_PER_SECOND, REQUEST_BURST = 0.2, 256
+REQUESTS_PER_SECOND = 0.2
+REQUEST_BURST = 256
 """New requests of one node: each is written to flash, and signed."""
 SOONEST_REFRESH_SECONDS = 300.0
 """Even if the clocks of server and signer disagree."""
@@ -36,7 +37,8 @@ class PodCertificateHandler:
     """Answers nodes' orders of certificates."""
 
     def __init__(self, client: Client, informers: Informers, *, clock: Clock) -> None:
-        self._client, self._clock = client, clock
+        self._client = client
+        self._clock = clock
         self._pods = informers.of(PODS)
         self._writer = ObjectWriter(client, informers.of(POD_CERTIFICATE_REQUESTS))
         self._budgets = SourceBuckets(TokenBucket(REQUESTS_PER_SECOND, REQUEST_BURST))
@@ -65,14 +67,22 @@ class PodCertificateHandler:
         )
         owner = meta_v1.OwnerReference(api_version="v1", kind="Pod", name=order.pod, uid=order.uid)
         return PodCertificateRequest(
-            metadata=meta_v1.ObjectMeta(name=_name(order), namespace=order.namespace, owner_references=(owner,)),
-            spec=PodCertificateRequestSpec(
-                signer_name=source.signer_name, max_expiration_seconds=source.max_expiration_seconds,
-                unverified_user_annotations=source.user_annotations, stub_pkcs10_request=order.stub,
-                pod_name=order.pod, pod_uid=order.uid, node_name=node.metadata.name, node_uid=node.metadata.uid,
-                service_account_name=account.metadata.name, service_account_uid=account.metadata.uid,
+            metadata=meta_v1.ObjectMeta(
+                name=_name(order), namespace=order.namespace, owner_references=(owner,)
             ),
-        )  # fmt: skip
+            spec=PodCertificateRequestSpec(
+                signer_name=source.signer_name,
+                max_expiration_seconds=source.max_expiration_seconds,
+                unverified_user_annotations=source.user_annotations,
+                stub_pkcs10_request=order.stub,
+                pod_name=order.pod,
+                pod_uid=order.uid,
+                node_name=node.metadata.name,
+                node_uid=node.metadata.uid,
+                service_account_name=account.metadata.name,
+                service_account_uid=account.metadata.uid,
+            ),
+        )
 
 
 def _source(pod: core_v1.Pod, order: PodCertificateOrder) -> core_v1.PodCertificateProjection | None:
@@ -99,7 +109,8 @@ def _name(order: PodCertificateOrder) -> str:
 
 
 def _certificate(request: PodCertificateRequest, now: float) -> PodCertificate:
-    status, about = request.status, f"PodCertificateRequest {request.metadata.name}"
+    status = request.status
+    about = f"PodCertificateRequest {request.metadata.name}"
     if not status.conditions:
         raise ServiceUnavailable(f"{about} waits for the signer {request.spec.signer_name}")
     if (verdict := status.conditions[0]).type != "Issued":

@@ -14,7 +14,8 @@ class PodLeases:
     """Renews the leases of a node's pods at its request. A node counts from before it asked, so it is never later."""
 
     def __init__(self, informers: Informers) -> None:
-        self._synced, self._pods = informers.of(PODS).synced, informers.index(PODS, node_of)
+        self._synced = informers.of(PODS).synced
+        self._pods = informers.index(PODS, node_of)
         self._now = asyncio.get_running_loop().time
         self._started = self._now()
         self._renewed: dict[str, float] = {}

@@ -49,7 +49,9 @@ class TunnelDirectory:
     def __init__(
         self, relay: TunnelRelay, *, is_connected: Callable[[str], bool], notify: Callable[[str], None]
     ) -> None:
-        self._relay, self._is_connected, self._notify = relay, is_connected, notify
+        self._relay = relay
+        self._is_connected = is_connected
+        self._notify = notify
         self._members: dict[str, _Member] = {}
         self._notices: dict[str, TokenBucket] = {}
         """Limits how often each node makes others spend their bytes."""
@@ -91,7 +93,8 @@ class TunnelDirectory:
             self._notify(node)
 
     def _put(self, node: str, key: bytes, wanted: frozenset[str]) -> None:
-        before, known = self._partners(node), self._members.get(node)
+        before = self._partners(node)
+        known = self._members.get(node)
         if known is not None and known.key == key:
             self._members[node] = known._replace(wanted=wanted)
             self._tell((before ^ self._partners(node)) | (wanted - known.wanted), node)

@@ -7,7 +7,8 @@ Each run of an agent has an epoch. One that was restarted is never heard again; 
 from dataclasses import dataclass, field
 
 MAX_EPOCHS = 8
-RETURNS, RETURN_SPACING_SECONDS = 3, 1.0
+RETURNS = 3
+RETURN_SPACING_SECONDS = 1.0
 """How often, and how far apart, an older epoch must come back: a dead agent's late messages come in one burst."""
 
 
@@ -24,9 +25,11 @@ class DuplicateDetector:
 
     def observe(self, epoch: str, now: float) -> bool:
         """Note a message; tell whether its sender is to be told of `duplicate`. `now` is monotonic seconds."""
-        previous, self.current = self.current, epoch
+        previous = self.current
+        self.current = epoch
         if epoch not in self._returns:
-            self._returns[epoch], self._counted_at = 0, now
+            self._returns[epoch] = 0
+            self._counted_at = now
             if len(self._returns) > MAX_EPOCHS:
                 del self._returns[next(iter(self._returns))]
         elif epoch != previous and now - self._counted_at >= RETURN_SPACING_SECONDS:

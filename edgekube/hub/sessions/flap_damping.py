@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass
 
-LOSSES, WINDOW_SECONDS = 4, 300.0
+LOSSES = 4
+WINDOW_SECONDS = 300.0
 """A link flaps that was lost so often within this time."""
 HOLD_SECONDS = 60.0
 """How long it must then hold. Each change of Ready costs writes, and endpoints sent to other boards."""
@@ -21,7 +22,9 @@ class FlapDamper:
         """Note that the node is away, once for each absence; `epoch` names the run of its agent."""
         if self._back_at is not None:
             recent = [each for each in self._losses if epoch == self._epoch and now - each < WINDOW_SECONDS]
-            self._epoch, self._losses, self._back_at = epoch, (*recent, now)[-LOSSES:], None
+            self._epoch = epoch
+            self._losses = (*recent, now)[-LOSSES:]
+            self._back_at = None
 
     def hold(self, epoch: str, now: float) -> float:
         """Note that the node is connected; return the seconds until it may be Ready."""

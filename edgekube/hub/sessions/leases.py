@@ -31,9 +31,11 @@ class NodeLeases:
     """Renews one Lease for each node."""
 
     def __init__(self, clients: NodeClients, informers: Informers, *, clock: Clock = time.time) -> None:
-        self._clients, self._clock = clients, clock
+        self._clients = clients
+        self._clock = clock
         self._nodes = informers.of(core.NODES)
-        self._round, self._rounds = 0, 1
+        self._round = 0
+        self._rounds = 1
         self._arrivals = TokenBucket(RENEWED_PER_ROUND / 10, 2 * RENEWED_PER_ROUND)
 
     async def renew_on_arrival(self, name: str) -> None:
@@ -49,7 +51,8 @@ class NodeLeases:
 
     async def renew_some(self, connected: Sequence[str]) -> None:
         """Renew the Leases of those nodes whose turn it is."""
-        self._round, self._rounds = self._round + 1, math.ceil(len(self._nodes) / RENEWED_PER_ROUND) or 1
+        self._round = self._round + 1
+        self._rounds = math.ceil(len(self._nodes) / RENEWED_PER_ROUND) or 1
         async with asyncio.TaskGroup() as group:
             for name in connected:
                 if (hash(name) + self._round) % self._rounds == 0:
@@ -60,7 +63,8 @@ class NodeLeases:
         node = self._nodes.get(Key("", name))
         if node is None:
             return
-        key, now = Key(NAMESPACE, name), format_micro_time(self._clock())
+        key = Key(NAMESPACE, name)
+        now = format_micro_time(self._clock())
         try:
             await self._clients(name).patch(
                 coordination.LEASES,

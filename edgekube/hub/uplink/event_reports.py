@@ -22,7 +22,8 @@ MEMORY = 1024
 ROUTINE_REASONS = frozenset({"Pulling", "Pulled", "Created", "Started", "Killing"})
 """What a pod's status says as well. In a large rollout most are dropped: they would displace all other Events."""
 COMPONENT = "kubelet"
-ATTEMPTS, ATTEMPT_SECONDS = 5, 2.0
+ATTEMPTS = 5
+ATTEMPT_SECONDS = 2.0
 """How often, and after how long, a forbidden event is tried: a static pod's first ones come before its mirror pod."""
 
 
@@ -53,7 +54,9 @@ class EventReportWriter:
     def __init__(
         self, clients: NodeClients, mark_written: MarkWritten, *, scheme: Scheme | None = None
     ) -> None:
-        self._clients, self._mark_written, self._refusals = clients, mark_written, RefusalLog()
+        self._clients = clients
+        self._mark_written = mark_written
+        self._refusals = RefusalLog()
         self._scheme = scheme or Scheme()
         self._pending: dict[Key, _PendingReport] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
@@ -104,7 +107,8 @@ class EventReportWriter:
             self._places.free(waiting.node)
 
     async def _write(self, key: Key, waiting: _PendingReport) -> None:
-        report, client = waiting.report, self._clients(waiting.node)
+        report = waiting.report
+        client = self._clients(waiting.node)
         patch = {"count": report.count, "lastTimestamp": report.last}
         if key in self._created:
             try:
@@ -132,21 +136,37 @@ def event_of(node: str, report: EventReport, *, scheme: Scheme) -> core_v1.Event
     return core_v1.Event(
         metadata=meta_v1.ObjectMeta(name=key.name, namespace=key.namespace),
         involved_object=core_v1.ObjectReference(
-            api_version=prefix, kind=resource.kind if resource else plural, namespace=report.namespace,
-            name=report.name, uid=report.uid, field_path=report.field_path,
+            api_version=prefix,
+            kind=resource.kind if resource else plural,
+            namespace=report.namespace,
+            name=report.name,
+            uid=report.uid,
+            field_path=report.field_path,
         ),
-        type=report.type, reason=report.reason, message=report.message[:1024], count=report.count,
-        first_timestamp=report.first, last_timestamp=report.last,
+        type=report.type,
+        reason=report.reason,
+        message=report.message[:1024],
+        count=report.count,
+        first_timestamp=report.first,
+        last_timestamp=report.last,
         source=core_v1.EventSource(component=COMPONENT, host=node),
-        reporting_component=COMPONENT, reporting_instance=node,
-    )  # fmt: skip
+        reporting_component=COMPONENT,
+        reporting_instance=node,
+    )
 
 
 def event_key(node: str, report: EventReport) -> Key:
     """Return the Event's key: the same for repeats, whoever counts them."""
     parts = (
-        node, report.path, report.uid, report.field_path, report.type, report.reason, report.message, report.first,
-    )  # fmt: skip
+        node,
+        report.path,
+        report.uid,
+        report.field_path,
+        report.type,
+        report.reason,
+        report.message,
+        report.first,
+    )
     digest = int.from_bytes(blake2b("\0".join(parts).encode(), digest_size=8).digest())
     # Names sort by time, as those of control.events do: kubectl shows events of one second in that order.
     number = report.first_microseconds << 12 | digest & 0xFFF if report.first_microseconds else digest

@@ -38,8 +38,11 @@ class MirrorPodWriter:
     """Creates mirror pods; the node repeats requests that failed."""
 
     def __init__(self, clients: NodeClients, informers: Informers, mark_written: MarkWritten) -> None:
-        self._clients, self._mark_written, self._refusals = clients, mark_written, RefusalLog()
-        self._pods, self._nodes = informers.of(core.PODS), informers.of(core.NODES)
+        self._clients = clients
+        self._mark_written = mark_written
+        self._refusals = RefusalLog()
+        self._pods = informers.of(core.PODS)
+        self._nodes = informers.of(core.NODES)
         self._pending: dict[NodePodKey, _PendingPod] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
         self.controller: Controller[NodePodKey] = Controller("hub-mirrors", self, workers=16)
@@ -87,8 +90,16 @@ def mirror_pod(pod: core_v1.Pod, node: core_v1.Node) -> core_v1.Pod:
     digest = meta.annotations.get(CONFIG_HASH_ANNOTATION, meta.uid)
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
-            name=meta.name, namespace=meta.namespace, labels=meta.labels, owner_references=(owner,),
-            annotations={**meta.annotations, CONFIG_SOURCE_ANNOTATION: "file", CONFIG_HASH_ANNOTATION: digest, MIRROR_ANNOTATION: digest},
+            name=meta.name,
+            namespace=meta.namespace,
+            labels=meta.labels,
+            owner_references=(owner,),
+            annotations={
+                **meta.annotations,
+                CONFIG_SOURCE_ANNOTATION: "file",
+                CONFIG_HASH_ANNOTATION: digest,
+                MIRROR_ANNOTATION: digest,
+            },
         ),
         spec=msgspec.structs.replace(pod.spec, node_name=node.metadata.name, affinity=None),
-    )  # fmt: skip
+    )

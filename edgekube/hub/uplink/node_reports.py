@@ -58,11 +58,20 @@ class NodeReportWriter:
     """Updates Nodes, which come to be by joining only; `controller.queue.add(name)` makes it look."""
 
     def __init__(
-        self, client: Client, informers: Informers, sessions: NodeSessions, mark_written: MarkWritten, *,
-        clients: NodeClients, clock: Clock = time.time,
-    ) -> None:  # fmt: skip
-        self._clients, self._refusals = clients, RefusalLog()
-        self._sessions, self._mark_written, self._clock = sessions, mark_written, clock
+        self,
+        client: Client,
+        informers: Informers,
+        sessions: NodeSessions,
+        mark_written: MarkWritten,
+        *,
+        clients: NodeClients,
+        clock: Clock = time.time,
+    ) -> None:
+        self._clients = clients
+        self._refusals = RefusalLog()
+        self._sessions = sessions
+        self._mark_written = mark_written
+        self._clock = clock
         self._nodes = informers.of(core.NODES)
         self._writer = ObjectWriter(client, self._nodes)
         self._pending: dict[str, _PendingReport] = {}
@@ -100,12 +109,14 @@ class NodeReportWriter:
 
     async def reconcile(self, name: str) -> float | None:
         """Write the report of a node that is there, or that nobody knows of one that is not."""
-        session, report = self._sessions.get(name), self._pending.get(name)
+        session = self._sessions.get(name)
+        report = self._pending.get(name)
         node = self._nodes.get(Key("", name))
         has_moved = not self._sessions.is_connected(name) and self._sessions.elsewhere.cells_of(name)
         if session is None or has_moved:
             return None
-        epoch, now = session.receiver.epoch, asyncio.get_running_loop().time()
+        epoch = session.receiver.epoch
+        now = asyncio.get_running_loop().time()
         if session.connectivity is not NodeConnectivity.CONNECTED:
             session.flaps.lost(epoch, now)
             if node is not None and not session.flaps.is_damped(now):
@@ -266,7 +277,8 @@ def disconnected_conditions(
 ) -> list[dict[str, Any]] | None:
     """Return the conditions of a node that is away; None when they say so already."""
     status, reason, message = verdict
-    found, changed = [], False
+    found = []
+    changed = False
     for condition in conditions:
         kind = condition["type"]
         # Stopped is known of Ready only; the rest is then as unknown as of a lost node.
@@ -277,7 +289,13 @@ def disconnected_conditions(
             found.append(dict(condition))
             continue
         changed = True
-        found.append({
-            **condition, "status": new[0], "reason": new[1], "message": new[2], "lastTransitionTime": now,
-        })  # fmt: skip
+        found.append(
+            {
+                **condition,
+                "status": new[0],
+                "reason": new[1],
+                "message": new[2],
+                "lastTransitionTime": now,
+            }
+        )
     return found if changed else None

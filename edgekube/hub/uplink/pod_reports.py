@@ -25,9 +25,12 @@ WORKERS = 64
 MAX_PENDING_PER_NODE = 2000
 """Pods of one node with something unwritten; more wait for the node to repeat them."""
 FOREIGN_STATUS_FIELDS = (
-    "nominated_node_name", "resource_claim_statuses", "extended_resource_claim_status",
-    "node_allocatable_resource_claim_statuses", "qos_class",
-)  # fmt: skip
+    "nominated_node_name",
+    "resource_claim_statuses",
+    "extended_resource_claim_status",
+    "node_allocatable_resource_claim_statuses",
+    "qos_class",
+)
 """Status fields that are not the node's to remove."""
 
 
@@ -50,7 +53,9 @@ class PodReportWriter:
     """Writes the newest report of each pod, then calls `confirm(node, seqs)`."""
 
     def __init__(self, clients: NodeClients, informers: Informers, mark_written: MarkWritten) -> None:
-        self._clients, self._mark_written, self._refusals = clients, mark_written, RefusalLog()
+        self._clients = clients
+        self._mark_written = mark_written
+        self._refusals = RefusalLog()
         self._pods = informers.of(core.PODS)
         self._nodes = informers.of(core.NODES)
         self._pending: dict[PodKey, _PendingReport] = {}
@@ -77,7 +82,8 @@ class PodReportWriter:
         waiting = self._pending.get(key)
         if waiting is None:
             return None
-        body, seqs = waiting.body, tuple(waiting.seqs)
+        body = waiting.body
+        seqs = tuple(waiting.seqs)
         pod = self._pods.get(Key(key.namespace, key.name))
         # A node speaks for its own pods only; of others' and of former ones there is nothing to write,
         # and the node's next difference takes them away.
@@ -107,7 +113,8 @@ class PodReportWriter:
         if not patch:
             return
         meta = {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version}
-        key, writer = key_of(pod), self._writer(pod.spec.node_name)
+        key = key_of(pod)
+        writer = self._writer(pod.spec.node_name)
         try:
             await writer.patch(key, {"metadata": meta, "status": patch}, subresource="status")
         except NotFound:

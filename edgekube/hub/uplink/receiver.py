@@ -16,11 +16,14 @@ from edgekube.transport.wire import Bundle, DuplicateAgent, Envelope, MessageKin
 MAX_REPORT_BYTES = 4 << 20
 """Bytes that a node's message may have after decompression."""
 MAX_BYTES_BY_KIND: Mapping[int, int] = {
-    MessageKind.POD_STATUS: 1 << 20, MessageKind.STATS: 1 << 20,
-    MessageKind.NODE_STATUS: 256 << 10, MessageKind.MIRROR_POD: 128 << 10,
-}  # fmt: skip
+    MessageKind.POD_STATUS: 1 << 20,
+    MessageKind.STATS: 1 << 20,
+    MessageKind.NODE_STATUS: 256 << 10,
+    MessageKind.MIRROR_POD: 128 << 10,
+}
 """Less of those with JSON, which may take a hundred times its size once it is decoded."""
-KIB_PER_SECOND, BURST_KIB = 512.0, 16 << 10
+KIB_PER_SECOND = 512.0
+BURST_KIB = 16 << 10
 """What is heard of one node, after decompression; a message counts 1 KiB more. The node repeats the rest."""
 RESYNC_KIB = 128
 """What a resync counts besides: a few bytes ask for all objects."""
@@ -82,7 +85,8 @@ class Uplink:
                 return
         if envelope.kind != MessageKind.DISCONNECT:
             came = session.connectivity is not NodeConnectivity.CONNECTED or not session.has_reported
-            session.connectivity, session.has_reported = NodeConnectivity.CONNECTED, True
+            session.connectivity = NodeConnectivity.CONNECTED
+            session.has_reported = True
             if came:
                 self.node_connected(node)
         self._hand_over(node, envelope, body=body)

@@ -12,8 +12,10 @@ MAX_CHARACTERS = 32 * 1024
 def with_volume_mounts(report: core_v1.PodStatus, spec: core_v1.PodSpec) -> core_v1.PodStatus:
     """Return a node's report with each container's mounts."""
     containers: tuple[core_v1.Container | core_v1.EphemeralContainer, ...] = (
-        *spec.init_containers, *spec.containers, *spec.ephemeral_containers,
-    )  # fmt: skip
+        *spec.init_containers,
+        *spec.containers,
+        *spec.ephemeral_containers,
+    )
     mounts = {each.name: each.volume_mounts for each in containers}
     if sum(len(one.name) + len(one.mount_path) for each in mounts.values() for one in each) > MAX_CHARACTERS:
         return report

@@ -30,7 +30,8 @@ class VolumeReportWriter:
 
     def __init__(self, client: Client, informers: Informers, mark_written: MarkWritten) -> None:
         self._mark_written = mark_written
-        self._volumes, self._nodes = informers.of(core.PERSISTENT_VOLUMES), informers.of(core.NODES)
+        self._volumes = informers.of(core.PERSISTENT_VOLUMES)
+        self._nodes = informers.of(core.NODES)
         self._writer = ObjectWriter(client, self._volumes)
         self._pending: dict[tuple[str, str], _PendingReport] = {}
         self._places = PendingLimit(MAX_PENDING_PER_NODE)
@@ -63,7 +64,8 @@ class VolumeReportWriter:
         return None
 
     async def _release(self, name: str, volume_name: str, uid: str) -> None:
-        volume, node = self._volumes.get(Key("", volume_name)), self._nodes.get(Key("", name))
+        volume = self._volumes.get(Key("", volume_name))
+        node = self._nodes.get(Key("", name))
         if (
             volume is None
             or node is None

@@ -17,7 +17,8 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.security.node_certificates import save_certificates
 
-NODES, USER_PREFIX = "system:nodes", "system:node:"
+NODES = "system:nodes"
+USER_PREFIX = "system:node:"
 MAX_NAME_LENGTH = 64 - len(USER_PREFIX)
 
 
@@ -45,7 +46,8 @@ class Applicant:
             raise InvalidApplicant(
                 f"--node-name {name}: at most {MAX_NAME_LENGTH} characters fit in a certificate"
             )
-        serial, key_file = serial_number(files), paths.key
+        serial = serial_number(files)
+        key_file = paths.key
         if not key_file.exists() or membership.is_copied(paths, serial):
             # One for each board that the card, or a copy of it, is put into. The old key stays until this one
             # is admitted, so that the card still works in the board it came from.
@@ -64,9 +66,15 @@ class Applicant:
         except NotJoined:
             member = None
         return cls(
-            paths=paths, name=name, serial=serial, model=printable(board_model(files), 64), key_file=key_file,
-            key=key, csr=csr.decode(), member=member,
-        )  # fmt: skip
+            paths=paths,
+            name=name,
+            serial=serial,
+            model=printable(board_model(files), 64),
+            key_file=key_file,
+            key=key,
+            csr=csr.decode(),
+            member=member,
+        )
 
     @property
     def is_member(self) -> bool:

@@ -17,7 +17,8 @@ from edgekube.lib.errors import EdgekubeError
 from edgekube.lib.formats.decoding import MalformedData, decode_json
 from edgekube.lib.net.tls import ignore_dates
 
-CONNECT_SECONDS, ANSWER_SECONDS = 10.0, 20.0
+CONNECT_SECONDS = 10.0
+ANSWER_SECONDS = 20.0
 MAX_ANSWER_BYTES = 64 << 10
 
 

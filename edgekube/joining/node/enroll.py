@@ -26,13 +26,15 @@ PAUSES = ((5.0, 0.2), (30.0, 1.0), (600.0, 5.0), (3600.0, 15.0), (float("inf"), 
 
 def enroll(options: argparse.Namespace) -> bool:
     """Ask until the board has joined; a member gives up unless it waits for approval. Raises EdgekubeError, OSError."""
-    paths, screen = AgentPaths(options.data_dir), options.root if options.screen else None
+    paths = AgentPaths(options.data_dir)
+    screen = options.root if options.screen else None
     if not options.await_token_file:
         _read_token(options.token_file)
     applicant = Applicant.load(paths, options.node_name, files=SystemFiles(options.root))
     urls = [url for url in dict.fromkeys(options.server) if url != AUTO]
     enrollment = Enrollment(applicant, urls, searches=AUTO in options.server)
-    status, begun = join_status.JoinStatus(paths, screen), time.monotonic()
+    status = join_status.JoinStatus(paths, screen)
+    begun = time.monotonic()
     while True:
         try:
             # Read each time: a new token counts without a restart.

@@ -26,7 +26,8 @@ from edgekube.transport.base import ConnectionState, Transport
 
 log = logging.getLogger(__name__)
 
-FIRST_SEARCH_SECONDS, MAX_SEARCH_SECONDS = 20.0, 200.0
+FIRST_SEARCH_SECONDS = 20.0
+MAX_SEARCH_SECONDS = 200.0
 """Without a broker until the first search; doubled for each further one."""
 
 
@@ -124,9 +125,12 @@ class ServerSearch:
     def __init__(
         self, options: AgentOptions, transport: Transport, *, found: Callable[[ClusterFacts], None]
     ) -> None:
-        self._options, self._paths = options, AgentPaths(options.data_dir)
-        self._transport, self._found = transport, found
-        self._connected, self._disconnected = asyncio.Event(), asyncio.Event()
+        self._options = options
+        self._paths = AgentPaths(options.data_dir)
+        self._transport = transport
+        self._found = found
+        self._connected = asyncio.Event()
+        self._disconnected = asyncio.Event()
         transport.on_connection_change(self._connection_changed)
 
     async def run(self) -> None:
@@ -179,9 +183,16 @@ def _known_servers(options: AgentOptions, member: Membership) -> list[str]:
 
 def _command(paths: AgentPaths, name: str, servers: list[str]) -> list[str]:
     return [
-        sys.executable, "-m", "edgekube.joining.node.enroll", "--node-name", name, "--data-dir", str(paths.root),
-        *(f"--server={server}" for server in servers), *(["--screen"] if _is_service() else []),
-    ]  # fmt: skip
+        sys.executable,
+        "-m",
+        "edgekube.joining.node.enroll",
+        "--node-name",
+        name,
+        "--data-dir",
+        str(paths.root),
+        *(f"--server={server}" for server in servers),
+        *(["--screen"] if _is_service() else []),
+    ]
 
 
 def _is_service() -> bool:

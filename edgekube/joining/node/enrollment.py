@@ -62,7 +62,9 @@ class Enrollment:
     """Asks the servers at `urls`, and with `searches` those on the LAN."""
 
     def __init__(self, applicant: Applicant, urls: Sequence[str], *, searches: bool) -> None:
-        self._applicant, self._urls, self._searches = applicant, urls, searches
+        self._applicant = applicant
+        self._urls = urls
+        self._searches = searches
         self._clusters: set[str] = set()
         """Hashes of the first two CAs that were seen: who silences a rival later gains nothing."""
         self._search_count = 0
@@ -131,7 +133,8 @@ class Enrollment:
         return sorted(random.sample(distinct, min(len(distinct), MAX_SERVERS)))
 
     def _ask(self, server: Candidate, request: JoinRequest) -> ServerReply:
-        reply, known = ServerReply(server=server), self._verified.get(server)
+        reply = ServerReply(server=server)
+        known = self._verified.get(server)
         if server.coap_host and not known and not request.token and not self._applicant.is_member:
             reply = replace(reply, answer=_apply_by_coap(server.coap_host, request))
         certificate = b""
@@ -153,7 +156,8 @@ class Enrollment:
         return is_alone or hmac.compare_digest(proof.encode(), answer.pin_proof.encode())
 
     def _status(self, replies: Sequence[ServerReply], request: JoinRequest) -> WaitingStatus:
-        board, codes = self._applicant, []
+        board = self._applicant
+        codes = []
         lines = [
             f"{board.name} cannot connect to its cluster"
             if board.is_member
@@ -171,7 +175,8 @@ class Enrollment:
         approved = "approved without the board's PIN" if pin else "approved; listening for other clusters"
         proved = {reply.server.authority for reply in replies if reply.certificate}
         for reply in replies:
-            url, answer = reply.server.url, reply.answer
+            url = reply.server.url
+            answer = reply.answer
             if not reply.certificate and reply.server.authority in proved:
                 continue
             if reply.problem:

@@ -15,7 +15,8 @@ from edgekube.lib import pki
 from edgekube.lib.aio import keep_running
 from edgekube.lib.net.hosts import is_loopback, url_host
 
-SCAN_SECONDS, UNPLUGGED_SCAN_SECONDS = 30.0, 2.0
+SCAN_SECONDS = 30.0
+UNPLUGGED_SCAN_SECONDS = 2.0
 """Between two looks for new interfaces; the second while there is none."""
 EVERYWHERE = frozenset({"0.0.0.0", "::"})
 
@@ -37,7 +38,8 @@ async def _respond(joining: JoinHandler, options: Callable[[], ServerOptions]) -
     from edgekube.transport.coap.link import ServerOffer  # noqa: PLC0415
     from edgekube.transport.coap.responder import JoinResponder  # noqa: PLC0415
 
-    authority, bound = pki.fingerprint(joining.authority), frozenset(options().bind)
+    authority = pki.fingerprint(joining.authority)
+    bound = frozenset(options().bind)
     responder = JoinResponder(
         lambda: ServerOffer(
             options().cluster, authority, f"https://{url_host(options().advertise)}:{options().port}"

@@ -232,7 +232,8 @@ class JoinHandler:
 
 def _new_request(application: _Application, pool: str, authority: bytes) -> Request:
     # Drawn after the key has arrived: else a stranger could try keys until the code fits.
-    nonce, asked = secrets.token_hex(16), application.asked
+    nonce = secrets.token_hex(16)
+    asked = application.asked
     notes = {
         boards.KEY_ANNOTATION: asked.key,
         boards.SERIAL_ANNOTATION: asked.serial,

@@ -19,7 +19,8 @@ MAX_WAITING_PER_ADDRESS = 4
 """Of boards without a token; those with one may be many behind one router."""
 ABANDONED_SECONDS = 120.0
 """A request that its board has not asked for so long gives way to a new one."""
-EVICTIONS_PER_SECOND, EVICTION_BURST = 1 / 30, 10
+EVICTIONS_PER_SECOND = 1 / 30
+EVICTION_BURST = 10
 MAX_REMEMBERED = 8192
 
 

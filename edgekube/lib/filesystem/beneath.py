@@ -56,7 +56,8 @@ class _Way:
     """A path that is being followed: `opened` are the folders from the root down to where it has led."""
 
     def __init__(self, folder: Path, path: str, *, make: bool) -> None:
-        self._path, self._make = path, make
+        self._path = path
+        self._make = make
         self._roots = tuple(f"{str(root).rstrip('/')}/" for root in (folder, folder.resolve()))
         self._parts = path.split("/")[::-1]
         self.opened = [os.open(folder, os.O_PATH | os.O_CLOEXEC)]
@@ -174,7 +175,8 @@ def walk_beneath(folder: Path) -> Generator[Found, None, None]:
             if not above:
                 return
             level = above.pop()
-            here, names = _climb(here, level, root, above), level.folders
+            here = _climb(here, level, root, above)
+            names = level.folders
     finally:
         os.close(here)
         os.close(root)

@@ -30,5 +30,6 @@ def disk_usage(folder: Path) -> DiskUsage:
                 if about.st_ino in linked:
                     continue
                 linked.add(about.st_ino)
-            size, inodes = size + about.st_blocks * BLOCK, inodes + 1
+            size = size + about.st_blocks * BLOCK
+            inodes = inodes + 1
     return DiskUsage(size, inodes)

@@ -9,10 +9,16 @@ import stat
 from collections.abc import Sequence
 from pathlib import Path
 
-MS_RDONLY, MS_NOSUID, MS_NODEV = 1, 2, 4
-MS_BIND, MS_REC = 1 << 12, 1 << 14
-MS_PRIVATE, MS_SLAVE, MS_SHARED = 1 << 18, 1 << 19, 1 << 20
-MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
+MS_RDONLY = 1
+MS_NOSUID = 2
+MS_NODEV = 4
+MS_BIND = 1 << 12
+MS_REC = 1 << 14
+MS_PRIVATE = 1 << 18
+MS_SLAVE = 1 << 19
+MS_SHARED = 1 << 20
+MNT_DETACH = 2
+UMOUNT_NOFOLLOW = 8
 PROPAGATION = {"private": MS_PRIVATE, "rslave": MS_SLAVE}
 """What a bind mount is made after it is there; any other shares mounts with where it came from."""
 

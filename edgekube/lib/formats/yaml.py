@@ -137,7 +137,8 @@ def _loader() -> type[Any]:  # noqa: C901 - a class, whose base is imported late
                 raise YamlError(f"document has more than {MAX_NODES} keys and values")
 
         def construct_document(self, node: Any) -> Any:
-            written, self.nodes = self.nodes, 0
+            written = self.nodes
+            self.nodes = 0
             if self.limit:
                 _expanded_size(node, {}, self.limit + written * NODE_BYTES)
             try:

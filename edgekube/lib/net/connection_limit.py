@@ -17,7 +17,8 @@ class FairConnectionLimit:
     """
 
     def __init__(self, limit: int, *, preferred: Container[str] = ()) -> None:
-        self._limit, self._preferred = limit, preferred
+        self._limit = limit
+        self._preferred = preferred
         self._size = 0
         self._by_owner: dict[str, dict[Hashable, socket.socket]] = {}
 

@@ -62,7 +62,8 @@ class _Connection:
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, role: type[h11.CLIENT | h11.SERVER]
     ) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
         self._state = h11.Connection(role, max_incomplete_event_size=HEADER_LIMIT)
 
     def _write(self, *events: h11.Event) -> None:

@@ -57,7 +57,8 @@ def review_in_child(pid: int, port: int, *, silence_seconds: int, quiet_seconds:
         )
         if state != ESTABLISHED or not sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE):
             continue
-        left, is_unanswered = silence_seconds - min(data_ms, ack_ms) / 1000, retransmits or probes
+        left = silence_seconds - min(data_ms, ack_ms) / 1000
+        is_unanswered = retransmits or probes
         if is_unanswered and left <= 0:
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)

@@ -20,7 +20,9 @@ STOP_SECONDS = 5.0
 def die_with_parent(parent: int) -> Callable[[], None]:
     """Return a function for the child to call before exec: the kernel kills it when its parent ends (prctl(2))."""
     # Looked up here: between fork and exec nothing may be loaded.
-    prctl, getppid, leave = ctypes.CDLL(None).prctl, os.getppid, os._exit
+    prctl = ctypes.CDLL(None).prctl
+    getppid = os.getppid
+    leave = os._exit
 
     def prepare() -> None:
         prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
@@ -34,9 +36,13 @@ async def keep_module_running(module: str, *arguments: object) -> None:
     """Run a module of ours as a process, again when it ends, until cancelled."""
     while True:
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", module, *map(str, arguments), stdin=asyncio.subprocess.DEVNULL,
+            sys.executable,
+            "-m",
+            module,
+            *map(str, arguments),
+            stdin=asyncio.subprocess.DEVNULL,
             preexec_fn=die_with_parent(os.getpid()),
-        )  # fmt: skip
+        )
         try:
             log.error("%s exited with code %d", module, await process.wait())
         finally:

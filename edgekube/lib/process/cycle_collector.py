@@ -6,15 +6,19 @@ import sys
 import time
 from collections.abc import Mapping
 
-YOUNG, MIDDLE, OLD = 2_000, 0, 150
+YOUNG = 2_000
+MIDDLE = 0
+OLD = 150
 """
 The thresholds of the generations (gc.set_threshold); the first two keep their collections short. An API object is some
 100 containers and no cycle: Python's own figures have a fleet's objects walked again and again.
 """
 NEVER = 1 << 30
-GROWTH, URGENT_GROWTH = 1.1, 1.5
+GROWTH = 1.1
+URGENT_GROWTH = 1.5
 """How many times the blocks of the last full collection make the next one worth its pause: when idle, and at once."""
-LOOK_SECONDS, IDLE_SHARE = 5.0, 0.1
+LOOK_SECONDS = 5.0
+IDLE_SHARE = 0.1
 """The event loop is idle if it worked for less than that share of so many seconds."""
 
 

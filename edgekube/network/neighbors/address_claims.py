@@ -90,7 +90,8 @@ class AddressClaims:
         """Probe all held addresses: the link was down, and another machine may have taken them."""
         for claim in self._claims.values():
             if claim.phase is _Phase.HELD:
-                claim.left, claim.at = 0, now
+                claim.left = 0
+                claim.at = now
 
     def due(self, now: float) -> list[OutgoingPacket]:
         """Return the packets to send now, and count them as sent."""
@@ -113,12 +114,17 @@ def _step(address: str, claim: _Claim, now: float) -> list[OutgoingPacket]:
             claim.at = now + AGAIN
             return [OutgoingPacket(PacketKind.PROBE, address)]
         case _Phase.ASKING if claim.left == ANNOUNCEMENTS:
-            claim.left, claim.at = ANNOUNCEMENTS - 1, now + PATIENCE
+            claim.left = ANNOUNCEMENTS - 1
+            claim.at = now + PATIENCE
             return [OutgoingPacket(PacketKind.PROBE, address)]
         case _Phase.ASKING:
             # Nobody answered.
-            claim.phase, claim.left, claim.at = _Phase.HELD, ANNOUNCEMENTS - 1, now + INTERVAL
+            claim.phase = _Phase.HELD
+            claim.left = ANNOUNCEMENTS - 1
+            claim.at = now + INTERVAL
             return [OutgoingPacket(PacketKind.ANNOUNCE, address)]
         case _Phase.YIELDED:
-            claim.phase, claim.left, claim.at = _Phase.ASKING, ANNOUNCEMENTS - 1, now + PATIENCE
+            claim.phase = _Phase.ASKING
+            claim.left = ANNOUNCEMENTS - 1
+            claim.at = now + PATIENCE
             return [OutgoingPacket(PacketKind.PROBE, address)]

@@ -40,7 +40,8 @@ class AddressAnnouncer:
     """Announces addresses and answers requests for them while `run` runs."""
 
     def __init__(self, line: NeighbourSocket) -> None:
-        self._line, self._claims = line, AddressClaims()
+        self._line = line
+        self._claims = AddressClaims()
         self._changed = asyncio.Event()
 
     def set_addresses(self, addresses: Collection[str]) -> None:
@@ -102,7 +103,8 @@ class MemoryNeighbourSocket:
     """One machine's connection to a MemoryLan."""
 
     def __init__(self, lan: MemoryLan, name: str) -> None:
-        self._lan, self.name = lan, name
+        self._lan = lan
+        self.name = name
         self._claims: AddressClaims | None = None
         self._heard: Callable[[str], None] = lambda _address: None
         self._back: Callable[[], None] = lambda: None
@@ -110,7 +112,9 @@ class MemoryNeighbourSocket:
 
     def open(self, claims: AddressClaims, heard: Callable[[str], None], back: Callable[[], None]) -> None:
         """Connect."""
-        self._claims, self._heard, self._back = claims, heard, back
+        self._claims = claims
+        self._heard = heard
+        self._back = back
 
     def plug(self, *, into: bool) -> None:
         """Cut the line, or make it whole again."""

@@ -10,9 +10,11 @@ from edgekube.network.neighbors.base import NeighbourMessage
 
 ETHERTYPE = 0x0806
 BROADCAST = b"\xff" * 6
-REQUEST, REPLY = 1, 2
+REQUEST = 1
+REPLY = 2
 _FRAME = struct.Struct("!6s6sHHHBBH6s4s6s4s")
-_ETHERNET, _IPV4 = 1, 0x0800
+_ETHERNET = 1
+_IPV4 = 0x0800
 
 
 class ArpPacket(NamedTuple):
@@ -40,9 +42,19 @@ def parse(frame: bytes) -> ArpPacket | None:
 def build(packet: ArpPacket, *, to: bytes) -> bytes:
     """Return the frame for one packet."""
     return _FRAME.pack(
-        to, packet.sender_mac, ETHERTYPE, _ETHERNET, _IPV4, 6, 4, packet.operation,
-        packet.sender_mac, socket.inet_aton(packet.sender), packet.target_mac, socket.inet_aton(packet.target),
-    )  # fmt: skip
+        to,
+        packet.sender_mac,
+        ETHERTYPE,
+        _ETHERNET,
+        _IPV4,
+        6,
+        4,
+        packet.operation,
+        packet.sender_mac,
+        socket.inet_aton(packet.sender),
+        packet.target_mac,
+        socket.inet_aton(packet.target),
+    )
 
 
 def answer(asked: ArpPacket, mac: bytes) -> bytes:

@@ -15,13 +15,17 @@ from edgekube.network.neighbors.address_claims import PacketKind
 from edgekube.network.neighbors.base import NeighbourMessage
 
 ETHERTYPE = 0x86DD
-SOLICITATION, ADVERTISEMENT = 135, 136
-SOLICITED, OVERRIDE = 0x40000000, 0x20000000
-UNSPECIFIED, ALL_NODES = "::", "ff02::1"
+SOLICITATION = 135
+ADVERTISEMENT = 136
+SOLICITED = 0x40000000
+OVERRIDE = 0x20000000
+UNSPECIFIED = "::"
+ALL_NODES = "ff02::1"
 _HOPS = 255
 """Whoever is more than a link away cannot send this hop limit."""
 _ICMP = 58
-_SOURCE_OPTION, _TARGET_OPTION = 1, 2
+_SOURCE_OPTION = 1
+_TARGET_OPTION = 2
 _ETHERNET = struct.Struct("!6s6sH")
 _IP = struct.Struct("!IHBB16s16s")
 _BODY = struct.Struct("!BBHI16s")
@@ -61,7 +65,8 @@ def parse(frame: bytes) -> NdpPacket | None:
 
 def build(packet: NdpPacket, *, to: bytes = b"") -> bytes:
     """Return the frame for one packet; without `to` it goes to the MAC of the destination's group."""
-    source, destination = inet_pton(AF_INET6, packet.source), inet_pton(AF_INET6, packet.destination)
+    source = inet_pton(AF_INET6, packet.source)
+    destination = inet_pton(AF_INET6, packet.destination)
     body = _BODY.pack(packet.type, 0, 0, packet.flags, inet_pton(AF_INET6, packet.target))
     if packet.type == ADVERTISEMENT:
         body += bytes([_TARGET_OPTION, 1]) + packet.mac

@@ -32,9 +32,13 @@ _OUTGOING = 4
 _READ = 2048
 _BATCH = 32
 """Frames taken at a time: anybody on the LAN can send them faster than they are read."""
-_SIOCGIFCONF, _SIOCGIFHWADDR, _SIOCGIFINDEX = 0x8912, 0x8927, 0x8933
+_SIOCGIFCONF = 0x8912
+_SIOCGIFHWADDR = 0x8927
+_SIOCGIFINDEX = 0x8933
 _LOWER_UP = 1 << 16
-_NAME, _ETHERNET, _ROOM = 16, 1, 40 * 256
+_NAME = 16
+_ETHERNET = 1
+_ROOM = 40 * 256
 _IFREQ = "16s24x"
 _INTERFACES6 = Path("/proc/thread-self/net/if_inet6")
 
@@ -43,14 +47,16 @@ class EthernetSocket:
     """All LANs, in one Tongue; without a path those of the thread that opens it."""
 
     def __init__(self, protocol: NeighbourProtocol, namespace: Path | None = None) -> None:
-        self._protocol, self._namespace = protocol, namespace
+        self._protocol = protocol
+        self._namespace = namespace
         self._socket: socket.socket | None = None
         self._claims = AddressClaims()
         self._heard: Callable[[str], None] = lambda _address: None
 
     def open(self, claims: AddressClaims, heard: Callable[[str], None], back: Callable[[], None]) -> None:
         """Listen on every interface."""
-        self._claims, self._heard = claims, heard
+        self._claims = claims
+        self._heard = heard
         # First what a kernel may not have.
         self._groups = (
             MulticastMemberships(self._inside(_group_socket)) if self._protocol.groups(["::1"]) else None
@@ -96,7 +102,8 @@ class EthernetSocket:
                 # An interface went down; the socket lives on.
                 log.debug("%s: %s", type(self._protocol).__name__, error)
                 return
-            name, direction = where[0], where[2]
+            name = where[0]
+            direction = where[2]
             if direction != _OUTGOING and not name.startswith(OURS):
                 message = self._protocol.parse(frame)
                 if message is not None:
@@ -124,7 +131,8 @@ class DualStackSocket:
     """Both protocols on the LANs; NDP's socket is opened with the first IPv6 address."""
 
     def __init__(self, four: NeighbourSocket, six: NeighbourSocket) -> None:
-        self._four, self._six = four, six
+        self._four = four
+        self._six = six
         self._open_six: Callable[[], None] | None = None
 
     def open(self, claims: AddressClaims, heard: Callable[[str], None], back: Callable[[], None]) -> None:
@@ -215,7 +223,8 @@ class CarrierMonitor:
             # Some notifications were lost: one of them may have been it.
             self._back()
         elif message["header"]["type"] == RTM_NEWLINK:
-            name, up = message.get_attr("IFLA_IFNAME") or "", bool(message["flags"] & _LOWER_UP)
+            name = message.get_attr("IFLA_IFNAME") or ""
+            up = bool(message["flags"] & _LOWER_UP)
             was_up = self._up.get(name, True)
             self._up[name] = up
             if up and not was_up and not name.startswith(OURS):

@@ -17,7 +17,8 @@ from edgekube.network.neighbors.packet_socket import dual_stack_socket
 from edgekube.network.netlink.rtnetlink import Rtnetlink, size_of
 
 LOOPBACK_INDEX = 1
-LIFETIME_SECONDS, RENEW_SECONDS = 3, 0.5
+LIFETIME_SECONDS = 3
+RENEW_SECONDS = 0.5
 LABEL = "ekvip"
 """Agents do not wake up for changes of addresses whose label begins with `ek`."""
 
@@ -35,7 +36,8 @@ class _ElectedClaims(AddressClaims):
 
 async def hold(address: str, is_entitled: Callable[[], bool]) -> None:
     """Have the address and announce it by ARP or NDP while `is_entitled`; raises NetlinkError, OSError."""
-    claims, announcements = _ElectedClaims(is_entitled), ANNOUNCEMENTS
+    claims = _ElectedClaims(is_entitled)
+    announcements = ANNOUNCEMENTS
     claims.set_addresses((address,), 0)
 
     def announce_again(heard: str = address) -> None:
@@ -77,6 +79,13 @@ def _end_connections(address: str) -> None:
 async def _renew(kernel: Rtnetlink, address: str) -> None:
     # Never preferred: it must not become the source of this machine's own connections.
     await kernel.request(
-        f"add address {address}", "addr", "replace", index=LOOPBACK_INDEX, address=address, prefixlen=size_of(address),
-        valid_lft=LIFETIME_SECONDS, preferred_lft=0, **({} if ":" in address else {"label": LABEL}),
-    )  # fmt: skip
+        f"add address {address}",
+        "addr",
+        "replace",
+        index=LOOPBACK_INDEX,
+        address=address,
+        prefixlen=size_of(address),
+        valid_lft=LIFETIME_SECONDS,
+        preferred_lft=0,
+        **({} if ":" in address else {"label": LABEL}),
+    )

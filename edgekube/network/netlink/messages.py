@@ -17,17 +17,26 @@ from pyroute2.netlink.nfnetlink.nftsocket import AsyncNFTSocket
 
 from edgekube.network.base import NetworkError
 
-REQUEST, ACK, DUMP, CREATE, APPEND = 1, 4, 0x300, 0x400, 0x800
+REQUEST = 1
+ACK = 4
+DUMP = 0x300
+CREATE = 0x400
+APPEND = 0x800
 
 _NESTED = 0x8000
 _TYPE_MASK = 0x3FFF
-_ERROR, _DONE = 2, 3
-_SOL_NETLINK, _CAP_ACK, _EXT_ACK = 270, 10, 11
-_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
+_ERROR = 2
+_DONE = 3
+_SOL_NETLINK = 270
+_CAP_ACK = 10
+_EXT_ACK = 11
+_SO_SNDBUFFORCE = 32
+_SO_RCVBUFFORCE = 33
 _BUFFER = 1 << 16
 """Bytes a read takes: the kernel puts at most 32 KiB into one."""
 _TIMEOUT_SECONDS = 30
-_CAPPED, _ACK_TLVS = 0x100, 0x200
+_CAPPED = 0x100
+_ACK_TLVS = 0x200
 _HEADER = struct.Struct("=IHHII")
 _ATTRIBUTE = struct.Struct("=HH")
 

@@ -23,13 +23,17 @@ PROTOCOL = 69
 """Marks the routes that are ours (rtm_protocol; unassigned in /etc/iproute2/rt_protos)."""
 MAIN_TABLE = 254
 
-_UP, _LOOPBACK = 1, 8
+_UP = 1
+_LOOPBACK = 8
 _ONLINK = 4
 """The gateway is behind the interface, whatever its addresses say (RTNH_F_ONLINK)."""
 _CLONED = 0x200
-_NODAD, _FLEETING = 0x02, 0x01 | 0x08 | 0x20 | 0x40
+_NODAD = 0x02
+_FLEETING = 0x01 | 0x08 | 0x20 | 0x40
 """IFA_F_NODAD; and temporary (RFC 8981), not unique, deprecated or not yet checked addresses."""
-_SCOPE_GLOBAL, _SCOPE_LINK, _SCOPE_NOWHERE = 0, 253, 255
+_SCOPE_GLOBAL = 0
+_SCOPE_LINK = 253
+_SCOPE_NOWHERE = 255
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,15 +179,26 @@ class Rtnetlink:
         # Nobody else can have it, so IPv6 need not look for duplicates first.
         more = {"flags": _NODAD} if ":" in address else {}
         await self.request(
-            f"add address {address}", "addr", "replace", index=index, address=address, prefixlen=size_of(address), **more
-        )  # fmt: skip
+            f"add address {address}",
+            "addr",
+            "replace",
+            index=index,
+            address=address,
+            prefixlen=size_of(address),
+            **more,
+        )
 
     async def remove_address(self, index: int, address: str) -> None:
         """Remove that address from the interface; no error when it is not there."""
         with ignoring(errno.EADDRNOTAVAIL):
             await self.request(
-                f"delete address {address}", "addr", "del", index=index, address=address, prefixlen=size_of(address)
-            )  # fmt: skip
+                f"delete address {address}",
+                "addr",
+                "del",
+                index=index,
+                address=address,
+                prefixlen=size_of(address),
+            )
 
     async def addresses(self, *families: int) -> list[Address]:
         """Return the lasting addresses of global scope; without `families` IPv4's, then IPv6's."""

@@ -19,11 +19,17 @@ log = logging.getLogger(__name__)
 Message = Any
 """A message of pyroute2: a mapping of header fields, with attributes by `get_attr`."""
 
-_SOL_NETLINK, _EXT_ACK = 270, 11
+_SOL_NETLINK = 270
+_EXT_ACK = 11
 _LARGEST_READ = 1 << 16
 """Bytes; the kernel puts at most 32 KiB into one."""
-_LOAD_WORD, _LOAD_HALF, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x28, 0x15, 0x06
-_TYPE_OFFSET, _FIRST_ATTRIBUTE_OFFSET, _IFLA_IFNAME = 4, 32, 3
+_LOAD_WORD = 0x20
+_LOAD_HALF = 0x28
+_JUMP_IF_EQUAL = 0x15
+_RETURN = 0x06
+_TYPE_OFFSET = 4
+_FIRST_ATTRIBUTE_OFFSET = 32
+_IFLA_IFNAME = 3
 
 
 def open_socket(groups: int = 0) -> socket.socket:
@@ -109,7 +115,9 @@ class _Reader:
     """What pyroute2 needs of an asyncio transport."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, opened: socket.socket, protocol: Any) -> None:
-        self._loop, self._socket, self._protocol = loop, opened, protocol
+        self._loop = loop
+        self._socket = opened
+        self._protocol = protocol
         loop.add_reader(opened.fileno(), self._read)
 
     def _read(self) -> None:

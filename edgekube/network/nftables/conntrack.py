@@ -91,8 +91,9 @@ def delete_pod_flows(address: str) -> int:
     if ":" in address:
         packed = socket.inet_pton(socket.AF_INET6, address)
         return _delete_in_bulk(
-            socket.AF_INET6, lambda flow: packed in (_end(flow, way, _SOURCE6)[0] for way in (_ORIGINAL, _REPLY))
-        )  # fmt: skip
+            socket.AF_INET6,
+            lambda flow: packed in (_end(flow, way, _SOURCE6)[0] for way in (_ORIGINAL, _REPLY)),
+        )
     return sum(_delete_from(socket.inet_aton(address), way) for way in (_ORIGINAL, _REPLY))
 
 
@@ -149,13 +150,22 @@ def _delete(connection: Any, flow: Any) -> bool:
     return True
 
 
-_LIST, _DELETE = 1 << 8 | 1, 1 << 8 | 2
-_ORIGINAL, _REPLY, _STATUS, _ID = 1, 2, 3, 12
+_LIST = 1 << 8 | 1
+_DELETE = 1 << 8 | 2
+_ORIGINAL = 1
+_REPLY = 2
+_STATUS = 3
+_ID = 12
 _SEEN_REPLY = 2
-_FILTER, _BY_SOURCE = 25, struct.pack("=I", 1)
+_FILTER = 25
+_BY_SOURCE = struct.pack("=I", 1)
 """CTA_FILTER, and its flag CTA_FILTER_F_CTA_IP_SRC."""
-_SOURCE, _TARGET, _SOURCE6, _TARGET6 = 1, 2, 3, 4
-_SOURCE_PORT, _TARGET_PORT = 2, 3
+_SOURCE = 1
+_TARGET = 2
+_SOURCE6 = 3
+_TARGET6 = 4
+_SOURCE_PORT = 2
+_TARGET_PORT = 3
 _NESTED = 0x8000
 _HEADER = struct.Struct("=BBH")
 _PORT = struct.Struct(">H")

@@ -31,11 +31,14 @@ class EndpointMap:
 
     def begin(self) -> None:
         """Discard changes that were not committed."""
-        self._moved, self._gone, self._new = {}, [], []
+        self._moved = {}
+        self._gone = []
+        self._new = []
 
     def put(self, chain: str, old: Sequence[Backend], new: Sequence[Backend]) -> int:
         """Replace a chain's backends; return the number of the first one, which stays if their count does."""
-        before, after = self._places(old), self._places(new)
+        before = self._places(old)
+        after = self._places(new)
         if before and len(before) == len(after):
             start = self._starts[chain]
             moved = [number for number, place in enumerate(after) if place != before[number]]
@@ -73,7 +76,8 @@ class EndpointMap:
         self.begin()
 
     def _places(self, backends: Sequence[Backend]) -> list[bytes]:
-        pack, port_key = self._family.pack, nft.port_key
+        pack = self._family.pack
+        port_key = nft.port_key
         return [pack(address) + port_key(port) for address, port, _local in backends]
 
 
@@ -89,9 +93,12 @@ def add_endpoint_map(change: Transaction, family: AddressFamily) -> None:
     change.add_map(ENDPOINTS, [NUMBER], [family.field, PORT], typeof=_typeof(family))
 
 
-_NUMGEN, _PAYLOAD, _CONCATENATION = 23, 7, 13
+_NUMGEN = 23
+_PAYLOAD = 7
+_CONCATENATION = 13
 """Kinds of expressions, as nft(8) numbers them for itself."""
-_TRANSPORT_HEADER, _DESTINATION_PORT = 11, 2
+_TRANSPORT_HEADER = 11
+_DESTINATION_PORT = 2
 _DESTINATION = {"ip": (12, 12), "ip6": (13, 9)}
 """The header and its field, by family."""
 

@@ -21,7 +21,10 @@ VERDICT = 0
 FIRST = 8
 """The first register; a concatenation of three takes 8, 9 and 10."""
 
-_DROP, _ACCEPT, _JUMP, _GOTO = 0, 1, -3, -4
+_DROP = 0
+_ACCEPT = 1
+_JUMP = -3
+_GOTO = -4
 _NUMBER_HEADER = struct.Struct("=HH")
 
 cached = lru_cache(512)
@@ -162,7 +165,8 @@ def match_vxlan(port: int, vni: int) -> bytes:
 
 def match_ports(first: int, last: int) -> bytes:
     """Say `th dport first-last`, both included."""
-    low, high = struct.pack(">H", first), struct.pack(">H", last)
+    low = struct.pack(">H", first)
+    high = struct.pack(">H", last)
     if first == last:
         return load_port(FIRST) + cmp(low)
     at_least = expression("cmp", sreg=FIRST, op=Cmp.NFT_CMP_GTE, data=low)
@@ -175,7 +179,9 @@ def established() -> bytes:
     return expression("ct", dreg=FIRST, key="NFT_CT_STATE") + states + cmp(bytes(4), equal=False)
 
 
-_ESTABLISHED, _RELATED, _NEW = 2, 4, 8
+_ESTABLISHED = 2
+_RELATED = 4
+_NEW = 8
 
 
 def new_connection() -> bytes:
@@ -223,9 +229,14 @@ def _is_local(which: int, *, equal: bool) -> bytes:
     return _fib(which, _ADDRESS_TYPE) + cmp(struct.pack("=I", _LOCAL), equal=equal)
 
 
-_INTERFACE, _INTERFACE_NAME, _ADDRESS_TYPE = 1, 2, 3
+_INTERFACE = 1
+_INTERFACE_NAME = 2
+_ADDRESS_TYPE = 3
 """NFT_FIB_RESULT_OIF, …_OIFNAME, …_ADDRTYPE."""
-_BY_SOURCE, _BY_DESTINATION, _BY_INPUT_INTERFACE, _PRESENT = 1, 2, 8, 0x20
+_BY_SOURCE = 1
+_BY_DESTINATION = 2
+_BY_INPUT_INTERFACE = 8
+_PRESENT = 0x20
 """NFTA_FIB_F_SADDR, …_DADDR, …_IIF; and only whether there is one."""
 _LOCAL = 2
 """RTN_LOCAL (rtnetlink(7))."""
@@ -269,7 +280,8 @@ def _interface_name(name: str) -> bytes:
 
 def set_mark(bit: int) -> bytes:
     """Say `meta mark set meta mark or bit`."""
-    keep, add = struct.pack("=I", 0xFFFFFFFF ^ bit), struct.pack("=I", bit)
+    keep = struct.pack("=I", 0xFFFFFFFF ^ bit)
+    add = struct.pack("=I", bit)
     return _load_mark() + _mask(FIRST, keep, add) + expression("meta", key=Meta.NFT_META_MARK, sreg=FIRST)
 
 

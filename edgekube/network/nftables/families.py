@@ -62,15 +62,31 @@ def _pack6(address: str) -> bytes:
 
 
 IPV4_FAMILY = AddressFamily(
-    number=IPV4, name="ip", field=ADDRESS, registers=1, source=nft.load_source, destination=nft.load_destination,
+    number=IPV4,
+    name="ip",
+    field=ADDRESS,
+    registers=1,
+    source=nft.load_source,
+    destination=nft.load_destination,
     # RFC 792: 3 is port unreachable, 2 protocol unreachable.
-    nobody=bytes(4), loopback="127.0.0.0/8", refusal_codes=(3, 2), pack=socket.inet_aton,
-)  # fmt: skip
+    nobody=bytes(4),
+    loopback="127.0.0.0/8",
+    refusal_codes=(3, 2),
+    pack=socket.inet_aton,
+)
 IPV6_FAMILY = AddressFamily(
-    number=IPV6, name="ip6", field=ADDRESS6, registers=4, source=nft.load_source6, destination=nft.load_destination6,
+    number=IPV6,
+    name="ip6",
+    field=ADDRESS6,
+    registers=4,
+    source=nft.load_source6,
+    destination=nft.load_destination6,
     # RFC 4443: 4 is port unreachable.
-    nobody=bytes(16), loopback="::1/128", refusal_codes=(4, 4), pack=_pack6,
-)  # fmt: skip
+    nobody=bytes(16),
+    loopback="::1/128",
+    refusal_codes=(4, 4),
+    pack=_pack6,
+)
 FAMILIES = (IPV4_FAMILY, IPV6_FAMILY)
 
 

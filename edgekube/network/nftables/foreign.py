@@ -22,8 +22,13 @@ _TABLE, _CHAIN, _RULE, _SET, _ELEMENT = (_SUBSYSTEM | kind for kind in (1, 4, 7,
 _FAMILIES = {1: "inet", 2: "ip", 10: "ip6"}
 _HOOKS = {1: Hook.INPUT, 2: Hook.FORWARD}
 _VERDICTS = {
-    0: Verdict.DROP, 1: Verdict.ACCEPT, -1: Verdict.NONE, -3: Verdict.JUMP, -4: Verdict.GOTO, -5: Verdict.RETURN,
-}  # fmt: skip
+    0: Verdict.DROP,
+    1: Verdict.ACCEPT,
+    -1: Verdict.NONE,
+    -3: Verdict.JUMP,
+    -4: Verdict.GOTO,
+    -5: Verdict.RETURN,
+}
 _META = {6: Field.IN, 7: Field.OUT, 15: Field.FAMILY, 16: Field.PROTOCOL}
 _CT = {0: Field.STATE, 2: Field.STATUS}
 _HEADERS = {
@@ -84,13 +89,17 @@ def read() -> list[Chain]:
 
 
 def _chain(family: int, values: Mapping[int, bytes], rules: Mapping[str, list[Rule]]) -> Chain:
-    name, place = _text(values, 3), attributes(values.get(4, b""))
+    name = _text(values, 3)
+    place = attributes(values.get(4, b""))
     filters = place and _text(values, 7) == "filter"
     return Chain(
-        family=_FAMILIES[family], table=_text(values, 1), name=name,
+        family=_FAMILIES[family],
+        table=_text(values, 1),
+        name=name,
         hook=_HOOKS.get(_number(place, 1), Hook.NONE) if filters else Hook.NONE,
-        drops=_number(values, 5) == 0, rules=tuple(rules.get(name, ())),
-    )  # fmt: skip
+        drops=_number(values, 5) == 0,
+        rules=tuple(rules.get(name, ())),
+    )
 
 
 class _Loaded(NamedTuple):
@@ -105,7 +114,8 @@ class _Table:
     """A table of another program."""
 
     def __init__(self, netlink: NetfilterSocket, family: int, name: str) -> None:
-        self._netlink, self._family = netlink, _FAMILIES[family]
+        self._netlink = netlink
+        self._family = _FAMILIES[family]
         self._body = bytes([family, 0, 0, 0]) + text(1, name)
         self._sets: dict[str, Mapping[int, bytes]] = {}
 
@@ -126,7 +136,8 @@ class _Table:
         """Alternatives of each condition."""
         for _kind, item in attribute_list(expressions):
             values = attributes(item)
-            name, data = _text(values, 1), attributes(values.get(2, b""))
+            name = _text(values, 1)
+            data = attributes(values.get(2, b""))
             if name == "immediate" and _word(data, 1) < 0:
                 verdict, target = _verdict(attributes(data.get(2, b"")))
                 return [Rule(each, verdict, target) for each in product(*tests)]
@@ -147,14 +158,13 @@ class _Table:
         elif name == "payload" and 1 in data:
             registers[_word(data, 1)] = self._header(*(_number(data, kind) for kind in (2, 3, 4)))
         elif name == "bitwise":
-            loaded, mask = (
-                registers.get(_word(data, 1), _Loaded(None)),
-                attributes(data.get(4, b"")).get(1, b""),
-            )
+            loaded = registers.get(_word(data, 1), _Loaded(None))
+            mask = attributes(data.get(4, b"")).get(1, b"")
             plain = mask and not any(attributes(data.get(5, b"")).get(1, b""))
             registers[_word(data, 2)] = _Loaded(loaded.field if plain else None, loaded.size, mask)
         elif name == "cmp":
-            loaded, relation = registers.get(_word(data, 1), _Loaded(None)), _number(data, 2)
+            loaded = registers.get(_word(data, 1), _Loaded(None))
+            relation = _number(data, 2)
             value = attributes(data.get(3, b"")).get(1, b"")
             known = loaded.field if relation in {0, 1} else None
             tests.append([Match(known, value, loaded.mask, relation == 0)])
@@ -231,7 +241,8 @@ def _verdict(data: Mapping[int, bytes]) -> tuple[Verdict, str]:
 
 def _match(data: Mapping[int, bytes]) -> list[list[Match]]:
     """Return what an iptables extension asks: of conntrack's the state alone (xt_conntrack.h, revision 3)."""
-    name, info = _raw(data, 1), data.get(3, b"")
+    name = _raw(data, 1)
+    info = data.get(3, b"")
     if name == b"comment":
         return []
     if name == b"conntrack" and len(info) >= _CT_END:
@@ -241,7 +252,9 @@ def _match(data: Mapping[int, bytes]) -> list[list[Match]]:
     return [[Match()]]
 
 
-_CT_FLAGS, _CT_END, _CT_STATE_ONLY = 146, 152, 1
+_CT_FLAGS = 146
+_CT_END = 152
+_CT_STATE_ONLY = 1
 
 
 def _word(data: Mapping[int, bytes], kind: int) -> int:

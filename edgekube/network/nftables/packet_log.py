@@ -12,8 +12,11 @@ from edgekube.network.base import Frontend, Transport
 from edgekube.network.netlink import messages as netlink
 
 _GROUP = struct.pack(">H", 0x454B)
-_PACKET, _CONFIG = 0x400, 0x401
-_COMMAND, _BIND, _PAYLOAD = 1, b"\1", 9
+_PACKET = 0x400
+_CONFIG = 0x401
+_COMMAND = 1
+_BIND = b"\1"
+_PAYLOAD = 9
 _HEAD_BYTES = 64
 """Enough for the longest IPv4 header and two ports."""
 _DRAIN = 64
@@ -48,7 +51,9 @@ class PacketLog:
     """Calls `logged` with the destination of each packet that a socket of `open_log` gets, until closed."""
 
     def __init__(self, source: socket.socket, logged: Callable[[Frontend], None]) -> None:
-        self._source, self._logged, self._loop = source, logged, asyncio.get_running_loop()
+        self._source = source
+        self._logged = logged
+        self._loop = asyncio.get_running_loop()
         self._loop.add_reader(source, self._read)
 
     def close(self) -> None:
@@ -70,9 +75,15 @@ def destination_of(packet: bytes) -> Frontend | None:
     """Return where an IP packet goes (RFC 791, RFC 8200); None if it is no plain TCP, UDP or SCTP."""
     try:
         if packet[0] >> 4 == 4:
-            family, address, protocol, size = socket.AF_INET, packet[16:20], packet[9], (packet[0] & 15) * 4
+            family = socket.AF_INET
+            address = packet[16:20]
+            protocol = packet[9]
+            size = (packet[0] & 15) * 4
         else:
-            family, address, protocol, size = socket.AF_INET6, packet[24:40], packet[6], 40
+            family = socket.AF_INET6
+            address = packet[24:40]
+            protocol = packet[6]
+            size = 40
         (port,) = struct.unpack_from(">H", packet, size + 2)
         return Frontend(socket.inet_ntop(family, address), Transport(protocol), port)
     except (IndexError, ValueError, struct.error):

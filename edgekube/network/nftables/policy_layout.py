@@ -158,7 +158,8 @@ def write_base_rules(change: Transaction, family: AddressFamily = FAMILIES[0]) -
         chain = f"judge-{direction.value}"
         change.add_chain(chain, hook=Hook("filter", FORWARD, priority))
         change.add_rule(chain, nft.established(), nft.accept(), comment="answers")
-        source, target = family.source(nft.FIRST), family.destination(nft.FIRST + family.registers)
+        source = family.source(nft.FIRST)
+        target = family.destination(nft.FIRST + family.registers)
         change.add_rule(
             chain,
             source,
@@ -233,7 +234,8 @@ def _write_group(change: Transaction, chain: str, policies: tuple[Policy, ...]) 
 
 def _write_policy(change: Transaction, chain: str, layout: PolicyTable) -> None:
     direction, grants = layout.chains[chain]
-    family, titles = layout.family, layout.desired.descriptions
+    family = layout.family
+    titles = layout.desired.descriptions
     peer = (family.source if direction is Direction.INGRESS else family.destination)(nft.FIRST)
     for grant in grants:
         for who, where in _conditions(grant):

@@ -119,7 +119,8 @@ class ServiceChains:
     ) -> None:
         """Write the difference between `old` and `new`, either of which may be None; maps of frontends are not changed."""
         chain = chain_of(frontend)
-        had, has = _spreads(chain, old), _spreads(chain, new)
+        had = _spreads(chain, old)
+        has = _spreads(chain, new)
         starts = self._move(had, has, old=old, new=new)
         if old is not None and new is not None and _look(old) == _look(new):
             return
@@ -129,7 +130,8 @@ class ServiceChains:
             if name not in had:
                 change.add_chain(name)
         if (old is not None and old.affinity_seconds) or (new is not None and new.affinity_seconds):
-            before, after = _endpoints(chain, old), _endpoints(chain, new)
+            before = _endpoints(chain, old)
+            after = _endpoints(chain, new)
             self._write_endpoints(change, before, after, transport=frontend.transport)
         if new is not None and has:
             self._write_entrance(change, chain, new)

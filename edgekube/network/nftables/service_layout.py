@@ -30,16 +30,15 @@ from edgekube.network.nftables.transaction import (
     Transaction,
 )
 
-SERVICES, OWN_ADDRESSES, NODE_PORTS, LOOPBACK_PORTS, REFUSED, REFUSED_PORTS, HAIRPIN = (
-    "services",
-    "own-addresses",
-    "node-ports",
-    "loopback-ports",
-    "refused",
-    "refused-node-ports",
-    "hairpin",
-)
-WATCHED, WATCHED_PORTS = "watched", "watched-node-ports"
+SERVICES = "services"
+OWN_ADDRESSES = "own-addresses"
+NODE_PORTS = "node-ports"
+LOOPBACK_PORTS = "loopback-ports"
+REFUSED = "refused"
+REFUSED_PORTS = "refused-node-ports"
+HAIRPIN = "hairpin"
+WATCHED = "watched"
+WATCHED_PORTS = "watched-node-ports"
 """Sets of the frontends whose next connection the agent wants to hear of."""
 
 
@@ -169,8 +168,10 @@ def _write_dispatch(change: Transaction, family: AddressFamily) -> None:
 
 
 def _write_postrouting(change: Transaction, part: FamilyCidrs) -> None:
-    family, masquerade = part.family, (nft.counter(), nft.masquerade())
-    source, destination = family.source(nft.FIRST), family.destination(nft.FIRST)
+    family = part.family
+    masquerade = (nft.counter(), nft.masquerade())
+    source = family.source(nft.FIRST)
+    destination = family.destination(nft.FIRST)
     change.add_rule(
         "postrouting", nft.match_mark(MASQUERADE_MARK), *masquerade, comment="to node ports and the like"
     )
@@ -217,7 +218,8 @@ def elements(rules: Mapping[Frontend, ForwardingRule], family: AddressFamily) ->
         place = nft.transport_key(transport) + nft.port_key(port)
         names = (NODE_PORTS, REFUSED_PORTS)
         if address not in ANY_ADDRESSES:
-            names, place = (SERVICES, REFUSED), family.pack(address) + place
+            names = (SERVICES, REFUSED)
+            place = family.pack(address) + place
             if forwarding.own_address:
                 # Without backends there is nothing to refuse: nothing listens at that port, or a program does.
                 names = (OWN_ADDRESSES, "")

@@ -113,8 +113,10 @@ class NftablesServiceRules:
         self._forget(rules)
 
     def _change(self, put: dict[Frontend, ForwardingRule], drop: list[Frontend]) -> None:
-        puts, drops = _by_family(put), _by_family(dict.fromkeys(drop))
-        tables, changes = dict(self._tables), []
+        puts = _by_family(put)
+        drops = _by_family(dict.fromkeys(drop))
+        tables = dict(self._tables)
+        changes = []
         for number in (IPV4, IPV6):
             if not (puts[number] or drops[number]) or (number == IPV6 and self._refused):
                 continue

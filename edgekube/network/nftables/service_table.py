@@ -21,7 +21,10 @@ class ServiceTable:
         self, part: service_layout.FamilyCidrs, name: str, *, sockets: bool = True, logs: bool = False
     ) -> None:
         self.rules: dict[Frontend, ForwardingRule] = {}
-        self._part, self._name, self._sockets, self._logs = part, name, sockets, logs
+        self._part = part
+        self._name = name
+        self._sockets = sockets
+        self._logs = logs
         self._frontends = ServiceChains(part.family, part.cluster_cidr)
         self._hairpins: Counter[str] = Counter()
         """This node's pods behind services, and how often."""
@@ -82,9 +85,11 @@ class ServiceTable:
         return Transaction(self._name, family=self._part.family.number, numbered=self._maps)
 
     def _write(self, change: Transaction, put: Rules, drop: Collection[Frontend]) -> None:
-        part, known = self._part, self.rules
+        part = self._part
+        known = self.rules
         old = {frontend: known[frontend] for frontend in (*put, *drop) if frontend in known}
-        before, after = service_layout.elements(old, part.family), service_layout.elements(put, part.family)
+        before = service_layout.elements(old, part.family)
+        after = service_layout.elements(put, part.family)
         service_layout.delete_elements(change, before.keys() - after.keys())
         self._frontends.endpoints.begin()
         for frontend in (*put, *drop):

@@ -9,12 +9,14 @@ from edgekube.network.wireguard.base import DEVICE
 
 SITE_RULES = 5
 """How many rules that is."""
-_RAW, _BEFORE_MASQUERADING = -300, 99
+_RAW = -300
+_BEFORE_MASQUERADING = 99
 
 
 def write_site_rules(change: Transaction, family: AddressFamily, *, pod_cidr: str, service_cidr: str) -> None:
     """Add the chains to the pods' table."""
-    arrived, refuse = nft.match_input_interface(DEVICE), (nft.counter(), nft.drop())
+    arrived = nft.match_input_interface(DEVICE)
+    refuse = (nft.counter(), nft.drop())
     change.add_chain("from-sites", hook=Hook("filter", PREROUTING, _RAW))
     elsewhere = (family.destination(nft.FIRST), nft.match_cidr(pod_cidr, equal=False))
     change.add_rule("from-sites", arrived, *elsewhere, *refuse, comment="not for a pod of this node")
@@ -23,7 +25,8 @@ def write_site_rules(change: Transaction, family: AddressFamily, *, pod_cidr: st
     change.add_rule("from-sites-input", arrived, *refuse, comment="for the node itself")
     # What Services masquerade. The kernel would end such a flow when its route moves from the trap to the tunnel.
     change.add_chain("to-sites", hook=Hook("nat", POSTROUTING, _BEFORE_MASQUERADING))
-    leaving, snat = nft.match_output_interface(f"{DEVICE}*"), nft.snat(family.number, gateway_of(pod_cidr))
+    leaving = nft.match_output_interface(f"{DEVICE}*")
+    snat = nft.snat(family.number, gateway_of(pod_cidr))
     change.add_rule(
         "to-sites", leaving, nft.match_mark(MASQUERADE_MARK), snat, comment="to node ports and the like"
     )

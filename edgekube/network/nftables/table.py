@@ -11,7 +11,8 @@ from edgekube.network.nftables.transaction import BUFFER, Transaction, commit, c
 
 T = TypeVar("T")
 
-_GET_ELEMENT, _GET_GENERATION = 10 << 8 | 13, 10 << 8 | 16
+_GET_ELEMENT = 10 << 8 | 13
+_GET_GENERATION = 10 << 8 | 16
 
 TableSize = tuple[int, Mapping[str, int]]
 """How many rules a table should hold, and how many elements by set."""

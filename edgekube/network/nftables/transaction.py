@@ -27,14 +27,28 @@ from edgekube.network.netlink.messages import (
 )
 from edgekube.network.nftables.expressions import cached, data, number
 
-_NEWTABLE, _DELTABLE, _NEWCHAIN, _DELCHAIN, _NEWRULE, _DELRULE = 0, 2, 3, 5, 6, 8
-_NEWSET, _DELSET, _NEWELEMENT, _DELELEMENT = 9, 11, 12, 14
-_BEGIN, _END = 0x10, 0x11
+_NEWTABLE = 0
+_DELTABLE = 2
+_NEWCHAIN = 3
+_DELCHAIN = 5
+_NEWRULE = 6
+_DELRULE = 8
+_NEWSET = 9
+_DELSET = 11
+_NEWELEMENT = 12
+_DELELEMENT = 14
+_BEGIN = 0x10
+_END = 0x11
 _GET_RULE = 10 << 8 | 7
 _SUBSYSTEM = 10
-IPV4, IPV6 = 2, 10
+IPV4 = 2
+IPV6 = 10
 _HEADER = struct.Struct("=IHHIIBBH")
-_ANONYMOUS, _CONSTANT, _INTERVAL, _MAP, _EVAL = 1, 2, 4, 8, 0x20
+_ANONYMOUS = 1
+_CONSTANT = 2
+_INTERVAL = 4
+_MAP = 8
+_EVAL = 0x20
 _INTERVAL_END = 1
 _VERDICT_TYPE = 0xFFFFFF00
 _CHUNK = 500
@@ -62,7 +76,10 @@ class DataType(NamedTuple):
     size: int = 4
 
 
-ADDRESS, PROTOCOL, PORT, MARK = DataType(7), DataType(12), DataType(13), DataType(19)
+ADDRESS = DataType(7)
+PROTOCOL = DataType(12)
+PORT = DataType(13)
+MARK = DataType(19)
 ADDRESS6 = DataType(8, 16)
 NUMBER = DataType(4)
 """A plain one, in host order."""
@@ -253,7 +270,9 @@ class Transaction:
 def encode(changes: Sequence[Transaction], first: int = 0) -> bytes:
     """Return one batch of all changes; see Transaction.encode."""
     parts = [_edge(_BEGIN, first)]
-    pack, subsystem, sequence = _HEADER.pack, _SUBSYSTEM << 8, first
+    pack = _HEADER.pack
+    subsystem = _SUBSYSTEM << 8
+    sequence = first
     last = first + sum(len(change.steps) for change in changes)
     for change in changes:
         family = change.family

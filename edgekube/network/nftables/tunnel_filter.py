@@ -22,7 +22,8 @@ from edgekube.network.nftables.transaction import (
 )
 from edgekube.network.vxlan import PORT, VNI
 
-TABLE, NODES = "edgekube-vxlan", "nodes"
+TABLE = "edgekube-vxlan"
+NODES = "nodes"
 _RAW = -300
 _RULES = 2
 

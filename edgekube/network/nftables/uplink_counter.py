@@ -23,8 +23,13 @@ from edgekube.network.nftables.transaction import (
 
 TABLE = "edgekube-uplink"
 _NEVER_ROUTED = ("0.0.0.0/32", "169.254.0.0/16", "224.0.0.0/3", "::/128", "fe80::/10", "ff00::/8")
-_BEFORE_ALL, _AFTER_ALL = -500, 500
-_RULE_EXPRESSIONS, _RULE_COMMENT, _EXPRESSION_NAME, _EXPRESSION_DATA, _COUNTER_BYTES = 4, 7, 1, 2, 1
+_BEFORE_ALL = -500
+_AFTER_ALL = 500
+_RULE_EXPRESSIONS = 4
+_RULE_COMMENT = 7
+_EXPRESSION_NAME = 1
+_EXPRESSION_DATA = 2
+_COUNTER_BYTES = 1
 
 
 def read(interface: str, lans: Collection[str], *, pod_cidrs: Collection[str] = ()) -> dict[str, int]:

@@ -88,7 +88,8 @@ class PodAddressAllocator:
 
 def next_free_address(network: IPv4Network, taken: Collection[str], last: str) -> str:
     """Return the first free address after `last`, wrapping around; raises AddressesExhausted."""
-    first, size = int(network.network_address), network.num_addresses
+    first = int(network.network_address)
+    size = network.num_addresses
     start = int(IPv4Address(last)) - first if last else 0
     for step in range(1, size + 1):
         offset = (start + step) % size

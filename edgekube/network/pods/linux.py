@@ -47,8 +47,13 @@ class LinuxPodNetwork:
     """
 
     def __init__(
-        self, config: NodeNetworkConfig, state_dir: Path, *, netns_dir: Path = Path("/run/netns"), prefix: str = "ek-"
-    ) -> None:  # fmt: skip
+        self,
+        config: NodeNetworkConfig,
+        state_dir: Path,
+        *,
+        netns_dir: Path = Path("/run/netns"),
+        prefix: str = "ek-",
+    ) -> None:
         self._config = config
         self._netns_dir = netns_dir
         self._prefix = prefix
@@ -97,9 +102,14 @@ class LinuxPodNetwork:
         return await self._in_turn(lambda: self._in_thread(lambda: self._reserve(uid)))
 
     async def attach(
-        self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
+        self,
+        uid: str,
+        hostname: str,
+        *,
+        sysctls: Mapping[str, str],
+        bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
-    ) -> Attachment:  # fmt: skip
+    ) -> Attachment:
         """Create the pod's namespace and address. Of `sysctls` only those under net. are set."""
         _check(uid)
 
@@ -254,7 +264,9 @@ class LinuxPodNetwork:
         self, kernel: Rtnetlink, uid: str, hostname: str, sysctls: Mapping[str, str], bandwidth: Bandwidth
     ) -> Attachment:
         attachment, opened = await self._in_thread(lambda: self._create_namespace(uid))
-        name, path, gateways = attachment.interface, Path(attachment.netns), self._config.gateways
+        name = attachment.interface
+        path = Path(attachment.netns)
+        gateways = self._config.gateways
         async with Rtnetlink(opened) as pod:
             inner = await pod_interfaces.ensure_eth0(kernel, pod, name, netns=path, mtu=self._mtu)
             await self._in_thread(lambda: network_sysctls.configure_pod(attachment, sysctls))
@@ -307,9 +319,13 @@ class LinuxPodNetwork:
         await self._in_thread(self._masquerade)
         config = self._config
         plan = plan_routes(
-            peers, await route_programming.lan_addresses(kernel), mode=config.mode, own=own,
-            pod_cidr=config.pod_cidr or config.pod_cidr6, pod_cidr6=config.pod_cidr6 if config.pod_cidr else "",
-        )  # fmt: skip
+            peers,
+            await route_programming.lan_addresses(kernel),
+            mode=config.mode,
+            own=own,
+            pod_cidr=config.pod_cidr or config.pod_cidr6,
+            pod_cidr6=config.pod_cidr6 if config.pod_cidr else "",
+        )
         problems = await route_programming.program_routes(
             kernel,
             plan,

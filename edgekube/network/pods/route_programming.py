@@ -63,7 +63,8 @@ async def program_routes(
 async def _ensure_device(
     kernel: Rtnetlink, plan: RoutePlan, own: Sequence[str], device_added: Callable[[], Awaitable[None]]
 ) -> VxlanDevice:
-    mac, mtu = mac_of(own[0]), plan.device_mtu
+    mac = mac_of(own[0])
+    mtu = plan.device_mtu
     have = await vxlan.find_device(kernel)
     if have is not None and (not have.is_ours or have.mac != mac or have.local != plan.source):
         # VNI, port and the family that carries it (which the MAC tells) cannot be changed in place.
@@ -137,7 +138,8 @@ async def _program(
         await kernel.remove_route(target)
     problems = []
     for target in sorted(cidr for cidr, hop in wanted.items() if have.get(cidr) != hop):
-        hop, tunnelled = wanted[target], target in plan.tunnels
+        hop = wanted[target]
+        tunnelled = target in plan.tunnels
         source = sources.get(":" in hop.gateway, "") if tunnelled else ""
         try:
             await kernel.add_route(

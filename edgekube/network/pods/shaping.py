@@ -71,7 +71,8 @@ async def _add_filter(kernel: Rtnetlink, link: Link, rate: int) -> None:
     if rate > _LARGEST_RATE:
         options.append(("TCA_TBF_RATE64", rate))
     message = _TbfMessage()
-    message["index"], message["parent"] = link.index, _ROOT
+    message["index"] = link.index
+    message["parent"] = _ROOT
     message["attrs"] = [("TCA_KIND", "tbf"), ("TCA_OPTIONS", {"attrs": options})]
     try:
         await kernel.send(f"limit of {link.name}", RTM_NEWQDISC, message)

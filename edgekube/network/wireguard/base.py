@@ -3,7 +3,8 @@
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol
 
-DEVICE, TRAP = "ekwg", "ekwg-trap"
+DEVICE = "ekwg"
+TRAP = "ekwg-trap"
 MTU = 1280
 """Of both devices: with WireGuard's 80 bytes it passes mobile networks, and IPv6 allows no less."""
 

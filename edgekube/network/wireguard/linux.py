@@ -37,7 +37,8 @@ T = TypeVar("T")
 _METRIC = 2048
 """A route over the LAN comes first."""
 _DISCARD_PORT = 9
-_ETH_P_IP, _ETH_P_IPV6 = 0x0800, 0x86DD
+_ETH_P_IP = 0x0800
+_ETH_P_IPV6 = 0x86DD
 
 
 @asynccontextmanager
@@ -78,7 +79,8 @@ class _LinuxTunnel:
         )
 
     async def connect(self, hosts: Iterable[str], port: int, *, secret: bytes) -> None:
-        self._relay, self._secret = await find_relay(hosts, port, secret=secret), secret
+        self._relay = await find_relay(hosts, port, secret=secret)
+        self._secret = secret
         self.keep_alive()
 
     def keep_alive(self) -> None:

@@ -14,7 +14,9 @@ from contextlib import suppress
 from edgekube.network.wireguard.relay_table import RelayTable
 
 _IP_PKTINFO = 8
-_LARGEST, _BATCH, _BUFFER = 1500, 256, 4 << 20
+_LARGEST = 1500
+_BATCH = 256
+_BUFFER = 4 << 20
 
 
 def _listen(port: int) -> socket.socket:
@@ -45,7 +47,8 @@ def _forward(udp: socket.socket, table: RelayTable) -> None:
 
 def serve(udp: socket.socket, commands: int) -> None:
     """Relay until the file descriptor `commands` ends."""
-    table, rest = RelayTable(), b""
+    table = RelayTable()
+    rest = b""
     while True:
         if commands in select.select((commands, udp.fileno()), (), ())[0]:
             if not (text := os.read(commands, 1 << 16)):

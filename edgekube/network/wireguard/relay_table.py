@@ -14,8 +14,13 @@ from hashlib import blake2s
 from edgekube.lib.rate_limit import TokenBucket
 from edgekube.network.wireguard.base import SocketAddress
 
-INITIATION, RESPONSE, COOKIE, DATA = 1, 2, 3, 4
-REGISTER, PING, PONG = 0xE0, 0xE1, 0xE2
+INITIATION = 1
+RESPONSE = 2
+COOKIE = 3
+DATA = 4
+REGISTER = 0xE0
+PING = 0xE1
+PONG = 0xE2
 """Our own messages: kind, 8 bytes that name the secret, a counter of 4 bytes, a MAC of 16."""
 CONTROL_SIZE = 29
 _HANDSHAKE_SIZES = {INITIATION: 148, RESPONSE: 92}
@@ -96,7 +101,8 @@ class RelayTable:
         if data[0] == RESPONSE:
             receiver = sender.receivers.get(data[8:12])
         elif sender.initiations.take(now):
-            signed, mac1 = data[:116], data[116:132]
+            signed = data[:116]
+            mac1 = data[116:132]
             receiver = next(
                 (each for each in self._members.values() if _mac(each.mac1_key, signed) == mac1), None
             )
@@ -110,7 +116,8 @@ class RelayTable:
         return receiver
 
     def _control(self, data: bytes, source: SocketAddress, local: bytes) -> Delivery | None:
-        member, counter = self._members.get(data[1:9]), int.from_bytes(data[9:13])
+        member = self._members.get(data[1:9])
+        counter = int.from_bytes(data[9:13])
         if member is None or not hmac.compare_digest(data[13:], _mac(member.secret, data[:13])):
             return None
         if data[0] == PING:
@@ -119,6 +126,8 @@ class RelayTable:
             self._by_address.pop(member.address, None)
             if former := self._by_address.get(source):
                 former.address = None
-            member.address, member.local, member.counter = source, local, counter
+            member.address = source
+            member.local = local
+            member.counter = counter
             self._by_address[source] = member
         return None

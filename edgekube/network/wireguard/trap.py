@@ -16,8 +16,10 @@ from edgekube.network.netlink.rtnetlink import Rtnetlink
 from edgekube.network.peer_routes import gateway_of
 from edgekube.network.wireguard.base import DEVICE, MTU, TRAP
 
-_TUNSETIFF, _TUN_WITHOUT_HEADER = 0x400454CA, 0x1001
-_BATCH, _PAUSE_SECONDS = 32, 0.05
+_TUNSETIFF = 0x400454CA
+_TUN_WITHOUT_HEADER = 0x1001
+_BATCH = 32
+_PAUSE_SECONDS = 0.05
 """Packets read at once, and the pause after them: what a pod sends beyond that, the kernel drops."""
 _METRIC = 4096
 

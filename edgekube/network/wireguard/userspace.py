@@ -11,7 +11,8 @@ from edgekube.network.base import NetworkError
 from edgekube.network.wireguard.base import DEVICE, PeerCounters, SocketAddress, TunnelPeer
 
 _SOCKET = f"/var/run/wireguard/{DEVICE}.sock"
-_TIMEOUT_SECONDS, _POLL_SECONDS = 10.0, 0.02
+_TIMEOUT_SECONDS = 10.0
+_POLL_SECONDS = 0.02
 
 
 class UserspaceWireGuard:
@@ -22,8 +23,11 @@ class UserspaceWireGuard:
         if program is None:
             raise NetworkError("this kernel lacks WireGuard: modprobe wireguard, or apt install wireguard-go")
         self._process = subprocess.Popen(  # noqa: S603 - constant arguments
-            (program, "--foreground", DEVICE), stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-        )  # fmt: skip
+            (program, "--foreground", DEVICE),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
         try:
             self._wait_for("errno")
         except NetworkError:

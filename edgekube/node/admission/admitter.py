@@ -27,7 +27,8 @@ from edgekube.node.pod.worker import PodWorker
 from edgekube.node.status.allocatable import NodeResources
 from edgekube.node.status.node_status import NodeStatusLoop
 
-LABELS_LATE, LABELS_LOOK = 5.0, 0.5
+LABELS_LATE = 5.0
+LABELS_LOOK = 0.5
 """Seconds a label may come later than the pod that wants it, and between two looks."""
 
 

@@ -135,8 +135,10 @@ def _ports(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
 def _host_ports(pod: core_v1.Pod) -> list[tuple[str, str, int]]:
     return [
         (port.protocol or "TCP", port.host_ip or "0.0.0.0", port.host_port)
-        for container in all_containers(pod) for port in container.ports if port.host_port
-    ]  # fmt: skip
+        for container in all_containers(pod)
+        for port in container.ports
+        if port.host_port
+    ]
 
 
 def _clash(own: tuple[str, str, int], other: tuple[str, str, int]) -> bool:
@@ -170,8 +172,13 @@ def _sysctls(pod: core_v1.Pod, place: NodeSnapshot) -> TerminationReason | None:
 
 
 CHECKS: tuple[Callable[[core_v1.Pod, NodeSnapshot], TerminationReason | None], ...] = (
-    _system, _sysctls, _resources, _affinity, _ports, _taints,
-)  # fmt: skip
+    _system,
+    _sysctls,
+    _resources,
+    _affinity,
+    _ports,
+    _taints,
+)
 
 
 def admitted_pods(pods: Iterable[core_v1.Pod], uid: str) -> tuple[core_v1.Pod, ...]:

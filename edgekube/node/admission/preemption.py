@@ -61,7 +61,9 @@ def _less(missing: Amounts, pods: Iterable[core_v1.Pod], place: NodeSnapshot) ->
 
 def _nearest(pods: Sequence[core_v1.Pod], missing: Amounts, place: NodeSnapshot) -> list[core_v1.Pod]:
     """Return pods that give what is missing: always the one that leaves least of it, of like ones the smaller."""
-    left, free, chosen = dict(missing), list(pods), []
+    left = dict(missing)
+    free = list(pods)
+    chosen = []
 
     def distance(pod: core_v1.Pod) -> tuple[float, int]:
         gives = _gives(pod, place)

@@ -45,8 +45,10 @@ class KubeletConfig:
     resolv_conf: Path = Path("/etc/resolv.conf")
     """The node's own resolver file, for dnsPolicy Default."""
     upstream_resolv_confs: tuple[Path, ...] = (
-        Path("/run/systemd/resolve/resolv.conf"), Path("/run/NetworkManager/no-stub-resolv.conf"), Path("/run/dnsmasq/resolv.conf"),
-    )  # fmt: skip
+        Path("/run/systemd/resolve/resolv.conf"),
+        Path("/run/NetworkManager/no-stub-resolv.conf"),
+        Path("/run/dnsmasq/resolv.conf"),
+    )
     """Where resolvers that listen on loopback name the servers that they ask."""
     max_pods: int = 110
     kube_reserved: Mapping[str, str] = field(default_factory=dict)

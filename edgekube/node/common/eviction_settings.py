@@ -6,7 +6,9 @@ from dataclasses import dataclass, field
 from edgekube.api import quantity
 from edgekube.lib.errors import EdgekubeError
 
-MEMORY, DISK, PIDS = "MemoryPressure", "DiskPressure", "PIDPressure"
+MEMORY = "MemoryPressure"
+DISK = "DiskPressure"
+PIDS = "PIDPressure"
 SIGNALS: Mapping[str, tuple[str, str]] = {
     "memory.available": (MEMORY, "memory"),
     "nodefs.available": (DISK, "ephemeral-storage"),
@@ -17,9 +19,12 @@ SIGNALS: Mapping[str, tuple[str, str]] = {
 }
 """Signal → node condition, and the name of what is short. In the order in which they are looked after."""
 HARD: Mapping[str, str] = {
-    "memory.available": "100Mi", "nodefs.available": "10%", "nodefs.inodesFree": "5%",
-    "imagefs.available": "15%", "imagefs.inodesFree": "5%",
-}  # fmt: skip
+    "memory.available": "100Mi",
+    "nodefs.available": "10%",
+    "nodefs.inodesFree": "5%",
+    "imagefs.available": "15%",
+    "imagefs.inodesFree": "5%",
+}
 """The kubelet's defaults."""
 
 

@@ -25,7 +25,8 @@ class BoardDevices:
 
     def offer(self, peripherals: Sequence[Peripheral], manager: DeviceManager) -> None:
         """Replace the board's devices, and offer them to `manager`."""
-        before, self._present = self._present, {each.name: each for each in peripherals}
+        before = self._present
+        self._present = {each.name: each for each in peripherals}
         for kind in {each.kind for each in (*before.values(), *peripherals)}:
             ids = [each.name for each in peripherals if each.kind == kind]
             if kind in SHARED_KINDS:
@@ -36,7 +37,8 @@ class BoardDevices:
 
     def prepare(self, names: Mapping[str, str]) -> DeviceAllocation:
         """Return what a container gets; `names` are devices' by their stable names. Raises DeviceError."""
-        devices, groups = [], set()
+        devices = []
+        groups = set()
         for stable, name in names.items():
             try:
                 nodes = self._present[name].nodes

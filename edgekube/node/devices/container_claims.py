@@ -52,7 +52,8 @@ def container_claims(
     pod: core_v1.Pod, container: core_v1.Container, *, claims: ObjectCache[ClaimedDevices]
 ) -> ContainerClaims:
     """Return what the node's claims mean for a container; raises ConfigError while one of its pod's is not ready."""
-    keys, claimed = pod_resource_claims(pod), dict[str, list[str]]()
+    keys = pod_resource_claims(pod)
+    claimed = dict[str, list[str]]()
     if not keys:
         return NO_CLAIMS
     ours = reserved_claims(pod, claims)

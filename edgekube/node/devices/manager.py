@@ -84,7 +84,8 @@ class DeviceManager:
         *,
         prepare_claimed: PrepareClaimed | None = None,
     ) -> None:
-        self._pods, self._changed = config.pods_dir, changed
+        self._pods = config.pods_dir
+        self._changed = changed
         self._offers: dict[str, DeviceOffer] = {}
         self._file = config.data_dir / "device-resources"
         # After a boot pods are there before the plug-ins, and must not start without their devices.
@@ -96,7 +97,8 @@ class DeviceManager:
 
     def offer(self, resource: str, offer: DeviceOffer) -> None:
         """Replace the devices of an extended resource."""
-        old, self._offers[resource] = self._offers.get(resource), offer
+        old = self._offers.get(resource)
+        self._offers[resource] = offer
         if resource not in self._resources:
             self._resources.add(resource)
             try:

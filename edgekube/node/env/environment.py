@@ -36,7 +36,8 @@ class Sources:
 def environment(pod: core_v1.Pod, container: core_v1.Container, sources: Sources) -> dict[str, str]:
     """Return the variables; raises ConfigError, UnknownField, TooLong."""
     found: dict[str, str] = {}
-    known, size = ChainMap(found, dict(sources.services)), 0
+    known = ChainMap(found, dict(sources.services))
+    size = 0
     for source in container.env_from:
         for key, text in _env_from(pod, source, sources).items():
             size = _more(size + ENTRY_BYTES, source.prefix, key, text)
@@ -90,7 +91,8 @@ def _env_from(pod: core_v1.Pod, source: core_v1.EnvFromSource, sources: Sources)
         elif not reference.optional:
             raise ConfigError(f'configmap "{reference.name}" not found')
     if source.secret_ref is not None:
-        name, optional = source.secret_ref.name, source.secret_ref.optional
+        name = source.secret_ref.name
+        optional = source.secret_ref.optional
         secret = sources.secret(Key(space, name))
         if secret is not None:
             found |= {key: value.decode(errors="replace") for key, value in secret_data(secret).items()}

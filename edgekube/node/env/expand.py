@@ -45,7 +45,8 @@ def _end(text: str) -> int:
 
 def expand_all(words: Sequence[str], known: Mapping[str, str]) -> tuple[str, ...]:
     """Expand a command's words; raises TooLong."""
-    found, size = [], 0
+    found = []
+    size = 0
     for word in words:
         found.append(expand(word, known))
         size += len(found[-1])

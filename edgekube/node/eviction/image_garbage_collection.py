@@ -48,9 +48,12 @@ def in_use(images: Iterable[ImageInfo], ids: set[str], names: set[str]) -> set[s
     """Return the ids of images that a container was made of or a pod names."""
     full = {parse_reference(name).exact for name in names}
     return {
-        image.id for image in images
-        if image.id in ids or any(parse_reference(name).exact in full for name in (*image.names, *image.digests)) or image.id in names
-    }  # fmt: skip
+        image.id
+        for image in images
+        if image.id in ids
+        or any(parse_reference(name).exact in full for name in (*image.names, *image.digests))
+        or image.id in names
+    }
 
 
 def bytes_to_free(disk: Observation, settings: ImageGcSettings) -> int:
@@ -64,16 +67,23 @@ def bytes_to_free(disk: Observation, settings: ImageGcSettings) -> int:
 
 
 def removable_images(
-    images: Sequence[ImageInfo], seen: Mapping[str, ImageRecord], used: set[str], settings: ImageGcSettings,
-    *, pulled: Callable[[str], bool], now: float,
-) -> list[ImageInfo]:  # fmt: skip
+    images: Sequence[ImageInfo],
+    seen: Mapping[str, ImageRecord],
+    used: set[str],
+    settings: ImageGcSettings,
+    *,
+    pulled: Callable[[str], bool],
+    now: float,
+) -> list[ImageInfo]:
     """Return the images that may be removed, the least recently used first."""
     free = [
-        image for image in images
-        if image.id not in used and not _pinned(image, settings.pinned)
+        image
+        for image in images
+        if image.id not in used
+        and not _pinned(image, settings.pinned)
         and (pulled(image.id) or not (image.names or image.digests))
         and now - seen.get(image.id, ImageRecord(now)).first >= settings.min_age
-    ]  # fmt: skip
+    ]
     return sorted(free, key=lambda image: (seen[image.id].used, seen[image.id].first, image.id))
 
 

@@ -55,8 +55,13 @@ def is_met(threshold: Threshold, observations: Observations, *, reclaiming: bool
 
 
 def update_state(
-    state: EvictionState, thresholds: Sequence[Threshold], observations: Observations, *, now: float, transition: float
-) -> EvictionState:  # fmt: skip
+    state: EvictionState,
+    thresholds: Sequence[Threshold],
+    observations: Observations,
+    *,
+    now: float,
+    transition: float,
+) -> EvictionState:
     """Return the state after a look."""
     unresolved = {t for t in state.met if is_met(t, observations, reclaiming=True)}
     met = [t for t in thresholds if is_met(t, observations) or t in unresolved]
@@ -69,8 +74,13 @@ def update_state(
 
 
 def seconds_to_next_check(
-    state: EvictionState, thresholds: Sequence[Threshold], observations: Observations, *, now: float, period: float
-) -> float:  # fmt: skip
+    state: EvictionState,
+    thresholds: Sequence[Threshold],
+    observations: Observations,
+    *,
+    now: float,
+    period: float,
+) -> float:
     """Return in how many seconds to look again: soon while memory is nearly short, else after `period`."""
     waits = [period]
     waits += [

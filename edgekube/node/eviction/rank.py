@@ -34,9 +34,12 @@ class PodUse:
     def total(self, resource: str) -> int:
         """Return how much of `resource` (as thresholds name it) the pod uses."""
         return sum(TOTALS[resource](use) for use in self.containers.values()) + (
-            sum(self.volumes.values()) if resource == "ephemeral-storage"
-            else self.volume_inodes if resource == "inodes" else 0
-        )  # fmt: skip
+            sum(self.volumes.values())
+            if resource == "ephemeral-storage"
+            else self.volume_inodes
+            if resource == "inodes"
+            else 0
+        )
 
 
 TOTALS: Mapping[str, Callable[[ContainerUse], int]] = {
@@ -92,7 +95,8 @@ def message(threshold: Threshold, seen: Observation, use: PodUse) -> str:
         return text
     for container in all_containers(use.pod):
         known = use.containers.get(container.name)
-        used, wanted = (TOTALS[resource](known) if known else 0), _request(container, resource)
+        used = TOTALS[resource](known) if known else 0
+        wanted = _request(container, resource)
         if used > wanted:
             text += (
                 f"Container {container.name} was using {format_binary(used)}, "

@@ -85,7 +85,8 @@ def _containers(
     found: dict[str, ContainerUse] = {}
     for info in infos:
         name = info.labels.get(container_labels.CONTAINER_NAME, "")
-        before, usage = found.get(name, ContainerUse()), used.get(info.id)
+        before = found.get(name, ContainerUse())
+        usage = used.get(info.id)
         logs = generations(Path(info.labels.get(container_labels.LOG_PATH, ""))) if layers else []
         found[name] = ContainerUse(
             memory=before.memory + (usage.working_set_bytes if usage else 0),

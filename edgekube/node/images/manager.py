@@ -34,7 +34,8 @@ WARM = 2.0
 """Seconds for which a look at an image is good enough."""
 MAX_LOGINS = 16
 """Tried for one image; each costs a slow hash and a pull."""
-SMALL_PULL_BYTES, DEFERRED_RETRY = 5_000_000, 3600.0
+SMALL_PULL_BYTES = 5_000_000
+DEFERRED_RETRY = 3600.0
 """What a pull may take while large ones wait, and the seconds until such a one is looked at again."""
 DOCKER_HUB = "https://index.docker.io/v1/"
 
@@ -44,7 +45,8 @@ class ImageUnavailable(EdgekubeError):
 
     def __init__(self, reason: str, message: str, *, retry_after: float) -> None:
         super().__init__(message)
-        self.reason, self.retry_after = reason, retry_after
+        self.reason = reason
+        self.retry_after = retry_after
 
 
 def pull_policy(container: core_v1.Container) -> str:
@@ -174,7 +176,9 @@ class NodeImages:
                     f'Container image "{image}" cannot be looked for: {error}; using the one it ran on before',
                 )
                 return found
-        info, took, all_in_all = await self._images.inspect(image), clock() - begun, clock() - asked
+        info = await self._images.inspect(image)
+        took = clock() - begun
+        all_in_all = clock() - asked
         spent = f"in {format_duration(took)} ({format_duration(all_in_all)} including waiting)"
         report_event("Pulled", f'Successfully pulled image "{image}" {spent}. Image size: {info.size} bytes.')
         return info

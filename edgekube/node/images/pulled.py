@@ -68,7 +68,8 @@ class PulledImages:
     """The records of one node; a file that cannot be read makes every image be asked for again."""
 
     def __init__(self, path: Path, clock: Clock) -> None:
-        self._path, self._clock = path, clock
+        self._path = path
+        self._clock = clock
         self._writing = asyncio.Lock()
         self._pulling: set[str] = set()
         self._hashes: dict[RegistryCredentials, str] = {}
@@ -85,7 +86,8 @@ class PulledImages:
 
     async def may_use(self, image: str, identity: str, logins: Sequence[PullLogin]) -> bool:
         """Return whether a pod with these credentials may use the local image with this ID under the name `image`."""
-        reference, record = parse_reference(image), self._records.images.get(identity)
+        reference = parse_reference(image)
+        record = self._records.images.get(identity)
         if self._records.preloaded.get(reference.exact) == identity:
             return True
         if record is None:
@@ -117,7 +119,8 @@ class PulledImages:
 
     async def add(self, image: str, identity: str, login: PullLogin | None) -> None:
         """Note by whom an image was pulled; a full disk makes the next agent ask the registry again."""
-        reference, identity = parse_reference(image), identity.removeprefix("sha256:")
+        reference = parse_reference(image)
+        identity = identity.removeprefix("sha256:")
         self._pulling.discard(reference.exact)
         record = self._records.images.get(identity) or PulledImage(float(int(self._clock())))
         access = record.access.get(reference.repository, RepositoryAccess())
@@ -125,8 +128,10 @@ class PulledImages:
             access = msgspec.structs.replace(access, anyone=True)
         else:
             access = msgspec.structs.replace(
-                access, logins=access.logins | {await self._hash(login.credentials)}, secrets=access.secrets | {login.secret} - {""}
-            )  # fmt: skip
+                access,
+                logins=access.logins | {await self._hash(login.credentials)},
+                secrets=access.secrets | {login.secret} - {""},
+            )
         fresh = PulledImage(record.time, record.access | {reference.repository: access})
         if self._records.images.get(identity) != fresh:
             self._records.images[identity] = fresh
@@ -159,7 +164,8 @@ class PulledImages:
     async def _hash(self, login: RegistryCredentials) -> str:
         known = self._hashes.get(login)
         if known is None:
-            text, salt = f"{login.username}:{login.password}".encode(), bytes.fromhex(self._records.salt)
+            text = f"{login.username}:{login.password}".encode()
+            salt = bytes.fromhex(self._records.salt)
             made = await asyncio.to_thread(hashlib.scrypt, text, salt=salt, n=1 << 12, r=8, p=1, dklen=16)
             known = self._hashes[login] = made.hex()
             if len(self._hashes) > REMEMBERED_HASHES:

@@ -69,7 +69,8 @@ class DesiredStateFile:
         except FileNotFoundError:
             return StoredState()
         live: dict[str, ObjectDelta] = {}
-        end, whole = len(HEADER), data.startswith(HEADER)
+        end = len(HEADER)
+        whole = data.startswith(HEADER)
         for record, after in _read(data) if whole else ():
             self._apply(live, record)
             end = after

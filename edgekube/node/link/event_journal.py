@@ -9,7 +9,8 @@ from edgekube.node.link.outbox import Outbox
 from edgekube.node_state.reporter import NodeEvent
 from edgekube.transport.wire import EventReport, MessageKind
 
-MAX_BYTES, MAX_MESSAGE_LENGTH = 256 << 10, 1024
+MAX_BYTES = 256 << 10
+MAX_MESSAGE_LENGTH = 1024
 RECENT = 128
 """Events that are kept in any case, for the local API."""
 DROPPED = "EventsDropped"
@@ -28,7 +29,8 @@ class EventJournal:
     """Puts events into the outbox, and takes the oldest out again when they are too many; one event marks that gap."""
 
     def __init__(self, outbox: Outbox, node: str) -> None:
-        self._outbox, self._node = outbox, node
+        self._outbox = outbox
+        self._node = node
         self._events: dict[Hashable, tuple[EventReport, int]] = {}
         """With their bytes, oldest first."""
         self._bytes = 0
@@ -41,7 +43,8 @@ class EventJournal:
     def add(self, report: EventReport, *, due: float | None = 0.0) -> None:
         """Keep an event and send it from `due` on (the loop's time); None: never."""
         report = msgspec.structs.replace(report, message=report.message[:MAX_MESSAGE_LENGTH])
-        slot, size = _slot(report), len(msgspec.msgpack.encode(report))
+        slot = _slot(report)
+        size = len(msgspec.msgpack.encode(report))
         if due is not None:
             self._outbox.put(slot, MessageKind.EVENT, report, due=due)
         if report.reason == DROPPED:
@@ -64,7 +67,8 @@ class EventJournal:
         self._bytes -= self._events.pop(slot, (None, 0))[1]
 
     def _drop(self, slot: Hashable) -> None:
-        lost, gap = self._events[slot][0], self._gap
+        lost = self._events[slot][0]
+        gap = self._gap
         self._remove(slot)
         self._outbox.drop([slot])
         count, first = (gap.count, gap.first) if gap and self._outbox.get(_slot(gap)) else (0, lost.first)

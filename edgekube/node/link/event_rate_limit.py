@@ -49,7 +49,8 @@ class EventRateLimit:
                 self.dropped += 1
                 return None
             known = self._known[event] = _Known(0, now, now, now - REPEAT_SECONDS)
-        known.count, known.last = known.count + 1, now
+        known.count = known.count + 1
+        known.last = now
         if known.told <= now:
             known.told = max(now, known.told + REPEAT_SECONDS)
         self._known.move_to_end(event)
@@ -64,7 +65,16 @@ class EventRateLimit:
 
 def _report(event: NodeEvent, known: _Known) -> EventReport:
     return EventReport(
-        event.path, event.key.namespace, event.key.name, event.uid, event.field_path, event.type,
-        event.reason, event.message, known.count, format_time(known.first), format_time(known.last),
+        event.path,
+        event.key.namespace,
+        event.key.name,
+        event.uid,
+        event.field_path,
+        event.type,
+        event.reason,
+        event.message,
+        known.count,
+        format_time(known.first),
+        format_time(known.last),
         int(known.first * 1e6),
-    )  # fmt: skip
+    )

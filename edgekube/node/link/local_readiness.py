@@ -17,7 +17,8 @@ class LocalReadiness:
     """Changes slices in the cache only: disk and digest keep what the hub sent."""
 
     def __init__(self, cache: ClusterCache, node: str) -> None:
-        self._cache, self._node = cache, node
+        self._cache = cache
+        self._node = node
         self._ready: dict[str, bool] = {}
         """By uid."""
         self._slices: set[Key] = set()
@@ -56,7 +57,8 @@ class LocalReadiness:
             asyncio.get_running_loop().call_soon(self._apply)
 
     def _apply(self) -> None:
-        self._is_due, slices = False, self._cache.endpoint_slices
+        self._is_due = False
+        slices = self._cache.endpoint_slices
         for found in filter(None, [slices.get(key) for key in self._slices]):
             meta = found.metadata
             service = self._cache.services.get(Key(meta.namespace, meta.labels.get(SERVICE_NAME_LABEL, "")))
@@ -65,10 +67,8 @@ class LocalReadiness:
                 slices.set(replace(found, endpoints=endpoints, metadata=replace(meta, resource_version="")))
 
     def _corrected(self, endpoint: discovery_v1.Endpoint) -> discovery_v1.Endpoint:
-        ready, told = (
-            self._ready.get(endpoint.target_ref.uid if endpoint.target_ref else ""),
-            endpoint.conditions,
-        )
+        ready = self._ready.get(endpoint.target_ref.uid if endpoint.target_ref else "")
+        told = endpoint.conditions
         if ready is None or told is None or told.terminating or told.ready == ready:
             return endpoint
         return replace(endpoint, conditions=replace(told, ready=ready, serving=ready))

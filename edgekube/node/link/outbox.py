@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 
 from edgekube.transport.wire import MessageKind
 
-FIRST, LAST = 20.0, 300.0
+FIRST = 20.0
+LAST = 300.0
 """Seconds until something unconfirmed is sent again, doubled up to LAST."""
 TELEMETRY = frozenset({MessageKind.EVENT, MessageKind.STATS})
 GATHER_SECONDS = 0.25
@@ -53,9 +54,15 @@ class Outbox:
         return sum(not item.done for item in self._items.values())
 
     def put(
-        self, slot: Hashable, kind: MessageKind, body: object, *, kept: bool = False, confirmed: bool = True,
+        self,
+        slot: Hashable,
+        kind: MessageKind,
+        body: object,
+        *,
+        kept: bool = False,
+        confirmed: bool = True,
         due: float = 0.0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Tell `body` from `due` on, instead of what `slot` held."""
         old = self._items.get(slot)
         if old is not None and old.body == body:
@@ -90,7 +97,8 @@ class Outbox:
     def sent(self, slot: Hashable, seq: int, now: float) -> None:
         """Note that `slot` went out as number `seq`."""
         item = self._items[slot]
-        item.seq, item.due = seq, now + item.delay
+        item.seq = seq
+        item.due = now + item.delay
         item.delay = min(item.delay * 2, LAST)
         if not item.confirmed:
             self._finish(slot, item)
@@ -106,7 +114,9 @@ class Outbox:
         """Make what is unconfirmed due now, with `everything` also what is kept: the hub is a new one."""
         for item in self._items.values():
             if everything or not item.done:
-                item.done, item.due, item.delay = False, 0.0, FIRST
+                item.done = False
+                item.due = 0.0
+                item.delay = FIRST
 
     def repeat(self, slots: Iterable[Hashable]) -> None:
         """Make these slots due now, even if the hub has confirmed them. Empty slots are ignored."""

@@ -28,7 +28,8 @@ class Tokens:
     """The tokens of this node's pods; `ask` asks the hub and raises Disconnected."""
 
     def __init__(self, ask: Callable[[str, bytes], Awaitable[bytes]], clock: Callable[[], float]) -> None:
-        self._asking, self._clock = ask, clock
+        self._asking = ask
+        self._clock = clock
         self._held: dict[TokenRequest, _Held] = {}
 
     async def get(self, key: Key, audience: str, seconds: int, pod: core_v1.Pod) -> tuple[str, str]:

@@ -19,9 +19,11 @@ async def read_log(
     The files are read in threads, a piece at a time and no faster than the pieces are taken; of those who
     share `turns` only so many read at once.
     """
-    reader, turns = LogReader(path, options), turns or asyncio.Semaphore()
+    reader = LogReader(path, options)
+    turns = turns or asyncio.Semaphore()
     try:
-        seeking, sought = reader.seek(), False
+        seeking = reader.seek()
+        sought = False
         while not sought:
             async with turns:
                 sought = await asyncio.to_thread(next, seeking, None) is None

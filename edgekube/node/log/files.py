@@ -56,8 +56,10 @@ class Rotation:
         max_files: int,
         dropped: Callable[[ContainerInfo], None] = lambda _info: None,
     ) -> None:
-        self._sessions, self._dropped = sessions, dropped
-        self._max_bytes, self._max_files = max_bytes, max_files
+        self._sessions = sessions
+        self._dropped = dropped
+        self._max_bytes = max_bytes
+        self._max_files = max_files
 
     async def sweep(self, containers: Iterable[ContainerInfo], now: float) -> None:
         """Rotate the logs of running containers that have grown too large."""

@@ -51,19 +51,38 @@ class LogQuery:
             raise Refused(406, found[0] if len(found) == 1 else f"[{', '.join(found)}]")
 
     def _mistakes(self) -> Sequence[str]:
-        files, services = list(self.files), list(self.services)
+        files = list(self.files)
+        services = list(self.services)
         rows = (
-            *((len(name) > LONGEST_NAME, f"query: Invalid value: {name!r}: length must be less than 100") for name in services),
-            *((bool(_UNSAFE.search(name)), f"query: Invalid value: {name!r}: input contains unsupported characters") for name in services),
-            (len(services) > MOST_SERVICES, f"query: Too many: {len(services)}: must have at most {MOST_SERVICES} items"),
+            *(
+                (len(name) > LONGEST_NAME, f"query: Invalid value: {name!r}: length must be less than 100")
+                for name in services
+            ),
+            *(
+                (
+                    bool(_UNSAFE.search(name)),
+                    f"query: Invalid value: {name!r}: input contains unsupported characters",
+                )
+                for name in services
+            ),
+            (
+                len(services) > MOST_SERVICES,
+                f"query: Too many: {len(services)}: must have at most {MOST_SERVICES} items",
+            ),
             (not files and not services, "query: Required value: cannot be empty with options"),
             (bool(files and services), "query: Invalid value: cannot specify a file and service"),
             (len(files) > 1, "query: Invalid value: cannot specify more than one file"),
             (len(files) == 1 and self.narrowed, "query: Invalid value: cannot specify file with options"),
-            (bool(self.since and self.until and self.since > self.until), "untilTime: Invalid value: must be after `sinceTime`"),
+            (
+                bool(self.since and self.until and self.since > self.until),
+                "untilTime: Invalid value: must be after `sinceTime`",
+            ),
             (bool(self.boot and self.boot > 0), f"boot: Invalid value: {self.boot}: must be less than 1"),
-            (self.tail is not None and not 0 <= self.tail <= MOST_LINES, f"tailLines: Invalid value: {self.tail}: must be between 0 and {MOST_LINES}, inclusive"),
-        )  # fmt: skip
+            (
+                self.tail is not None and not 0 <= self.tail <= MOST_LINES,
+                f"tailLines: Invalid value: {self.tail}: must be between 0 and {MOST_LINES}, inclusive",
+            ),
+        )
         return [text for wrong, text in rows if wrong]
 
     def journal(self, services: Sequence[str]) -> list[str]:
@@ -89,9 +108,14 @@ def parse_query(text: str) -> LogQuery | None:
     if "query" in given and not files and not services:
         raise Refused(400, f"query: Invalid value: {asked}: query cannot be empty")
     query = LogQuery(
-        services=services, files=files, since=_moment(given, "sinceTime"), until=_moment(given, "untilTime"),
-        tail=_number(given, "tailLines"), boot=_number(given, "boot"), pattern=given.get("pattern", [""])[0],
-    )  # fmt: skip
+        services=services,
+        files=files,
+        since=_moment(given, "sinceTime"),
+        until=_moment(given, "untilTime"),
+        tail=_number(given, "tailLines"),
+        boot=_number(given, "boot"),
+        pattern=given.get("pattern", [""])[0],
+    )
     return query if asked or query.narrowed else None
 
 

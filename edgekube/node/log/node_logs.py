@@ -133,9 +133,12 @@ async def _journal(arguments: Sequence[str]) -> AsyncIterator[bytes]:
     """Yield what journalctl says; nothing where there is none."""
     try:
         process = await asyncio.create_subprocess_exec(
-            "journalctl", *arguments, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE,
+            "journalctl",
+            *arguments,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
-        )  # fmt: skip
+        )
     except OSError:
         return
     assert process.stdout is not None

@@ -61,7 +61,9 @@ class LogReader:
 
     def __init__(self, path: Path, options: LogOptions, *, reach: int = 0) -> None:
         """`reach`: begin at most about so many bytes before the end; 0: anywhere."""
-        self._path, self._options, self._reach = path, options, reach
+        self._path = path
+        self._options = options
+        self._reach = reach
         self._file: BinaryIO | None = None
         self._inode = self._offset = 0
         self._end = (0, 0)
@@ -129,7 +131,9 @@ class LogReader:
     def _turn_to(self, file: BinaryIO, offset: int) -> None:
         self.close()
         file.seek(offset)
-        self._file, self._offset, self._inode = file, offset, os.fstat(file.fileno()).st_ino
+        self._file = file
+        self._offset = offset
+        self._inode = os.fstat(file.fileno()).st_ino
 
     def _open(self, path: Path) -> None:
         try:
@@ -141,7 +145,8 @@ class LogReader:
     def _records(self) -> list[bytes]:
         """Return the next whole records of this file."""
         found: list[bytes] = []
-        size, limit = 0, BLOCK
+        size = 0
+        limit = BLOCK
         if not self._options.follow and self._inode == self._end[0]:
             limit = min(BLOCK, self._end[1] - self._offset)
         while self._file is not None and size < limit:
@@ -188,7 +193,8 @@ class _Search:
     """Looks for where to begin, in blocks that come from the end of a log."""
 
     def __init__(self, options: LogOptions, reach: int) -> None:
-        self._since, self._reach = options.since, reach
+        self._since = options.since
+        self._reach = reach
         self._lines = options.tail_lines
         self._seen = self._line = 0
         """Bytes seen, and those of the line that is being looked at."""
@@ -225,7 +231,8 @@ class _Search:
 
 def _blocks_before_end(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
     """Yield (offset, whole records) from the end of a file to its beginning."""
-    end, rest = file.seek(0, os.SEEK_END), b""
+    end = file.seek(0, os.SEEK_END)
+    rest = b""
     while end:
         start = max(0, end - BLOCK)
         file.seek(start)

@@ -29,9 +29,12 @@ from edgekube.transport.wire import HISTORY_REQUEST, EventReport, PastUsage
 
 log = logging.getLogger(__name__)
 
-SAMPLE_SECONDS, SAMPLES = 300, 288
+SAMPLE_SECONDS = 300
+SAMPLES = 288
 """As the server's history: a day."""
-LOOK_SECONDS, SAVE_SECONDS, IDLE_SAVE_SECONDS = 15.0, 900.0, 3600.0
+LOOK_SECONDS = 15.0
+SAVE_SECONDS = 900.0
+IDLE_SAVE_SECONDS = 3600.0
 """Between two writes: at first, in the end, and without new events or over budget."""
 
 
@@ -65,8 +68,11 @@ class Backlog:
         self._events = events
         self._clock = clock
         self._now = asyncio.get_running_loop().time
-        self._stored, self._stored_at, self._pause = self._load(), self._now(), 0.0
-        self._samples, self._sample_due = deque(self._stored.samples, SAMPLES), self._now() + LOOK_SECONDS
+        self._stored = self._load()
+        self._stored_at = self._now()
+        self._pause = 0.0
+        self._samples = deque(self._stored.samples, SAMPLES)
+        self._sample_due = self._now() + LOOK_SECONDS
         for report in self._stored.events:
             link.events.add(report)
         if not self._stored.is_whole:
@@ -94,10 +100,12 @@ class Backlog:
 
     def record_usage(self, node: Mapping[str, Any]) -> None:
         """Keep a sample of the node's part of a stats summary, if the node is offline and a sample is due."""
-        now, facts = self._now(), self._facts
+        now = self._now()
+        facts = self._facts
         if self._link.in_sync or now < self._sample_due:
             return
-        self._sample_due, heat = now + SAMPLE_SECONDS - 1, node["board"]["temperatureCelsius"]
+        self._sample_due = now + SAMPLE_SECONDS - 1
+        heat = node["board"]["temperatureCelsius"]
         usage = PastUsage(
             0,
             _percent(node["cpu"]["usageNanoCores"] / 1e9, facts.cpus),
@@ -125,7 +133,8 @@ class Backlog:
             and not self._samples
             and set(self._stored.events).isdisjoint(self._link.events.unconfirmed())
         ):
-            self._stored, self._pause = StoredBacklog(), 0.0
+            self._stored = StoredBacklog()
+            self._pause = 0.0
             await asyncio.to_thread(self._file.unlink, missing_ok=True)
 
     def _age(self, sample: UsageSample) -> int:
@@ -138,7 +147,8 @@ class Backlog:
         is_sparing = is_over_budget and not self._stored.is_whole
         has_news = found.events != self._stored.events and not is_sparing
         if self._now() - self._stored_at >= (self._pause if has_news else IDLE_SAVE_SECONDS):
-            self._stored, self._stored_at = found, self._now()
+            self._stored = found
+            self._stored_at = self._now()
             self._pause = min(max(2 * self._pause, LOOK_SECONDS), SAVE_SECONDS)
             await asyncio.to_thread(self._write, found)
 

@@ -11,7 +11,8 @@ from edgekube.node.containers.cache import ContainerCache
 from edgekube.node.pod.worker import PodWorker
 
 HOLDER = "boot"
-GROUP_SECONDS, TOTAL_SECONDS = 30.0, 90.0
+GROUP_SECONDS = 30.0
+TOTAL_SECONDS = 90.0
 """How long pods wait for those of one higher priority to be ready, and for all."""
 POLL_SECONDS = 0.2
 

@@ -104,10 +104,8 @@ class OfflineRuns:
 
     def _pod_changed(self, _old: core_v1.Pod | None, new: core_v1.Pod | None) -> None:
         for template in self._templates:
-            record, due = (
-                self.records.get(template.metadata.uid),
-                scheduled_time(template, new) if new else None,
-            )
+            record = self.records.get(template.metadata.uid)
+            due = scheduled_time(template, new) if new else None
             # A Job that a person named may end in any number.
             if record and due and record.last < due < self._clock() + 86400:
                 record.last = due
@@ -158,7 +156,8 @@ class OfflineCronJobs:
         return node is not None and bool(node.spec.unschedulable)
 
     async def _schedule(self, template: core_v1.Pod, record: CronRecord) -> None:
-        spec, now = schedule_of(template), self._clock()
+        spec = schedule_of(template)
+        now = self._clock()
         try:
             due = due_time(spec, record.last, now=now)
         except CronError as error:
@@ -171,7 +170,8 @@ class OfflineCronJobs:
         elif await self._link.requests.deliver(TIME_REQUEST):
             record.last = due
         elif record.last != due and self._make_room(template, spec.concurrency_policy):
-            record.alone_since, record.last = record.alone_since if record.is_alone else due, due
+            record.alone_since = record.alone_since if record.is_alone else due
+            record.last = due
             record.runs.append(new_run(template, due, now=now))
 
     def _make_room(self, template: core_v1.Pod, policy: str) -> bool:
@@ -186,7 +186,8 @@ class OfflineCronJobs:
         """Replace a failed pod, as the Job controller would."""
         if not record.is_alone or self._link.in_sync:
             return
-        run, waited = record.runs[-1], self._now() - self._ended.get(template.metadata.uid, self._started)
+        run = record.runs[-1]
+        waited = self._now() - self._ended.get(template.metadata.uid, self._started)
         has_failed = run.pod.status.phase == "Failed" and run.pod.status.reason not in {
             "DeadlineExceeded",
             GIVEN_UP.reason,

@@ -12,7 +12,8 @@ from edgekube.api.helpers.pod_phases import TERMINAL_PHASES
 from edgekube.api.types import core_v1, meta_v1
 from edgekube.lib.clock import format_time
 
-KEPT_RUNS, KEPT_SECONDS = 3, 86400
+KEPT_RUNS = 3
+KEPT_SECONDS = 86400
 """Finished runs that stay for their logs, and for how long once the server runs the CronJob again."""
 UNNOTICED_SECONDS = 180
 """For so long the server may not have missed the node, and made Jobs: the runs of that time stay, to answer them."""
@@ -71,11 +72,10 @@ def scheduled_time(template: core_v1.Pod, pod: core_v1.Pod) -> float | None:
 
 def new_run(template: core_v1.Pod, due: float, *, now: float, attempt: int = 0) -> OfflineRun:
     """Return a run; it takes the images that are there."""
-    meta, spec = template.metadata, template.spec
-    job, uid = (
-        f"{meta.name}-{int(due // 60)}",
-        blake2b(f"{meta.uid} {due} {attempt}".encode(), digest_size=14).hexdigest(),
-    )
+    meta = template.metadata
+    spec = template.spec
+    job = f"{meta.name}-{int(due // 60)}"
+    uid = blake2b(f"{meta.uid} {due} {attempt}".encode(), digest_size=14).hexdigest()
     pod = core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
             name=f"{job}-{attempt}",

@@ -37,7 +37,8 @@ def kill_pod(uid: str, proc: Path = Path("/proc")) -> bool:
 
     Those that only wait for their turn to exit are not: with a limit of 1m CPU anybody could have the board rebooted.
     """
-    states, mark = set(), re.compile(f"/pod{re.escape(uid)}/(?!conmon)".encode())
+    states = set()
+    mark = re.compile(f"/pod{re.escape(uid)}/(?!conmon)".encode())
     for process in proc.iterdir():
         with suppress(OSError):
             if process.name.isdecimal() and mark.search((process / "cgroup").read_bytes()):

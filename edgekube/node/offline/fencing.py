@@ -51,7 +51,8 @@ class PodFence:
         self._events = events
         self._deadlines: dict[PodWorker, float] = {}
         """When the guard kills each."""
-        self._added, self._renewed = asyncio.Event(), asyncio.Event()
+        self._added = asyncio.Event()
+        self._renewed = asyncio.Event()
         self._now = asyncio.get_running_loop().time
 
     def add(self, worker: PodWorker) -> None:
@@ -109,7 +110,8 @@ class PodFence:
 
     def _enforce(self, worker: PodWorker) -> float:
         """Suspend or resume a pod; return the seconds until the next look."""
-        pod, quarter = worker.pod, lease_seconds(worker.pod) / 4
+        pod = worker.pod
+        quarter = lease_seconds(worker.pod) / 4
         grace = min(grace_of(pod), quarter)
         left = self._deadlines[worker] - grace - self._now()
         if worker.finished or worker.memory.final:

@@ -14,12 +14,21 @@ from pathlib import Path
 from edgekube.node.reboot import reboot_command
 
 AS_SERVICE = (
-    "systemd-run", "--quiet", "--collect", "--unit=edgekube-fence", "--description=edgekube guard of pods that stop when cut off",
-    "--nice=-10", "--property=OOMScoreAdjust=-1000", "--property=WatchdogSec=15",
-    "--property=WatchdogSignal=SIGKILL", "--property=TimeoutStopSec=1", "--property=FailureAction=reboot-force",
-)  # fmt: skip
+    "systemd-run",
+    "--quiet",
+    "--collect",
+    "--unit=edgekube-fence",
+    "--description=edgekube guard of pods that stop when cut off",
+    "--nice=-10",
+    "--property=OOMScoreAdjust=-1000",
+    "--property=WatchdogSec=15",
+    "--property=WatchdogSignal=SIGKILL",
+    "--property=TimeoutStopSec=1",
+    "--property=FailureAction=reboot-force",
+)
 AS_PROCESS = ("setsid", "--fork")
-START_POLLS, POLL_SECONDS = 200, 0.05
+START_POLLS = 200
+POLL_SECONDS = 0.05
 
 
 def fencing_kind() -> str:

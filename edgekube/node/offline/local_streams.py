@@ -22,7 +22,8 @@ from edgekube.transport.base import (
     StreamRequest,
 )
 
-LOOK_SECONDS, POLL_SECONDS = 0.5, 0.1
+LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.1
 HOLDER = "restart"
 
 
@@ -57,9 +58,12 @@ class LocalStreams:
         sent: dict[str, list[object]] = {}
         while True:
             found: dict[str, list[object]] = {
-                "pods": [*self._pods()], "nodes": [*self._node()], "events": [*self._link.events],
-                "services": [*self._cache.services], "endpointslices": [*self._cache.endpoint_slices],
-            }  # fmt: skip
+                "pods": [*self._pods()],
+                "nodes": [*self._node()],
+                "events": [*self._link.events],
+                "services": [*self._cache.services],
+                "endpointslices": [*self._cache.endpoint_slices],
+            }
             if changed := {plural: each for plural, each in found.items() if each != sent.get(plural)}:
                 await stream.send(STDOUT, msgspec.json.encode(changed) + b"\n")
             sent = found

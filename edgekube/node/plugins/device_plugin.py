@@ -21,7 +21,8 @@ from edgekube.runtime.spec import Device, Mount
 
 log = logging.getLogger(__name__)
 
-VERSION, SERVICE = "v1beta1", "/v1beta1.DevicePlugin/"
+VERSION = "v1beta1"
+SERVICE = "/v1beta1.DevicePlugin/"
 RETRY_SECONDS = 2.0
 PRE_START_SECONDS = 30.0
 _RESOURCE = re.compile(r"[a-z0-9]([-a-z0-9.]{0,240}[a-z0-9])?/[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?")

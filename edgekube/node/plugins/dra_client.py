@@ -82,10 +82,8 @@ class DraClient(NamedTuple):
         self, method: str, claim: meta_v1.ObjectMeta, *, reply: type[_PrepareResponse | _UnprepareResponse]
     ) -> Message:
         request = ClaimsRequest((Claim(claim.namespace, claim.uid, claim.name),))
-        path, failed = (
-            f"/k8s.io.kubelet.pkg.apis.dra.{self.service}/{method}",
-            f"{method} failed for ResourceClaim {claim.name}",
-        )
+        path = f"/k8s.io.kubelet.pkg.apis.dra.{self.service}/{method}"
+        failed = f"{method} failed for ResourceClaim {claim.name}"
         try:
             answer: _PrepareResponse | _UnprepareResponse = await grpc.call(
                 self.endpoint, path, request, reply=reply, seconds=CALL_SECONDS

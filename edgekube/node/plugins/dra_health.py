@@ -15,7 +15,8 @@ log = logging.getLogger(__name__)
 
 HEALTH_SERVICES = ("v1.DRAResourceHealth", "v1alpha1.DRAResourceHealth")
 STATES = {1: "Healthy", 2: "Unhealthy"}
-VALID_SECONDS, RETRY_SECONDS = 30, 5.0
+VALID_SECONDS = 30
+RETRY_SECONDS = 5.0
 MESSAGE_CHARACTERS = 1024
 
 
@@ -56,7 +57,8 @@ async def follow_health(client: DraClient, report: Callable[[HealthReport], None
 
 
 def _report(driver: str, reply: _WatchResponse) -> HealthReport:
-    now, found = asyncio.get_running_loop().time(), {}
+    now = asyncio.get_running_loop().time()
+    found = {}
     for each in reply.devices:
         name = f"{driver}/{each.device.pool}/{each.device.name}"
         said = core_v1.ResourceHealth(

@@ -49,7 +49,8 @@ class DraManager:
     """The DRA drivers of this node; `changed()` is called when one comes or is gone, or a device's health changes."""
 
     def __init__(self, file: Path, changed: Callable[[], None]) -> None:
-        self._file, self._changed = file, changed
+        self._file = file
+        self._changed = changed
         self._claims: dict[str, dict[str, PreparedClaim]] = {}
         """By every driver that was here, and UID."""
         with contextlib.suppress(FileNotFoundError, msgspec.DecodeError):
@@ -178,7 +179,8 @@ class DraManager:
                     await self._save()
 
     async def _unprepare(self, driver: str, known: PreparedClaim) -> None:
-        known.boot_id, known.is_released = "", True
+        known.boot_id = ""
+        known.is_released = True
         # On a full disk a pod must still be able to go.
         with contextlib.suppress(DeviceError):
             await self._save()

@@ -19,7 +19,8 @@ from edgekube.node.plugins.dra_manager import DraManager
 
 log = logging.getLogger(__name__)
 
-REGISTRY, DEVICE_PLUGINS = "plugins_registry", "device-plugins"
+REGISTRY = "plugins_registry"
+DEVICE_PLUGINS = "device-plugins"
 LOOK_SECONDS = 3.0
 MAX_PLUGINS = 256
 
@@ -28,7 +29,9 @@ class PluginManager:
     """The plug-ins of this node; `changed()` is called when there are other drivers."""
 
     def __init__(self, config: KubeletConfig, devices: DeviceManager, *, changed: Callable[[], None]) -> None:
-        self._root, self._devices, self._changed = config.root_dir, devices, changed
+        self._root = config.root_dir
+        self._devices = devices
+        self._changed = changed
         self._file = config.data_dir / "csi-drivers.json"
         self.drivers: dict[str, RegisteredDriver] = {}
         """By name; kept on disk, so that a restart takes no labels from the Node. One that is gone has no endpoint."""

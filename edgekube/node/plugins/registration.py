@@ -50,7 +50,8 @@ async def register(
 ) -> None:
     """Ask who is there, take it up and tell it so; then follow its health, if it is a DRA driver that reports it. Raises EdgekubeError."""
     info = await grpc.call(socket, f"{SERVICE}GetInfo", Message(), reply=PluginInfo)
-    endpoint, refusal = info.endpoint.removeprefix("unix://") or str(socket), ""
+    endpoint = info.endpoint.removeprefix("unix://") or str(socket)
+    refusal = ""
     client = None
     try:
         if info.type == "DevicePlugin":

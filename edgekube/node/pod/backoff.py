@@ -7,7 +7,8 @@ The first restart is at once, as is one with another image or other resources, w
 
 from edgekube.node.pod.state import Restart
 
-FIRST, LIMIT = 10.0, 300.0
+FIRST = 10.0
+LIMIT = 300.0
 FORGET = 2 * LIMIT
 
 

@@ -4,8 +4,10 @@ from edgekube.api import quantity
 from edgekube.api.types import core_v1
 from edgekube.network.base import Bandwidth, NetworkError
 
-INGRESS, EGRESS = "kubernetes.io/ingress-bandwidth", "kubernetes.io/egress-bandwidth"
-LEAST, MOST = 1000, 10**15
+INGRESS = "kubernetes.io/ingress-bandwidth"
+EGRESS = "kubernetes.io/egress-bandwidth"
+LEAST = 1000
+MOST = 10**15
 """Bits per second; others are mistakes (Kubernetes' pkg/util/bandwidth)."""
 
 

@@ -49,7 +49,8 @@ def cgroup_resources(pod: core_v1.Pod) -> CgroupResources:
     take of what is the containers'.
     """
     spec = msgspec.to_builtins(pod.spec)
-    requests, own = of_pod(spec, "requests"), pod.spec.resources
+    requests = of_pod(spec, "requests")
+    own = pod.spec.resources
     limits = of_pod(spec, "limits") if own else {}
     limited = {name for name in own.limits if limits[name]} if own else set()
     quota = max(int(limits["cpu"] * PERIOD), MIN_QUOTA) if "cpu" in limited else None
@@ -69,7 +70,8 @@ class PodCgroups:
     """Writes those cgroups; a value that is there already is not written again."""
 
     def __init__(self, config: KubeletConfig) -> None:
-        self._root, self._mount = config.cgroup_root, config.cgroup_mount
+        self._root = config.cgroup_root
+        self._mount = config.cgroup_mount
         self._written: dict[str, CgroupResources] = {}
         self._burstable: dict[str, int] = {}
 

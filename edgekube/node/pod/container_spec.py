@@ -99,7 +99,8 @@ class ContainerSpecBuilder:
         try:
             files = await self._volumes.env_files(pod, container)
             env = environment(pod, container, self._sources(pod, address, memory, files=files))
-            command, args = expand_all(container.command, env), expand_all(container.args, env)
+            command = expand_all(container.command, env)
+            args = expand_all(container.args, env)
             mounts = await self._volumes.mounts(pod, container, env, attempt=attempt)
             devices = self._volumes.devices(pod, container)
         except (UnknownField, VolumeError, TooLong) as error:

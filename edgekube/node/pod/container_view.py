@@ -154,9 +154,7 @@ def _pod_restarts(rows: Sequence[ContainerView], memory: WorkerState) -> int:
 
 def _statuses(pod: core_v1.Pod) -> tuple[core_v1.ContainerStatus, ...]:
     status = pod.status
-    return (
-        *status.init_container_statuses, *status.container_statuses, *status.ephemeral_container_statuses
-    )  # fmt: skip
+    return (*status.init_container_statuses, *status.container_statuses, *status.ephemeral_container_statuses)
 
 
 def _view(

@@ -135,9 +135,10 @@ class PodImages:
                 volume_image_ids[image] = info.id
             image = container.image
             before = {
-                info.image_id for info in self._containers.of_pod(pod.metadata.uid)
+                info.image_id
+                for info in self._containers.of_pod(pod.metadata.uid)
                 if info.labels.get(CONTAINER_NAME) == container.name and info.labels.get(IMAGE) == image
-            }  # fmt: skip
+            }
             info = await self._images.ensure(
                 container, logins_for(image, secrets), tell, before=before, namespace=pod.metadata.namespace
             )
@@ -149,8 +150,9 @@ class PodImages:
             )
             pulling = ("Failed", f'Failed to pull image "{image}": {error}{hint}')
             reason, text = {
-                "ErrImageNeverPull": ("ErrImageNeverPull", str(error)), "InvalidImageName": ("InspectFailed", str(error)),
-            }.get(error.reason, pulling)  # fmt: skip
+                "ErrImageNeverPull": ("ErrImageNeverPull", str(error)),
+                "InvalidImageName": ("InspectFailed", str(error)),
+            }.get(error.reason, pulling)
             self._events.pod_event(pod, reason, text, warning=True, container=container.name)
             self._failures.report(
                 pod, container.name, reason=error.reason, message=str(error), delay=error.retry_after
@@ -351,8 +353,12 @@ class ContainerRunner:
         answer = await run_hook(hook, self._stopper.target(container, identity), self._runtime.sessions)
         if not answer.success:
             self._events.pod_event(
-                pod, "FailedPostStartHook", f"PostStartHook failed: {answer.output}", warning=True, container=container.name
-            )  # fmt: skip
+                pod,
+                "FailedPostStartHook",
+                f"PostStartHook failed: {answer.output}",
+                warning=True,
+                container=container.name,
+            )
             await self._stopper.stop_one(
                 pod,
                 ContainerToStop(container.name, identity, grace_of(pod), "FailedPostStartHook", replace=True),
@@ -373,7 +379,8 @@ class ContainerRunner:
         self._memory.replace.discard(step.id)
         if info is not None and step.log:
             folder = PodFolder.of(self._pods_dir, pod)
-            name, attempt = info.labels.get(CONTAINER_NAME, ""), attempt_of(info.labels)
+            name = info.labels.get(CONTAINER_NAME, "")
+            attempt = attempt_of(info.labels)
             await remove_logs(folder.log(name, attempt))
             folder.termination(name, attempt).unlink(missing_ok=True)
         return True

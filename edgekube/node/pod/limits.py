@@ -13,7 +13,8 @@ from edgekube.node.pod.allocation import effective_resources, requests_of
 from edgekube.runtime.base import ImageInfo
 from edgekube.runtime.spec import ContainerSecurityContext, ResourceLimits
 
-MIN_SHARES, SHARES_PER_CPU = 2, 1024
+MIN_SHARES = 2
+SHARES_PER_CPU = 1024
 MIN_QUOTA = 1000
 PERIOD = 100_000
 NODE_CRITICAL = 2_000_000_000

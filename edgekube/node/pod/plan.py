@@ -103,7 +103,8 @@ def outcome_of(seen: PodSnapshot) -> PodOutcome | None:
 
 
 def _deadline(seen: PodSnapshot) -> float:
-    seconds, begun = seen.pod.spec.active_deadline_seconds, seen.observed.begun_at
+    seconds = seen.pod.spec.active_deadline_seconds
+    begun = seen.observed.begun_at
     return math.inf if seconds is None or begun is None else begun + seconds
 
 
@@ -142,7 +143,8 @@ def _sync(draft: _Draft) -> None:
 
 def _sandbox(draft: _Draft) -> bool:
     """Plan network and volumes; True when they are there."""
-    seen, memory = draft.pod_snapshot, draft.pod_snapshot.memory
+    seen = draft.pod_snapshot
+    memory = draft.pod_snapshot.memory
     attached = memory.attachment is not None or bool(seen.pod.spec.host_network)
     if not attached and not seen.observed.network_ready:
         return False
@@ -182,7 +184,8 @@ def _unfit(row: ContainerView, seen: PodSnapshot) -> ContainerToStop | None:
 
 def _resize(draft: _Draft) -> None:
     """Plan what changes the running containers' cgroups."""
-    seen, error = draft.pod_snapshot, draft.pod_snapshot.memory.resize
+    seen = draft.pod_snapshot
+    error = draft.pod_snapshot.memory.resize
     changes = [
         ResizeContainer(row.name, row.current.id) for row in resize.containers_to_resize(seen) if row.current
     ]
@@ -249,7 +252,8 @@ def _must_wait(draft: _Draft, row: ContainerView) -> bool:
 
 
 def _pull_back_off(row: ContainerView, failure: Failure) -> list[EventOnce]:
-    text, once = f'Back-off pulling image "{row.container.image}"', f"{row.name} {failure.at}"
+    text = f'Back-off pulling image "{row.container.image}"'
+    once = f"{row.name} {failure.at}"
     return [
         EventOnce("Normal", "BackOff", text, row.name, once),
         EventOnce("Warning", "Failed", "Error: ImagePullBackOff", row.name, once),
@@ -315,7 +319,8 @@ def _last_word(seen: PodSnapshot) -> PodOutcome:
 def _stops(seen: PodSnapshot) -> StopContainers | None:
     """Return the stop of what runs: sidecars after all others, the last to start first (KEP-753)."""
     turns = {row.name: turn for turn, row in enumerate(reversed(seen.of(ContainerRole.SIDECAR)), 1)}
-    grace, termination = grace_of(seen.pod), seen.memory.termination
+    grace = grace_of(seen.pod)
+    termination = seen.memory.termination
     if termination is not None and termination.grace is not None:
         grace = max(1.0, min(grace, termination.grace))
     if seen.memory.removed:

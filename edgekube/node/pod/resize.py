@@ -20,7 +20,8 @@ from edgekube.node.pod.allocation import (
 from edgekube.node.pod.container_view import ContainerRole, ContainerView, PodSnapshot
 from edgekube.node.pod.state import EventOnce
 
-PENDING, IN_PROGRESS = "PodResizePending", "PodResizeInProgress"
+PENDING = "PodResizePending"
+IN_PROGRESS = "PodResizeInProgress"
 RETRY = 10.0
 """Seconds after which the node is asked again for room."""
 RESIZABLE = ("cpu", "memory")
@@ -46,7 +47,8 @@ def pending_resize(seen: PodSnapshot) -> PendingResize | None:
         return None
     if is_mirror_pod(seen.pod):
         return PendingResize("Infeasible", "In-place resize of static-pods is not supported")
-    desired, had = requests_of(seen.pod), requests_of(with_granted_resources(seen.pod, seen.memory.granted))
+    desired = requests_of(seen.pod)
+    had = requests_of(with_granted_resources(seen.pod, seen.memory.granted))
     for name in reversed(RESIZABLE):
         if desired[name] > room.capacity[name]:
             text = f"{name}, requested: {desired[name]}, capacity: {room.capacity[name]}"
@@ -96,7 +98,8 @@ def is_pod_to_resize(seen: PodSnapshot) -> bool:
 
 def needs_restart(row: ContainerView, seen: PodSnapshot) -> bool:
     """Tell whether one of the resources that change says RestartContainer."""
-    now, desired = actual_resources(row, seen), granted_resources(row.name, seen.memory.granted)
+    now = actual_resources(row, seen)
+    desired = granted_resources(row.name, seen.memory.granted)
     changed = {
         name
         for name in RESIZABLE
@@ -134,7 +137,10 @@ def resize_message(pod: core_v1.Pod, *, error: str = "") -> str:
         for containers in (pod.spec.init_containers, pod.spec.containers)
     )
     told = {
-        "initContainers": init, "containers": main, "resources": pod.spec.resources,
-        "generation": pod.metadata.generation, "error": error,
-    }  # fmt: skip
+        "initContainers": init,
+        "containers": main,
+        "resources": pod.spec.resources,
+        "generation": pod.metadata.generation,
+        "error": error,
+    }
     return msgspec.json.encode({name: value for name, value in told.items() if value}).decode()

@@ -90,7 +90,8 @@ class Resizer:
 
     def fit(self, pod: core_v1.Pod) -> None:
         """Let the pod's cgroup have room for what its containers have, and for what they are to have."""
-        memory, has = self._memory, dict(self._memory.granted)
+        memory = self._memory
+        has = dict(self._memory.granted)
         for info in self._containers.of_pod(pod.metadata.uid):
             known = memory.applied.get(info.id) or made_with(info)
             if info.phase is ContainerPhase.RUNNING and known is not None:
@@ -115,7 +116,8 @@ class Resizer:
         return f"attempting to set {'pod' if whole else 'container'} memory limit ({limits.memory}) below current usage ({used})"
 
     def _failed(self, pod: core_v1.Pod, message: str) -> None:
-        now, known = self._clock(), self._memory.resize
+        now = self._clock()
+        known = self._memory.resize
         self._memory.resize = Failure(
             reason="Error", message=message, at=now, retry_at=now + self._backoff.next("resize")
         )

@@ -159,13 +159,19 @@ class SandboxNetwork:
 
     async def _begin(self, network: PodNetwork, pod: core_v1.Pod) -> Attachment:
         """Attach; a new pod that asks for nothing a kernel may refuse gets its interface while its container is created."""
-        security, uid, bandwidth = pod.spec.security_context, pod.metadata.uid, bandwidth_of(pod)
+        security = pod.spec.security_context
+        uid = pod.metadata.uid
+        bandwidth = bandwidth_of(pod)
         desired = {s.name.replace("/", "."): s.value for s in security.sysctls} if security else {}
         sysctls = {key: value for key, value in desired.items() if key.startswith("net.")}
         attach = partial(
-            network.attach, uid, pod_hostname(pod, self._node_name), sysctls=sysctls,
-            bandwidth=bandwidth, loopback=has_loopback_host_port(pod),
-        )  # fmt: skip
+            network.attach,
+            uid,
+            pod_hostname(pod, self._node_name),
+            sysctls=sysctls,
+            bandwidth=bandwidth,
+            loopback=has_loopback_host_port(pod),
+        )
         if self._has_tried or sysctls or bandwidth != UNLIMITED or self._containers.of_pod(uid):
             return await attach()
         self._has_tried = True
@@ -183,7 +189,9 @@ class SandboxNetwork:
         """Wait for the pod's interface; if that fails, the pod has no network, and its plan says so."""
         assert self._attaching is not None
         self.may_attach.set()
-        task, self._attaching, self._memory.attachment = self._attaching, None, None
+        task = self._attaching
+        self._attaching = None
+        self._memory.attachment = None
         try:
             self._memory.attachment = await task
         except NetworkError as error:

@@ -11,7 +11,8 @@ from edgekube.node.common.pod_spec import every_container
 
 def excess(pod: core_v1.Pod) -> str:
     """Return of what a pod has too many, in words; "" of nothing."""
-    containers, volumes = tuple(every_container(pod)), pod.spec.volumes
+    containers = tuple(every_container(pod))
+    volumes = pod.spec.volumes
     sources = [source for volume in volumes if volume.projected for source in volume.projected.sources]
     keys = (item.value_from.file_key_ref for each in containers for item in each.env if item.value_from)
     counts = {

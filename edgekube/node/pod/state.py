@@ -213,9 +213,19 @@ class FinishWorker:
 
 
 Step = (
-    AttachNetwork | MakeVolumes | EnsureImage | CreateContainer | RunContainer
-    | StopContainers | RemoveContainer | GrantResources | ResizeContainer | DetachNetwork | RemoveVolumes | FinishWorker
-)  # fmt: skip
+    AttachNetwork
+    | MakeVolumes
+    | EnsureImage
+    | CreateContainer
+    | RunContainer
+    | StopContainers
+    | RemoveContainer
+    | GrantResources
+    | ResizeContainer
+    | DetachNetwork
+    | RemoveVolumes
+    | FinishWorker
+)
 
 
 @dataclass(frozen=True, slots=True)

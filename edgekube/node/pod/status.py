@@ -46,7 +46,9 @@ class PodOutcome:
 
 def pod_status(seen: PodSnapshot, *, outcome: PodOutcome | None = None) -> core_v1.PodStatus:
     """Return the status; with an `outcome` the pod has ended so."""
-    pod, memory, node_ip = seen.pod, seen.memory, seen.observed.node_ip
+    pod = seen.pod
+    memory = seen.memory
+    node_ip = seen.observed.node_ip
     before = memory.status or pod.status
     phase = outcome.phase if outcome else _phase(seen)
     address = memory.attachment.address if memory.attachment else before.pod_ip
@@ -126,7 +128,9 @@ def _phase(seen: PodSnapshot) -> str:
 
 
 def _conditions(seen: PodSnapshot, before: core_v1.PodStatus, phase: str) -> tuple[core_v1.PodCondition, ...]:
-    pod, rows, memory = seen.pod, seen.rows, seen.memory
+    pod = seen.pod
+    rows = seen.rows
+    memory = seen.memory
     # Containers that run have their sandbox, though a restarted agent has not looked at it yet.
     sandbox = memory.attachment is not None or memory.volumes_ready or any(row.begun for row in rows)
     ready = _containers_ready(rows, phase)
@@ -168,9 +172,13 @@ def _condition(
     status = "True" if value else "False"
     since = old.last_transition_time if old is not None and old.status == status else ""
     return core_v1.PodCondition(
-        type=kind, status=status, reason=reason, message=message,
-        last_transition_time=since or format_time(now), observed_generation=generation,
-    )  # fmt: skip
+        type=kind,
+        status=status,
+        reason=reason,
+        message=message,
+        last_transition_time=since or format_time(now),
+        observed_generation=generation,
+    )
 
 
 def _init_condition(rows: Sequence[ContainerView], phase: str) -> tuple[bool, str, str]:
@@ -206,14 +214,16 @@ def _gates(pod: core_v1.Pod) -> tuple[bool, str, str]:
         status = conditions.get(gate.condition_type)
         if status is None:
             return (
-                False, "ReadinessGatesNotReady",
+                False,
+                "ReadinessGatesNotReady",
                 f'corresponding condition of pod readiness gate "{gate.condition_type}" does not exist.',
-            )  # fmt: skip
+            )
         if status != "True":
             return (
-                False, "ReadinessGatesNotReady",
+                False,
+                "ReadinessGatesNotReady",
                 f'the status of pod readiness gate "{gate.condition_type}" is not "True", but {status}',
-            )  # fmt: skip
+            )
     return True, "", ""
 
 
@@ -221,25 +231,36 @@ def _gates(pod: core_v1.Pod) -> tuple[bool, str, str]:
 
 
 def _container(seen: PodSnapshot, row: ContainerView, *, ended: bool) -> core_v1.ContainerStatus:
-    current, previous = row.current, row.previous
+    current = row.current
+    previous = row.previous
     last: ContainerInfo | None
     shown: ContainerInfo | None
     waiting = None if ended and row.exited else _waiting(seen, row)
     if current is not None and row.running:
         running = core_v1.ContainerStateRunning(started_at=format_time(current.started_at))
-        state, last, shown = core_v1.ContainerState(running=running), previous, current
+        state = core_v1.ContainerState(running=running)
+        last = previous
+        shown = current
     elif current is not None and row.exited and waiting is None:
         terminated = _terminated(seen, row, current)
-        state, last, shown = core_v1.ContainerState(terminated=terminated), previous, current
+        state = core_v1.ContainerState(terminated=terminated)
+        last = previous
+        shown = current
     elif ended and previous is not None:
         # The next attempt was made and will never start.
         terminated = _terminated(seen, row, previous)
-        state, last, shown = core_v1.ContainerState(terminated=terminated), None, previous
+        state = core_v1.ContainerState(terminated=terminated)
+        last = None
+        shown = previous
     elif ended and row.role is ContainerRole.MAIN and _is_initialized(seen):
-        state, last, shown = core_v1.ContainerState(terminated=NEVER_RAN), None, None
+        state = core_v1.ContainerState(terminated=NEVER_RAN)
+        last = None
+        shown = None
     else:
         dead = current if row.exited else previous
-        state, last, shown = core_v1.ContainerState(waiting=waiting or _creating(seen)), dead, dead
+        state = core_v1.ContainerState(waiting=waiting or _creating(seen))
+        last = dead
+        shown = dead
     return core_v1.ContainerStatus(
         name=row.name,
         image=(shown and shown.labels.get(container_labels.IMAGE)) or row.container.image,

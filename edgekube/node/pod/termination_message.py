@@ -7,7 +7,8 @@ from edgekube.node.log.container_log import tail_text
 from edgekube.runtime.base import ContainerInfo
 
 FILE_LIMIT = 4096
-LOG_LINES, LOG_BYTES = 80, 2048
+LOG_LINES = 80
+LOG_BYTES = 2048
 
 
 def termination_message(folder: PodFolder, container: core_v1.Container, info: ContainerInfo) -> str:

@@ -110,7 +110,8 @@ class PodWorker:
 
     def update(self, pod: core_v1.Pod) -> None:
         """Take the pod's new form."""
-        before, self.pod = self.pod, pod
+        before = self.pod
+        self.pod = pod
         if self.memory.removed and not self.finished:
             # It was only away for a moment, as when the cache is filled anew.
             self.memory.removed = False
@@ -316,7 +317,8 @@ class PodWorker:
         self._prober.set_probes(self.pod.metadata.uid, specs, self._verdict)
 
     def _probe_specs(self, row: ContainerView, node_ip: str) -> dict[ProbeKey, ProbeSpec]:
-        info, container = row.current, row.container
+        info = row.current
+        container = row.container
         if info is None or not row.running:
             return {}
         probes = {

@@ -92,7 +92,8 @@ async def run_command(command: tuple[str, ...], container: str, sessions: Sessio
         return ProbeResult(success=False, output=str(error), unknown=True)
     except ContainerRuntimeError as error:
         return ProbeResult(success=False, output=str(error))
-    code, text = result.exit_code, result.output.decode(errors="replace")
+    code = result.exit_code
+    text = result.output.decode(errors="replace")
     return ProbeResult(
         success=code == 0,
         output=text if code == 0 or text else f"command {' '.join(command)} exited with {code}",
@@ -100,7 +101,8 @@ async def run_command(command: tuple[str, ...], container: str, sessions: Sessio
 
 
 async def _tcp(action: core_v1.TCPSocketAction, target: ProbeTarget) -> ProbeResult:
-    host, port = action.host or target.address, port_number(target.container, action.port)
+    host = action.host or target.address
+    port = port_number(target.container, action.port)
     try:
         _, writer = await asyncio.open_connection(host, port)
     except (OSError, UnicodeError, OverflowError) as error:
@@ -138,7 +140,8 @@ async def _get(action: core_v1.HTTPGetAction, url: str) -> tuple[int, str, str] 
     """Return the status, and of a redirection where to and its body; an Answer when there is no response."""
     parts = urlsplit(url)
     try:
-        host, port = parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
+        host = parts.hostname or ""
+        port = parts.port or (443 if parts.scheme == "https" else 80)
         reader, writer = await asyncio.open_connection(
             host, port, ssl=_tls() if parts.scheme == "https" else None
         )
@@ -172,7 +175,8 @@ async def _beginning(connection: ClientConnection) -> str:
 
 def _url(action: core_v1.HTTPGetAction, target: ProbeTarget) -> tuple[str, str]:
     """Return the URL, and the path in it."""
-    host, port = action.host or target.address, port_number(target.container, action.port)
+    host = action.host or target.address
+    port = port_number(target.container, action.port)
     path = action.path if action.path.startswith("/") else f"/{action.path}"
     return f"{(action.scheme or 'HTTP').lower()}://{_at(host, port)}{path}", path
 
@@ -200,7 +204,8 @@ def _tls() -> ssl.SSLContext:
 async def _grpc(action: core_v1.GRPCAction, target: ProbeTarget) -> ProbeResult:
     from edgekube.node.probes import grpc  # noqa: PLC0415 - gRPC costs memory, and few pods use it.
 
-    host, port = target.address, action.port
+    host = target.address
+    port = action.port
     try:
         reader, writer = await asyncio.open_connection(host, port)
     except (OSError, UnicodeError, OverflowError) as error:

@@ -47,7 +47,8 @@ class Prober:
     """All probes of this node. `run` owns their tasks."""
 
     def __init__(self, checker: Checker, *, clock: Clock) -> None:
-        self._checker, self._clock = checker, clock
+        self._checker = checker
+        self._clock = clock
         self._watches: dict[str, dict[ProbeKey, _Watch]] = {}
         self._group: asyncio.TaskGroup | None = None
 

@@ -46,7 +46,8 @@ def read_manifest(data: bytes, *, path: str, node: str, now: float) -> core_v1.P
     from edgekube.api.kinds.core_v1 import PODS  # noqa: PLC0415
 
     tree = _cleaned(_tree(data))
-    meta, spec = tree.setdefault("metadata", {}), tree.setdefault("spec", {})
+    meta = tree.setdefault("metadata", {})
+    spec = tree.setdefault("spec", {})
     if not meta.get("name"):
         raise InvalidManifest("metadata.name: Required value")
     digest = hashlib.blake2b(b"\0".join((node.encode(), path.encode(), data)), digest_size=16).hexdigest()
@@ -56,10 +57,13 @@ def read_manifest(data: bytes, *, path: str, node: str, now: float) -> core_v1.P
         "uid": digest,
         "labels": meta.get("labels") or {},
         "annotations": {
-            **(meta.get("annotations") or {}), CONFIG_HASH_ANNOTATION: digest, SEEN: format_time(now), CONFIG_SOURCE_ANNOTATION: "file",
+            **(meta.get("annotations") or {}),
+            CONFIG_HASH_ANNOTATION: digest,
+            SEEN: format_time(now),
+            CONFIG_SOURCE_ANNOTATION: "file",
         },
         "creationTimestamp": format_time(now),
-    }  # fmt: skip
+    }
     spec["nodeName"] = node
     # It was not scheduled and cannot go elsewhere: no taint drives it out.
     spec["tolerations"] = [*(spec.get("tolerations") or ()), {"operator": "Exists", "effect": "NoExecute"}]

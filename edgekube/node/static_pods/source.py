@@ -42,12 +42,23 @@ class StaticPods:
     """
 
     def __init__(
-        self, folder: Path, node: str, reporter: Reporter, cache: ClusterCache, *, clock: Clock,
-        changed: Changed, alive: Callable[[str], bool],
-    ) -> None:  # fmt: skip
-        self._folder, self._node, self._clock = folder, node, clock
-        self._reporter, self._cache = reporter, cache
-        self._changed, self._alive = changed, alive
+        self,
+        folder: Path,
+        node: str,
+        reporter: Reporter,
+        cache: ClusterCache,
+        *,
+        clock: Clock,
+        changed: Changed,
+        alive: Callable[[str], bool],
+    ) -> None:
+        self._folder = folder
+        self._node = node
+        self._clock = clock
+        self._reporter = reporter
+        self._cache = cache
+        self._changed = changed
+        self._alive = alive
         self._files: dict[Path, tuple[Mark, core_v1.Pod | None]] = {}
         """Path → what stat(2) said, and the pod; None for a file that is no pod."""
         self._twins: set[Path] = set()
@@ -138,10 +149,14 @@ class StaticPods:
         log.error("%s", text)
         self._reporter.event(
             NodeEvent(
-                path="v1/nodes", key=Key("", self._node), uid=self._node, type="Warning", reason="InvalidManifest",
+                path="v1/nodes",
+                key=Key("", self._node),
+                uid=self._node,
+                type="Warning",
+                reason="InvalidManifest",
                 message=text,
             )
-        )  # fmt: skip
+        )
 
     def _apply(self) -> None:
         """Begin what is new, end what is gone; a changed pod begins when its former self has ended."""
@@ -204,7 +219,8 @@ class MirrorReporter:
     """A Reporter that tells of static pods under their mirrors' uids; what has no mirror yet waits for it."""
 
     def __init__(self, reporter: Reporter, cache: ClusterCache) -> None:
-        self._reporter, self._cache = reporter, cache
+        self._reporter = reporter
+        self._cache = cache
         self._static: dict[str, tuple[Key, core_v1.PodStatus | None]] = {}
         """Static pods' uids → names and newest statuses."""
         cache.pods.subscribe(self._pod_changed)

@@ -22,7 +22,8 @@ from edgekube.node.static_pods.source import MirrorReporter, StaticPods
 from edgekube.node.status.network_state import NetworkState
 from edgekube.runtime.cri_log import CriLogWriter
 
-DNS, METRICS = "kube-dns", "metrics-server"
+DNS = "kube-dns"
+METRICS = "metrics-server"
 LOGGERS = {DNS: "edgekube.proxy.dns", METRICS: "edgekube.node.status.stats"}
 LOG_BYTES = 64 << 10
 """Size at which a part's log is turned over; it is in memory."""
@@ -36,13 +37,19 @@ def system_pod(part: str, node: str) -> core_v1.Pod:
     uid = blake2b(f"{name} {__version__}".encode(), digest_size=16).hexdigest()
     return core_v1.Pod(
         metadata=meta_v1.ObjectMeta(
-            name=name, namespace="kube-system", uid=uid, labels={"k8s-app": part}, annotations={CONFIG_HASH_ANNOTATION: uid}
+            name=name,
+            namespace="kube-system",
+            uid=uid,
+            labels={"k8s-app": part},
+            annotations={CONFIG_HASH_ANNOTATION: uid},
         ),
         spec=core_v1.PodSpec(
-            containers=(core_v1.Container(name=part, image=f"edgekube:{__version__}"),), host_network=True,
-            priority_class_name="system-node-critical", tolerations=(core_v1.Toleration(operator="Exists"),),
+            containers=(core_v1.Container(name=part, image=f"edgekube:{__version__}"),),
+            host_network=True,
+            priority_class_name="system-node-critical",
+            tolerations=(core_v1.Toleration(operator="Exists"),),
         ),
-    )  # fmt: skip
+    )
 
 
 class SystemPods:
@@ -75,7 +82,8 @@ class SystemPods:
 
     async def run(self, part: str, loop: Loop) -> None:
         """Run a part until cancelled, again when it fails."""
-        logger, restarts = logging.getLogger(LOGGERS[part]), 0
+        logger = logging.getLogger(LOGGERS[part])
+        restarts = 0
         with contextlib.ExitStack() as stack:
             if part in self._pods:
                 logger.addHandler(handler := _CriLogHandler(self._logs[key_of(self._pods[part])]))
@@ -114,18 +122,29 @@ def _status(pod: core_v1.Pod, address: str, *, restarts: int, since: str, failur
         )
     verdicts = {"Initialized": True, "Ready": not failure, "ContainersReady": not failure}
     return core_v1.PodStatus(
-        phase="Running", qos_class="BestEffort", start_time=since, host_ip=address, pod_ip=address,
-        host_ips=(core_v1.HostIP(ip=address),), pod_ips=(core_v1.PodIP(ip=address),),
+        phase="Running",
+        qos_class="BestEffort",
+        start_time=since,
+        host_ip=address,
+        pod_ip=address,
+        host_ips=(core_v1.HostIP(ip=address),),
+        pod_ips=(core_v1.PodIP(ip=address),),
         conditions=tuple(
-            core_v1.PodCondition(type=kind, status=str(value), last_transition_time=since) for kind, value in verdicts.items()
+            core_v1.PodCondition(type=kind, status=str(value), last_transition_time=since)
+            for kind, value in verdicts.items()
         ),
         container_statuses=(
             core_v1.ContainerStatus(
-                name=container.name, image=container.image, image_id="", ready=not failure, started=not failure,
-                restart_count=restarts, state=state,
+                name=container.name,
+                image=container.image,
+                image_id="",
+                ready=not failure,
+                started=not failure,
+                restart_count=restarts,
+                state=state,
             ),
         ),
-    )  # fmt: skip
+    )
 
 
 class _CriLogHandler(logging.Handler):

@@ -15,7 +15,8 @@ from edgekube.network.base import HostAddresses, NetworkError, NodeAddress
 
 log = logging.getLogger(__name__)
 
-NOWHERE, NOWHERE6 = "127.0.0.1", "::1"
+NOWHERE = "127.0.0.1"
+NOWHERE6 = "::1"
 """A node's address while it has none."""
 _SETTLE = 0.3
 """Seconds to wait for the rest of a change: DHCP clients take an address away before they set the next."""
@@ -76,12 +77,21 @@ class NodeAddressLoop:
     """
 
     def __init__(
-        self, surroundings: HostAddresses, preference: AddressPreference, tell: Callable[[str, str], None], *, known: tuple[str, str] = ("", ""),
-        dual: bool = False, ipv6: bool = False,
-    ) -> None:  # fmt: skip
-        self._surroundings, self._preference, self._tell = surroundings, preference, tell
+        self,
+        surroundings: HostAddresses,
+        preference: AddressPreference,
+        tell: Callable[[str, str], None],
+        *,
+        known: tuple[str, str] = ("", ""),
+        dual: bool = False,
+        ipv6: bool = False,
+    ) -> None:
+        self._surroundings = surroundings
+        self._preference = preference
+        self._tell = tell
         self._known, self._other = known
-        self._dual, self._ipv6 = dual, ipv6
+        self._dual = dual
+        self._ipv6 = ipv6
 
     async def run(self) -> None:
         """Follow changes until cancelled; returns at once if the user fixed the address and there is no other."""
@@ -106,5 +116,6 @@ class NodeAddressLoop:
             return
         if self._known:
             log.info("this node's address is %s %s now, was %s %s", found, other, self._known, self._other)
-        self._known, self._other = found, other
+        self._known = found
+        self._other = other
         self._tell(found, other)

@@ -29,7 +29,8 @@ from edgekube.node.common.config import KubeletConfig
 
 log = logging.getLogger(__name__)
 
-SAVE_SECONDS, SAVE_SHARE = 3600.0, 0.1
+SAVE_SECONDS = 3600.0
+SAVE_SHARE = 0.1
 """A power cut forgets what was spent in so long at most, and no more than that share of a budget."""
 CONSEQUENCE = "until midnight large image pulls wait and little telemetry is sent"
 
@@ -130,7 +131,8 @@ class BudgetMeter:
             self.spent = msgspec.json.decode(self._file.read_bytes(), type=Spending)
         except (OSError, ValueError, msgspec.DecodeError):
             self.spent = Spending()
-        self._saved, self._saved_at = self.spent, asyncio.get_running_loop().time()
+        self._saved = self.spent
+        self._saved_at = asyncio.get_running_loop().time()
 
     async def count(self, stats: BoardStats) -> None:
         """Take a reading."""
@@ -164,7 +166,8 @@ class BudgetMeter:
             self._saved, budgets
         ):
             return
-        self._saved, self._saved_at = self.spent, now
+        self._saved = self.spent
+        self._saved_at = now
         try:
             await asyncio.to_thread(write_atomic, self._file, msgspec.json.encode(self.spent))
         except OSError as error:

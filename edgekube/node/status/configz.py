@@ -12,7 +12,8 @@ from edgekube.node.common.config import KubeletConfig
 
 def configz(config: KubeletConfig) -> bytes:
     """Return the page, as JSON."""
-    eviction, images = config.eviction, config.image_gc
+    eviction = config.eviction
+    images = config.image_gc
     settings = {
         "kind": "KubeletConfiguration",
         "apiVersion": "kubelet.config.k8s.io/v1beta1",

@@ -22,7 +22,8 @@ from edgekube.node.status.health_conditions import CHECKS, ConditionState, advan
 
 log = logging.getLogger(__name__)
 
-DEVICE_SECONDS, HEALTH_SECONDS = 5.0, 15.0
+DEVICE_SECONDS = 5.0
+HEALTH_SECONDS = 15.0
 HANGING_SECONDS = 60.0
 """After which a reading is given up, as of a disk that has died."""
 
@@ -53,13 +54,15 @@ class HardwareMonitor:
         devices: DeviceManager,
         report: Callable[[HardwareStatus], None],
     ) -> None:
-        self._files, self._report = files, report
+        self._files = files
+        self._report = report
         self._sensors = HealthSensors(files, data_dir)
         self._board_devices = board_devices
         self._devices = devices
         self._threads = DaemonThreads(limit=2)
         self._states = dict.fromkeys(CHECKS, ConditionState())
-        self._status, self._marker = HardwareStatus(), object()
+        self._status = HardwareStatus()
+        self._marker = object()
         with contextlib.suppress(OSError, ValueError):  # Then at the next look.
             self._set_devices(*self._scan())
 

@@ -6,8 +6,11 @@ from typing import NamedTuple
 from edgekube.board.disk_health import SLOW_SYNC_SECONDS
 from edgekube.board.health import HealthSample
 
-HOT_CELSIUS, WORN_PERCENT, WEAK_DBM = 80, 80, -78
-RECENT_DIP_SECONDS, RECENT_ERROR_SECONDS = 600.0, 86400.0
+HOT_CELSIUS = 80
+WORN_PERCENT = 80
+WEAK_DBM = -78
+RECENT_DIP_SECONDS = 600.0
+RECENT_ERROR_SECONDS = 86400.0
 
 Finding = tuple[str, str] | None
 """Reason and message of a condition that is true. No message has a value that changes often: each change is a write."""

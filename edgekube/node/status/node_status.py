@@ -41,7 +41,8 @@ RUNTIME_AWAY = 30.0
 """Seconds the runtime may be away before the node is not ready (kubelet's maxWaitForContainerRuntime)."""
 NETWORK_WAIT_SECONDS = 5.0
 """A starting agent waits this long for its pod network before it reports the node as NotReady."""
-MAX_IMAGES, MAX_NAMES = 50, 5
+MAX_IMAGES = 50
+MAX_NAMES = 5
 PRESSURES: Mapping[str, tuple[tuple[str, str], tuple[str, str]]] = {
     MEMORY: (
         ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
@@ -101,10 +102,14 @@ def conditions(
         since = known.last_transition_time if known is not None and same else format_time(now)
         found.append(
             core_v1.NodeCondition(
-                type=kind, status=status, reason=reason, message=message,
-                last_heartbeat_time=format_time(now), last_transition_time=since,
+                type=kind,
+                status=status,
+                reason=reason,
+                message=message,
+                last_heartbeat_time=format_time(now),
+                last_transition_time=since,
             )
-        )  # fmt: skip
+        )
     return tuple(found)
 
 
@@ -345,7 +350,8 @@ class NodeStatusLoop:
         if _same(self._told, node) and now - self._told_at < REPEAT_SECONDS:
             return
         self._announce(node)
-        self._told, self._told_at = node, now
+        self._told = node
+        self._told_at = now
         self._reporter.node_status(node)
 
     def _announce(self, node: core_v1.Node) -> None:

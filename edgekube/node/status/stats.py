@@ -32,7 +32,9 @@ METERED_PERIODS = 20
 """The same on a metered link, where nothing but other containers has it sent sooner."""
 OVER_BUDGET_PERIODS = 120
 """The same over budget, where nothing has."""
-NEWS_SHARE, NEWS_NANO_CORES, NEWS_BYTES = 0.1, 10_000_000, 4 << 20
+NEWS_SHARE = 0.1
+NEWS_NANO_CORES = 10_000_000
+NEWS_BYTES = 4 << 20
 """A container's use is news when it has changed by that share, autoscalers' tolerance, and by that much."""
 
 ContainerUse = Mapping[str, tuple[int, int]]
@@ -123,8 +125,11 @@ class SummaryBuilder:
             }
             if (traffic := await self._traffic(uid)) is not None:
                 pod["network"] = {
-                    "time": format_time(now), "name": "eth0", "rxBytes": traffic.received_bytes, "txBytes": traffic.sent_bytes,
-                }  # fmt: skip
+                    "time": format_time(now),
+                    "name": "eth0",
+                    "rxBytes": traffic.received_bytes,
+                    "txBytes": traffic.sent_bytes,
+                }
             found.append(pod)
         return found
 
@@ -179,7 +184,8 @@ class StatsLoop:
 
     async def _report(self) -> None:
         now = self._clock()
-        usage, was_over = self._board.stats(), self._meter.status.is_over
+        usage = self._board.stats()
+        was_over = self._meter.status.is_over
         await self._meter.count(usage)
         used = {item.id: item for item in await self._runtime.stats()}
         infos = [info for info in self._containers.all() if info.id in used]
@@ -206,7 +212,8 @@ class StatsLoop:
         if self._config.port:
             write_unsynced(self._config.summary_file, summary)
         if due:
-            self._sent, self._skipped = use if self._steady >= SETTLING_PERIODS else None, 0
+            self._sent = use if self._steady >= SETTLING_PERIODS else None
+            self._skipped = 0
             self._reporter.stats(summary)
 
 

@@ -14,7 +14,8 @@ from pathlib import Path
 from edgekube.lib.filesystem.beneath import MAX_DEPTH
 from edgekube.node.volumes.base import Files, VolumeError, VolumeFile
 
-DATA, NEXT = "..data", "..data_tmp"
+DATA = "..data"
+NEXT = "..data_tmp"
 
 
 def write_files(folder: Path, files: Files, *, group: int | None = None) -> bool:

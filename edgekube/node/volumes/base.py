@@ -138,8 +138,13 @@ class ProjectedFiles:
 
 
 def pick(
-    data: Mapping[str, bytes], items: tuple[core_v1.KeyToPath, ...], default_mode: int | None, *, what: str, optional: bool
-) -> dict[str, VolumeFile]:  # fmt: skip
+    data: Mapping[str, bytes],
+    items: tuple[core_v1.KeyToPath, ...],
+    default_mode: int | None,
+    *,
+    what: str,
+    optional: bool,
+) -> dict[str, VolumeFile]:
     """Return the files for `items` of `data` (all without items); raises VolumeError for a missing key."""
     mode = DEFAULT_MODE if default_mode is None else default_mode
     if not items:

@@ -51,11 +51,13 @@ def network_volume(
     if kind is None:
         return None
     if found is not None:
-        name, spec = found.metadata.name, found.spec
+        name = found.metadata.name
+        spec = found.spec
     else:
         handle = "csi-" + sha256(f"{pod.metadata.uid}{volume.name}".encode()).hexdigest()
         source = msgspec.to_builtins(getattr(volume, kind)) | {"volumeHandle": handle}
-        name, spec = volume.name, msgspec.convert({kind: source}, core_v1.PersistentVolumeSpec)
+        name = volume.name
+        spec = msgspec.convert({kind: source}, core_v1.PersistentVolumeSpec)
         if volume.iscsi is not None:
             spec = msgspec.structs.replace(
                 spec, mount_options=_inline_options(volume.iscsi.fs_type or "ext4")

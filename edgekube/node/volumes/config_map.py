@@ -16,8 +16,13 @@ async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles
 
 
 def config_map_files(
-    context: VolumeContext, name: str, items: tuple[core_v1.KeyToPath, ...], *, mode: int | None, optional: bool
-) -> ProjectedFiles:  # fmt: skip
+    context: VolumeContext,
+    name: str,
+    items: tuple[core_v1.KeyToPath, ...],
+    *,
+    mode: int | None,
+    optional: bool,
+) -> ProjectedFiles:
     """Return some or all entries of a ConfigMap as files."""
     found = context.config_map(Key(context.namespace, name))
     if found is None:

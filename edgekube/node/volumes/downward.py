@@ -13,7 +13,7 @@ async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles
 
 def downward_files(
     context: VolumeContext, items: tuple[core_v1.DownwardAPIVolumeFile, ...], *, mode: int | None
-) -> ProjectedFiles:  # fmt: skip
+) -> ProjectedFiles:
     """Return a file for each item."""
     default = DEFAULT_MODE if mode is None else mode
     files: dict[str, VolumeFile] = {}

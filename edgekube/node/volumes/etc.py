@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 from edgekube.api.types import core_v1
 from edgekube.node.common.config import KubeletConfig
 
-MAX_NAMESERVERS, MAX_SEARCHES = 3, 32
+MAX_NAMESERVERS = 3
+MAX_SEARCHES = 32
 HEADER = "# Kubernetes-managed hosts file."
 STANDARD = (
     "127.0.0.1\tlocalhost",
@@ -55,7 +56,8 @@ def hosts(pod: core_v1.Pod, addresses: str, config: KubeletConfig, *, node_hosts
     if pod.spec.host_network:
         lines = [f"{HEADER[:-1]} (host network).", *node_hosts.splitlines()]
     else:
-        name, full = pod_hostname(pod, config.node_name), pod_fqdn(pod, config.cluster_domain)
+        name = pod_hostname(pod, config.node_name)
+        full = pod_fqdn(pod, config.cluster_domain)
         names = f"{full}\t{name}" if full else name
         lines = [HEADER, *STANDARD, *(f"{address}\t{names}" for address in addresses.split(",") if address)]
     if pod.spec.host_aliases:

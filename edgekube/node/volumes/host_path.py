@@ -22,7 +22,8 @@ async def make(context: VolumeContext, volume: core_v1.Volume, _folder: Path) ->
     """Check (and for the …OrCreate types make) the path; raises VolumeError."""
     source = volume.host_path
     assert source is not None
-    path, kind = Path(source.path), source.type
+    path = Path(source.path)
+    kind = source.type
     try:
         return MountedVolume(await on_disk(context.disks, path, lambda: _checked(path, kind)))
     except OSError as error:

@@ -68,8 +68,11 @@ class VolumeManager:
             _network_mounts, config, {} if drivers is None else drivers, boot_id=boot_id, changed=changed
         )
         self._network = self._load_network() if any(config.mount_records_dir.glob("*.json")) else None
-        self._config, self._cache, self._certificates = config, cache, certificates
-        self._clock, self._tmpfs = clock, tmpfs
+        self._config = config
+        self._cache = cache
+        self._certificates = certificates
+        self._clock = clock
+        self._tmpfs = tmpfs
         self._removals = asyncio.Semaphore(REMOVALS)
         self._disks = DaemonThreads(limit=HANGING)
         self._sub_paths = SubPathMounts(config.sub_paths_dir, may_mount=tmpfs)
@@ -80,10 +83,19 @@ class VolumeManager:
         """Make or refresh all; return when to do so again. `resumed`: the pod ran here before. Raises VolumeError."""
         folder = PodFolder.of(self._config.pods_dir, pod)
         context = VolumeContext(
-            pod=pod, folder=folder.root, cache=self._cache, config_map=self._cache.config_maps.get, secret=self._cache.secrets.get,
-            place=place, token=token, now=self._clock(), resumed=resumed, tmpfs=self._tmpfs,
-            disks=self._disks, certificates=self._certificates,
-        )  # fmt: skip
+            pod=pod,
+            folder=folder.root,
+            cache=self._cache,
+            config_map=self._cache.config_maps.get,
+            secret=self._cache.secrets.get,
+            place=place,
+            token=token,
+            now=self._clock(),
+            resumed=resumed,
+            tmpfs=self._tmpfs,
+            disks=self._disks,
+            certificates=self._certificates,
+        )
         refresh_at = math.inf
         budget = TimeBudget()
         for volume in pod.spec.volumes:
@@ -155,13 +167,18 @@ class VolumeManager:
         return tuple(found.values())
 
     def _mount(
-        self, pod: core_v1.Pod, volumes: Mapping[str, core_v1.Volume], mount: core_v1.VolumeMount, env: Mapping[str, str]
-    ) -> Mount:  # fmt: skip
+        self,
+        pod: core_v1.Pod,
+        volumes: Mapping[str, core_v1.Volume],
+        mount: core_v1.VolumeMount,
+        env: Mapping[str, str],
+    ) -> Mount:
         volume = volumes.get(mount.name)
         if volume is None:
             raise ConfigError(f'volume mount "{mount.name}" names no volume of the pod')
         kind = kind_of(volume)
-        source, remote = self._source(pod, volume), self._remote(pod, volume)
+        source = self._source(pod, volume)
+        remote = self._remote(pod, volume)
         if mount.recursive_read_only == "Enabled":
             raise ConfigError(
                 f'volume mount "{mount.name}": recursive read-only mounts are not supported by the runtime'
@@ -202,9 +219,11 @@ class VolumeManager:
             mount = found[requested.mount_path]
             if mount.sub_path and not mount.image:
                 wanted[mount.target] = SubPath(
-                    volume=Path(mount.source), path=mount.sub_path, make=kinds[requested.name] not in READ_ONLY,
+                    volume=Path(mount.source),
+                    path=mount.sub_path,
+                    make=kinds[requested.name] not in READ_ONLY,
                     propagation=mount.propagation,
-                )  # fmt: skip
+                )
         if wanted:
             uid = pod.metadata.uid
             work = partial(self._sub_paths.replace, uid, container.name, wanted)

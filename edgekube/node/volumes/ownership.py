@@ -7,7 +7,9 @@ from pathlib import Path
 
 from edgekube.lib.filesystem.beneath import walk_beneath
 
-READ_WRITE, READ_ONLY, ENTER = 0o660, 0o440, 0o110
+READ_WRITE = 0o660
+READ_ONLY = 0o440
+ENTER = 0o110
 ON_ROOT_MISMATCH = "OnRootMismatch"
 
 

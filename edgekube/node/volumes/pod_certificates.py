@@ -15,7 +15,8 @@ from edgekube.transport.wire import PodCertificate, PodCertificateOrder
 
 log = logging.getLogger(__name__)
 
-FIRST_RETRY_SECONDS, LAST_RETRY_SECONDS = 1.0, 120.0
+FIRST_RETRY_SECONDS = 1.0
+LAST_RETRY_SECONDS = 120.0
 
 
 class KeyNotMade(EdgekubeError):
@@ -47,7 +48,8 @@ class PodCertificates:
 
     async def get(self, pod: core_v1.Pod, place: tuple[str, int], *, key_type: str) -> Credential:
         """Return the credential of a volume's name and a source's number, renewed if that is due and possible."""
-        meta, loop = pod.metadata, asyncio.get_running_loop()
+        meta = pod.metadata
+        loop = asyncio.get_running_loop()
         held = self._pods.setdefault(meta.uid, {}).setdefault(place, Credential())
         if held.key and held.due > loop.time():
             return held
@@ -57,7 +59,8 @@ class PodCertificates:
         except (Disconnected, KeyNotMade, OSError) as error:
             if held.problem != str(error):
                 log.info("pod %s/%s: %s", meta.namespace, meta.name, error)
-            held.problem, held.due = str(error), loop.time() + held.retry_seconds
+            held.problem = str(error)
+            held.due = loop.time() + held.retry_seconds
             held.retry_seconds = min(2 * held.retry_seconds, LAST_RETRY_SECONDS)
             return held
         held = self._pods[meta.uid][place] = Credential(

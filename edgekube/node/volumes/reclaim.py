@@ -28,7 +28,8 @@ class VolumeReclaimer:
     """Removes released volumes' data on this node, and reports it."""
 
     def __init__(self, cache: ClusterCache, reporter: Reporter) -> None:
-        self._cache, self._reporter = cache, reporter
+        self._cache = cache
+        self._reporter = reporter
         self._wake = asyncio.Event()
 
     async def run(self) -> None:

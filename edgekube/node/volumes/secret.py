@@ -16,8 +16,13 @@ async def fill(context: VolumeContext, volume: core_v1.Volume) -> ProjectedFiles
 
 
 def secret_files(
-    context: VolumeContext, name: str, items: tuple[core_v1.KeyToPath, ...], *, mode: int | None, optional: bool
-) -> ProjectedFiles:  # fmt: skip
+    context: VolumeContext,
+    name: str,
+    items: tuple[core_v1.KeyToPath, ...],
+    *,
+    mode: int | None,
+    optional: bool,
+) -> ProjectedFiles:
     """Return some or all entries of a Secret as files."""
     found = context.secret(Key(context.namespace, name))
     if found is None:

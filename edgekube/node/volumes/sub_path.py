@@ -28,7 +28,8 @@ class SubPathMounts:
     """Mounts below `folder`, by pod and container. Without `may_mount` (tests without root) they are only looked at."""
 
     def __init__(self, folder: Path, *, may_mount: bool) -> None:
-        self._folder, self._may_mount = folder, may_mount
+        self._folder = folder
+        self._may_mount = may_mount
 
     def replace(self, pod_uid: str, container: str, wanted: dict[str, SubPath]) -> dict[str, Path]:
         """

@@ -85,7 +85,8 @@ def config_block(boot: Path, features: Collection[str] | None) -> list[str]:
 
 def plan_boot_files(boot: Path, features: Collection[str] | None, *, words: Sequence[str] = ()) -> list[Step]:
     """Return the steps for config.txt and each command line, which gets `words` besides; raises ProvisionError."""
-    block, wanted = config_block(boot, features), (*needed_words(), *words)
+    block = config_block(boot, features)
+    wanted = (*needed_words(), *words)
     steps = plan_edit(boot / "config.txt", lambda text: with_block(text, OWNER, block))
     for file in checked_cmdline_files(boot):
         steps += plan_edit(file, lambda text: with_words(text, wanted))
@@ -113,7 +114,8 @@ def plan_undo(boot: Path) -> list[Step]:
 def restored_cmdline(current: str, original: str) -> str:
     """Return `original` if only our parameters differ; else `current`, with our parameters as they were."""
     keys = {word.partition("=")[0] for word in (*needed_words(), *CONTRADICTS.values(), COUNTRY)}
-    now, then = words_of(current), words_of(original)
+    now = words_of(current)
+    then = words_of(original)
     if FIRST_BOOT_WORDS[0] in now:
         now = [word for word in now if word not in FIRST_BOOT_WORDS]
     others, others_then = ([w for w in each if w.partition("=")[0] not in keys] for each in (now, then))

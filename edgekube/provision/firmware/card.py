@@ -125,7 +125,8 @@ def _plan_hook(boot: Path, settings: CardSettings) -> tuple[list[Step], tuple[st
 
 
 def _plan_own_files(boot: Path, settings: CardSettings) -> list[Step]:
-    own, wifi = boot / catalog.OWN_FOLDER, None if _has_cloud_init(boot) else settings.wifi
+    own = boot / catalog.OWN_FOLDER
+    wifi = None if _has_cloud_init(boot) else settings.wifi
     secrets = {
         "token": settings.token and f"{settings.token}\n",
         "wifi.nmconnection": wifi.keyfile() if wifi else "",
@@ -175,8 +176,10 @@ def _notes(boot: Path, layout: catalog.Layout, *, settings: CardSettings) -> lis
     notes = {
         f"{boot} is {layout.name}": True,
         "no --bundle: the first boot can set up edgekube only if the image already contains it": not has_bundle,
-        "bundles hold Debian's packages only: this system needs its own apt sources for podman": has_bundle and not layout.bundled,
+        "bundles hold Debian's packages only: this system needs its own apt sources for podman": has_bundle
+        and not layout.bundled,
         "no --token-file: the board will not join a cluster until you run `sudo edgekube install` on it": not settings.role,
-        "--insecure-join: the board will trust whichever server approves it; see edgekube board list": settings.insecure_join and not settings.token,
-    }  # fmt: skip
+        "--insecure-join: the board will trust whichever server approves it; see edgekube board list": settings.insecure_join
+        and not settings.token,
+    }
     return [note for note, holds in notes.items() if holds]

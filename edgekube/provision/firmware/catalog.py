@@ -93,9 +93,10 @@ def layout_of(boot: Path) -> Layout:
         raise ProvisionError(f"{boot} is not the boot partition of a Raspberry Pi: {advice}")
     config = (boot / "config.txt").read_text("latin-1")
     return next(
-        each for each in _layouts().layout
+        each
+        for each in _layouts().layout
         if re.search(each.text, "\n" + config) and all(any(boot.glob(name)) for name in each.files)
-    )  # fmt: skip
+    )
 
 
 def describe_loader(folder: Path) -> str:

@@ -33,11 +33,13 @@ def watchdog_seconds(files: SystemFiles) -> int:
     """Return a time-out that the watchdog's driver accepts, 0 without a watchdog. Opening the device would arm it."""
     if not files.exists(WATCHDOG):
         return 0
-    limit, current = files.text(f"{WATCHDOG}/max_timeout"), files.text(f"{WATCHDOG}/timeout")
+    limit = files.text(f"{WATCHDOG}/max_timeout")
+    current = files.text(f"{WATCHDOG}/timeout")
     if limit.isdecimal():
         # 0: the kernel feeds the hardware in between, and takes any time-out (watchdog-kernel-api.rst).
         return min(int(limit) or WATCHDOG_SECONDS, WATCHDOG_SECONDS)
-    name, models = files.text("/proc/device-tree/model"), catalog.models().values()
+    name = files.text("/proc/device-tree/model")
+    models = catalog.models().values()
     known = next((model.watchdog_seconds for model in models if name.startswith(model.names)), 0)
     return known or (int(current) if current.isdecimal() else 0)
 
@@ -61,7 +63,8 @@ def plan_board(
             f"the podman of {release.get('PRETTY_NAME')} is too old; flash Raspberry Pi OS 12, Ubuntu 24.04 or later"
         )
     firmware = Preparation([]) if FIRMWARE in skip else _plan_firmware(files, features)
-    seconds, notes = watchdog_seconds(files), list(firmware.notes)
+    seconds = watchdog_seconds(files)
+    notes = list(firmware.notes)
     if not seconds and "watchdog" not in skip:
         skip = {*skip, "watchdog"}
         notes.append("no watchdog was found: a kernel that hangs is not reset")
@@ -77,7 +80,8 @@ def plan_board(
 
 def plan_board_undo(root: Path) -> Preparation:
     """Return the plan that restores all files; the kernel forgets the rest at its next boot."""
-    boot, steps = find_boot_folder(root), _undo_log(root).plan_undo()
+    boot = find_boot_folder(root)
+    steps = _undo_log(root).plan_undo()
     calls = _activations(SystemFiles(root), steps)
     stop = [_systemctl(("stop", ZRAM)) for words in calls if ZRAM in words]
     if steps:
@@ -104,7 +108,8 @@ def _plan_firmware(files: SystemFiles, features: Collection[str] | None) -> Prep
     words = boot_files.needed_words()
     reboot_required = bool(steps) or not set(words) <= set(words_of(files.text("/proc/cmdline")))
     if catalog.layout_of(boot).generated:
-        defaults, block = files.path("/etc/default"), boot_files.config_block(boot, features)
+        defaults = files.path("/etc/default")
+        block = boot_files.config_block(boot, features)
         lasting = boot_files.plan_edit(
             defaults / "raspi-extra-cmdline", lambda text: with_words(text or "\n", words)
         )

@@ -94,7 +94,8 @@ def plan_stage(boot: Path, source: Path, *, trial: Trial, watchdog: bool) -> lis
     `watchdog`: systemd feeds one, so the firmware may start it. Raises ProvisionError.
     """
     _check_layout(boot)
-    current, new = _os_files(boot, boot / default_slot(boot)), _os_files(boot, source)
+    current = _os_files(boot, boot / default_slot(boot))
+    new = _os_files(boot, source)
     if not new.keys() & current.keys():
         names = ", ".join(sorted(name for name in current if ".dtb" not in name and "/" not in name))
         raise ProvisionError(f"{source} has none of the files that this board boots from: {names}")
@@ -155,14 +156,19 @@ def plan_undo(boot: Path) -> list[Step]:
 def _check_layout(boot: Path) -> None:
     others = with_block("\n".join(config_lines(boot)), OWNER, ()).split("\n")
     refusals = {
-        "this system has A/B updates of its own (autoboot.txt or os_prefix=); use those, on Ubuntu piboot-try":
-            (boot / "autoboot.txt").exists() or any(line.startswith("os_prefix=") for line in others),
-        f"{boot / TRYBOOT} is another program's; remove it": (boot / TRYBOOT).exists() and not is_pending(boot),
-        "config.txt names a command line other than cmdline.txt, which a slot cannot have":
-            any(line.startswith("cmdline=") and line != "cmdline=cmdline.txt" for line in others),
-        "config.txt names a kernel or initramfs by an absolute path, which no slot replaces":
-            any(name.startswith("/") for name in _named_files(boot)),
-    }  # fmt: skip
+        "this system has A/B updates of its own (autoboot.txt or os_prefix=); use those, on Ubuntu piboot-try": (
+            boot / "autoboot.txt"
+        ).exists()
+        or any(line.startswith("os_prefix=") for line in others),
+        f"{boot / TRYBOOT} is another program's; remove it": (boot / TRYBOOT).exists()
+        and not is_pending(boot),
+        "config.txt names a command line other than cmdline.txt, which a slot cannot have": any(
+            line.startswith("cmdline=") and line != "cmdline=cmdline.txt" for line in others
+        ),
+        "config.txt names a kernel or initramfs by an absolute path, which no slot replaces": any(
+            name.startswith("/") for name in _named_files(boot)
+        ),
+    }
     for refusal, holds in refusals.items():
         if holds:
             raise ProvisionError(refusal)

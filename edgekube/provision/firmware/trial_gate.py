@@ -36,7 +36,8 @@ def plan_attempt(boot: Path, trial: Trial) -> list[Step]:
 
 def plan_resume(files: SystemFiles, boot: Path, *, health: Callable[[Trial], str]) -> list[Step]:
     """Return this boot's steps. `health` is asked on the new system only, and returns what is wrong with it."""
-    trial, is_pending = trials.load(boot), trials.is_pending(boot)
+    trial = trials.load(boot)
+    is_pending = trials.is_pending(boot)
     if trial is None or not is_pending:
         return plan_file(boot / trials.TRYBOOT, None) if is_pending else []
     decision = trials.decide(
@@ -61,7 +62,9 @@ def await_health(trial: Trial, checks: Sequence[Sequence[str]], *, restarts: Seq
 
     The time begins anew when the output of `restarts` changes: a service that crashes again and again is mostly active.
     """
-    deadline, since, seen = time.monotonic() + trial.timeout_seconds, 0.0, None
+    deadline = time.monotonic() + trial.timeout_seconds
+    since = 0.0
+    seen = None
     problem = ""
     while not problem or time.monotonic() < deadline:
         try:
@@ -69,15 +72,18 @@ def await_health(trial: Trial, checks: Sequence[Sequence[str]], *, restarts: Seq
                 _run(check, deadline)
             invocations = _run(restarts, deadline)
         except subprocess.CalledProcessError as error:
-            problem, seen = f"{' '.join(error.cmd)} failed: {' '.join(error.output.split())[:600]}", None
+            problem = f"{' '.join(error.cmd)} failed: {' '.join(error.output.split())[:600]}"
+            seen = None
         except subprocess.TimeoutExpired as error:
             return problem or f"{' '.join(error.cmd)} did not end"
         except OSError as error:
-            problem, seen = f"cannot run {error.filename}: {error.strerror}", None
+            problem = f"cannot run {error.filename}: {error.strerror}"
+            seen = None
         else:
             now = time.monotonic()
             if invocations != seen:
-                since, seen = now, invocations
+                since = now
+                seen = invocations
             if now - since >= trial.settle_seconds:
                 return ""
             problem = f"the services did not stay up for {trial.settle_seconds:g} s"

@@ -21,9 +21,11 @@ _SILENCE = 2.0
 """Seconds for which servers count as silent; stale answers are then told at once."""
 _SILENT_TIMEOUT = 0.5
 """Seconds that silent servers have to answer. They are still asked: no failure of others refuses a question."""
-_LONGEST, _LONGEST_DENIAL = 300, 30
+_LONGEST = 300
+_LONGEST_DENIAL = 30
 """Seconds an answer, or a denial, is remembered at most."""
-_STALE, _STALE_TTL = 86400, 30
+_STALE = 86400
+_STALE_TTL = 30
 """Seconds an answer may be told after it ran out, while nobody can be asked; and the TTL it has then."""
 _STRAYS = 8
 """Datagrams read for one query: more are a forger's guesses, and would keep the event loop from all else."""
@@ -67,7 +69,8 @@ class Forwarder:
         now = asyncio.get_running_loop().time()
         if now >= entry.expires:
             return None
-        body, age = bytearray(entry.body), int(now - entry.stored)
+        body = bytearray(entry.body)
+        age = int(now - entry.stored)
         for offset in entry.ttls:
             (ttl,) = struct.unpack_from(">I", body, offset)
             struct.pack_into(">I", body, offset, max(0, ttl - age))

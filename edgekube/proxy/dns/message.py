@@ -86,7 +86,11 @@ class Answer:
 
 _HEADER = struct.Struct(">2sHHHHH")
 _FIXED = struct.Struct(">HHIH")
-_RESPONSE, _AUTHORITATIVE, _TRUNCATED, _RECURSION, _AVAILABLE = 0x8000, 0x400, 0x200, 0x100, 0x80
+_RESPONSE = 0x8000
+_AUTHORITATIVE = 0x400
+_TRUNCATED = 0x200
+_RECURSION = 0x100
+_AVAILABLE = 0x80
 _OPCODE = 0x7800
 _LARGEST = 1232
 """Bytes of a UDP answer that no path fragments (DNS flag day 2020)."""

@@ -39,7 +39,8 @@ from edgekube.proxy.services.usage import ServiceUsage
 log = logging.getLogger(__name__)
 
 _IP_FREEBIND = 15
-_DRAIN, _DRAIN_SECONDS = 64, 0.005
+_DRAIN = 64
+_DRAIN_SECONDS = 0.005
 """Datagrams taken at a time, and for how long, so that a flood does not starve the other loops."""
 _ANSWERS = 2048
 """Answers kept."""

@@ -21,7 +21,8 @@ from edgekube.proxy.dns.message import Name
 
 log = logging.getLogger(__name__)
 
-STUBS, UPSTREAMS = "stubDomains", "upstreamNameservers"
+STUBS = "stubDomains"
+UPSTREAMS = "upstreamNameservers"
 
 
 class InvalidUpstreamConfig(EdgekubeError):

@@ -113,7 +113,8 @@ class Zone:
         """Return all records of a name, [] if only names below it exist, None if it does not exist."""
         if not labels:
             return [self._soa(), Record(name, Type.NS, TTL, pack_name(self._server()))]
-        kind, rest = labels[-1], labels[:-1]
+        kind = labels[-1]
+        rest = labels[:-1]
         if kind == "svc":
             return self._find_service(rest, name)
         if kind == "pod":
@@ -127,7 +128,8 @@ class Zone:
     def _find_service(self, rest: Name, name: Name) -> Records | Alias | None:
         if len(rest) < 2:
             return [] if not rest or rest[0] in self._namespaces else None
-        key, labels = Key(rest[-1], rest[-2]), rest[:-2]
+        key = Key(rest[-1], rest[-2])
+        labels = rest[:-2]
         service = self._services.get(key)
         if service is None or len(labels) > 2:
             return None
@@ -261,7 +263,8 @@ def _find_pod(rest: Name, name: Name) -> Records | None:
 
 def _reversed_address(name: Name) -> str:
     """Return the address below `in-addr.arpa` (RFC 1035, 3.5) or `ip6.arpa` (RFC 3596, 2.5); "" for other names."""
-    zone, digits = name[-2:], name[-3::-1]
+    zone = name[-2:]
+    digits = name[-3::-1]
     if zone == ("in-addr", "arpa") and len(digits) == 4:
         return ".".join(digits)
     if zone == ("ip6", "arpa") and len(digits) == 32 and all(len(digit) == 1 for digit in digits):

@@ -30,13 +30,21 @@ class NetworkPolicyEnforcer:
     """Programs `rules` for the node; `network` waits for the pod network and returns it."""
 
     def __init__(
-        self, cache: ClusterCache, rules: PolicyRules, network: OpenNetwork, *, node_name: str, cluster_cidrs: tuple[str, ...],
-        gather: float = 0.1, check: float = 30.0,
-    ) -> None:  # fmt: skip
+        self,
+        cache: ClusterCache,
+        rules: PolicyRules,
+        network: OpenNetwork,
+        *,
+        node_name: str,
+        cluster_cidrs: tuple[str, ...],
+        gather: float = 0.1,
+        check: float = 30.0,
+    ) -> None:
         self._cache = cache
         self._rules = rules
         self._network = network
-        self._node_name, self._cluster_cidrs = node_name, cluster_cidrs
+        self._node_name = node_name
+        self._cluster_cidrs = cluster_cidrs
         self._gather = gather
         """Seconds at least between two batches."""
         self._check = check
@@ -85,7 +93,8 @@ class NetworkPolicyEnforcer:
             try:
                 desired = await self._desired_policies()
                 # Until this has ended well, nobody knows what is programmed.
-                programmed, self._programmed = self._programmed, None
+                programmed = self._programmed
+                self._programmed = None
                 if programmed is None:
                     await self._rules.replace(desired)
                 elif programmed != desired:
@@ -177,9 +186,14 @@ class PolicyEnforcingPodNetwork:
         return await self._network.reserve(uid)
 
     async def attach(
-        self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
+        self,
+        uid: str,
+        hostname: str,
+        *,
+        sysctls: Mapping[str, str],
+        bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
-    ) -> Attachment:  # fmt: skip
+    ) -> Attachment:
         """Give the pod its place, under its policies; NetworkError if they cannot be put in force."""
         made = await self._network.attach(
             uid, hostname, sysctls=sysctls, bandwidth=bandwidth, loopback=loopback

@@ -46,29 +46,46 @@ class BlockingChain:
 def sample_packets(pod: str, dns: str, *, lan: str = "eth0") -> list[SamplePacket]:
     """Return sample packets of the pod with address `pod` to `dns`, and to others through the interface `lan`."""
     family = "ip6" if ":" in pod else "ip"
-    near, far = _packed(pod), _packed(_neighbour(pod))
+    near = _packed(pod)
+    far = _packed(_neighbour(pod))
 
     def packet(
         source: bytes, target: bytes, way: tuple[str, str], *, protocol: int, port: int
     ) -> dict[Field, bytes]:
         return {
-            Field.SOURCE: source, Field.DESTINATION: target, Field.IN: _name(way[0]), Field.OUT: _name(way[1]),
-            Field.PROTOCOL: bytes([protocol]), Field.PORT: port.to_bytes(2, "big"),
-            Field.FAMILY: bytes([10 if family == "ip6" else 2]), Field.STATE: _NEW, Field.STATUS: bytes(4),
-        }  # fmt: skip
+            Field.SOURCE: source,
+            Field.DESTINATION: target,
+            Field.IN: _name(way[0]),
+            Field.OUT: _name(way[1]),
+            Field.PROTOCOL: bytes([protocol]),
+            Field.PORT: port.to_bytes(2, "big"),
+            Field.FAMILY: bytes([10 if family == "ip6" else 2]),
+            Field.STATE: _NEW,
+            Field.STATUS: bytes(4),
+        }
 
     made = [
-        SamplePacket("what pods send", Hook.FORWARD, family, packet(near, far, (_POD, lan), protocol=6, port=_PORT)),
-        SamplePacket("what pods are sent", Hook.FORWARD, family, packet(far, near, (lan, _POD), protocol=6, port=_PORT)),
-        SamplePacket("what pods of this node send each other", Hook.FORWARD, family, packet(near, far, (_POD, _OTHER), protocol=6, port=_PORT)),
-    ]  # fmt: skip
+        SamplePacket(
+            "what pods send", Hook.FORWARD, family, packet(near, far, (_POD, lan), protocol=6, port=_PORT)
+        ),
+        SamplePacket(
+            "what pods are sent", Hook.FORWARD, family, packet(far, near, (lan, _POD), protocol=6, port=_PORT)
+        ),
+        SamplePacket(
+            "what pods of this node send each other",
+            Hook.FORWARD,
+            family,
+            packet(near, far, (_POD, _OTHER), protocol=6, port=_PORT),
+        ),
+    ]
     if dns:
         asked = packet(near, _packed(dns), (_POD, ""), protocol=17, port=53)
         made.append(SamplePacket("what pods ask the node's DNS", Hook.INPUT, family, asked))
     return made
 
 
-_POD, _OTHER = "ek0af40002", "ek0af40003"
+_POD = "ek0af40002"
+_OTHER = "ek0af40003"
 _PORT = 34567
 """One that nobody has rules for."""
 
@@ -130,8 +147,10 @@ def _outcome(chains: Mapping[str, Chain], rule: Rule, probe: SamplePacket, depth
 
 
 _FATES = {
-    Verdict.ACCEPT: _Fate.PASSES, Verdict.DROP: _Fate.DROPPED, Verdict.RETURN: _Fate.THROUGH,
-}  # fmt: skip
+    Verdict.ACCEPT: _Fate.PASSES,
+    Verdict.DROP: _Fate.DROPPED,
+    Verdict.RETURN: _Fate.THROUGH,
+}
 
 
 def _holds(rule: Rule, fields: Mapping[Field, bytes]) -> bool | None:

@@ -16,9 +16,11 @@ from edgekube.proxy.routing.blocking_chains import SamplePacket, find_blocking_c
 
 log = logging.getLogger(__name__)
 
-FULL_RATIO, RECOVERED_RATIO = 0.95, 0.85
+FULL_RATIO = 0.95
+RECOVERED_RATIO = 0.85
 """Usage of the conntrack table from which on it is reported as full, and below which as recovered."""
-CONNTRACK_FULL, FOREIGN_RULES_DROP = "ConnectionTableFull", "ForeignRulesDropPodTraffic"
+CONNTRACK_FULL = "ConnectionTableFull"
+FOREIGN_RULES_DROP = "ForeignRulesDropPodTraffic"
 """Reasons of the events."""
 
 
@@ -31,11 +33,20 @@ class NetworkProblemDetector:
     """Checks every `check` seconds; `sample_packets` returns packets that no firewall may drop."""
 
     def __init__(
-        self, reporter: Reporter, node_name: str, rules: ServiceRules, foreign: ForeignRules, *,
-        sample_packets: Callable[[], Awaitable[Sequence[SamplePacket]]], check: float = 30.0,
-    ) -> None:  # fmt: skip
-        self._reporter, self._node_name = reporter, node_name
-        self._rules, self._foreign, self._sample_packets = rules, foreign, sample_packets
+        self,
+        reporter: Reporter,
+        node_name: str,
+        rules: ServiceRules,
+        foreign: ForeignRules,
+        *,
+        sample_packets: Callable[[], Awaitable[Sequence[SamplePacket]]],
+        check: float = 30.0,
+    ) -> None:
+        self._reporter = reporter
+        self._node_name = node_name
+        self._rules = rules
+        self._foreign = foreign
+        self._sample_packets = sample_packets
         self._check = check
         self._full = False
         self._said: frozenset[str] = frozenset()

@@ -77,9 +77,14 @@ class _Place:
         internal = [entry.address for entry in node.status.addresses if entry.type == "InternalIP"]
         cidrs = node.spec.pod_cidrs or (node.spec.pod_cidr,)
         return cls(
-            _first(IPv4Address, internal), _first(IPv6Address, internal), _first(IPv4Network, cidrs), _first(IPv6Network, cidrs),
-            node.metadata.annotations.get(PROBE_KEY_ANNOTATION, "")[:64] if PROBES_LABEL in node.metadata.labels else "",
-        )  # fmt: skip
+            _first(IPv4Address, internal),
+            _first(IPv6Address, internal),
+            _first(IPv4Network, cidrs),
+            _first(IPv6Network, cidrs),
+            node.metadata.annotations.get(PROBE_KEY_ANNOTATION, "")[:64]
+            if PROBES_LABEL in node.metadata.labels
+            else "",
+        )
 
 
 def _first(kind: Callable[[str], object], texts: Iterable[str]) -> str:
@@ -101,7 +106,8 @@ def _rightful(claims: Iterable[tuple[str, str]]) -> tuple[Mapping[str, str], tup
         if not cidr:
             continue
         network = ip_network(cidr)
-        first, last = int(network.network_address), int(network.broadcast_address)
+        first = int(network.network_address)
+        last = int(network.broadcast_address)
         place = bisect(taken, (last, 1 << 128, ""))
         # What is taken is disjoint: the nearest one below is the only one that can reach up to here.
         if place and taken[place - 1][1] >= first:

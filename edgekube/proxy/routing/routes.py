@@ -28,10 +28,17 @@ class NodeRoutes:
     """
 
     def __init__(
-        self, cache: ClusterCache, routes: PeerRoutes, node_name: str, *, host: HostAddresses | None = None,
+        self,
+        cache: ClusterCache,
+        routes: PeerRoutes,
+        node_name: str,
+        *,
+        host: HostAddresses | None = None,
         on_conflict: Callable[[str], None] = lambda _problem: None,
-    ) -> None:  # fmt: skip
-        self._cache, self._routes, self._node_name = cache, routes, node_name
+    ) -> None:
+        self._cache = cache
+        self._routes = routes
+        self._node_name = node_name
         self._host = host
         self._on_conflict = on_conflict
         self._conflicts: tuple[CidrConflict, ...] = ()
@@ -77,10 +84,12 @@ class NodeRoutes:
                 await self._routes.restore()
             else:
                 # Until this has ended well, nobody knows what is programmed; a notification meanwhile counts.
-                self._programmed, self._resync_at = table, now + _RESYNC_SECONDS
+                self._programmed = table
+                self._resync_at = now + _RESYNC_SECONDS
                 await self._routes.set_peers(table.peers, own=table.own)
         except NetworkError as error:
-            problem, self._programmed = str(error), None
+            problem = str(error)
+            self._programmed = None
         if problem and problem != self._logged:
             log.warning("%s", problem)
         self._logged = problem

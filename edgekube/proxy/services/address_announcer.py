@@ -26,7 +26,9 @@ class ServiceAddressAnnouncer:
     """Follows Services, and gives their addresses to an AddressAnnouncer."""
 
     def __init__(self, cache: ClusterCache, announcer: AddressAnnouncer, node_name: str) -> None:
-        self._cache, self._announcer, self._node_name = cache, announcer, node_name
+        self._cache = cache
+        self._announcer = announcer
+        self._node_name = node_name
         self._controller: Controller[str] = Controller("announcer", self)
         self._last: frozenset[str] | None = None
 

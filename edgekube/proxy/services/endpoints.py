@@ -76,9 +76,14 @@ class PortEndpoints:
 
 
 def select_endpoints(
-    slices: Slices, port: core_v1.ServicePort, node_name: str, zone: str, *, ways: Reachability = ALL_NEAR,
+    slices: Slices,
+    port: core_v1.ServicePort,
+    node_name: str,
+    zone: str,
+    *,
+    ways: Reachability = ALL_NEAR,
     prefers_site: bool = False,
-) -> PortEndpoints:  # fmt: skip
+) -> PortEndpoints:
     """
     Select the endpoints of one port for the node `node_name` in `zone` ("": none); slices are of one family.
 

@@ -45,7 +45,8 @@ class ServiceHealthCheck:
 
 def plan_health_check(service: core_v1.Service, slices: Slices, node_name: str) -> ServiceHealthCheck | None:
     """Return the health check of a Service; None unless its externalTrafficPolicy is Local."""
-    spec, meta = service.spec, service.metadata
+    spec = service.spec
+    meta = service.metadata
     if spec.type != "LoadBalancer" or spec.external_traffic_policy != "Local":
         return None
     if not spec.health_check_node_port:
@@ -101,7 +102,8 @@ class HealthCheckServer:
         status_port: int = 0,
         hosts: Sequence[str] = (),
     ) -> None:
-        self._own, self._own_port = own, own_port if own else 0
+        self._own = own
+        self._own_port = own_port if own else 0
         self._status_port = status_port
         self._hosts = hosts or ((ANY_IPV4, ANY_IPV6) if has_ipv6() else (ANY_IPV4,))
         self._checks: dict[Key, ServiceHealthCheck] = {}

@@ -70,9 +70,14 @@ class NotifyingPodNetwork:
         return await self._network.reserve(uid)
 
     async def attach(
-        self, uid: str, hostname: str, *, sysctls: Mapping[str, str], bandwidth: Bandwidth = UNLIMITED,
+        self,
+        uid: str,
+        hostname: str,
+        *,
+        sysctls: Mapping[str, str],
+        bandwidth: Bandwidth = UNLIMITED,
         loopback: bool = False,
-    ) -> Attachment:  # fmt: skip
+    ) -> Attachment:
         """Give the pod its place."""
         made = await self._network.attach(
             uid, hostname, sysctls=sysctls, bandwidth=bandwidth, loopback=loopback

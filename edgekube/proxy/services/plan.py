@@ -74,11 +74,17 @@ def plan_dns(addresses: Iterable[str]) -> Rules:
 
 
 def _plan_family(
-    rules: dict[Frontend, ForwardingRule], service: core_v1.Service, slices: Slices, here: NodeContext, *,
-    family: IPFamily, cluster_ips: Collection[str],
-) -> None:  # fmt: skip
+    rules: dict[Frontend, ForwardingRule],
+    service: core_v1.Service,
+    slices: Slices,
+    here: NodeContext,
+    *,
+    family: IPFamily,
+    cluster_ips: Collection[str],
+) -> None:
     spec = service.spec
-    external, balanced = family.of(spec.external_ips), family.of(_balanced(service))
+    external = family.of(spec.external_ips)
+    balanced = family.of(_balanced(service))
     for port in spec.ports:
         try:
             transport = Transport[port.protocol or "TCP"]
@@ -92,7 +98,8 @@ def _plan_family(
             ways=here.ways,
             prefers_site=bool(spec.traffic_distribution),
         )
-        inside, outside = _within(service, port, choice), _from_outside(service, port, choice)
+        inside = _within(service, port, choice)
+        outside = _from_outside(service, port, choice)
         rules |= {Frontend(address, transport, port.port): inside for address in cluster_ips}
         if port.node_port and spec.type in {"NodePort", "LoadBalancer"}:
             rules[Frontend(family.any_address, transport, port.node_port)] = outside

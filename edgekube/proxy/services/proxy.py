@@ -59,7 +59,8 @@ class ServiceProxy:
         usage: ServiceUsage | None = None,
     ) -> None:
         self._cache = cache
-        self._rules, self._usage = rules, usage
+        self._rules = rules
+        self._usage = usage
         self._here = NodeContext(node_name, frozenset(own_addresses))
         self._guard = guard or PortGuard(node_name)
         self._gather = gather
@@ -222,7 +223,8 @@ class ServiceProxy:
         frontends = await self._plan_pods()
         frontends |= self._plan()
         # Until this has ended well, nobody knows what is programmed.
-        programmed, self._programmed = self._programmed, None
+        programmed = self._programmed
+        self._programmed = None
         if programmed is not None and await self._changed(programmed, frontends):
             self._programmed = programmed
         else:

@@ -34,7 +34,9 @@ class ProxyHealth:
     def __init__(
         self, node: Callable[[], core_v1.Node | None], families: Sequence[str], *, clock: Clock = time.time
     ) -> None:
-        self._node, self._families, self._clock = node, families, clock
+        self._node = node
+        self._families = families
+        self._clock = clock
         self._updated = self._waiting = 0.0
 
     def changed(self) -> None:
@@ -43,7 +45,8 @@ class ProxyHealth:
 
     def written(self) -> None:
         """Record that the rules are up to date."""
-        self._waiting, self._updated = 0.0, self._clock()
+        self._updated = self._clock()
+        self._waiting = 0.0
 
     def page(self, path: str) -> tuple[int, dict[str, Any] | None]:
         """Return status code and body; the body is None for an unknown path."""
@@ -51,16 +54,21 @@ class ProxyHealth:
             return 404, None
         now = self._clock()
         healthy = not self._waiting or now - self._waiting < STALE_SECONDS
-        fine, more = healthy, {}
+        fine = healthy
+        more = {}
         if path == "/healthz":
             there = is_node_eligible(self._node())
-            fine, more = healthy and there, {"nodeEligible": there}
+            fine = healthy and there
+            more = {"nodeEligible": there}
         updated = _stamp(self._updated)
         families = {name: {"lastUpdated": updated, "healthy": healthy} for name in self._families}
         return 200 if fine else 503, {
-            "lastUpdated": _stamp(now) if fine else updated, "currentTime": _stamp(now), **more,
-            "healthy": healthy, "status": families if self._updated else {},
-        }  # fmt: skip
+            "lastUpdated": _stamp(now) if fine else updated,
+            "currentTime": _stamp(now),
+            **more,
+            "healthy": healthy,
+            "status": families if self._updated else {},
+        }
 
 
 def _stamp(moment: float) -> str:

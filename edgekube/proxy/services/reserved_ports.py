@@ -95,7 +95,9 @@ class PortGuard:
     def __init__(
         self, node_name: str, *, servers: Collection[ServerPort] = (), reporter: Reporter | None = None
     ) -> None:
-        self._node_name, self._servers, self._reporter = node_name, frozenset(servers), reporter
+        self._node_name = node_name
+        self._servers = frozenset(servers)
+        self._reporter = reporter
         self._reserved = ReservedPorts()
         self._refused: dict[Key, list[Frontend]] = {}
 
@@ -119,7 +121,8 @@ class PortGuard:
         return allowed
 
     def _report(self, owner: core_v1.Service | core_v1.Pod, frontend: Frontend) -> None:
-        kind, meta = ("services" if isinstance(owner, core_v1.Service) else "pods"), owner.metadata
+        kind = "services" if isinstance(owner, core_v1.Service) else "pods"
+        meta = owner.metadata
         message = (
             f"port {frontend.port}/{frontend.transport.name} of node {self._node_name} is not forwarded: the node"
             " needs it for ssh or for the cluster itself; choose another port"

@@ -29,7 +29,8 @@ log = logging.getLogger(__name__)
 
 WAIT_SECONDS = 1.8
 """For the hub's answer: less than resolvers wait, and than TCP does for its third SYN."""
-WATCH_SECONDS, FORGET_SECONDS = 3600.0, 26 * 3600.0
+WATCH_SECONDS = 3600.0
+FORGET_SECONDS = 26 * 3600.0
 """After a use the next is looked out for, and without one the Service is unused; a daily job keeps its Services."""
 SAVE_SECONDS = 10.0
 _FILE = Key("", "")
@@ -61,7 +62,10 @@ class ServiceUsage:
     def __init__(self, cache: ClusterCache, reporter: UsageReporter, *, node_name: str, file: Path) -> None:
         self.handlers: list[Callable[[Key], None]] = []
         """Called when a Service is to be treated otherwise."""
-        self._cache, self._reporter, self._node_name, self._file = cache, reporter, node_name, file
+        self._cache = cache
+        self._reporter = reporter
+        self._node_name = node_name
+        self._file = file
         self._controller: Controller[Key] = Controller("service-usage", self)
         self._now = asyncio.get_running_loop().time
         self._used = dict.fromkeys((*_load(file), *map(key_of, cache.endpoint_subscriptions)), self._now())
@@ -71,7 +75,8 @@ class ServiceUsage:
         self._unwritten: set[Key] = set()
         """Services whose connections the kernel may still be holding."""
         self._sampled: dict[Key, list[Key]] = {}
-        self._uses_all, self._written = False, Signal()
+        self._uses_all = False
+        self._written = Signal()
         reporter.used_services(self._used)
         cache.endpoint_samples.subscribe(self._demand_changed)
         cache.endpoint_subscriptions.subscribe(self._demand_changed)
@@ -95,7 +100,8 @@ class ServiceUsage:
             self._unwritten.add(key)
             if self._reporter.connected:
                 self._awaited.add(key)
-        is_new, self._used[key] = key not in self._used, self._now()
+        is_new = key not in self._used
+        self._used[key] = self._now()
         self._watched_again.discard(key)
         if is_new:
             self._report()
@@ -164,7 +170,8 @@ class ServiceUsage:
         return not self._uses_all and service is not None and needs_other_nodes(service)
 
     def _demand_changed(self, old: Object | None, new: Object | None) -> None:
-        changed, cache = new or old, self._cache
+        changed = new or old
+        cache = self._cache
         assert changed is not None
         key = key_of(changed)
         for part in self._sampled.pop(key, ()):

@@ -38,9 +38,17 @@ class Sites:
     """The ways from this node to all others."""
 
     def __init__(
-        self, table: NeighbourTable, proxy: ServiceProxy, *, access: TunnelAccess, effects: SiteEffects, cluster_cidrs: Iterable[str]
-    ) -> None:  # fmt: skip
-        self._table, self._proxy, self._effects = table, proxy, effects
+        self,
+        table: NeighbourTable,
+        proxy: ServiceProxy,
+        *,
+        access: TunnelAccess,
+        effects: SiteEffects,
+        cluster_cidrs: Iterable[str],
+    ) -> None:
+        self._table = table
+        self._proxy = proxy
+        self._effects = effects
         self._cidrs = tuple(map(ip_network, cluster_cidrs))
         self._prober = NeighbourProber(table, self.publish)
         self.tunnel = TunnelLoop(self, access)
@@ -62,7 +70,9 @@ class Sites:
     def set_peers(self, peers: Mapping[str, Peer], own: str, *, routed: Collection[str]) -> None:
         """Take all other nodes, as NeighbourTable.update does; raises NetworkError."""
         self._table.update(peers, own, routed=routed)
-        self.peers, self.distant, self._ranges = peers, self._table.distant, None
+        self.peers = peers
+        self.distant = self._table.distant
+        self._ranges = None
         self._prober.wake()
         self.tunnel.wake()
         self._prober.bind(own if peers else "")
@@ -132,7 +142,8 @@ class Sites:
         """Report endpoints that are left out for more than a moment, and free the connections that wait for them."""
         loop = asyncio.get_running_loop()
         seen: set[tuple[str, Key, str]] = set()
-        reported, probed = seen, 0.0
+        reported = seen
+        probed = 0.0
         while True:
             if not seen:
                 await self._has_distant.wait()
@@ -145,7 +156,8 @@ class Sites:
             for message in describe_unreachable((found & seen) - reported):
                 self._effects.warn(UNREACHABLE, message)
             new = {node for _, _, node in found - seen} & self.peers.keys()
-            reported, seen = found & seen, found
+            reported = found & seen
+            seen = found
             if new:
                 # The client's next SYN is then balanced anew.
                 with suppress(NetworkError, OSError):

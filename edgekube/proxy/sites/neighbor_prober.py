@@ -21,7 +21,8 @@ class NeighbourProber:
     """Calls `on_change` when the table may have changed. All use one port, so probes open stateful firewalls."""
 
     def __init__(self, table: NeighbourTable, on_change: Callable[[], None]) -> None:
-        self._table, self._on_change = table, on_change
+        self._table = table
+        self._on_change = on_change
         self._socket: socket.socket | None = None
         self._wake = asyncio.Event()
 

@@ -17,8 +17,10 @@ from typing import NamedTuple
 from edgekube.network.base import Peer
 
 SIZE = 33
-_PROBE, _ANSWER = b"?", b"!"
-INTERVAL_SECONDS, OFFLINE_INTERVAL_SECONDS = 60.0, 10.0
+_PROBE = b"?"
+_ANSWER = b"!"
+INTERVAL_SECONDS = 60.0
+OFFLINE_INTERVAL_SECONDS = 10.0
 """Between probes of a neighbour; less while no server tells which nodes are gone."""
 LOST_SECONDS = 300.0
 """Of silence until a neighbour is none any more: its pods go on while its agent is upgraded."""
@@ -27,7 +29,8 @@ _SILENT_PROBES = 5
 """Unanswered ones, in 7.5 s, after which a neighbour's endpoints are avoided."""
 _ROUTED_PROBES = 3
 """To a node that does not answer; later ones do not leave the LAN, and so cost nothing on a metered link."""
-_FIRST_RETRY_SECONDS, _BATCH = 0.5, 32
+_FIRST_RETRY_SECONDS = 0.5
+_BATCH = 32
 
 
 class Probe(NamedTuple):
@@ -54,7 +57,9 @@ class NeighbourTable:
     """What the node `name` with the probe key `key` has heard of the others."""
 
     def __init__(self, name: str, key: str) -> None:
-        self._name, self._key, self._address = name, key, ""
+        self._name = name
+        self._key = key
+        self._address = ""
         self._candidates: dict[bytes, _Candidate] = {}
         self.interval = INTERVAL_SECONDS
 
@@ -79,7 +84,8 @@ class NeighbourTable:
 
     def update(self, peers: Mapping[str, Peer], own: str, *, routed: Collection[str]) -> None:
         """Take the cluster's nodes and this one's address; nodes whose CIDR is `routed` were heard by an earlier agent."""
-        before, self._candidates = self._candidates, {}
+        before = self._candidates
+        self._candidates = {}
         for name, peer in peers.items():
             if peer.probe_key:
                 known = before.get(_name_of(name))
@@ -100,23 +106,24 @@ class NeighbourTable:
         """Give up these neighbours unless they answer at once: they say that they do not hear this node."""
         for each in self._named(names):
             if each.is_heard and each.lost_at > now + DOUBT_SECONDS:
-                each.due, each.lost_at, each.unanswered = now, now + DOUBT_SECONDS, 0
+                each.due = now
+                each.lost_at = now + DOUBT_SECONDS
+                each.unanswered = 0
 
     def probes(self, now: float) -> list[Probe]:
         """Return a batch of the probes that are due, and give up neighbours that were silent too long."""
         found: list[Probe] = []
         for each in sorted(self._candidates.values(), key=lambda each: each.due):
             if each.lost_at <= now:
-                each.is_heard, each.lost_at = False, math.inf
+                each.is_heard = False
+                each.lost_at = math.inf
             if each.due > now or len(found) >= _BATCH:
                 continue
             each.challenge = each.challenge or secrets.token_bytes(8)
             is_routed = each.is_heard or each.unanswered < _ROUTED_PROBES
             found.append(Probe(each.peer.address, self._message(_PROBE, each.challenge, each), is_routed))
-            each.sent, each.due = (
-                now,
-                now + min(_FIRST_RETRY_SECONDS * 2 ** min(each.unanswered, 16), self._pause),
-            )
+            each.sent = now
+            each.due = now + min(_FIRST_RETRY_SECONDS * 2 ** min(each.unanswered, 16), self._pause)
             each.unanswered += 1
             if each.is_heard:
                 each.lost_at = min(each.lost_at, now + LOST_SECONDS)
@@ -124,7 +131,9 @@ class NeighbourTable:
 
     def receive(self, data: bytes, source: str, *, now: float) -> bytes | None:
         """Take a datagram; return the answer to it, b"" if it needs none, None if it is of no node."""
-        kind, sender, challenge = data[:1], self._candidates.get(data[1:9]), data[9:17]
+        kind = data[:1]
+        sender = self._candidates.get(data[1:9])
+        challenge = data[9:17]
         if sender is None or source != sender.peer.address:
             return None
         if not hmac.compare_digest(
@@ -138,7 +147,10 @@ class NeighbourTable:
             return self._message(_ANSWER, challenge, sender)
         if challenge != sender.challenge:
             return None
-        sender.is_heard, sender.lost_at, sender.unanswered, sender.challenge = True, math.inf, 0, b""
+        sender.is_heard = True
+        sender.lost_at = math.inf
+        sender.unanswered = 0
+        sender.challenge = b""
         sender.due = now + self._pause
         return b""
 

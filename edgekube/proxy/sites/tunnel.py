@@ -60,7 +60,8 @@ class TunnelLoop:
     """Keeps the tunnel's peers in line with `state` and with what the hub grants."""
 
     def __init__(self, sites: SiteView, access: TunnelAccess) -> None:
-        self._sites, self._access = sites, access
+        self._sites = sites
+        self._access = access
         self.state = TunnelState()
         self.problem = ""
         """Why the tunnel leads nowhere."""
@@ -100,17 +101,21 @@ class TunnelLoop:
             problem = f"the tunnel between sites cannot be opened: {error}"
             if problem != self.problem and not isinstance(error, Disconnected):
                 self._access.warn(problem)
-            self.problem, self._is_stale = problem, False
+            self.problem = problem
+            self._is_stale = False
             self.state.fail(self.state.wanted, problem, now=_now())
         finally:
-            self._peers, self.state.counters, self.state.deadlines = {}, {}, {}
+            self._peers = {}
+            self.state.counters = {}
+            self.state.deadlines = {}
 
     async def _serve(self, tunnel: Tunnel) -> None:
         """Return when the tunnel is not needed any more, or has to be made anew."""
         first = grant = await self._request(tunnel)
         if grant.secret:
             await self._connect(tunnel, grant)
-        self.problem, registered = "", _now()
+        self.problem = ""
+        registered = _now()
         while grant.secret and grant.secret == first.secret:
             await self._reconcile(tunnel, grant)
             if not (self._is_request_due() and self._requests.take(_now())):
@@ -171,7 +176,8 @@ class TunnelLoop:
         return frozenset(self.state.wanted), frozenset(self.state.problems)
 
     async def _request(self, tunnel: Tunnel) -> TunnelGrant:
-        self._is_stale, self._asked = False, self._needs()
+        self._asked = self._needs()
+        self._is_stale = False
         self._renew_at = _now() + TICK_SECONDS
         grant = await self._access.request(
             TunnelRequest(tunnel.public_key, tuple(self.state.wanted)[:MAX_WANTED])

@@ -15,7 +15,8 @@ MAX_RETRY_SECONDS = 300.0
 NO_ANSWER = "their node does not answer through the tunnel; see its events"
 _KEEPALIVE_SIZE = 32
 """Of the one message that gets no answer."""
-_HELD_PER_NODE, _HELD_NODES = 8, 64
+_HELD_PER_NODE = 8
+_HELD_NODES = 64
 
 
 class TunnelState:
@@ -66,7 +67,8 @@ class TunnelState:
         for node in tuple(nodes):
             for table in (self.wanted, self.held, self.deadlines):
                 table.pop(node, None)
-            self.problems[node], self._retries[node] = problem, now + self._backoff.next(node)
+            self.problems[node] = problem
+            self._retries[node] = now + self._backoff.next(node)
 
     def advance(self, now: float, *, distant: Collection[str], missed: Collection[str]) -> None:
         """Drop nodes that are idle or not `distant`; try those again whose endpoints Services have `missed`."""

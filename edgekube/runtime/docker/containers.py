@@ -45,8 +45,12 @@ class DockerContainers:
     """This node's containers. They have the label OWNER with a value that no maker of an image can guess."""
 
     def __init__(self, docker: DockerSocket, logs: LogCopiers, *, owner: str) -> None:
-        self._docker, self._logs, self._owner = docker, logs, owner
-        self._helpers, self._cgroups, self._floor = NetnsHelpers(docker), Cgroups(), oom_score_floor()
+        self._docker = docker
+        self._logs = logs
+        self._owner = owner
+        self._helpers = NetnsHelpers(docker)
+        self._cgroups = Cgroups()
+        self._floor = oom_score_floor()
 
     async def create(self, spec: ContainerSpec) -> str:
         """Create; Docker pulls nothing here."""
@@ -115,7 +119,8 @@ class DockerContainers:
         try:
             async with aclosing(json_lines(answer)) as items:
                 async for item in items:
-                    actor, action = item["Actor"], ACTIONS[item["Action"]]
+                    actor = item["Actor"]
+                    action = ACTIONS[item["Action"]]
                     if action == "removed":
                         await self._logs.forget(actor["ID"])
                     labels = callers_labels(actor["Attributes"])

@@ -34,7 +34,8 @@ class DockerImages:
     """Pulls, lists and removes images; `records` has a file for each that came through this node."""
 
     def __init__(self, docker: DockerSocket, records: Path) -> None:
-        self._docker, self._records = docker, records
+        self._docker = docker
+        self._records = records
 
     async def inspect(self, image: str) -> ImageInfo:
         """Return one by name or id."""

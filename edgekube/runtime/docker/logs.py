@@ -29,15 +29,18 @@ class LogFile:
     """Appends what Docker sends, from the beginning of its log, after the last record that is there. Blocks."""
 
     def __init__(self, path: Path, *, tty: bool) -> None:
-        self._path, self._tty = path, tty
+        self._path = path
+        self._tty = tty
         self._rest = b""
-        self._last, self._is_last_seen = _last_stamp(path), False
+        self._last = _last_stamp(path)
+        self._is_last_seen = False
 
     def append(self, data: bytes) -> None:
         """Take the next bytes of the answer; b"" at its end. The file is opened each time: it may have been rotated."""
         records = []
         for channel, message in self._messages(data):
-            stamp, text = message[:STAMP_BYTES], message[STAMP_BYTES + 1 :]
+            stamp = message[:STAMP_BYTES]
+            text = message[STAMP_BYTES + 1 :]
             if self._is_new(stamp):
                 tag = b"F" if text.endswith(b"\n") else b"P"
                 records.append(b"%s %s %s %s\n" % (stamp, STREAMS[channel], tag, text.removesuffix(b"\n")))
@@ -53,15 +56,18 @@ class LogFile:
         return not self._last
 
     def _messages(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        buffer, at = self._rest + data, 0
+        buffer = self._rest + data
+        at = 0
         while at < len(buffer):
             if self._tty:
-                channel, start = STDOUT, at
+                channel = STDOUT
+                start = at
                 end = buffer.find(b"\n", at, at + MESSAGE_BYTES) + 1 or (
                     at + MESSAGE_BYTES if data else len(buffer)
                 )
             else:
-                channel, start = buffer[at], at + HEADER
+                channel = buffer[at]
+                start = at + HEADER
                 end = start + int.from_bytes(buffer[at + 4 : start], "big")
             if end > len(buffer):
                 break
@@ -111,7 +117,8 @@ class LogCopiers:
 
     async def keep_up(self, container: JsonObject) -> None:
         """Follow the log of an inspected container that runs; complete that of one that has ended."""
-        identity, state = container["Id"], container["State"]
+        identity = container["Id"]
+        state = container["State"]
         task = self._tasks.get(identity)
         if state["Running"] and (task is None or task.done()):
             self._ended.discard(identity)

@@ -28,7 +28,8 @@ class NetnsHelpers:
     """Runs helper containers."""
 
     def __init__(self, docker: DockerSocket) -> None:
-        self._docker, self._importing = docker, asyncio.Lock()
+        self._docker = docker
+        self._importing = asyncio.Lock()
 
     @asynccontextmanager
     async def running_for(self, container: JsonObject) -> AsyncIterator[None]:
@@ -90,8 +91,17 @@ def _body(container: JsonObject) -> JsonObject:
         # Who joins a container's network gets its host name, too.
         "Hostname": labels[HOSTNAME],
         "HostConfig": {
-            "Mounts": [bind_mount(Mount(source=source, target=target, read_only=True)) for target, source in sources.items()],
-            "NetworkMode": "none", "CapDrop": ["ALL"], "CapAdd": ["SYS_ADMIN"], "AutoRemove": True, "Init": False, "UsernsMode": "host",
-            "LogConfig": {"Type": "none"}, **{key: container["HostConfig"][key] for key in ("CgroupParent", "OomScoreAdj")},
+            "Mounts": [
+                bind_mount(Mount(source=source, target=target, read_only=True))
+                for target, source in sources.items()
+            ],
+            "NetworkMode": "none",
+            "CapDrop": ["ALL"],
+            "CapAdd": ["SYS_ADMIN"],
+            "AutoRemove": True,
+            "Init": False,
+            "UsernsMode": "host",
+            "LogConfig": {"Type": "none"},
+            **{key: container["HostConfig"][key] for key in ("CgroupParent", "OomScoreAdj")},
         },
-    }  # fmt: skip
+    }

@@ -13,8 +13,10 @@ from edgekube.runtime.docker.images import DockerImages
 from edgekube.runtime.docker.logs import LogCopiers
 from edgekube.runtime.docker.sessions import DockerSessions
 
-SOCKET, DATA_ROOT = "/run/docker.sock", "/var/lib/docker"
-CHANGE_SECONDS, IMAGE_SECONDS = 60.0, 600.0
+SOCKET = "/run/docker.sock"
+DATA_ROOT = "/var/lib/docker"
+CHANGE_SECONDS = 60.0
+IMAGE_SECONDS = 600.0
 
 
 class DockerRuntime:

@@ -17,7 +17,8 @@ class DockerSessions:
     """Runs processes in Docker's containers and attaches to them."""
 
     def __init__(self, docker: DockerSocket, logs: LogCopiers) -> None:
-        self._docker, self._logs = docker, logs
+        self._docker = docker
+        self._logs = logs
 
     async def exec(self, container: str, command: Sequence[str], *, stdin: bool, tty: bool) -> EngineSession:
         """Make an exec session and start it attached."""
@@ -38,7 +39,8 @@ class DockerSessions:
 
     async def attach(self, container: str, *, stdin: bool, tty: bool) -> EngineSession:
         """Attach; closing stdin reaches the process only if its container was made with stdin_once."""
-        config, target = (await self._running(container))["Config"], f"/containers/{container}"
+        config = (await self._running(container))["Config"]
+        target = f"/containers/{container}"
         params = {"stream": 1, "stdin": int(stdin), "stdout": 1, "stderr": 1}
         connection = await self._docker.upgrade(f"{target}/attach", params=params)
         return EngineSession(

@@ -14,9 +14,13 @@ OWNER, IMAGE, LOG_PATH, NETNS, HOSTNAME = (
 )
 """Labels of this adapter. All are set on each container, or it would inherit those of its image."""
 PHASES = {
-    "created": ContainerPhase.CREATED, "running": ContainerPhase.RUNNING, "paused": ContainerPhase.PAUSED,
-    "exited": ContainerPhase.EXITED, "removing": ContainerPhase.EXITED, "dead": ContainerPhase.EXITED,
-}  # fmt: skip
+    "created": ContainerPhase.CREATED,
+    "running": ContainerPhase.RUNNING,
+    "paused": ContainerPhase.PAUSED,
+    "exited": ContainerPhase.EXITED,
+    "removing": ContainerPhase.EXITED,
+    "dead": ContainerPhase.EXITED,
+}
 PIDS = 2048
 """Processes of a container, as podman has it; Docker itself sets no limit."""
 LOG_CONFIG = {"Type": "local", "Config": {"max-size": "2m", "max-file": "2", "compress": "false"}}
@@ -39,20 +43,38 @@ def create_body(spec: ContainerSpec, *, owner: str, seccomp: str) -> JsonObject:
             for each in spec.devices
             if not each.is_cdi
         ],
-        "DeviceRequests": [{"Driver": "cdi", "DeviceIDs": [each.source]} for each in spec.devices if each.is_cdi],
+        "DeviceRequests": [
+            {"Driver": "cdi", "DeviceIDs": [each.source]} for each in spec.devices if each.is_cdi
+        ],
         "NetworkMode": f"container:{helper_name(spec.name)}" if spec.netns else "host",
-        "PidMode": _namespace(spec.pid_of), "IpcMode": _namespace(spec.ipc_of) or "shareable",
-        "CgroupParent": spec.cgroup_parent, "OomScoreAdj": spec.limits.oom_score_adj, "Runtime": spec.handler,
-        "LogConfig": LOG_CONFIG, "Init": False, "UsernsMode": "host",
-    }  # fmt: skip
+        "PidMode": _namespace(spec.pid_of),
+        "IpcMode": _namespace(spec.ipc_of) or "shareable",
+        "CgroupParent": spec.cgroup_parent,
+        "OomScoreAdj": spec.limits.oom_score_adj,
+        "Runtime": spec.handler,
+        "LogConfig": LOG_CONFIG,
+        "Init": False,
+        "UsernsMode": "host",
+    }
     return {
-        "Image": spec.image_id or spec.image, "Entrypoint": spec.command or None, "Cmd": spec.args or None,
-        "Env": [f"{name}={value}" for name, value in spec.env.items()], "Labels": {**spec.labels, **own},
-        "WorkingDir": spec.working_dir, "User": spec.security.user, "Hostname": "" if spec.netns else spec.hostname,
-        "OpenStdin": spec.stdin, "StdinOnce": spec.stdin_once, "Tty": spec.tty, "StopSignal": spec.stop_signal,
+        "Image": spec.image_id or spec.image,
+        "Entrypoint": spec.command or None,
+        "Cmd": spec.args or None,
+        "Env": [f"{name}={value}" for name, value in spec.env.items()],
+        "Labels": {**spec.labels, **own},
+        "WorkingDir": spec.working_dir,
+        "User": spec.security.user,
+        "Hostname": "" if spec.netns else spec.hostname,
+        "OpenStdin": spec.stdin,
+        "StdinOnce": spec.stdin_once,
+        "Tty": spec.tty,
+        "StopSignal": spec.stop_signal,
         "Healthcheck": {"Test": ["NONE"]},
-        "HostConfig": host | resources(spec.limits) | {"PidsLimit": spec.limits.pids or PIDS} | _security(spec.security, seccomp),
-    }  # fmt: skip
+        "HostConfig": host
+        | resources(spec.limits)
+        | {"PidsLimit": spec.limits.pids or PIDS}
+        | _security(spec.security, seccomp),
+    }
 
 
 def helper_name(container_name: str) -> str:
@@ -63,9 +85,13 @@ def helper_name(container_name: str) -> str:
 def resources(limits: ResourceLimits) -> JsonObject:
     """Return cgroup limits; null leaves one as it is. Swap equal to memory means none beside it."""
     return {
-        "Memory": limits.memory, "MemorySwap": limits.memory, "CpuShares": limits.cpu_shares, "PidsLimit": limits.pids,
-        "CpuQuota": limits.cpu_quota, "CpuPeriod": limits.cpu_quota and limits.cpu_period,
-    }  # fmt: skip
+        "Memory": limits.memory,
+        "MemorySwap": limits.memory,
+        "CpuShares": limits.cpu_shares,
+        "PidsLimit": limits.pids,
+        "CpuQuota": limits.cpu_quota,
+        "CpuPeriod": limits.cpu_quota and limits.cpu_period,
+    }
 
 
 def bind_mount(mount: Mount) -> JsonObject:
@@ -85,15 +111,26 @@ def bind_mount(mount: Mount) -> JsonObject:
 
 def container_info(item: JsonObject) -> ContainerInfo:
     """Return the container of GET /containers/{id}/json."""
-    state, labels = item["State"], item["Config"]["Labels"] or {}
+    state = item["State"]
+    labels = item["Config"]["Labels"] or {}
     phase = PHASES.get(state["Status"], ContainerPhase.UNKNOWN)
     over = phase is ContainerPhase.EXITED
     return ContainerInfo(
-        id=item["Id"], name=item["Name"].lstrip("/"), image=labels.get(IMAGE, ""), image_id=item["Image"].removeprefix("sha256:"),
-        phase=phase, labels=callers_labels(labels), pid=state["Pid"], created_at=_seconds(item["Created"]),
-        started_at=_seconds(state["StartedAt"]), finished_at=_seconds(state["FinishedAt"]) if over else 0.0,
-        exit_code=state["ExitCode"] if over else 0, oom_killed=over and state["OOMKilled"], error=state["Error"], runtime="docker",
-    )  # fmt: skip
+        id=item["Id"],
+        name=item["Name"].lstrip("/"),
+        image=labels.get(IMAGE, ""),
+        image_id=item["Image"].removeprefix("sha256:"),
+        phase=phase,
+        labels=callers_labels(labels),
+        pid=state["Pid"],
+        created_at=_seconds(item["Created"]),
+        started_at=_seconds(state["StartedAt"]),
+        finished_at=_seconds(state["FinishedAt"]) if over else 0.0,
+        exit_code=state["ExitCode"] if over else 0,
+        oom_killed=over and state["OOMKilled"],
+        error=state["Error"],
+        runtime="docker",
+    )
 
 
 def callers_labels(attributes: Mapping[str, str]) -> Mapping[str, str]:
@@ -112,10 +149,14 @@ def image_info(item: JsonObject) -> ImageInfo:
         for key in ("RepoTags", "RepoDigests")
     )
     return ImageInfo(
-        id=item["Id"].removeprefix("sha256:"), names=names, digests=digests, size=item["Size"],
-        architecture=item.get("Architecture") or "", user=config.get("User") or "",
+        id=item["Id"].removeprefix("sha256:"),
+        names=names,
+        digests=digests,
+        size=item["Size"],
+        architecture=item.get("Architecture") or "",
+        user=config.get("User") or "",
         label_bytes=sum(len(name) + len(value) for name, value in (config.get("Labels") or {}).items()),
-    )  # fmt: skip
+    )
 
 
 def _security(security: ContainerSecurityContext, seccomp: str) -> JsonObject:
@@ -125,11 +166,15 @@ def _security(security: ContainerSecurityContext, seccomp: str) -> JsonObject:
         "no-new-privileges": "true" if security.no_new_privileges else "",
     }
     return {
-        "GroupAdd": list(map(str, security.groups)), "Privileged": security.privileged, "ReadonlyRootfs": security.read_only_root,
-        "CapAdd": security.cap_add, "CapDrop": security.cap_drop, "Sysctls": dict(security.sysctls),
+        "GroupAdd": list(map(str, security.groups)),
+        "Privileged": security.privileged,
+        "ReadonlyRootfs": security.read_only_root,
+        "CapAdd": security.cap_add,
+        "CapDrop": security.cap_drop,
+        "Sysctls": dict(security.sysctls),
         "SecurityOpt": [f"{name}={value}" for name, value in options.items() if value],
         **({} if security.mask_proc else {"MaskedPaths": [], "ReadonlyPaths": []}),
-    }  # fmt: skip
+    }
 
 
 def _namespace(of: str) -> str:

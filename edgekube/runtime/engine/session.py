@@ -96,7 +96,8 @@ class EngineSession:
             return (STDOUT, data) if data else None
         while not self._left:
             header = await self._reader.readexactly(HEADER)
-            self._channel, self._left = header[0], int.from_bytes(header[4:], "big")
+            self._channel = header[0]
+            self._left = int.from_bytes(header[4:], "big")
         data = await self._reader.read(min(self._left, PIECE))
         self._left -= len(data)
         return (self._channel, data) if data else None

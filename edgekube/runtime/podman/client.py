@@ -152,7 +152,8 @@ class _Stream:
         self._interrupted = False
 
     def open(self, response: Any, stall: float | None) -> Iterator[bytes]:
-        self._response, self._socket = response, response.raw.connection.sock
+        self._response = response
+        self._socket = response.raw.connection.sock
         assert self._socket is not None
         self._socket.settimeout(stall)
         if self._interrupted:

@@ -65,14 +65,21 @@ class PodmanContainers:
     """Creates, starts, stops and lists podman's containers."""
 
     def __init__(
-        self, podman: PodmanClientPool, cgroups: Cgroups, ooms: OomWatcher, images: ImageMounts,
-        starts: StartRecords, *, storage: Path | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        podman: PodmanClientPool,
+        cgroups: Cgroups,
+        ooms: OomWatcher,
+        images: ImageMounts,
+        starts: StartRecords,
+        *,
+        storage: Path | None = None,
+    ) -> None:
         self._podman = podman
         self._image_mounts = images
         self._removed = RemovedContainers(storage)
         self._users = ProcessUsers(storage)
-        self._cgroups, self._processes = cgroups, ContainerProcesses(cgroups)
+        self._cgroups = cgroups
+        self._processes = ContainerProcesses(cgroups)
         self._ooms = ooms
         self._starts = starts
         self._paths: dict[str, str] = {}
@@ -113,11 +120,13 @@ class PodmanContainers:
 
     async def start(self, container: str) -> None:
         """Start, watching for its death by the out-of-memory killer from the first instruction on."""
-        identity, path = container, self._unstarted.pop(container, "")
+        identity = container
+        path = self._unstarted.pop(container, "")
         begun = False
         if not path:
             item = await self._details(container)
-            identity, path = item["Id"], self._cgroup(item)
+            identity = item["Id"]
+            path = self._cgroup(item)
             if PHASES.get(item["State"]["Status"]) is ContainerPhase.RUNNING or self._starts.has(identity):
                 return
             # An agent that died before us may have come this far.
@@ -142,7 +151,8 @@ class PodmanContainers:
         So we send the signal, watch the cgroup, and leave to podman the SIGKILL and the container's state.
         """
         item = await self._details(container)
-        identity, path = item["Id"], self._cgroup(item)
+        identity = item["Id"]
+        path = self._cgroup(item)
         if PHASES.get(item["State"]["Status"]) not in {ContainerPhase.RUNNING, ContainerPhase.PAUSED}:
             await self._processes.kill(identity, path)
             return
@@ -266,7 +276,8 @@ class PodmanContainers:
 
     async def _joining(self, spec: ContainerSpec) -> ContainerSpec:
         """Return the spec with the namespaces of other containers as paths; raises InvalidContainerSpec when they do not run."""
-        pid, ipc = await self._namespace(spec.pid_of, "pid"), await self._namespace(spec.ipc_of, "ipc")
+        pid = await self._namespace(spec.pid_of, "pid")
+        ipc = await self._namespace(spec.ipc_of, "ipc")
         return spec if (pid, ipc) == (spec.pid_of, spec.ipc_of) else replace(spec, pid_of=pid, ipc_of=ipc)
 
     async def _namespace(self, other: str, kind: str) -> str:

@@ -28,7 +28,8 @@ MAGIC = 0xED0CDAED
 FREE_LIST = 0x10
 MANY = 0xFFFF
 """The count of a free list that has its length in the first number."""
-FNV_OFFSET, FNV_PRIME = 0xCBF29CE484222325, 0x100000001B3
+FNV_OFFSET = 0xCBF29CE484222325
+FNV_PRIME = 0x100000001B3
 BUSY_SECONDS = 10.0
 FOLDER = "edgekube-removed"
 """Below podman's storage: configuration files of containers that are being removed."""
@@ -93,7 +94,8 @@ def erase_bolt(path: Path) -> int:
     """Overwrite the free pages of a BoltDB file that are not empty; return how many bytes that were."""
     with path.open("r+b", buffering=0) as file:
         _lock(file.fileno())
-        size, written = os.fstat(file.fileno()).st_size, 0
+        size = os.fstat(file.fileno()).st_size
+        written = 0
         page_size, pages = _free_pages(file.fileno())
         empty = bytes(page_size)
         for page in pages:
@@ -149,7 +151,8 @@ def _free_pages(file: int) -> tuple[int, list[int]]:
     body = os.pread(file, (overflow + 1) * page_size, free_list * page_size)[PAGE.size :]
     start = 0
     if count == MANY:
-        (count,), start = struct.unpack_from("<Q", body), 1
+        (count,) = struct.unpack_from("<Q", body)
+        start = 1
     pages = struct.unpack_from(f"<{start + count}Q", body)[start:]
     return page_size, [page for page in pages if 1 < page < end]
 

@@ -69,7 +69,8 @@ def oci_runtime_program(runtime: str = "") -> str:
 
 def write_oci_runtime(script: Path, runtime: str, *, run: Path) -> None:
     """Write the script, in a folder that must allow programs; `run` is podman's folder on a tmpfs."""
-    program, bundles = shlex.quote(oci_runtime_program(runtime)), shlex.quote(str(run / BUNDLES))
+    program = shlex.quote(oci_runtime_program(runtime))
+    bundles = shlex.quote(str(run / BUNDLES))
     script.parent.mkdir(parents=True, exist_ok=True)
     text = _SCRIPT.format(program=program, bundles=bundles, seconds=CREATE_SECONDS, covered=_COVERED)
     write_changed(script, text.encode(), mode=0o755)
@@ -97,7 +98,8 @@ class StartRecords:
 
     def record_exit(self, container: str, code: int) -> None:
         """Write the exit file that podman waits for, in place of a monitor that was killed; `code` unless it told one."""
-        file, told = self._run / "tmp" / "exits" / container, self.ended(container)
+        file = self._run / "tmp" / "exits" / container
+        told = self.ended(container)
         # Somebody else's podman has its files elsewhere. After an error the next look tries again.
         with contextlib.suppress(OSError):
             if file.parent.is_dir() and not file.exists():

@@ -15,7 +15,8 @@ from edgekube.runtime.podman.translate import PHASES, cgroup_path
 
 KILL_TIMEOUT = 10.0
 """Seconds that the kernel may take to end killed processes."""
-FIRST_LOOK, LAST_LOOK = 0.01, 0.25
+FIRST_LOOK = 0.01
+LAST_LOOK = 0.25
 """Seconds between two looks at whether a container that was told to stop has ended."""
 
 
@@ -37,7 +38,8 @@ class ContainerProcesses:
     async def until_ended(self, path: str, before: Collection[int], *, main: int, seconds: float) -> None:
         """Return when the main process (`main`, if it is among those of `before`) has ended, or all have."""
         loop = asyncio.get_running_loop()
-        deadline, pause = loop.time() + seconds, FIRST_LOOK
+        deadline = loop.time() + seconds
+        pause = FIRST_LOOK
         while (now := self._cgroups.processes(path)) and (main in now or main not in before):
             left = deadline - loop.time()
             if left <= 0:
@@ -47,7 +49,8 @@ class ContainerProcesses:
 
     def has_ended_unnoticed(self, details: JsonObject) -> bool:
         """Tell whether an inspected container runs only in podman's eyes, and no monitor is left to say so."""
-        identity, state = details["Id"], details["State"]
+        identity = details["Id"]
+        state = details["State"]
         return (
             PHASES.get(state["Status"]) is ContainerPhase.RUNNING
             # Podman reads this from the main process, if there is one.

@@ -65,7 +65,9 @@ def open_runtime(
     """Open `podman:///path/to/podman.sock[?state=/folder&timeout=30&insecure=host:port&downloads=/folder&storage=/folder&oci-runtime=crun]`."""
     parts = urlsplit(url)
     query = parse_qs(parts.query)
-    state, downloads, storage = query.get("state"), query.get("downloads"), query.get("storage")
+    state = query.get("state")
+    downloads = query.get("downloads")
+    storage = query.get("storage")
     pulls = PullOptions(
         insecure=tuple(query.get("insecure", ())),
         downloads=Path(downloads[0]) if downloads else None,

@@ -151,14 +151,30 @@ class PodmanService:
         return [
             *self._enter,
             # The kernel kills it when we die, however we die (PR_SET_PDEATHSIG, prctl(2)).
-            "setpriv", "--pdeathsig", "KILL",
-            "podman", "--root", str(paths.storage), "--runroot", str(paths.run / "storage"),
-            "--tmpdir", str(paths.run / "tmp"), "--network-config-dir", str(paths.run / "networks"),
-            "--runtime", str(oci_runtime_path(paths.data, self._oci_runtime)), "--log-level", "warn",
+            "setpriv",
+            "--pdeathsig",
+            "KILL",
+            "podman",
+            "--root",
+            str(paths.storage),
+            "--runroot",
+            str(paths.run / "storage"),
+            "--tmpdir",
+            str(paths.run / "tmp"),
+            "--network-config-dir",
+            str(paths.run / "networks"),
+            "--runtime",
+            str(oci_runtime_path(paths.data, self._oci_runtime)),
+            "--log-level",
+            "warn",
             # Podman itself reads and appends to an image's /etc/passwd, which could be a device file for the node's disk.
-            "--storage-opt", "overlay.mountopt=nodev",
-            "system", "service", "--time=0", f"unix://{paths.socket}",
-        ]  # fmt: skip
+            "--storage-opt",
+            "overlay.mountopt=nodev",
+            "system",
+            "service",
+            "--time=0",
+            f"unix://{paths.socket}",
+        ]
 
     def configure(self) -> Path:
         """Write what podman needs to start; return its containers.conf(5). Raises OSError."""

@@ -37,7 +37,8 @@ class _PartialBlob:
 
     def __init__(self, path: Path, digest: str) -> None:
         algorithm, _, self._wanted = digest.partition(":")
-        self._path, self._sum = path, hashlib.new(algorithm)
+        self._path = path
+        self._sum = hashlib.new(algorithm)
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         self._file = path.open("a+b", buffering=0)
         self._file.seek(0)
@@ -105,7 +106,9 @@ class BlobCache:
     ) -> None:
         self._exchange = exchange
         self._tickets: dict[str, BlobTicket] = {}
-        self._folder, self._upstreams, self._owner = folder, upstreams, owner
+        self._folder = folder
+        self._upstreams = upstreams
+        self._owner = owner
         self._asked: set[Path] = set()
         self.bytes_left = math.inf
         """What registries may still send; beyond it `read` raises PullTooLarge."""

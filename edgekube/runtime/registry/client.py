@@ -78,7 +78,8 @@ class RegistryClient:
     """One repository in one registry."""
 
     def __init__(self, endpoint: RegistryEndpoint, login: RegistryCredentials | None) -> None:
-        self._endpoint, self._login = endpoint, login
+        self._endpoint = endpoint
+        self._login = login
         host = HUB_HOST if endpoint.host == DOCKER_HUB else endpoint.host
         self._base = f"{endpoint.url or f'https://{host}/v2'}/{endpoint.path}/"
         self._authorization = ""
@@ -156,7 +157,8 @@ class RegistryClient:
 
     async def _connect(self, url: str) -> ClientConnection:
         parts = urlsplit(url)
-        secure, host = parts.scheme == "https", parts.hostname or ""
+        secure = parts.scheme == "https"
+        host = parts.hostname or ""
         own = parts.netloc == self._endpoint.host
         try:
             async with asyncio.timeout(CONNECT):
@@ -191,7 +193,8 @@ class RegistryClient:
     def _tls(self, netloc: str) -> ssl.SSLContext:
         context = ssl.create_default_context()
         if netloc == self._endpoint.host and self._endpoint.insecure:
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
         if self._endpoint.ca_file:
             context.load_verify_locations(self._endpoint.ca_file)
         if self._endpoint.cert_file and netloc == self._endpoint.host:

@@ -76,7 +76,8 @@ def _serves(mirror: Mapping[str, Any], rule: Mapping[str, Any], reference: Image
 
 
 def _endpoint(place: Mapping[str, Any], prefix: str, reference: ImageReference) -> RegistryEndpoint:
-    location, repository = str(place.get("location") or ""), reference.repository
+    location = str(place.get("location") or "")
+    repository = reference.repository
     if location:
         rest = (
             repository.partition("/")[2] if prefix.startswith("*.") else repository[len(prefix) :].lstrip("/")

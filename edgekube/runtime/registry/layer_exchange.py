@@ -38,11 +38,13 @@ from edgekube.runtime.registry.layer_server import (
 
 log = logging.getLogger(__name__)
 
-CONNECT_SECONDS, SEARCH_SECONDS = 2.0, 30.0
+CONNECT_SECONDS = 2.0
+SEARCH_SECONDS = 30.0
 LEAST_BYTES_PER_SECOND = 16_000
 SHUN_SECONDS = 300.0
 """For which a neighbour is not asked after it was silent, too slow, or wrong."""
-MAX_ASKED, MAX_TRANSFERS = 64, 3
+MAX_ASKED = 64
+MAX_TRANSFERS = 3
 
 
 class _Descriptor(msgspec.Struct, frozen=True):
@@ -77,11 +79,13 @@ class LayerExchange:
     """This board's part; files are made in `folder`. Making it blocks."""
 
     def __init__(self, lan: Lan, folder: Path) -> None:
-        self._lan, self._folder = lan, folder
+        self._lan = lan
+        self._folder = folder
         self.server = LayerServer(lan.neighbours, lan.port, certificate=lan.certificate, key=lan.key)
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # The proofs authenticate both sides.
-        self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
+        self._tls.check_hostname = False
+        self._tls.verify_mode = ssl.CERT_NONE
         self._shunned: dict[str, float] = {}
 
     @asynccontextmanager
@@ -89,7 +93,8 @@ class LayerExchange:
         self, ticket: BlobTicket, own: int, *, progress: Callable[[], None]
     ) -> AsyncIterator[IO[bytes] | None]:
         """Yield a file with the verified blob; or None: the caller then fetches it for all, into the descriptor `own`."""
-        offer, file = await self.server.offer(ticket, self._lan.address()), None
+        offer = await self.server.offer(ticket, self._lan.address())
+        file = None
         with ExitStack() as stack:
             stack.callback(lambda: self.server.finish(offer))
             for _ in range(MAX_TRANSFERS):
@@ -169,7 +174,8 @@ class LayerExchange:
         self, reader: asyncio.StreamReader, offer: Offer, progress: Callable[[], None]
     ) -> IO[bytes]:
         algorithm, _, wanted = offer.ticket.digest.partition(":")
-        checksum, left = hashlib.new(algorithm), offer.ticket.size
+        checksum = hashlib.new(algorithm)
+        left = offer.ticket.size
         loop = asyncio.get_running_loop()
         due = loop.time() + STALL_SECONDS
         with ExitStack() as stack:

@@ -20,11 +20,14 @@ from edgekube.lib.aio import Signal, abort
 
 log = logging.getLogger(__name__)
 
-PIECE, MAC_SIZE = 1 << 16, 32
+PIECE = 1 << 16
+MAC_SIZE = 32
 ON_OFFER = b"+"
 KEEP_SECONDS = 6 * 3600.0
-ANSWER_SECONDS, STALL_SECONDS = 15.0, 120.0
-MAX_OFFERS, CONNECTIONS_PER_NEIGHBOUR = 256, 12
+ANSWER_SECONDS = 15.0
+STALL_SECONDS = 120.0
+MAX_OFFERS = 256
+CONNECTIONS_PER_NEIGHBOUR = 12
 _FREE_SPACE_SHARE = 0.1
 """Of the disk's free space, that finished blobs may take."""
 _GROWTH_SECONDS = 0.1
@@ -71,7 +74,8 @@ class LayerServer:
     def __init__(
         self, neighbours: Callable[[], Collection[str]], port: int, *, certificate: Path, key: Path
     ) -> None:
-        self._neighbours, self._port = neighbours, port
+        self._neighbours = neighbours
+        self._port = port
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
         self._tls.load_cert_chain(certificate, key)
@@ -117,7 +121,8 @@ class LayerServer:
         if offer.descriptor is not None:
             # The last close frees the blocks, which takes an SD card seconds.
             asyncio.get_running_loop().run_in_executor(None, os.close, offer.descriptor)
-        offer.is_withdrawn, offer.descriptor = True, None
+        offer.is_withdrawn = True
+        offer.descriptor = None
         offer.changed.notify()
         if not self._offers:
             self._stop()

@@ -28,7 +28,8 @@ from edgekube.runtime.registry.reference import ImageReference
 
 REPOSITORY = "edgekube-pull"
 ROOT = f"/v2/{REPOSITORY}/"
-MANIFEST_ATTEMPTS, MANIFEST_RETRY = 3, 0.5
+MANIFEST_ATTEMPTS = 3
+MANIFEST_RETRY = 0.5
 """Requests in a row that must be lost before a pull fails for it, and the seconds between them."""
 MANIFEST_PATIENCE = 10.0
 """Seconds after which there is no other request: a registry that is silent so long holds up pulls from others."""
@@ -49,7 +50,8 @@ class PullThroughRegistry:
         owner: str,
         exchange: LayerExchange | None = None,
     ) -> None:
-        self._reference, self._upstreams = reference, upstreams
+        self._reference = reference
+        self._upstreams = upstreams
         self.blobs = BlobCache(folder, upstreams, owner=owner, exchange=exchange)
         self.login = RegistryCredentials("edgekube", secrets.token_hex(16))
         self.connection_error = ""

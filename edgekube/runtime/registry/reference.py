@@ -32,9 +32,11 @@ def parse_reference(image: str) -> ImageReference:
     name, _, digest = image.partition("@")
     host, _, path = name.partition("/")
     if not names_registry(name):
-        host, path = DOCKER_HUB, name
+        host = DOCKER_HUB
+        path = name
     if host in {DOCKER_HUB, f"index.{DOCKER_HUB}"}:
-        host, path = DOCKER_HUB, path if "/" in path else f"library/{path}"
+        host = DOCKER_HUB
+        path = path if "/" in path else f"library/{path}"
     path, _, tag = path.partition(":")
     return ImageReference(host, path, tag or ("" if digest else "latest"), digest)
 

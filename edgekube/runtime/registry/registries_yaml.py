@@ -91,11 +91,16 @@ def _configured(place: RegistryEndpoint, registries: _Registries) -> RegistryEnd
     configs = registries.configs or {}
     names = (place.host, *((DOCKER_HUB, HUB_HOST) if place.host in {DOCKER_HUB, HUB_HOST} else ()), "*")
     config = next((configs[name] for name in names if name in configs), None) or _Config()
-    auth, tls = config.auth or _Auth(), config.tls or _Tls()
+    auth = config.auth or _Auth()
+    tls = config.tls or _Tls()
     user, _, password = (
         base64.b64decode(auth.auth).decode() or f"{auth.username}:{auth.password}"
     ).partition(":")
     return replace(
-        place, login=RegistryCredentials(user, password) if user else None, insecure=bool(tls.insecure_skip_verify),
-        ca_file=tls.ca_file, cert_file=tls.cert_file, key_file=tls.key_file,
-    )  # fmt: skip
+        place,
+        login=RegistryCredentials(user, password) if user else None,
+        insecure=bool(tls.insecure_skip_verify),
+        ca_file=tls.ca_file,
+        cert_file=tls.cert_file,
+        key_file=tls.key_file,
+    )

@@ -20,14 +20,22 @@ def allocation_result(
 
 
 def _result(choice: DeviceChoice) -> resource_v1.DeviceRequestAllocationResult:
-    spec, name, consumed = choice.device.spec, choice.device.id, choice.share.consumed
+    spec = choice.device.spec
+    name = choice.device.id
+    consumed = choice.share.consumed
     share = uuid.uuid5(uuid.NAMESPACE_OID, choice.claim.metadata.uid + choice.request)
     return resource_v1.DeviceRequestAllocationResult(
-        request=choice.request, driver=name.driver, pool=name.pool, device=name.device,
-        admin_access=choice.admin_access or None, tolerations=choice.wanted.tolerations,
-        share_id="" if consumed is None else str(share), consumed_capacity=dict(consumed or {}),
-        binding_conditions=spec.binding_conditions, binding_failure_conditions=spec.binding_failure_conditions,
-    )  # fmt: skip
+        request=choice.request,
+        driver=name.driver,
+        pool=name.pool,
+        device=name.device,
+        admin_access=choice.admin_access or None,
+        tolerations=choice.wanted.tolerations,
+        share_id="" if consumed is None else str(share),
+        consumed_capacity=dict(consumed or {}),
+        binding_conditions=spec.binding_conditions,
+        binding_failure_conditions=spec.binding_failure_conditions,
+    )
 
 
 def _configurations(

@@ -12,7 +12,8 @@ from edgekube.scheduler.devices.capacity import DeviceShare, has_room, share_of
 from edgekube.scheduler.devices.pools import PoolDevice
 from edgekube.scheduler.devices.selectors import DeviceSelectors
 
-MAX_RESULTS, MAX_POD_RESULTS = 32, 128
+MAX_RESULTS = 32
+MAX_POD_RESULTS = 128
 """Devices of one claim, and of all claims of a pod."""
 MAX_STEPS = 100_000
 """What one pod's claims may cost on all nodes together: the scheduler shares its thread with the API."""
@@ -58,7 +59,8 @@ class Allocator:
         self._requests = [
             (claim, each) for claim in claims if claim.spec.devices for each in claim.spec.devices.requests
         ]
-        self.selectors, self._steps = DeviceSelectors(), 0
+        self.selectors = DeviceSelectors()
+        self._steps = 0
         if len(self._requests) > MAX_POD_RESULTS:
             raise AllocationError(f"the claims have more than {MAX_POD_RESULTS} requests")
         for _, request in self._requests:
@@ -116,7 +118,8 @@ class Allocator:
                 yield selected, count
 
     def _fits(self, choice: DeviceChoice, chosen: Choices, *, taken: Taken) -> bool:
-        device, pool = choice.device, choice.device.id[:2]
+        device = choice.device
+        pool = choice.device.id[:2]
         ours = [each for each in chosen if each.claim is choice.claim]
         constraints = choice.claim.spec.devices.constraints if choice.claim.spec.devices else ()
         others = [each.share for each in chosen if each.device.id[:2] == pool and not each.admin_access]

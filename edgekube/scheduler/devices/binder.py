@@ -68,7 +68,8 @@ class ClaimBinder:
         self, client: Client, informers: Informers, *, state: DeviceState, queue: SchedulingQueue
     ) -> None:
         self._writer = ObjectWriter(client, informers.of(RESOURCE_CLAIMS))
-        self._state, self._queue = state, queue
+        self._state = state
+        self._queue = queue
 
     async def reserve(self, pod: PodInfo, node: NodeInfo) -> None:
         """Write the claims; their devices count as taken before the first await. Raises AllocationError, StatusError."""

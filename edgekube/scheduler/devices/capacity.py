@@ -43,7 +43,8 @@ def _rounded(asked: str, capacity: resource_v1.DeviceCapacity) -> str:
         return min((one for one in policy.valid_values if parse(one) >= parse(asked)), key=parse, default="")
     if (span := policy.valid_range) is None:
         return asked
-    least, step = parse(span.min), parse(span.step or "0")
+    least = parse(span.min)
+    step = parse(span.step or "0")
     above = max(parse(asked), least) - least
     amount = least + (math.ceil(above / step) * step if step > 0 else above)
     return "" if span.max and amount > parse(span.max) else text(amount, span.min)

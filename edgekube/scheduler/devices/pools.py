@@ -55,10 +55,14 @@ def pool_devices(
     for each, device in listed:
         name = DeviceID(each.driver, each.pool.name, device.name)
         yield PoolDevice(
-            id=name, spec=device, node_name=each.node_name or device.node_name,
+            id=name,
+            spec=device,
+            node_name=each.node_name or device.node_name,
             node_selector=each.node_selector or device.node_selector,
-            taints=device_taints(name, device.taints, rules=rules), counters=counters, consumption=consumption,
-        )  # fmt: skip
+            taints=device_taints(name, device.taints, rules=rules),
+            counters=counters,
+            consumption=consumption,
+        )
 
 
 def _amounts(sets: Mapping[str, Mapping[str, resource_v1.Counter]]) -> Counters:

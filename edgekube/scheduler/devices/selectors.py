@@ -15,7 +15,8 @@ from edgekube.api.types import resource_v1
 from edgekube.lib.time_budget import TimeBudget
 from edgekube.scheduler.devices.pools import PoolDevice
 
-CEL_TURNS, CEL_SECONDS = 5_000, 0.1
+CEL_TURNS = 5_000
+CEL_SECONDS = 0.1
 """What one pod's selectors may cost on all nodes together: the scheduler shares its thread with the API."""
 COMPILED_CHARACTERS_PER_STEP = 4
 EVALUATED_CHARACTERS_PER_STEP = 256
@@ -36,7 +37,8 @@ class DeviceSelectors:
 
     def selects(self, selector: resource_v1.DeviceSelector, device: PoolDevice) -> bool:
         """Tell whether a selector holds for a device; raises CostExceeded."""
-        text, spec = selector.cel.expression if selector.cel else "", device.spec
+        text = selector.cel.expression if selector.cel else ""
+        spec = device.spec
         if text in CLASS_SELECTORS:
             kind = spec.attributes.get("kind")
             return device.id.driver == DRIVER and kind is not None and kind.string == CLASS_SELECTORS[text]
@@ -55,7 +57,8 @@ class DeviceSelectors:
                 raise
             except (CelError, ValueError) as error:
                 # Not the end of all, as in Kubernetes: one odd device would keep the pod off every board.
-                self._verdicts[key], self.error = False, str(error)[:200]
+                self._verdicts[key] = False
+                self.error = str(error)[:200]
         return self._verdicts[key]
 
     def _holds(self, program: Program, device: dict[str, Any]) -> bool:

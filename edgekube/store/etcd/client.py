@@ -51,7 +51,9 @@ class EtcdClient:
     def __init__(
         self, endpoints: Sequence[Endpoint], tls: TlsFiles, *, timeout: float = TIMEOUT_SECONDS
     ) -> None:
-        self.endpoints, self.tls, self.timeout = tuple(endpoints), tls, timeout
+        self.endpoints = tuple(endpoints)
+        self.tls = tls
+        self.timeout = timeout
         self._turn = 0
         self._channel: grpc.TrustedChannel | None = None
 
@@ -91,9 +93,11 @@ class EtcdClient:
 
     async def _call(self, method: str, request: Message, *, reply: type[M], is_idempotent: bool) -> M:
         now = asyncio.get_running_loop().time
-        deadline, patience = now() + self.timeout, FIRST_ATTEMPT_SECONDS
+        deadline = now() + self.timeout
+        patience = FIRST_ATTEMPT_SECONDS
         while True:
-            channel, is_sent = self._open(), False
+            channel = self._open()
+            is_sent = False
             try:
                 async with asyncio.timeout_at(min(deadline, now() + patience)) as limit:
                     await channel.__connect__()

@@ -24,7 +24,9 @@ from edgekube.store.etcd.store import SERVERS, EtcdStore
 
 log = logging.getLogger(__name__)
 
-KNOWN, ALIVE, LEADER = f"{SERVERS}known/", f"{SERVERS}alive/", f"{SERVERS}leader"
+KNOWN = f"{SERVERS}known/"
+ALIVE = f"{SERVERS}alive/"
+LEADER = f"{SERVERS}leader"
 LEASE_SECONDS = 4
 """Outlasts an election within etcd (1 to 2 s); etcd looks for ended leases twice a second."""
 RENEW_SECONDS = 0.5
@@ -66,7 +68,8 @@ class Election:
         self.changed = Signal()
         self.has_lease = False
         """Whether this server is in touch with etcd; else its view may be old."""
-        self._store, self._seconds = store, lease_seconds
+        self._store = store
+        self._seconds = lease_seconds
         self._value = msgspec.json.encode(identity)
         self._records: dict[str, Record] = {}
 
@@ -112,7 +115,8 @@ class Election:
 
     async def remember(self, server: ServerIdentity) -> None:
         """Put a server into `known`; raises StoreError."""
-        key, value = KNOWN + server.name, msgspec.json.encode(server)
+        key = KNOWN + server.name
+        value = msgspec.json.encode(server)
         old = await self._store.get(key)
         if old is None or old.value != value:
             await self._store.put(key, value, expected=old.revision if old else 0)
@@ -134,7 +138,8 @@ class Election:
         try:
             await race(self._renew(lease), self._stand(lease, lead))
         finally:
-            lease.valid_until, self.has_lease = 0, False
+            lease.valid_until = 0
+            self.has_lease = False
             self.changed.notify()
             # So that the next leader need not wait.
             with suppress(StoreUnavailable, TimeoutError):

@@ -52,7 +52,8 @@ class Maintenance:
             await self._disarm()
         elif now >= self._due:
             await self._compact(self._previous)
-            self._previous, self._due = status.revision, now + COMPACTION_SECONDS
+            self._previous = status.revision
+            self._due = now + COMPACTION_SECONDS
             await self._defragment(waste_bytes=WASTE_BYTES, waste_share=0.5)
 
     async def _compact(self, revision: int) -> None:

@@ -45,7 +45,8 @@ SERVERS = "/servers/"
 RESERVED = "/volatile-revisions"
 """The key that says up to where revisions of volatile keys may have been given away."""
 PAGE_SIZE = 500
-IMPORT_KEYS, IMPORT_BYTES = 100, 256 << 10
+IMPORT_KEYS = 100
+IMPORT_BYTES = 256 << 10
 """Of one transaction of an import; etcd takes 128 operations and 1.5 MiB."""
 
 
@@ -62,7 +63,8 @@ class EtcdStore:
         self, client: EtcdClient, prefix: str = DEFAULT_PREFIX, *, changes: int = MAX_EVENTS
     ) -> None:
         self.client = client
-        self._root, self._offset_key = f"{prefix}/keys".encode(), f"{prefix}/revision-offset".encode()
+        self._root = f"{prefix}/keys".encode()
+        self._offset_key = f"{prefix}/revision-offset".encode()
         self._offset = 0
         self._feed = WatchHistory(0, changes=changes)
         self._advanced = Signal()
@@ -165,12 +167,14 @@ class EtcdStore:
     async def load(self, page: RecordPage) -> None:
         """Fill a store that nobody has used with another's records, at revisions above all of that one's."""
         assert self._watching is None, "the offset changes"
-        batch, size = [_put_operation(self._offset_key, b"%d" % page.revision)], 0
+        batch = [_put_operation(self._offset_key, b"%d" % page.revision)]
+        size = 0
         for record in page.records:
             size += len(record.value)
             if len(batch) >= IMPORT_KEYS or size > IMPORT_BYTES:
                 await self._commit(TxnRequest(success=tuple(batch)))
-                batch, size = [], len(record.value)
+                batch = []
+                size = len(record.value)
             batch.append(_put_operation(self._key(record.key), record.value))
         await self._commit(TxnRequest(success=tuple(batch)))
 

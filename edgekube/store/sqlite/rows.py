@@ -151,7 +151,8 @@ def write(connection: sqlite3.Connection, rows: Mapping[str, Record | None]) -> 
     start = 0
     for count, statement in PUTS.items():
         while len(puts) - start >= count:
-            some, start = puts[start : start + count], start + count
+            some = puts[start : start + count]
+            start = start + count
             connection.execute(
                 statement,
                 [part for row in some for part in (row.key, row.value, row.revision, row.create_revision)],

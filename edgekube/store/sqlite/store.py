@@ -100,7 +100,8 @@ class SqliteStore:
         return await future
 
     def _hand_over(self) -> None:
-        gathered, self._gathered = self._gathered, []
+        gathered = self._gathered
+        self._gathered = []
         for start in range(0, len(gathered), MAX_BATCH):
             self._writer.submit(gathered[start : start + MAX_BATCH])
 
@@ -123,7 +124,8 @@ class SqliteStore:
         """Finish the queued writes, sync, and let go of the file."""
         if self._reader is None:
             return
-        reader, self._reader = self._reader, None
+        reader = self._reader
+        self._reader = None
         self._running()
         self._hand_over()
         self._writer.stop()

@@ -244,7 +244,8 @@ class WriterThread(threading.Thread):
             log.warning("%s; trying again in %g s", _unavailable(error), DEFER_SECONDS)
             self._deferred_until = time.monotonic() + DEFER_SECONDS
         else:
-            self._deferred, self._deferred_until = set(), math.inf
+            self._deferred = set()
+            self._deferred_until = math.inf
 
     def _flush_if_due(self) -> None:
         if time.monotonic() >= self._deferred_until:

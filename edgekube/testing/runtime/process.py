@@ -5,7 +5,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-STDOUT, STDERR = 1, 2
+STDOUT = 1
+STDERR = 2
 SIGKILL_CODE = 137
 
 Program = Callable[["FakeProcess"], Awaitable[int]]
@@ -50,7 +51,8 @@ class FakeProcess:
     def emit(self, channel: int, data: bytes) -> None:
         """Write to stdout or stderr; a terminal has only one output and ends lines with CR LF."""
         if self.tty:
-            channel, data = STDOUT, data.replace(b"\n", b"\r\n")
+            channel = STDOUT
+            data = data.replace(b"\n", b"\r\n")
         for sink in tuple(self.sinks):
             sink(channel, data)
 

@@ -53,7 +53,8 @@ async def _command(process: FakeProcess, argv: Sequence[str], programs: Mapping[
     name = argv[0].rpartition("/")[2] if argv else ""
     if name == "sh":
         return await _script(process, argv[2], programs) if "-c" in argv[1:2] else 0
-    words, channel = [word for word in argv[1:] if word != ">&2"], STDERR if ">&2" in argv else STDOUT
+    words = [word for word in argv[1:] if word != ">&2"]
+    channel = STDERR if ">&2" in argv else STDOUT
     program = programs.get(name) or BUILTINS.get(name)
     if program is None:
         process.emit(STDERR, f"sh: {name}: not found\n".encode())
@@ -62,10 +63,12 @@ async def _command(process: FakeProcess, argv: Sequence[str], programs: Mapping[
 
 
 async def _script(process: FakeProcess, text: str, programs: Mapping[str, Builtin]) -> int:
-    code, before = 0, ";"
+    code = 0
+    before = ";"
     variables = dict(process.context.env)
     for words, separator in _statements(text):
-        skipped, before = before == "&&" and code, separator
+        skipped = before == "&&" and code
+        before = separator
         if skipped:
             continue
         argv = [_expand(word, quoted, variables) for word, quoted in words]

@@ -15,7 +15,8 @@ from aiocoap.util.vendored.link_header import ParseException
 PORT = 5683
 GROUPS = {socket.AF_INET: "224.0.1.187", socket.AF_INET6: "ff02::fd"}
 """All CoAP Nodes (RFC 7252, 12.8)."""
-CORE_PATH, JOIN_PATH = (".well-known", "core"), ("edgekube", "join")
+CORE_PATH = (".well-known", "core")
+JOIN_PATH = ("edgekube", "join")
 RESOURCE_TYPE = "edgekube.join"
 MAX_DATAGRAM_BYTES = 1152
 """What needs no fragments on any link (RFC 7252, 4.6)."""
@@ -75,12 +76,14 @@ def decode_message(datagram: bytes) -> aiocoap.Message | None:
 
 def _has_common_options(datagram: bytes) -> bool:
     """Tell whether option numbers and formats are small: aiocoap keeps each that it sees for ever. Raises IndexError."""
-    at, number = 4 + (datagram[0] & 15), 0
+    at = 4 + (datagram[0] & 15)
+    number = 0
     while at < len(datagram) and datagram[at] != PAYLOAD_MARKER:
         first = datagram[at]
         delta, at = _option_field(first >> 4, datagram, at=at + 1)
         length, at = _option_field(first & 15, datagram, at=at)
-        number, at = number + delta, at + length
+        number = number + delta
+        at = at + length
         if number > MAX_OPTION_NUMBER or (number in FORMAT_OPTIONS and length > 1):
             return False
     return True

@@ -21,7 +21,8 @@ from edgekube.transport.coap import link
 
 log = logging.getLogger(__name__)
 
-WORKERS, MAX_QUEUED = 4, 32
+WORKERS = 4
+MAX_QUEUED = 32
 QUERIES = frozenset({f"rt={link.RESOURCE_TYPE}", "rt=edgekube*", "rt=edgekube.*", "rt=*"})
 
 ApplicationHandler = Callable[[bytes, str], Awaitable[tuple[int, bytes]]]
@@ -32,7 +33,8 @@ class JoinResponder:
     """Serves `/.well-known/core` and the join resource to neighbours on the interfaces it is given."""
 
     def __init__(self, offer: Callable[[], link.ServerOffer], handle: ApplicationHandler) -> None:
-        self._offer, self._handle = offer, handle
+        self._offer = offer
+        self._handle = handle
         self._interfaces: link.Interfaces = {}
         self._sockets: dict[tuple[socket.AddressFamily, int], socket.socket] = {}
         self._queue: asyncio.Queue[tuple[socket.socket, aiocoap.Message, Any]] = asyncio.Queue(MAX_QUEUED)
@@ -43,7 +45,8 @@ class JoinResponder:
     def set_interfaces(self, interfaces: link.Interfaces) -> None:
         """Listen on these interfaces, and on no others."""
         loop = asyncio.get_running_loop()
-        known, self._interfaces = self._interfaces, interfaces
+        known = self._interfaces
+        self._interfaces = interfaces
         wanted = {(family, index) for index in interfaces for family in link.GROUPS}
         for key in self._sockets.keys() - wanted:
             loop.remove_reader(self._sockets[key].fileno())
@@ -118,6 +121,7 @@ class JoinResponder:
 
 def _respond(sock: socket.socket, request: aiocoap.Message, response: aiocoap.Message, source: Any) -> None:
     response.mtype = aiocoap.ACK if request.mtype == aiocoap.CON else aiocoap.NON
-    response.mid, response.token = request.mid, request.token
+    response.mid = request.mid
+    response.token = request.token
     with contextlib.suppress(OSError):  # As if it was lost: the board asks again.
         sock.sendto(response.encode(), source)

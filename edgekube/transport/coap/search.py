@@ -13,7 +13,8 @@ from aiocoap.numbers import ContentFormat
 from edgekube.transport.base import Disconnected
 from edgekube.transport.coap import link
 
-QUESTIONS, GATHER_SECONDS = 3, 0.4
+QUESTIONS = 3
+GATHER_SECONDS = 0.4
 """Multicast is not acknowledged: the question is repeated, and answers are gathered for a fixed time after each."""
 MAX_SOURCES = 4096
 APPLY_SECONDS = (2.0, 6.0)
@@ -29,7 +30,8 @@ def find_servers(interfaces: Iterable[int]) -> dict[link.ServerOffer, str]:
     question = aiocoap.Message(
         code=aiocoap.GET, uri_path=link.CORE_PATH, uri_query=(f"rt={link.RESOURCE_TYPE}",)
     )
-    question.mtype, question.token = aiocoap.NON, secrets.token_bytes(8)
+    question.mtype = aiocoap.NON
+    question.token = secrets.token_bytes(8)
     offers: dict[str, link.ServerOffer] = {}
     with contextlib.ExitStack() as stack:
         sockets = []
@@ -73,7 +75,9 @@ def post_application(host: str, application: bytes) -> tuple[int, bytes]:
     request = aiocoap.Message(
         code=aiocoap.POST, uri_path=link.JOIN_PATH, payload=application, content_format=ContentFormat.JSON
     )
-    request.mtype, request.mid, request.token = aiocoap.CON, secrets.randbits(16), secrets.token_bytes(8)
+    request.mtype = aiocoap.CON
+    request.mid = secrets.randbits(16)
+    request.token = secrets.token_bytes(8)
     try:
         family, *_, address = socket.getaddrinfo(host.strip("[]"), link.PORT, flags=socket.AI_NUMERICHOST)[0]
         with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:

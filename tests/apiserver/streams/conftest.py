@@ -25,28 +25,45 @@ TOPICS = Topics("c")
 KUBECTL = Path(sys.executable).with_name("kubectl")
 PODS = "/api/v1/namespaces/default/pods/"
 POD = {
-    "apiVersion": "v1", "kind": "Pod",
+    "apiVersion": "v1",
+    "kind": "Pod",
     "metadata": {"name": "p", "namespace": "default", "uid": "u-1"},
     "spec": {"nodeName": "n1", "containers": [{"name": "main", "image": "x", "stdin": True, "tty": True}]},
-    "status": {"phase": "Running", "containerStatuses": [{
-        "name": "main", "ready": True, "restartCount": 0, "image": "x", "imageID": "", "state": {"running": {}},
-    }]},
-}  # fmt: skip
+    "status": {
+        "phase": "Running",
+        "containerStatuses": [
+            {
+                "name": "main",
+                "ready": True,
+                "restartCount": 0,
+                "image": "x",
+                "imageID": "",
+                "state": {"running": {}},
+            }
+        ],
+    },
+}
 VERBS = ["create", "get", "list"]
 DISCOVERY = {
     "/api": {"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": []},
     "/apis": {"kind": "APIGroupList", "apiVersion": "v1", "groups": []},
-    "/api/v1": {"kind": "APIResourceList", "groupVersion": "v1", "resources": [
-        {"name": "pods", "singularName": "pod", "namespaced": True, "kind": "Pod", "verbs": VERBS},
-    ]},
-}  # fmt: skip
+    "/api/v1": {
+        "kind": "APIResourceList",
+        "groupVersion": "v1",
+        "resources": [
+            {"name": "pods", "singularName": "pod", "namespaced": True, "kind": "Pod", "verbs": VERBS},
+        ],
+    },
+}
 
 
 class Machine:
     """The node's side: what a runtime would do, played."""
 
     def __init__(self):
-        self.requests, self.files, self.sizes = [], {}, asyncio.Queue()
+        self.requests = []
+        self.files = {}
+        self.sizes = asyncio.Queue()
         self.connections = 0
         self.most = 0
         self.go_on = asyncio.Event()
@@ -136,15 +153,18 @@ class Machine:
         if code:
             causes = [{"reason": "ExitCode", "message": str(code)}]
             status |= {
-                "status": "Failure", "reason": "NonZeroExitCode", "details": {"causes": causes},
+                "status": "Failure",
+                "reason": "NonZeroExitCode",
+                "details": {"causes": causes},
                 "message": f"command terminated with exit code {code}",
-            }  # fmt: skip
+            }
         await stream.send(ERROR, json.dumps(status).encode())
 
 
 class Cluster:
     def __init__(self, tmp_path):
-        self.machine, self.tmp_path = Machine(), tmp_path
+        self.machine = Machine()
+        self.tmp_path = tmp_path
         self.pod = POD
         self.environment = {}
         """More for kubectl."""
@@ -194,9 +214,15 @@ class Cluster:
     async def start(self, *arguments, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE):
         environment = {"HOME": str(self.tmp_path), "PATH": "/usr/bin:/bin", **self.environment}
         return await asyncio.create_subprocess_exec(
-            KUBECTL, f"--server={self.url}", *arguments, stdin=stdin, stdout=stdout,
-            stderr=asyncio.subprocess.PIPE, env=environment, cwd=self.tmp_path,
-        )  # fmt: skip
+            KUBECTL,
+            f"--server={self.url}",
+            *arguments,
+            stdin=stdin,
+            stdout=stdout,
+            stderr=asyncio.subprocess.PIPE,
+            env=environment,
+            cwd=self.tmp_path,
+        )
 
     async def kubectl(self, *arguments, stdin=b""):
         process = await self.start(*arguments, stdin=asyncio.subprocess.PIPE)

@@ -24,7 +24,8 @@ class SpdyClient:
     """One upgraded connection."""
 
     def __init__(self, reader, writer, head):
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
         self.head = head
         """The answer's head, as text."""
         self._deflate = zlib.compressobj(zdict=spdy.DICTIONARY)
@@ -47,7 +48,9 @@ class SpdyClient:
 
     async def hear(self):
         """Return what each stream said until all that speak have ended, and other frames."""
-        heard, others, connection = {}, [], spdy.SpdyConnection()
+        heard = {}
+        others = []
+        connection = spdy.SpdyConnection()
         speaking = {self.streams[kind] for kind in ("error", "stdout", "stderr") if kind in self.streams}
         async with asyncio.timeout(WAIT):
             while speaking and (data := await self._reader.read(65536)):

@@ -19,9 +19,16 @@ def core(cluster):
 async def test_exec(cluster, core):
     def run():
         socket_ = stream.stream(
-            core.connect_get_namespaced_pod_exec, "p", "default", command=["fail", "3"], stderr=True, stdout=True,
-            stdin=False, tty=False, _preload_content=False,
-        )  # fmt: skip
+            core.connect_get_namespaced_pod_exec,
+            "p",
+            "default",
+            command=["fail", "3"],
+            stderr=True,
+            stdout=True,
+            stdin=False,
+            tty=False,
+            _preload_content=False,
+        )
         carrier = socket_.sock.sock
         socket_.run_forever(timeout=20)
         carrier.close()  # The client forgets to.

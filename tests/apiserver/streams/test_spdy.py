@@ -42,7 +42,8 @@ def test_a_conversation():
 
 @given(st.lists(st.integers(0, len(conversation())), max_size=8))
 def test_it_means_the_same_however_it_is_cut(cuts):
-    whole, connection = conversation(), spdy.SpdyConnection()
+    whole = conversation()
+    connection = spdy.SpdyConnection()
     edges = [0, *sorted(cuts), len(whole)]
     events = [e for a, b in pairwise(edges) for e in connection.feed(whole[a:b])]
     assert events == spdy.SpdyConnection().feed(whole)

@@ -11,11 +11,29 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 
 
 def request(tmp_path, name, signer, *, subject="/O=makers/CN=jane"):
-    key, csr = tmp_path / "key", tmp_path / "csr"
+    key = tmp_path / "key"
+    csr = tmp_path / "csr"
     subprocess.run(
-        ["openssl", "req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", subject,
-         "-keyout", key, "-out", csr], check=True, capture_output=True, timeout=30,
-    )  # fmt: skip
+        [
+            "openssl",
+            "req",
+            "-new",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-subj",
+            subject,
+            "-keyout",
+            key,
+            "-out",
+            csr,
+        ],
+        check=True,
+        capture_output=True,
+        timeout=30,
+    )
     encoded = base64.b64encode(csr.read_bytes()).decode()
     return (
         key,

@@ -27,8 +27,9 @@ def test_an_autoscaler_under_real_load(cluster, space, k):
     k("autoscale", "deployment", "busy", "--min=1", "--max=2", "--cpu=50%")
     eventually(
         lambda: cluster.json("-n", space, "get", "deployment", "busy")["spec"]["replicas"] == 2,
-        "it grows", seconds=120,
-    )  # fmt: skip
+        "it grows",
+        seconds=120,
+    )
     eventually(lambda: "SuccessfulRescale" in k("get", "events"), "an event tells")
     eventually(
         lambda: re.search(r"busy-\S+ +\d+m", k("top", "pod", "-l", "app=busy", check=False)), "kubectl top"

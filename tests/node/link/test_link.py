@@ -24,7 +24,7 @@ from edgekube.transport.wire import (
     Resync,
     SnapshotEnd,
     Token,
-)  # fmt: skip
+)
 
 TOPICS = Topics("c")
 WAIT = 20
@@ -42,7 +42,8 @@ class Master:
     def __init__(self):
         self.broker = MemoryBroker()
         self.transport = MemoryTransport(self.broker, client_id="hub")
-        self.sender, self.heard = SequenceSender("hub"), asyncio.Queue()
+        self.sender = SequenceSender("hub")
+        self.heard = asyncio.Queue()
         self.transport.subscribe(TOPICS.from_node("+"), self._receive)
 
     def _receive(self, message):

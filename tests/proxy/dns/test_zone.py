@@ -148,16 +148,24 @@ def test_a_question_does_not_multiply_endpoints_by_endpoints_or_ports():
             looks.append(None)
             return super().__iter__()
 
-    looks, zone, names = [], Zone("cluster.local", ()), [f"p{number}" for number in range(100)]
+    looks = []
+    zone = Zone("cluster.local", ())
+    names = [f"p{number}" for number in range(100)]
     meta = meta_v1.ObjectMeta(namespace="a", name="db", labels={"kubernetes.io/service-name": "db"})
     spec = core_v1.ServiceSpec(
         cluster_ip="None", ports=tuple(core_v1.ServicePort(name=name, port=1) for name in names)
     )
     zone.service_changed(None, core_v1.Service(metadata=meta, spec=spec))
-    zone.slice_changed(None, discovery_v1.EndpointSlice(
-        metadata=meta, address_type="IPv4",
-        endpoints=Counted(discovery_v1.Endpoint(addresses=(f"10.0.{n // 250}.{n % 250}",)) for n in range(1000)),
-        ports=tuple(discovery_v1.EndpointPort(name=name, port=n) for n, name in enumerate(names, 1)),
-    ))  # fmt: skip
+    zone.slice_changed(
+        None,
+        discovery_v1.EndpointSlice(
+            metadata=meta,
+            address_type="IPv4",
+            endpoints=Counted(
+                discovery_v1.Endpoint(addresses=(f"10.0.{n // 250}.{n % 250}",)) for n in range(1000)
+            ),
+            ports=tuple(discovery_v1.EndpointPort(name=name, port=n) for n, name in enumerate(names, 1)),
+        ),
+    )
     assert len(zone.answer(("db", "a", "svc", "cluster", "local"), Type.SRV).additional) == 1000
     assert len(looks) < 10

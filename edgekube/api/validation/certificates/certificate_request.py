@@ -14,11 +14,30 @@ from edgekube.api.field_errors import FieldErrors, repeated
 from edgekube.lib.json_types import JsonObject
 
 USAGES = (
-    "any", "cert sign", "client auth", "code signing", "content commitment", "crl sign", "data encipherment",
-    "decipher only", "digital signature", "email protection", "encipher only", "ipsec end system", "ipsec tunnel",
-    "ipsec user", "key agreement", "key encipherment", "microsoft sgc", "netscape sgc", "ocsp signing", "s/mime",
-    "server auth", "signing", "timestamping",
-)  # fmt: skip
+    "any",
+    "cert sign",
+    "client auth",
+    "code signing",
+    "content commitment",
+    "crl sign",
+    "data encipherment",
+    "decipher only",
+    "digital signature",
+    "email protection",
+    "encipher only",
+    "ipsec end system",
+    "ipsec tunnel",
+    "ipsec user",
+    "key agreement",
+    "key encipherment",
+    "microsoft sgc",
+    "netscape sgc",
+    "ocsp signing",
+    "s/mime",
+    "server auth",
+    "signing",
+    "timestamping",
+)
 LEGACY = "kubernetes.io/legacy-unknown"
 SHORTEST = 600
 DECIDED = ("Approved", "Denied")
@@ -71,7 +90,8 @@ def conditions(tree: JsonObject, errors: FieldErrors) -> None:
     seen: set[str] = set()
     for index, condition in enumerate(tree.get("status", {}).get("conditions", ())):
         path = f"status.conditions[{index}]"
-        kind, state = condition.get("type", ""), condition.get("status", "")
+        kind = condition.get("type", "")
+        state = condition.get("status", "")
         if not kind:
             errors.required(f"{path}.type")
         if not state:
@@ -109,7 +129,8 @@ def _is_request(der: bytes) -> bool:
     whole = _element(der, 0)
     if whole is None or whole[0] != 0x30 or whole[2] != len(der):
         return False
-    at, tags = whole[1], []
+    at = whole[1]
+    tags = []
     while at < len(der):
         part = _element(der, at)
         if part is None:
@@ -123,10 +144,13 @@ def _element(der: bytes, at: int) -> tuple[int, int, int] | None:
     """Return tag, start and end of the content at `at`; None when it does not fit."""
     if at + 2 > len(der):
         return None
-    tag, length, start = der[at], der[at + 1], at + 2
+    tag = der[at]
+    length = der[at + 1]
+    start = at + 2
     if length & 0x80:
         size = length & 0x7F
-        length, start = int.from_bytes(der[start : start + size], "big"), start + size
+        length = int.from_bytes(der[start : start + size], "big")
+        start = start + size
     return (tag, start, start + length) if start + length <= len(der) else None
 
 
@@ -168,7 +192,8 @@ def _of_type(tree: JsonObject, kind: str) -> list[JsonObject]:
 def _kept(tree: JsonObject, old: JsonObject, errors: FieldErrors, *, approves: bool) -> None:
     field = "status.conditions"
     for kind in KNOWN:
-        new, before = _of_type(tree, kind), _of_type(old, kind)
+        new = _of_type(tree, kind)
+        before = _of_type(old, kind)
         if len(new) < len(before):
             errors.forbidden(field, f'updates may not remove a condition of type "{kind}"')
         elif approves or kind not in DECIDED:

@@ -12,8 +12,10 @@ from edgekube.lib.json_types import JsonObject
 KEY_TYPES = ("RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519")
 PATHS = ("credentialBundlePath", "keyPath", "certificateChainPath")
 VERDICTS = ("Issued", "Denied", "Failed")
-HOUR, DAY = 3600, 86400
-STUB_BYTES, CHAIN_BYTES = 10 << 10, 100 << 10
+HOUR = 3600
+DAY = 86400
+STUB_BYTES = 10 << 10
+CHAIN_BYTES = 100 << 10
 REFRESH_MARGIN = timedelta(minutes=10)
 
 
@@ -49,7 +51,8 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a signer's answer, which is given once."""
-    answer, before = tree.get("status", {}), old.get("status", {})
+    answer = tree.get("status", {})
+    before = old.get("status", {})
     if answer == before:
         return
     said = [(each.get("type"), each.get("status")) for each in answer.get("conditions", ())]
@@ -69,13 +72,15 @@ def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 def _issued(answer: JsonObject, spec: JsonObject, errors: FieldErrors) -> None:
     from edgekube.lib import pod_pki  # noqa: PLC0415 - as above
 
-    chain, field = pod_pki.read_certificates(answer.get("certificateChain", "")), "status.certificateChain"
+    chain = pod_pki.read_certificates(answer.get("certificateChain", ""))
+    field = "status.certificateChain"
     if not chain or chain[0].key != pod_pki.requested_key(spec["stubPKCS10Request"]):
         errors.invalid(
             field, "<value omitted>", "must be PEM certificates, the first for the requested public key"
         )
         return
-    begin, end = chain[0].not_before, chain[0].not_after
+    begin = chain[0].not_before
+    end = chain[0].not_after
     if not HOUR <= (life := (end - begin).total_seconds()) <= spec["maxExpirationSeconds"]:
         errors.invalid(
             field, life, "leaf certificate lifetime must be from 1 hour to spec.maxExpirationSeconds"
@@ -84,15 +89,21 @@ def _issued(answer: JsonObject, spec: JsonObject, errors: FieldErrors) -> None:
     for name, earliest, latest, why in (
         ("notBefore", begin, begin, "must be that of the leaf certificate"),
         ("notAfter", end, end, "must be that of the leaf certificate"),
-        ("beginRefreshAt", begin + REFRESH_MARGIN, end - REFRESH_MARGIN, "must be 10 minutes inside the certificate's life"),
-    ):  # fmt: skip
+        (
+            "beginRefreshAt",
+            begin + REFRESH_MARGIN,
+            end - REFRESH_MARGIN,
+            "must be 10 minutes inside the certificate's life",
+        ),
+    ):
         if errors.given(answer, name, "status") and not earliest <= parse_datetime(answer[name]) <= latest:
             errors.invalid(f"status.{name}", answer[name], why)
 
 
 def _terms(tree: JsonObject, path: str, errors: FieldErrors, *, notes: str) -> None:
     """Check what a request takes from its volume."""
-    signer, seconds = tree.get("signerName", ""), tree.get("maxExpirationSeconds", DAY)
+    signer = tree.get("signerName", "")
+    seconds = tree.get("maxExpirationSeconds", DAY)
     signer_name(signer, f"{path}.signerName", errors)
     longest = DAY if f".{signer.partition('/')[0]}".endswith(".kubernetes.io") else 91 * DAY
     if not HOUR <= seconds <= longest:

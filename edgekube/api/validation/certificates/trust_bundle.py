@@ -11,7 +11,9 @@ BUNDLE_BYTES = 1 << 20
 
 def trust_bundle(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ClusterTrustBundle; one of the signer `a.io/b` has a name that begins with `a.io:b:`."""
-    spec, name, prefix = tree.get("spec", {}), tree.get("metadata", {}).get("name", ""), ""
+    spec = tree.get("spec", {})
+    name = tree.get("metadata", {}).get("name", "")
+    prefix = ""
     if signer := spec.get("signerName"):
         signer_name(signer, "spec.signerName", errors)
         prefix = f"{signer.replace('/', ':')}:"

@@ -21,7 +21,8 @@ _KEYS_OF_TYPE: dict[str, tuple[str, ...]] = {
 
 def config_map(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ConfigMap."""
-    data, binary = tree.get("data", {}), tree.get("binaryData", {})
+    data = tree.get("data", {})
+    binary = tree.get("binaryData", {})
     for key in data:
         errors.each(f"data[{key}]", key, names.config_key(key))
         if key in binary:

@@ -5,20 +5,33 @@ from typing import Any
 from edgekube.api import names
 from edgekube.api.field_errors import IMMUTABLE, FieldErrors
 
-LONGEST, LONGEST_NOTE = 128, 1024
+LONGEST = 128
+LONGEST_NOTE = 1024
 """Characters of short fields, and of the note."""
 OLD = {
-    "deprecatedFirstTimestamp": "firstTimestamp", "deprecatedLastTimestamp": "lastTimestamp",
-    "deprecatedCount": "count", "deprecatedSource": "source",
-}  # fmt: skip
+    "deprecatedFirstTimestamp": "firstTimestamp",
+    "deprecatedLastTimestamp": "lastTimestamp",
+    "deprecatedCount": "count",
+    "deprecatedSource": "source",
+}
 """What events.k8s.io has only for those that came as core events."""
 
 
 _FOR_THE_CLUSTER = ("default", "kube-system")
 _FROZEN = (
-    "involvedObject", "reason", "source", "firstTimestamp", "lastTimestamp", "count", "type", "eventTime",
-    "action", "related", "reportingComponent", "reportingInstance",
-)  # fmt: skip
+    "involvedObject",
+    "reason",
+    "source",
+    "firstTimestamp",
+    "lastTimestamp",
+    "count",
+    "type",
+    "eventTime",
+    "action",
+    "related",
+    "reportingComponent",
+    "reportingInstance",
+)
 _CALLED = {"reportingComponent": "reportingController"}
 
 

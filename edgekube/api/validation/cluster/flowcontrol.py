@@ -127,7 +127,8 @@ def _subject(subject: JsonObject, path: str, errors: FieldErrors) -> None:
 
 def priority_level(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a PriorityLevelConfiguration."""
-    spec, name = tree.get("spec", {}), tree["metadata"].get("name", "")
+    spec = tree.get("spec", {})
+    name = tree["metadata"].get("name", "")
     kind = spec.get("type", "")
     if (name == EXEMPT) != (kind == "Exempt") and kind in ("Exempt", "Limited"):
         errors.invalid("spec.type", kind, "type must be 'Exempt' if and only if name is 'exempt'")
@@ -162,8 +163,10 @@ def _limited(limited: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.invalid(
             f"{path}.borrowingLimitPercent", borrowing, "if specified, must be a non-negative integer"
         )
-    response, here = limited.get("limitResponse", {}), f"{path}.limitResponse"
-    kind, queuing = response.get("type", ""), response.get("queuing")
+    response = limited.get("limitResponse", {})
+    here = f"{path}.limitResponse"
+    kind = response.get("type", "")
+    queuing = response.get("queuing")
     if kind == "Reject":
         if queuing is not None:
             errors.forbidden(f"{here}.queuing", "must be nil if limited.limitResponse.type is not Limited")
@@ -177,7 +180,8 @@ def _limited(limited: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _queuing(queuing: JsonObject, path: str, errors: FieldErrors) -> None:
-    queues, hand = queuing.get("queues", 0), queuing.get("handSize", 0)
+    queues = queuing.get("queues", 0)
+    hand = queuing.get("handSize", 0)
     if queuing.get("queueLengthLimit", 0) <= 0:
         errors.invalid(f"{path}.queueLengthLimit", queuing.get("queueLengthLimit", 0), "must be positive")
     if queues <= 0:

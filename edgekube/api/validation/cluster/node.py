@@ -31,7 +31,8 @@ def status(tree: JsonObject, _old: JsonObject, errors: FieldErrors) -> None:
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change once it is known."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     for field, path, name in (
         ("podCIDRs", "spec.podCIDRs", "podCIDR"),
         ("providerID", "spec.providerID", "providerID"),
@@ -44,7 +45,8 @@ def _taints(taints: list[JsonObject], errors: FieldErrors) -> None:
     seen = set()
     for index, taint in enumerate(taints):
         path = f"spec.taints[{index}]"
-        key, effect = taint.get("key", ""), taint.get("effect", "")
+        key = taint.get("key", "")
+        effect = taint.get("effect", "")
         errors.each(f"{path}.key", key, names.qualified(key))
         errors.each(f"{path}.value", taint.get("value", ""), names.label_value(taint.get("value", "")))
         errors.one_of(taint, "effect", path, supported=_EFFECTS)

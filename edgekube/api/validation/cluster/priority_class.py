@@ -12,7 +12,8 @@ _POLICIES = ("Never", "PreemptLowerPriority")
 
 def priority_class(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a PriorityClass."""
-    name, value = tree["metadata"].get("name", ""), tree.get("value", 0)
+    name = tree["metadata"].get("name", "")
+    value = tree.get("value", 0)
     if name.startswith(SYSTEM):
         if why := _not_system(name, value, globally=tree.get("globalDefault", False)):
             errors.forbidden(

@@ -8,22 +8,46 @@ from edgekube.api.validation.common import resources
 from edgekube.lib.json_types import JsonObject
 
 SCOPES = (
-    "BestEffort", "CrossNamespacePodAffinity", "NotBestEffort", "NotTerminating", "PriorityClass", "Terminating",
+    "BestEffort",
+    "CrossNamespacePodAffinity",
+    "NotBestEffort",
+    "NotTerminating",
+    "PriorityClass",
+    "Terminating",
     "VolumeAttributesClass",
-)  # fmt: skip
+)
 _IN_SCOPE = {
     "BestEffort": frozenset({"pods"}),
     "VolumeAttributesClass": frozenset({"persistentvolumeclaims", "requests.storage"}),
 }
-_COMPUTE = frozenset({
-    "pods", "cpu", "memory", "ephemeral-storage", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory",
-    "requests.ephemeral-storage", "limits.ephemeral-storage",
-})  # fmt: skip
+_COMPUTE = frozenset(
+    {
+        "pods",
+        "cpu",
+        "memory",
+        "ephemeral-storage",
+        "requests.cpu",
+        "requests.memory",
+        "limits.cpu",
+        "limits.memory",
+        "requests.ephemeral-storage",
+        "limits.ephemeral-storage",
+    }
+)
 _OPPOSITES = ({"BestEffort", "NotBestEffort"}, {"Terminating", "NotTerminating"})
 STANDARD = _COMPUTE | {
-    "services", "replicationcontrollers", "resourcequotas", "secrets", "configmaps", "persistentvolumeclaims",
-    "services.nodeports", "services.loadbalancers", "storage", "requests.storage", "resourceclaims",
-}  # fmt: skip
+    "services",
+    "replicationcontrollers",
+    "resourcequotas",
+    "secrets",
+    "configmaps",
+    "persistentvolumeclaims",
+    "services.nodeports",
+    "services.loadbalancers",
+    "storage",
+    "requests.storage",
+    "resourceclaims",
+}
 WHOLE = STANDARD - {
     "cpu",
     "memory",
@@ -61,7 +85,8 @@ def _amounts(amounts: Mapping[str, str], path: str, errors: FieldErrors) -> None
 
 def resource_quota_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
-    new, before = tree.get("spec", {}).get("scopes", []), old.get("spec", {}).get("scopes", [])
+    new = tree.get("spec", {}).get("scopes", [])
+    before = old.get("spec", {}).get("scopes", [])
     if set(new) != set(before):
         errors.invalid("spec.scopes", new, IMMUTABLE)
 
@@ -86,7 +111,8 @@ def _amount(name: str, amount: str, path: str, *, errors: FieldErrors) -> None:
 
 
 def _scopes(spec: JsonObject, errors: FieldErrors) -> None:
-    scopes, hard = spec.get("scopes", []), spec.get("hard", {})
+    scopes = spec.get("scopes", [])
+    hard = spec.get("hard", {})
     for number, scope in enumerate(scopes):
         if scope not in SCOPES:
             errors.invalid("spec.scopes", scopes, "unsupported scope")
@@ -94,16 +120,25 @@ def _scopes(spec: JsonObject, errors: FieldErrors) -> None:
     if any(pair <= set(scopes) for pair in _OPPOSITES):
         errors.invalid("spec.scopes", scopes, "conflicting scopes")
     for number, want in enumerate(spec.get("scopeSelector", {}).get("matchExpressions", ())):
-        path, operator, values = f"spec.scopeSelector.matchExpressions[{number}]", want.get("operator"), want.get("values", [])  # fmt: skip
+        path = f"spec.scopeSelector.matchExpressions[{number}]"
+        operator = want.get("operator")
+        values = want.get("values", [])
         if want.get("scopeName") not in SCOPES:
             errors.invalid(f"{path}.scopeName", want.get("scopeName"), "unsupported scope")
         _applies(want.get("scopeName", ""), hard, f"{path}.scopeName", errors)
         if want.get("scopeName") in _YES_OR_NO and operator != "Exists":
             errors.invalid(f"{path}.operator", operator, _ONLY_EXISTS)
         elif operator in {"In", "NotIn"} and not values:
-            errors.required(f"{path}.values", "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector")  # fmt: skip
+            errors.required(
+                f"{path}.values",
+                "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector",
+            )
         elif operator in {"Exists", "DoesNotExist"} and values:
-            errors.invalid(f"{path}.values", values, "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector")  # fmt: skip
+            errors.invalid(
+                f"{path}.values",
+                values,
+                "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector",
+            )
         elif operator not in {"In", "NotIn", "Exists", "DoesNotExist"}:
             errors.invalid(f"{path}.operator", operator, "not a valid selector operator")
 
@@ -118,7 +153,8 @@ def limit_range(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a LimitRange."""
     seen: set[str] = set()
     for number, item in enumerate(tree.get("spec", {}).get("limits", ())):
-        path, kind = f"spec.limits[{number}]", item.get("type", "")
+        path = f"spec.limits[{number}]"
+        kind = item.get("type", "")
         if not kind:
             errors.required(f"{path}.type")
         elif "/" not in kind and kind not in {"Container", "Pod", "PersistentVolumeClaim"}:
@@ -155,7 +191,14 @@ def _limited(item: JsonObject, path: str, errors: FieldErrors) -> None:
             errors.invalid(f"{path}.defaultRequest[{name}]", request, why)
 
 
-_PAIRS = (("min", "max"), ("min", "defaultRequest"), ("defaultRequest", "max"), ("min", "default"), ("default", "max"), ("defaultRequest", "default"))  # fmt: skip
+_PAIRS = (
+    ("min", "max"),
+    ("min", "defaultRequest"),
+    ("defaultRequest", "max"),
+    ("min", "default"),
+    ("default", "max"),
+    ("defaultRequest", "default"),
+)
 _SHOW_THE_LARGER = frozenset({("min", "defaultRequest"), ("default", "max")})
 _CALLED = {"min": "min", "max": "max", "default": "default", "defaultRequest": "default request"}
 
@@ -164,7 +207,8 @@ def _bounds(item: JsonObject, path: str, errors: FieldErrors) -> None:
     kinds: dict[str, Mapping[str, str]] = {f: item.get(f, {}) for f in (*_CALLED, "maxLimitRequestRatio")}
     for name in sorted({name for amounts in kinds.values() for name in amounts}):
         for low, high in _PAIRS:
-            small, large = kinds[low].get(name), kinds[high].get(name)
+            small = kinds[low].get(name)
+            large = kinds[high].get(name)
             if small is not None and large is not None and quantity.parse(small) > quantity.parse(large):
                 called = "default limit" if (low, high) == ("defaultRequest", "default") else _CALLED[high]
                 text = f"{_CALLED[low]} value {small} is greater than {called} value {large}"

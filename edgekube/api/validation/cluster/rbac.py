@@ -19,10 +19,8 @@ def cluster_role(tree: JsonObject, errors: FieldErrors) -> None:
     _rules(tree, errors, namespaced=False)
 
     if "aggregationRule" in tree:
-        path, selectors = (
-            "aggregationRule.clusterRoleSelectors",
-            tree["aggregationRule"].get("clusterRoleSelectors", ()),
-        )
+        path = "aggregationRule.clusterRoleSelectors"
+        selectors = tree["aggregationRule"].get("clusterRoleSelectors", ())
         if not selectors:
             errors.required(path, "at least one clusterRoleSelector required if aggregationRule is non-nil")
         for index, selector in enumerate(selectors):

@@ -19,7 +19,8 @@ def standard(conditions: Sequence[JsonObject], path: str, errors: FieldErrors) -
     """Check a list of metav1.Condition."""
     _unique(conditions, path, errors)
     for index, condition in enumerate(conditions):
-        here, kind = f"{path}[{index}]", condition.get("type", "")
+        here = f"{path}[{index}]"
+        kind = condition.get("type", "")
         errors.each(f"{here}.type", kind, names.qualified(kind))
         if condition.get("status") not in _STATES:
             errors.unsupported(f"{here}.status", condition.get("status", ""), _STATES)

@@ -14,11 +14,9 @@ def label_selector(selector: JsonObject, path: str, errors: FieldErrors) -> None
     """Check a LabelSelector."""
     metadata.labels(selector.get("matchLabels", {}), f"{path}.matchLabels", errors)
     for index, term in enumerate(selector.get("matchExpressions", ())):
-        here, operator, values = (
-            f"{path}.matchExpressions[{index}]",
-            term.get("operator", ""),
-            term.get("values", ()),
-        )
+        here = f"{path}.matchExpressions[{index}]"
+        operator = term.get("operator", "")
+        values = term.get("values", ())
         if operator in _WITH_VALUES and not values:
             errors.required(f"{here}.values", "must be specified when `operator` is 'In' or 'NotIn'")
         elif operator in _WITHOUT_VALUES and values:

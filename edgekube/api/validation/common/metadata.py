@@ -86,7 +86,8 @@ def finalizer(name: str, path: str, errors: FieldErrors) -> None:
 
 def _name(resource: AnyResource, metadata: JsonObject, errors: FieldErrors) -> None:
     rule = _NAMES.get((resource.group, resource.kind), names.subdomain)
-    name, prefix = metadata.get("name", ""), metadata.get("generateName", "")
+    name = metadata.get("name", "")
+    prefix = metadata.get("generateName", "")
     if prefix:
         errors.each("metadata.generateName", prefix, names.as_prefix(rule, prefix))
     if name:

@@ -24,7 +24,8 @@ def placement(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 def node_requirement(term: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a NodeSelectorRequirement."""
-    operator, values = term.get("operator", ""), term.get("values", ())
+    operator = term.get("operator", "")
+    values = term.get("values", ())
     if operator in ("In", "NotIn"):
         if not values:
             errors.required(f"{path}.values", "must be specified when `operator` is 'In' or 'NotIn'")
@@ -45,7 +46,8 @@ def node_requirement(term: JsonObject, path: str, errors: FieldErrors) -> None:
 
 def node_selector(selector: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a NodeSelector."""
-    terms, here = selector.get("nodeSelectorTerms", ()), f"{path}.nodeSelectorTerms"
+    terms = selector.get("nodeSelectorTerms", ())
+    here = f"{path}.nodeSelectorTerms"
     if not terms:
         errors.required(here, "must have at least one node selector term")
     for index, term in enumerate(terms):
@@ -70,7 +72,8 @@ def _node_term(term: JsonObject, path: str, errors: FieldErrors) -> None:
 
 def _node_field(requirement: JsonObject, path: str, errors: FieldErrors) -> None:
     """Nodes are chosen by one field only, their name."""
-    key, values = requirement.get("key", ""), requirement.get("values", ())
+    key = requirement.get("key", "")
+    values = requirement.get("values", ())
     if requirement.get("operator") not in ("In", "NotIn"):
         errors.invalid(f"{path}.operator", requirement.get("operator", ""), "not a valid selector operator")
     elif len(values) != 1:
@@ -144,9 +147,10 @@ def _domains(constraint: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.invalid(f"{path}.minDomains", least, "must be greater than 0")
     if least is not None and constraint.get("whenUnsatisfiable") != "DoNotSchedule":
         errors.invalid(
-            f"{path}.minDomains", least,
+            f"{path}.minDomains",
+            least,
             f"can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {constraint.get('whenUnsatisfiable')}",
-        )  # fmt: skip
+        )
     for field in ("nodeAffinityPolicy", "nodeTaintsPolicy"):
         if field in constraint:
             errors.one_of(constraint, field, path, supported=("Honor", "Ignore"))

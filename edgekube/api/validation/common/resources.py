@@ -6,12 +6,14 @@ from edgekube.api.helpers.pod_resources import texts_of_pod
 from edgekube.lib.json_types import JsonObject
 
 _STANDARD = ("cpu", "memory", "ephemeral-storage")
-_NATIVE, _HUGE = "kubernetes.io/", "hugepages-"
+_NATIVE = "kubernetes.io/"
+_HUGE = "hugepages-"
 
 
 def requirements(tree: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check ResourceRequirements: amounts, names, and that no request is over its limit."""
-    limits, requests = tree.get("limits", {}), tree.get("requests", {})
+    limits = tree.get("limits", {})
+    requests = tree.get("requests", {})
     for part, amounts in (("limits", limits), ("requests", requests)):
         for name, amount in amounts.items():
             here = f"{path}.{part}[{name}]"

@@ -70,7 +70,8 @@ _METADATA = (
     SizeLimit("metadata.finalizers", 256, "items"),
     SizeLimit("metadata.ownerReferences", 2048, "items"),
 )
-_SPEC, _SELECTOR = SizeLimit("spec", MAX_VALUES), SizeLimit("spec.selector", 256)
+_SPEC = SizeLimit("spec", MAX_VALUES)
+_SELECTOR = SizeLimit("spec.selector", 256)
 _CLAIM = (_SPEC, SizeLimit("spec", 16 << 10, "characters of CEL"))
 _DATA = tuple(SizeLimit(name, MAX_VALUES, "items") for name in ("data", "binaryData"))
 
@@ -92,9 +93,16 @@ LIMITS: Mapping[str, Sequence[SizeLimit]] = {
         (*_pod("spec.template.spec"), _SELECTOR),
     ),
     "CronJob": tuple(_pod("spec.jobTemplate.spec.template.spec")),
-    "Service": (_SPEC, _SELECTOR, SizeLimit("spec.ports", 2048, "items"), SizeLimit("spec.loadBalancerSourceRanges", 1024, "items")),
+    "Service": (
+        _SPEC,
+        _SELECTOR,
+        SizeLimit("spec.ports", 2048, "items"),
+        SizeLimit("spec.loadBalancerSourceRanges", 1024, "items"),
+    ),
     "NetworkPolicy": (
-        _SPEC, SizeLimit("spec", 512, "combinations of peer and named port"), SizeLimit("spec", 256, "exceptions"),
+        _SPEC,
+        SizeLimit("spec", 512, "combinations of peer and named port"),
+        SizeLimit("spec", 256, "exceptions"),
         SizeLimit("spec", 512, "matchExpressions"),
     ),
     "Ingress": (_SPEC, SizeLimit("spec.tls", 256, "items"), SizeLimit("spec", 4096, "hosts of certificates")),
@@ -106,7 +114,7 @@ LIMITS: Mapping[str, Sequence[SizeLimit]] = {
     "ServiceAccount": (SizeLimit("secrets", 1024, "items"), SizeLimit("imagePullSecrets", 256, "items")),
     "ConfigMap": _DATA,
     "Secret": _DATA,
-}  # fmt: skip
+}
 
 
 def oversized(kind: str, tree: JsonObject, *, old: JsonObject | None) -> Cause | None:

@@ -16,12 +16,18 @@ from edgekube.api.validation.common.placement import node_selector
 from edgekube.api.validation.common.resources import is_extended
 from edgekube.lib.json_types import JsonObject
 
-MAX_ITEMS, MAX_SUBREQUESTS, MAX_TAINTS, MAX_RESERVATIONS = 32, 8, 16, 256
+MAX_ITEMS = 32
+MAX_SUBREQUESTS = 8
+MAX_TAINTS = 16
+MAX_RESERVATIONS = 256
 MAX_EXPRESSION_BYTES = MAX_PARAMETER_BYTES = 10 * 1024
 _DEVICE = record(
-    "kubernetes.DRADevice", driver=STRING, allowMultipleAllocations=BOOL, attributes=map_of(map_of(DYN)),
+    "kubernetes.DRADevice",
+    driver=STRING,
+    allowMultipleAllocations=BOOL,
+    attributes=map_of(map_of(DYN)),
     capacity=map_of(map_of(UNKNOWN)),
-)  # fmt: skip
+)
 _NO_REQUEST = (
     "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'"
 )
@@ -56,7 +62,8 @@ def spec_unchanged(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> No
 
 def claim_status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a write to a ResourceClaim's status."""
-    status, before = tree.get("status", {}), old.get("status", {})
+    status = tree.get("status", {})
+    before = old.get("status", {})
     users = []
     for where, user in list_items(status, "status.reservedFor", errors, limit=MAX_RESERVATIONS):
         users.append(user.get("uid"))
@@ -80,7 +87,8 @@ def claim_status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None
 
 
 def _allocation(tree: JsonObject, errors: FieldErrors) -> None:
-    status, requests = tree.get("status", {}), _request_names(tree["spec"].get("devices", {}))
+    status = tree.get("status", {})
+    requests = _request_names(tree["spec"].get("devices", {}))
     allocated = set()
     for where, result in list_items(
         status.get("allocation", {}).get("devices", {}), "status.allocation.devices.results", errors
@@ -131,7 +139,8 @@ def _device_claim(devices: JsonObject, path: str, errors: FieldErrors) -> None:
             request, f"{where}.firstAvailable", errors, limit=MAX_SUBREQUESTS
         ):
             _request(alternative, below, errors)
-    constraints, known = list(list_items(devices, f"{path}.constraints", errors)), _request_names(devices)
+    constraints = list(list_items(devices, f"{path}.constraints", errors))
+    known = _request_names(devices)
     for where, constraint in constraints:
         exactly_one(constraint, where, errors, fields=("matchAttribute", "distinctAttribute"))
         for name in constraint.keys() - {"requests"}:
@@ -156,7 +165,8 @@ def _configurations(tree: JsonObject, path: str, errors: FieldErrors) -> list[tu
     for where, config in found:
         if errors.given(config, "opaque", where):
             driver_name(config["opaque"], f"{where}.opaque", errors)
-            parameters, here = config["opaque"].get("parameters"), f"{where}.opaque.parameters"
+            parameters = config["opaque"].get("parameters")
+            here = f"{where}.opaque.parameters"
             if not isinstance(parameters, dict):
                 errors.invalid(here, "<value omitted>", "parameters must be a valid JSON object")
             elif len(msgspec.json.encode(parameters)) > MAX_PARAMETER_BYTES:

@@ -16,7 +16,9 @@ from edgekube.api.validation.devices.claims import (
 )
 from edgekube.lib.json_types import JsonObject
 
-MAX_DEVICES, MAX_COUNTER_SETS, MAX_VALUE_BYTES = 128, 8, 64
+MAX_DEVICES = 128
+MAX_COUNTER_SETS = 8
+MAX_VALUE_BYTES = 64
 _PLACES = ("nodeName", "nodeSelector", "allNodes")
 _NAME = re.compile(r"([-a-zA-Z0-9.]{1,63}/)?[A-Za-z_][A-Za-z0-9_]{0,31}")
 
@@ -49,7 +51,8 @@ def resource_slice(tree: JsonObject, errors: FieldErrors) -> None:
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change of a ResourceSlice."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     for name in ("driver", "nodeName"):
         errors.unchanged(spec, before, name, "spec")
     errors.unchanged(spec.get("pool", {}), before.get("pool", {}), "name", "spec.pool")

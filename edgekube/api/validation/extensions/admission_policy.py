@@ -107,9 +107,11 @@ def _actions(actions: Sequence[str], errors: FieldErrors) -> None:
             errors.duplicate(f"spec.validationActions[{index}]", action)
     if "Deny" in actions and "Warn" in actions:
         errors.invalid(
-            "spec.validationActions", sorted(actions), 'must not contain both "Deny" and "Warn" '
+            "spec.validationActions",
+            sorted(actions),
+            'must not contain both "Deny" and "Warn" '
             "(repeating the same validation failure information in the API response and headers serves no purpose)",
-        )  # fmt: skip
+        )
 
 
 def _match(match: JsonObject, path: str, errors: FieldErrors) -> None:
@@ -126,7 +128,8 @@ def _match(match: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _param_kind(kind: JsonObject, path: str, errors: FieldErrors) -> None:
-    version, what = kind.get("apiVersion", ""), kind.get("kind", "")
+    version = kind.get("apiVersion", "")
+    what = kind.get("kind", "")
     if not version:
         errors.required(f"{path}.apiVersion")
     elif version.count("/") > 1:
@@ -140,7 +143,8 @@ def _param_kind(kind: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _param_ref(ref: JsonObject, path: str, errors: FieldErrors) -> None:
-    name, selector = ref.get("name"), ref.get("selector")
+    name = ref.get("name")
+    selector = ref.get("selector")
     if name and selector is not None:
         errors.forbidden(f"{path}.name", "name and selector are mutually exclusive")
     elif not name and selector is None:
@@ -168,7 +172,8 @@ def _validation(validation: JsonObject, path: str, errors: FieldErrors) -> None:
     _expression(validation, "expression", path, errors)
     if validation.get("messageExpression", "").strip():
         compiles(validation["messageExpression"], f"{path}.messageExpression", errors)
-    message, computed = validation.get("message", ""), validation.get("messageExpression", "")
+    message = validation.get("message", "")
+    computed = validation.get("messageExpression", "")
     if message and not message.strip():
         errors.invalid(f"{path}.message", message, "message must be non-empty if specified")
     elif "\n" in message.strip():
@@ -190,7 +195,8 @@ def _expression(tree: JsonObject, field: str, path: str, errors: FieldErrors) ->
 def _annotations(annotations: list[JsonObject], errors: FieldErrors) -> None:
     seen: set[str] = set()
     for index, annotation in enumerate(annotations):
-        path, key = f"spec.auditAnnotations[{index}]", annotation.get("key", "")
+        path = f"spec.auditAnnotations[{index}]"
+        key = annotation.get("key", "")
         errors.each(f"{path}.key", key, names.qualified(key))
         _expression(annotation, "valueExpression", path, errors)
         if key in seen:

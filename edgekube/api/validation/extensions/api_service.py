@@ -6,13 +6,15 @@ from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 
-HIGHEST_GROUP, HIGHEST_VERSION = 20000, 1000
+HIGHEST_GROUP = 20000
+HIGHEST_VERSION = 1000
 
 
 def api_service(tree: JsonObject, errors: FieldErrors) -> None:
     """Check an APIService."""
     spec = tree.get("spec", {})
-    group, version = spec.get("group", ""), spec.get("version", "")
+    group = spec.get("group", "")
+    version = spec.get("version", "")
     _name(tree["metadata"].get("name", ""), f"{version}.{group}", errors)
     if group:
         errors.each("spec.group", group, names.subdomain(group))

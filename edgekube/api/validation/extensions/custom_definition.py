@@ -9,14 +9,16 @@ from edgekube.lib.json_types import JsonObject
 
 COLUMN_TYPES = ("boolean", "date", "integer", "number", "string")
 COLUMN_FORMATS = ("byte", "date", "date-time", "double", "float", "int32", "int64", "password")
-MOST_FIELDS, LONGEST_WARNING = 8, 256
+MOST_FIELDS = 8
+LONGEST_WARNING = 256
 SELECTABLE = frozenset({"string", "boolean", "integer"})
 
 
 def custom_definition(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a definition."""
     spec = tree.get("spec", {})
-    group, plural = spec.get("group", ""), spec.get("names", {}).get("plural", "")
+    group = spec.get("group", "")
+    plural = spec.get("names", {}).get("plural", "")
     name = tree.get("metadata", {}).get("name", "")
     if name != f"{plural}.{group}":
         errors.invalid("metadata.name", name, 'must be spec.names.plural+"."+spec.group')
@@ -29,12 +31,17 @@ def custom_definition(tree: JsonObject, errors: FieldErrors) -> None:
     _versions(spec, errors)
     _conversion(spec.get("conversion", {}), "spec.conversion", errors)
     if spec.get("preserveUnknownFields") is True:
-        errors.invalid("spec.preserveUnknownFields", value=True, detail="must be false in order to use defaults in the schema, or set x-kubernetes-preserve-unknown-fields")  # fmt: skip
+        errors.invalid(
+            "spec.preserveUnknownFields",
+            value=True,
+            detail="must be false in order to use defaults in the schema, or set x-kubernetes-preserve-unknown-fields",
+        )
 
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change once it is established."""
-    new, before = tree.get("spec", {}), old.get("spec", {})
+    new = tree.get("spec", {})
+    before = old.get("spec", {})
     established = any(
         c.get("type") == "Established" and c.get("status") == "True"
         for c in old.get("status", {}).get("conditions", ())
@@ -65,23 +72,30 @@ def _names(given: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _versions(spec: JsonObject, errors: FieldErrors) -> None:
-    versions, seen = spec.get("versions", ()), set()
+    versions = spec.get("versions", ())
+    seen = set()
     if not versions:
         errors.required("spec.versions", "must have at least one version")
         return
     for number, version in enumerate(versions):
-        path, name = f"spec.versions[{number}]", version.get("name", "")
+        path = f"spec.versions[{number}]"
+        name = version.get("name", "")
         errors.each(f"{path}.name", name, names.label_1035(name))
         if name in seen:
             errors.duplicate(f"{path}.name", name)
         seen.add(name)
         _version(version, path, errors)
     if sum(bool(version.get("storage")) for version in versions) != 1:
-        errors.invalid("spec.versions", [v.get("name") for v in versions], "must have exactly one version marked as storage version")  # fmt: skip
+        errors.invalid(
+            "spec.versions",
+            [v.get("name") for v in versions],
+            "must have exactly one version marked as storage version",
+        )
 
 
 def _version(version: JsonObject, path: str, errors: FieldErrors) -> None:
-    warning, where = version.get("deprecationWarning", ""), f"{path}.deprecationWarning"
+    warning = version.get("deprecationWarning", "")
+    where = f"{path}.deprecationWarning"
     if warning and not version.get("deprecated"):
         errors.invalid(where, warning, "can only be set for deprecated versions")
     elif len(warning) > LONGEST_WARNING or not warning.isprintable():
@@ -103,7 +117,8 @@ def _version(version: JsonObject, path: str, errors: FieldErrors) -> None:
 def _selectable(chosen: Sequence[JsonObject], schema: JsonObject, path: str, errors: FieldErrors) -> None:
     seen = set[str]()
     for number, field in enumerate(chosen):
-        where, text = f"{path}[{number}].jsonPath", field.get("jsonPath", "")
+        where = f"{path}[{number}].jsonPath"
+        text = field.get("jsonPath", "")
         if not text:
             errors.required(where)
             continue
@@ -115,7 +130,11 @@ def _selectable(chosen: Sequence[JsonObject], schema: JsonObject, path: str, err
         elif found is None:
             errors.invalid(where, text, "is an invalid path: does not refer to a valid field")
         elif found.get("type") not in SELECTABLE:
-            errors.invalid(where, text, "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.")  # fmt: skip
+            errors.invalid(
+                where,
+                text,
+                "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.",
+            )
         elif text in seen:
             errors.duplicate(where, text)
         seen.add(text)
@@ -141,7 +160,11 @@ def _column(column: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _scale(scale: JsonObject, path: str, errors: FieldErrors) -> None:
-    roots = {"specReplicasPath": (".spec",), "statusReplicasPath": (".status",), "labelSelectorPath": (".spec", ".status")}  # fmt: skip
+    roots = {
+        "specReplicasPath": (".spec",),
+        "statusReplicasPath": (".status",),
+        "labelSelectorPath": (".spec", ".status"),
+    }
     for field, starts in roots.items():
         text = scale.get(field)
         if not text:
@@ -169,4 +192,8 @@ def _conversion(conversion: JsonObject, path: str, errors: FieldErrors) -> None:
     if not webhook.get("conversionReviewVersions"):
         errors.required(f"{path}.webhook.conversionReviewVersions")
     elif "v1" not in webhook["conversionReviewVersions"]:
-        errors.invalid(f"{path}.webhook.conversionReviewVersions", webhook["conversionReviewVersions"], "must include at least one of v1")  # fmt: skip
+        errors.invalid(
+            f"{path}.webhook.conversionReviewVersions",
+            webhook["conversionReviewVersions"],
+            "must include at least one of v1",
+        )

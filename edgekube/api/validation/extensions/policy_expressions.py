@@ -12,9 +12,11 @@ from edgekube.api.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 
 _LISTS = (
-    ("variables", "expression", ()), ("validations", "expression", ("bool",)),
-    ("validations", "messageExpression", ("string",)), ("auditAnnotations", "valueExpression", ("string", "null")),
-)  # fmt: skip
+    ("variables", "expression", ()),
+    ("validations", "expression", ("bool",)),
+    ("validations", "messageExpression", ("string",)),
+    ("auditAnnotations", "valueExpression", ("string", "null")),
+)
 
 
 def check(spec: JsonObject, errors: FieldErrors) -> None:

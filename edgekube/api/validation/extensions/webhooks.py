@@ -32,7 +32,8 @@ def mutating(tree: JsonObject, errors: FieldErrors) -> None:
 def _hooks(tree: JsonObject, errors: FieldErrors, *, mutating: bool) -> None:
     seen: set[str] = set()
     for index, hook in enumerate(tree.get("webhooks", ())):
-        path, name = f"webhooks[{index}]", hook.get("name", "")
+        path = f"webhooks[{index}]"
+        name = hook.get("name", "")
         if name:
             errors.each(f"{path}.name", name, _fully_qualified(name))
         else:
@@ -111,7 +112,8 @@ def rule(one: JsonObject, path: str, errors: FieldErrors) -> None:
 def _resources(resources: list[str], path: str, errors: FieldErrors) -> None:
     if not resources:
         errors.required(path)
-    whole, subs = "*/*" in resources, {text[2:] for text in resources if text.startswith("*/")}
+    whole = "*/*" in resources
+    subs = {text[2:] for text in resources if text.startswith("*/")}
     bare = {text for text in resources if "/" not in text}
     if whole and len(resources) > 1:
         errors.invalid(path, resources, "if '*/*' is present, must not specify other resources")
@@ -132,7 +134,8 @@ def _resources(resources: list[str], path: str, errors: FieldErrors) -> None:
 
 def client_config(config: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check where a webhook is called."""
-    url, service = config.get("url"), config.get("service")
+    url = config.get("url")
+    service = config.get("service")
     if (url is None) == (service is None):
         errors.required(path, _EXACTLY_ONE)
     elif url is not None:
@@ -206,7 +209,8 @@ def match_conditions(conditions: Sequence[JsonObject], path: str, errors: FieldE
         errors.too_many(path, len(conditions), MOST_CONDITIONS)
     seen: set[str] = set()
     for index, condition in enumerate(conditions):
-        here, name = f"{path}[{index}]", condition.get("name", "")
+        here = f"{path}[{index}]"
+        name = condition.get("name", "")
         if not condition.get("expression", "").strip():
             errors.required(f"{here}.expression")
         else:

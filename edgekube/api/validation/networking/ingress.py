@@ -70,7 +70,8 @@ def _rule(rule: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _path(entry: JsonObject, path: str, errors: FieldErrors) -> None:
-    text, kind = entry.get("path", ""), entry.get("pathType", "")
+    text = entry.get("path", "")
+    kind = entry.get("pathType", "")
     if not kind:
         errors.required(f"{path}.pathType", "pathType must be specified")
         return
@@ -89,7 +90,8 @@ def _path(entry: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _backend(backend: JsonObject, path: str, errors: FieldErrors) -> None:
-    service, resource = backend.get("service"), backend.get("resource")
+    service = backend.get("service")
+    resource = backend.get("resource")
     if service is not None and resource is not None:
         errors.invalid(path, "", "cannot set both resource and service backends")
     elif resource is not None:
@@ -151,7 +153,8 @@ def ingress_class_update(tree: JsonObject, old: JsonObject, errors: FieldErrors)
 def _parameters(reference: JsonObject, path: str, errors: FieldErrors) -> None:
     typed_reference(reference, path, errors)
     errors.one_of(reference, "scope", path, supported=("Cluster", "Namespace"))
-    namespace, scope = reference.get("namespace", ""), reference.get("scope")
+    namespace = reference.get("namespace", "")
+    scope = reference.get("scope")
     if scope == "Namespace" and not namespace:
         errors.required(f"{path}.namespace", "`parameters.scope` is set to 'Namespace'")
     elif scope == "Namespace":

@@ -46,7 +46,8 @@ def _combinations(rule: JsonObject, peers: str) -> int:
 def _port(port: JsonObject, path: str, errors: FieldErrors) -> None:
     if port.get("protocol") and port["protocol"] not in _PROTOCOLS:
         errors.unsupported(f"{path}.protocol", port["protocol"], _PROTOCOLS)
-    number, end = port.get("port"), port.get("endPort")
+    number = port.get("port")
+    end = port.get("endPort")
     if number is not None:
         errors.each(f"{path}.port", number, names.port(number))
     if end is None:
@@ -90,7 +91,8 @@ def _block(block: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _strictly_within(part: str, whole: str) -> bool:
-    inner, outer = ipaddress.ip_network(part, strict=False), ipaddress.ip_network(whole, strict=False)
+    inner = ipaddress.ip_network(part, strict=False)
+    outer = ipaddress.ip_network(whole, strict=False)
     if inner.version != outer.version or inner.prefixlen <= outer.prefixlen:
         return False
     return inner.network_address in outer

@@ -34,9 +34,11 @@ def service(tree: JsonObject, errors: FieldErrors) -> None:
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change: the address and its family, unless the Service was or becomes an alias."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     if spec.get("type") == before.get("type") == "LoadBalancer":
-        mine, had = spec.get("loadBalancerClass"), before.get("loadBalancerClass")
+        mine = spec.get("loadBalancerClass")
+        had = before.get("loadBalancerClass")
         if mine != had:
             errors.invalid("spec.loadBalancerClass", mine, _ONCE)
     if needs_health_port(spec) and needs_health_port(before):
@@ -48,7 +50,8 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     families = before.get("ipFamilies", ())
     if families and spec.get("ipFamilies", ())[:1] != families[:1]:
         errors.invalid("spec.ipFamilies[0]", spec.get("ipFamilies", []), _ONCE)
-    addresses, had = spec.get("clusterIPs", ()), before.get("clusterIPs", ())
+    addresses = spec.get("clusterIPs", ())
+    had = before.get("clusterIPs", ())
     if len(had) > 1 and len(addresses) > 1 and addresses[1] != had[1]:
         errors.invalid("spec.clusterIPs[1]", addresses, _ONCE)
 
@@ -66,7 +69,8 @@ def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def _ingress(entry: JsonObject, path: str, errors: FieldErrors) -> None:
-    address, host = entry.get("ip"), entry.get("hostname")
+    address = entry.get("ip")
+    host = entry.get("hostname")
     if address:
         errors.each(f"{path}.ip", address, names.ip_address(address))
         errors.one_of(entry, "ipMode", path, supported=("Proxy", "VIP"))
@@ -92,8 +96,10 @@ def _external_name(spec: JsonObject, errors: FieldErrors) -> None:
 
 
 ALIAS_LACKS = {
-    "clusterIP": "spec.clusterIPs", "ipFamilies": "spec.ipFamilies", "ipFamilyPolicy": "spec.ipFamilyPolicy",
-}  # fmt: skip
+    "clusterIP": "spec.clusterIPs",
+    "ipFamilies": "spec.ipFamilies",
+    "ipFamilyPolicy": "spec.ipFamilyPolicy",
+}
 """Fields that are for Services with an address of their own."""
 
 
@@ -108,7 +114,8 @@ def _ports(ports: list[JsonObject], kind: str, errors: FieldErrors) -> None:
     seen_numbers = set()
     for index, port in enumerate(ports):
         path = f"spec.ports[{index}]"
-        name, number = port.get("name", ""), port.get("port", 0)
+        name = port.get("name", "")
+        number = port.get("port", 0)
         if name:
             errors.each(f"{path}.name", name, names.label(name))
             if name in seen_names:
@@ -143,7 +150,8 @@ def addressing(spec: JsonObject, errors: FieldErrors) -> None:
     """Check addresses and IP families; also before any are given, so that no wrong Service gets some."""
     if spec.get("type") == "ExternalName":
         return
-    addresses, first = spec.get("clusterIPs", ()), spec.get("clusterIP", "")
+    addresses = spec.get("clusterIPs", ())
+    first = spec.get("clusterIP", "")
     if addresses and not first:
         errors.invalid("spec.clusterIPs", addresses, "must be empty when `clusterIP` is not specified")
     elif addresses and addresses[0] != first:

@@ -28,7 +28,8 @@ def service_cidr(tree: JsonObject, errors: FieldErrors) -> None:
 
 def service_cidr_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may change: a range of the other family may be added."""
-    ranges, before = tree.get("spec", {}).get("cidrs", []), old.get("spec", {}).get("cidrs", [])
+    ranges = tree.get("spec", {}).get("cidrs", [])
+    before = old.get("spec", {}).get("cidrs", [])
     if ranges == before:
         return
     grows = len(before) == 1 and len(ranges) == _MOST
@@ -60,7 +61,8 @@ def ip_address(tree: JsonObject, errors: FieldErrors) -> None:
 
 def ip_address_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change: to whom an address belongs."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     if before.get("parentRef"):
         errors.unchanged(spec, before, "parentRef", "spec")
 

@@ -49,7 +49,8 @@ def _stickiness(spec: JsonObject, errors: FieldErrors) -> None:
 
 def _external_addresses(spec: JsonObject, errors: FieldErrors) -> None:
     for index, text in enumerate(spec.get("externalIPs", ())):
-        path, wrong = f"spec.externalIPs[{index}]", names.ip_address(text)
+        path = f"spec.externalIPs[{index}]"
+        wrong = names.ip_address(text)
         errors.each(path, text, wrong)
         if not wrong:
             errors.each(path, text, special_address(text))
@@ -100,7 +101,8 @@ def _source_ranges(tree: JsonObject, spec: JsonObject, kind: str, errors: FieldE
 
 
 def _policies(spec: JsonObject, kind: str, errors: FieldErrors) -> None:
-    policy, external = spec.get("externalTrafficPolicy"), kind in ("LoadBalancer", "NodePort")
+    policy = spec.get("externalTrafficPolicy")
+    external = kind in ("LoadBalancer", "NodePort")
     external = external or (kind == "ClusterIP" and bool(spec.get("externalIPs")))
     if external:
         errors.one_of(spec, "externalTrafficPolicy", "spec", supported=POLICIES)
@@ -131,7 +133,8 @@ def _balancer(spec: JsonObject, kind: str, errors: FieldErrors) -> None:
 
 
 def _health(spec: JsonObject, errors: FieldErrors) -> None:
-    path, port = "spec.healthCheckNodePort", spec.get("healthCheckNodePort") or 0
+    path = "spec.healthCheckNodePort"
+    port = spec.get("healthCheckNodePort") or 0
     if port < 0:
         errors.invalid(path, port, "must be greater than or equal to 0")
     elif port and not needs_health_port(spec):

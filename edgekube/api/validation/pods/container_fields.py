@@ -5,7 +5,8 @@ from edgekube.api.field_errors import FieldErrors
 from edgekube.api.validation.pods.pod_fields import apparmor
 from edgekube.lib.json_types import JsonObject
 
-MAX_RESTART_RULES, MAX_EXIT_CODES = 20, 255
+MAX_RESTART_RULES = 20
+MAX_EXIT_CODES = 255
 _HUGE = "hugepages-"
 
 
@@ -23,7 +24,8 @@ def extras(tree: JsonObject, path: str, errors: FieldErrors, *, volumes: frozens
     for index, source in enumerate(tree.get("envFrom", ())):
         if prefix := source.get("prefix"):
             errors.each(f"{path}.envFrom[{index}].prefix", prefix, names.variable(prefix))
-    context, here = tree.get("securityContext", {}), f"{path}.securityContext"
+    context = tree.get("securityContext", {})
+    here = f"{path}.securityContext"
     apparmor(context, here, errors)
     if context.get("procMount"):
         errors.one_of(context, "procMount", here, supported=("Default", "Unmasked"))

@@ -33,7 +33,8 @@ def volume(tree: JsonObject, errors: FieldErrors) -> None:
 
 def volume_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     if any(spec.get(name) != before.get(name) for name in PERSISTENT_SOURCES):
         errors.forbidden(
             "spec.persistentvolumesource", "spec.persistentvolumesource is immutable after creation"

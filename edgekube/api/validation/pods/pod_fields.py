@@ -7,8 +7,11 @@ from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors
 from edgekube.lib.json_types import JsonObject
 
-MOST_SERVERS, MOST_SEARCHES, SEARCHES_LENGTH = 3, 32, 2048
-SYSCTL_LENGTH, HOST_NAME_MAX = 253, 64
+MOST_SERVERS = 3
+MOST_SEARCHES = 32
+SEARCHES_LENGTH = 2048
+SYSCTL_LENGTH = 253
+HOST_NAME_MAX = 64
 _PART = "[a-z0-9]([-_a-z0-9]*[a-z0-9])?"
 _SYSCTL = rf"({_PART}[\./])*{_PART}"
 _SYSCTL_NAME = re.compile(_SYSCTL, re.ASCII)
@@ -32,7 +35,8 @@ def extras(spec: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.one_of(spec, "preemptionPolicy", path, supported=_POLICIES)
     if "os" in spec:
         errors.one_of(spec["os"], "name", f"{path}.os", supported=("linux", "windows"))
-    context, here = spec.get("securityContext", {}), f"{path}.securityContext"
+    context = spec.get("securityContext", {})
+    here = f"{path}.securityContext"
     _sysctls(context, here, errors)
     apparmor(context, here, errors)
     if "seLinuxChangePolicy" in context:
@@ -45,7 +49,8 @@ def apparmor(context: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check the AppArmor profile of a pod or container."""
     if "appArmorProfile" not in context:
         return
-    profile, here = context["appArmorProfile"], f"{path}.appArmorProfile"
+    profile = context["appArmorProfile"]
+    here = f"{path}.appArmorProfile"
     errors.one_of(profile, "type", here, supported=_APPARMOR)
     name = profile.get("localhostProfile")
     if profile.get("type") == "Localhost":
@@ -67,7 +72,8 @@ def _hostname_override(spec: JsonObject, path: str, errors: FieldErrors) -> None
 def _gates(spec: JsonObject, path: str, errors: FieldErrors) -> None:
     seen: set[str] = set()
     for index, gate in enumerate(spec.get("schedulingGates", ())):
-        name, here = gate.get("name", ""), f"{path}.schedulingGates[{index}]"
+        name = gate.get("name", "")
+        here = f"{path}.schedulingGates[{index}]"
         errors.each(here, name, names.qualified(name))
         if name in seen:
             errors.duplicate(here, name)
@@ -88,9 +94,10 @@ def _dns(config: JsonObject, path: str, errors: FieldErrors) -> None:
         errors.invalid(f"{path}.searches", searches, f"must not have more than {MOST_SEARCHES} search paths")
     if len(" ".join(searches)) > SEARCHES_LENGTH:
         errors.invalid(
-            f"{path}.searches", searches,
+            f"{path}.searches",
+            searches,
             f"must not have more than {SEARCHES_LENGTH} characters (including spaces) in the search list",
-        )  # fmt: skip
+        )
     for index, search in enumerate(searches):
         # A dot at the end is fine, and so is a dot alone; underscores are what some services use.
         name = search.removesuffix(".").replace("_", "a")
@@ -106,9 +113,10 @@ def _sysctls(context: JsonObject, path: str, errors: FieldErrors) -> None:
         name = setting.get("name", "")
         if name and (len(name) > SYSCTL_LENGTH or not _SYSCTL_NAME.fullmatch(name)):
             errors.invalid(
-                f"{path}.sysctls[{index}].name", name,
+                f"{path}.sysctls[{index}].name",
+                name,
                 f"must have at most {SYSCTL_LENGTH} characters and match regex ^{_SYSCTL}$",
-            )  # fmt: skip
+            )
 
 
 APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
@@ -122,7 +130,8 @@ def apparmor_annotations(
     for key, profile in annotations.items():
         if not key.startswith(APPARMOR):
             continue
-        here, name = f"{path}[{key}]", key.removeprefix(APPARMOR)
+        here = f"{path}[{key}]"
+        name = key.removeprefix(APPARMOR)
         lists = (spec.get(field, ()) for field in ("initContainers", "containers", "ephemeralContainers"))
         if all(name != container.get("name") for containers in lists for container in containers):
             errors.invalid(here, name, "container not found")

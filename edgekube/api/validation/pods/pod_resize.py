@@ -12,7 +12,8 @@ _LISTS = ("containers", "initContainers")
 
 def resize(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a resize: CPU and memory of containers, and never another class of service."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     if MIRROR_ANNOTATION in old.get("metadata", {}).get("annotations", {}):
         errors.forbidden("", "static pods cannot be resized")
         return
@@ -21,7 +22,8 @@ def resize(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     if spec.get("resources") != before.get("resources"):
         _amounts(spec.get("resources", {}), before.get("resources", {}), "spec.resources", errors=errors)
     for field in _LISTS:
-        now, had = spec.get(field, ()), before.get(field, ())
+        now = spec.get(field, ())
+        had = before.get(field, ())
         if len(now) != len(had):
             errors.forbidden(f"spec.{field}", f"{field} may not be added or removed on resize")
             continue
@@ -51,7 +53,8 @@ def _amounts(now: JsonObject, before: JsonObject, path: str, *, errors: FieldErr
     if now.get("claims") != before.get("claims"):
         errors.forbidden("spec", "only cpu and memory resources are mutable")
     for part in ("limits", "requests"):
-        amounts, had = now.get(part, {}), before.get(part, {})
+        amounts = now.get(part, {})
+        had = before.get(part, {})
         if any(
             amounts.get(name) != had.get(name) for name in amounts.keys() | had.keys() if name not in _MUTABLE
         ):

@@ -100,7 +100,8 @@ def tolerations(given: list[JsonObject], path: str, errors: FieldErrors) -> None
     """Check a list of Tolerations."""
     for index, toleration in enumerate(given):
         here = f"{path}[{index}]"
-        key, operator = toleration.get("key", ""), toleration.get("operator", "")
+        key = toleration.get("key", "")
+        operator = toleration.get("operator", "")
         if key:
             errors.each(f"{here}.key", key, names.qualified(key))
         elif operator != "Exists":

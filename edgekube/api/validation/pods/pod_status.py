@@ -12,7 +12,8 @@ _ONE_OF_EACH = "may specify no more than one IP for each IP family"
 
 def pod_status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a write to a pod's status; what it leaves as it was costs a comparison."""
-    status, before = tree.get("status") or {}, old.get("status") or {}
+    status = tree.get("status") or {}
+    before = old.get("status") or {}
     errors.at_least(status, "observedGeneration", "status")
     if "nominatedNodeName" in status:
         errors.well_formed(status, "status", nominatedNodeName=names.subdomain)

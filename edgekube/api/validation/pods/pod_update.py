@@ -16,7 +16,8 @@ _LISTS = {"containers": "containers", "initContainers": "init containers"}
 
 def pod(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check an update of a Pod's metadata and spec."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     if not _same_containers(spec, before, errors):
         return
     when_cut_off_update(tree, old, errors)
@@ -32,7 +33,8 @@ def pod(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 def ephemeral_containers(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check an update through the `ephemeralcontainers` subresource: containers may be added."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     now = {one.get("name"): one for one in spec.get("ephemeralContainers", ())}
     for index, one in enumerate(before.get("ephemeralContainers", ())):
         if now.get(one.get("name")) != one:
@@ -53,7 +55,8 @@ def _same_containers(spec: JsonObject, before: JsonObject, errors: FieldErrors) 
 
 
 def _deadline(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
-    had, wanted = before.get("activeDeadlineSeconds"), spec.get("activeDeadlineSeconds")
+    had = before.get("activeDeadlineSeconds")
+    wanted = spec.get("activeDeadlineSeconds")
     if had is None:
         return
     if wanted is None:
@@ -88,13 +91,16 @@ def _gates(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
 
 def _while_gated(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> JsonObject:
     """Check the node selection of a pod with scheduling gates, which may only become narrower (KEP-3838); return the rest."""
-    had, now = before.get("nodeSelector", {}), spec.get("nodeSelector", {})
+    had = before.get("nodeSelector", {})
+    now = spec.get("nodeSelector", {})
     if any(now.get(key) != value for key, value in had.items()):
         errors.invalid(
-            "spec.nodeSelector", now,
+            "spec.nodeSelector",
+            now,
             "only additions to spec.nodeSelector are allowed (no mutations or deletions)",
-        )  # fmt: skip
-    was, wanted = before.get("affinity", {}), spec.get("affinity", {})
+        )
+    was = before.get("affinity", {})
+    wanted = spec.get("affinity", {})
     _node_affinity(wanted.get("nodeAffinity", {}), was.get("nodeAffinity", {}), errors)
     rest = {key: value for key, value in wanted.items() if key != "nodeAffinity"}
     if "nodeAffinity" in was:
@@ -104,10 +110,12 @@ def _while_gated(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> J
 
 def _node_affinity(now: JsonObject, had: JsonObject, errors: FieldErrors) -> None:
     path = f"spec.affinity.nodeAffinity.{_REQUIRED}"
-    before, after = had.get(_REQUIRED), now.get(_REQUIRED)
+    before = had.get(_REQUIRED)
+    after = now.get(_REQUIRED)
     if before is None:
         return
-    terms, old_terms = (after or {}).get("nodeSelectorTerms", ()), before.get("nodeSelectorTerms", ())
+    terms = (after or {}).get("nodeSelectorTerms", ())
+    old_terms = before.get("nodeSelectorTerms", ())
     if len(terms) != len(old_terms):
         errors.invalid(
             f"{path}.nodeSelectorTerms",
@@ -120,15 +128,17 @@ def _node_affinity(now: JsonObject, had: JsonObject, errors: FieldErrors) -> Non
             kept = old_term.get(field, [])
             if term.get(field, [])[: len(kept)] != kept:
                 errors.invalid(
-                    f"{path}.nodeSelectorTerms[{index}]", term,
+                    f"{path}.nodeSelectorTerms[{index}]",
+                    term,
                     "only additions are allowed (no mutations or deletions)",
-                )  # fmt: skip
+                )
                 break
 
 
 def _changed(spec: JsonObject, before: JsonObject) -> list[str]:
     """Return the fields that differ once all that may change is put aside."""
-    left, right = _frozen(spec), _frozen(before)
+    left = _frozen(spec)
+    right = _frozen(before)
     if before.get("terminationGracePeriodSeconds", 0) < 0 and spec.get("terminationGracePeriodSeconds") == 1:
         left["terminationGracePeriodSeconds"] = before["terminationGracePeriodSeconds"]
     return sorted(name for name in left.keys() | right.keys() if left.get(name) != right.get(name))

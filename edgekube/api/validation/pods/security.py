@@ -58,7 +58,8 @@ def _ids(context: JsonObject, fields: tuple[str, ...], path: str, *, errors: Fie
 def _seccomp(context: JsonObject, path: str, errors: FieldErrors) -> None:
     if "seccompProfile" not in context:
         return
-    profile, here = context["seccompProfile"], f"{path}.seccompProfile"
+    profile = context["seccompProfile"]
+    here = f"{path}.seccompProfile"
     errors.one_of(profile, "type", here, supported=_SECCOMP)
     if profile.get("type") == "Localhost":
         if not profile.get("localhostProfile"):

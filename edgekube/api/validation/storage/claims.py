@@ -11,9 +11,12 @@ _ACCESS_MODES = ("ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOnc
 _MODES = ("Block", "Filesystem")
 _FROZEN = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims"
 _RESIZE_STATES = (
-    "ControllerResizeInProgress", "ControllerResizeInfeasible", "NodeResizeInProgress", "NodeResizeInfeasible",
+    "ControllerResizeInProgress",
+    "ControllerResizeInfeasible",
+    "NodeResizeInProgress",
+    "NodeResizeInfeasible",
     "NodeResizePending",
-)  # fmt: skip
+)
 
 
 def claim(tree: JsonObject, errors: FieldErrors) -> None:
@@ -25,7 +28,8 @@ def ephemeral(source: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a pod's generic ephemeral volume."""
     if not errors.given(source, "volumeClaimTemplate", path):
         return
-    template, here = source["volumeClaimTemplate"], f"{path}.volumeClaimTemplate"
+    template = source["volumeClaimTemplate"]
+    here = f"{path}.volumeClaimTemplate"
     meta = template.get("metadata", {})
     metadata.labels(meta.get("labels", {}), f"{here}.metadata.labels", errors)
     metadata.annotations(meta.get("annotations", {}), f"{here}.metadata.annotations", errors)
@@ -55,7 +59,9 @@ def claim_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change: all but a volume and a class that were unset, and size and attributes once bound."""
-    spec, before, status = tree.get("spec", {}), old.get("spec", {}), old.get("status", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
+    status = old.get("status", {})
     notes, had_notes = (each.get("metadata", {}).get("annotations") or {} for each in (tree, old))
     free = {name for name in ("volumeName", "storageClassName") if name not in before}
     if (
@@ -65,7 +71,8 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
         free.discard("storageClassName")
     if status.get("phase") == "Bound":
         free.add("volumeAttributesClassName")
-        spec, before = _without_size(spec), _without_size(before)
+        spec = _without_size(spec)
+        before = _without_size(before)
     if any(spec.get(name) != before.get(name) for name in (spec.keys() | before.keys()) - free):
         errors.forbidden("spec", _FROZEN)
     named, was = (
@@ -74,7 +81,8 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     if named != was:
         errors.invalid(f"metadata.annotations[{STORAGE_CLASS_ANNOTATION}]", named, "field is immutable")
     # An expansion that failed may be tried again with less (KEP-1790).
-    wanted, had = _requested(tree), _requested(old)
+    wanted = _requested(tree)
+    had = _requested(old)
     if wanted < had and wanted <= quantity.value(status.get("capacity", {}).get("storage", str(had))):
         errors.forbidden("spec.resources.requests.storage", "field can not be less than status.capacity")
 

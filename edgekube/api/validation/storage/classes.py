@@ -53,7 +53,8 @@ def volume_attachment(tree: JsonObject, errors: FieldErrors) -> None:
     spec = tree.get("spec", {})
     driver_name(spec.get("attacher", ""), "spec.attacher", errors)
     source = spec.get("source", {})
-    inline, volume = source.get("inlineVolumeSpec"), source.get("persistentVolumeName")
+    inline = source.get("inlineVolumeSpec")
+    volume = source.get("persistentVolumeName")
     if inline is None and not volume:
         errors.required("spec.source", _EXACTLY_ONE)
     elif inline is not None and volume:
@@ -106,7 +107,8 @@ def _choice(tree: JsonObject, field: str, supported: tuple[str, ...], *, errors:
 
 
 def _topology(requirement: JsonObject, path: str, seen: set[str], *, errors: FieldErrors) -> None:
-    key, values = requirement.get("key", ""), requirement.get("values", ())
+    key = requirement.get("key", "")
+    values = requirement.get("values", ())
     if not values:
         errors.required(f"{path}.values")
     twice = repeated(values)

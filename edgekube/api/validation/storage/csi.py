@@ -25,7 +25,8 @@ def csi_driver(tree: JsonObject, errors: FieldErrors) -> None:
     errors.one_of(spec, "fsGroupPolicy", "spec", supported=_GROUP_POLICIES)
     seen: set[str] = set()
     for index, request in enumerate(spec.get("tokenRequests", ())):
-        path, audience = f"spec.tokenRequests[{index}]", request.get("audience", "")
+        path = f"spec.tokenRequests[{index}]"
+        audience = request.get("audience", "")
         if audience in seen:
             errors.duplicate(f"{path}.audience", audience)
         seen.add(audience)
@@ -47,7 +48,8 @@ def csi_driver(tree: JsonObject, errors: FieldErrors) -> None:
 
 def csi_driver_update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     for field in ("attachRequired", "volumeLifecycleModes"):
         errors.unchanged(spec, before, field, "spec")
 
@@ -56,7 +58,8 @@ def csi_node(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a CSINode."""
     seen: set[str] = set()
     for index, driver in enumerate(tree.get("spec", {}).get("drivers", ())):
-        path, name = f"spec.drivers[{index}]", driver.get("name", "")
+        path = f"spec.drivers[{index}]"
+        name = driver.get("name", "")
         driver_name(name, f"{path}.name", errors)
         if name in seen:
             errors.duplicate(f"{path}.name", name)

@@ -12,8 +12,11 @@ _ISCSI_NAME = re.compile(
 )
 """RFC 3720 §3.2.6.3 and RFC 3980, as far as Kubernetes takes them."""
 _CSI_SECRETS = (
-    "controllerPublishSecretRef", "controllerExpandSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef",
-)  # fmt: skip
+    "controllerPublishSecretRef",
+    "controllerExpandSecretRef",
+    "nodePublishSecretRef",
+    "nodeExpandSecretRef",
+)
 MAX_LUN = 255
 
 

@@ -6,18 +6,23 @@ from edgekube.api.validation.common.label_selector import label_selector
 from edgekube.api.validation.common.resources import container_resource
 from edgekube.lib.json_types import JsonObject
 
-LONGEST_PERIOD, LONGEST_WINDOW = 1800, 3600
+LONGEST_PERIOD = 1800
+LONGEST_WINDOW = 3600
 _SOURCES = {
-    "ContainerResource": "containerResource", "External": "external", "Object": "object", "Pods": "pods",
+    "ContainerResource": "containerResource",
+    "External": "external",
+    "Object": "object",
+    "Pods": "pods",
     "Resource": "resource",
-}  # fmt: skip
+}
 _ONE_TARGET = "must specify either a target"
 
 
 def autoscaler(tree: JsonObject, errors: FieldErrors) -> None:
     """Check an autoscaler."""
     spec = tree.get("spec", {})
-    least, most = spec.get("minReplicas"), spec.get("maxReplicas", 0)
+    least = spec.get("minReplicas")
+    most = spec.get("maxReplicas", 0)
     if least is not None and least < 0:
         errors.invalid("spec.minReplicas", least, "must be greater than or equal to 0")
     if least == 0 and all(one.get("type") not in {"Object", "External"} for one in spec.get("metrics", ())):
@@ -54,7 +59,8 @@ def _metric(metric: JsonObject, path: str, errors: FieldErrors) -> None:
     if kind not in _SOURCES:
         return
     field = _SOURCES[kind]
-    source, here = metric.get(field), f"{path}.{field}"
+    source = metric.get(field)
+    here = f"{path}.{field}"
     if source is None:
         errors.required(here, "must populate information for the given metric source")
         return
@@ -118,7 +124,8 @@ def _rules(rules: JsonObject, path: str, errors: FieldErrors) -> None:
     if not rules.get("policies"):
         errors.required(f"{path}.policies", "must specify at least one Policy")
     for number, policy in enumerate(rules.get("policies", ())):
-        here, period = f"{path}.policies[{number}]", policy.get("periodSeconds", 0)
+        here = f"{path}.policies[{number}]"
+        period = policy.get("periodSeconds", 0)
         errors.one_of(policy, "type", here, supported=("Percent", "Pods"))
         if policy.get("value", 0) < 1:
             errors.invalid(f"{here}.value", policy.get("value", 0), "must be greater than zero")

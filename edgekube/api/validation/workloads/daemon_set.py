@@ -24,7 +24,8 @@ def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def _rolling_update(rolling: JsonObject, path: str, errors: FieldErrors) -> None:
-    unavailable, surge = rolling.get("maxUnavailable", 0), rolling.get("maxSurge", 0)
+    unavailable = rolling.get("maxUnavailable", 0)
+    surge = rolling.get("maxSurge", 0)
     share_of_pods(unavailable, f"{path}.maxUnavailable", errors)
     share_of_pods(surge, f"{path}.maxSurge", errors)
     none = (0, "0%")

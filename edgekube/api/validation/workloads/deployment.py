@@ -51,7 +51,8 @@ def _strategy(strategy: JsonObject, errors: FieldErrors) -> None:
 
 
 def _rolling_update(rolling: JsonObject, path: str, errors: FieldErrors) -> None:
-    unavailable, surge = rolling.get("maxUnavailable", 0), rolling.get("maxSurge", 0)
+    unavailable = rolling.get("maxUnavailable", 0)
+    surge = rolling.get("maxSurge", 0)
     share_of_pods(unavailable, f"{path}.maxUnavailable", errors)
     int_or_percent(surge, f"{path}.maxSurge", errors)
     if unavailable in (0, "0%") and surge in (0, "0%"):

@@ -11,16 +11,29 @@ INDEXED = "Indexed"
 MOST_INDEXED = 100_000
 CRON_NAME_LENGTH = 52
 _EXPLICIT_ZONE = "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones"
-MANY_COMPLETIONS, MOST_PARALLEL_THEN, MOST_FAILED_THEN = 100_000, 10_000, 10_000
+MANY_COMPLETIONS = 100_000
+MOST_PARALLEL_THEN = 10_000
+MOST_FAILED_THEN = 10_000
 _NUMBERS = (
-    "parallelism", "completions", "activeDeadlineSeconds", "backoffLimit", "backoffLimitPerIndex", "maxFailedIndexes",
+    "parallelism",
+    "completions",
+    "activeDeadlineSeconds",
+    "backoffLimit",
+    "backoffLimitPerIndex",
+    "maxFailedIndexes",
     "ttlSecondsAfterFinished",
-)  # fmt: skip
+)
 _FROZEN = (
-    "completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy", "selector",
-)  # fmt: skip
+    "completionMode",
+    "podFailurePolicy",
+    "backoffLimitPerIndex",
+    "managedBy",
+    "successPolicy",
+    "selector",
+)
 _RESTARTS = ("Never", "OnFailure")
-_UID, _NAME = "controller-uid", "job-name"
+_UID = "controller-uid"
+_NAME = "job-name"
 _PREFIX = "batch.kubernetes.io/"
 _WHILE_SUSPENDED = ("nodeSelector", "tolerations", "schedulingGates")
 
@@ -72,38 +85,44 @@ def job_spec(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change; a suspended Job without pods may get other nodes and resources (KEP-5440)."""
-    spec, before = tree.get("spec", {}), old.get("spec", {})
+    spec = tree.get("spec", {})
+    before = old.get("spec", {})
     for field in _FROZEN:
         errors.unchanged(spec, before, field, "spec")
     _completions(spec, before, errors)
-    template, had = spec.get("template", {}), before.get("template", {})
+    template = spec.get("template", {})
+    had = before.get("template", {})
     status = old.get("status", {})
     noticed = any(
         (one["type"], one["status"]) == ("Suspended", "True") for one in status.get("conditions", ())
     )
     if before.get("suspend") and not status.get("active") and (noticed or not status.get("startTime")):
-        template, had = _movable(template), _movable(had)
+        template = _movable(template)
+        had = _movable(had)
     if template != had:
         errors.invalid("spec.template", spec.get("template"), "field is immutable")
 
 
 def _completions(spec: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
     """An Indexed Job may grow and shrink, as long as it runs all its indexes at once."""
-    wanted, had = spec.get("completions"), before.get("completions")
+    wanted = spec.get("completions")
+    had = before.get("completions")
     if wanted == had:
         return
     if spec.get("completionMode") != INDEXED or wanted is None or had is None:
         errors.unchanged(spec, before, "completions", "spec")
     elif wanted != spec.get("parallelism"):
         errors.invalid(
-            "spec.completions", wanted,
+            "spec.completions",
+            wanted,
             f"can only be modified in tandem with spec.parallelism: {wanted} != {spec.get('parallelism')}",
-        )  # fmt: skip
+        )
 
 
 def _movable(template: JsonObject) -> JsonObject:
     """Return a template without node affinity, tolerations and resources, which may change."""
-    meta, spec = dict(template.get("metadata", {})), dict(template.get("spec", {}))
+    meta = dict(template.get("metadata", {}))
+    spec = dict(template.get("spec", {}))
     for field in ("labels", "annotations"):
         meta.pop(field, None)
     for field in _WHILE_SUSPENDED:
@@ -117,7 +136,8 @@ def _movable(template: JsonObject) -> JsonObject:
 
 def _generated(tree: JsonObject, errors: FieldErrors) -> None:
     """Check the labels and selector that the server made."""
-    spec, meta = tree.get("spec", {}), tree.get("metadata", {})
+    spec = tree.get("spec", {})
+    meta = tree.get("metadata", {})
     if spec.get("manualSelector") or spec.get("selector") is None:
         return
     labels = spec.get("template", {}).get("metadata", {}).get("labels", {})
@@ -134,15 +154,17 @@ def _generated(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def _indexes(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    completions, parallelism = spec.get("completions"), spec.get("parallelism") or 0
+    completions = spec.get("completions")
+    parallelism = spec.get("parallelism") or 0
     if spec.get("completionMode") == INDEXED:
         if completions is None:
             errors.required(f"{path}.completions", "when completion mode is Indexed")
         if parallelism > MOST_INDEXED:
             errors.invalid(
-                f"{path}.parallelism", parallelism,
+                f"{path}.parallelism",
+                parallelism,
                 f"must be less than or equal to {MOST_INDEXED} when completion mode is Indexed",
-            )  # fmt: skip
+            )
         _failed_indexes(spec, path, errors)
     elif spec.get("backoffLimitPerIndex") is not None:
         errors.invalid(
@@ -153,7 +175,8 @@ def _indexes(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 
 def _failed_indexes(spec: JsonObject, path: str, errors: FieldErrors) -> None:
-    completions, most = spec.get("completions"), spec.get("maxFailedIndexes")
+    completions = spec.get("completions")
+    most = spec.get("maxFailedIndexes")
     if most is not None and completions is not None and most > completions:
         errors.invalid(f"{path}.maxFailedIndexes", most, "must be less than or equal to completions")
     if spec.get("backoffLimitPerIndex") is None or (completions or 0) <= MANY_COMPLETIONS:
@@ -196,7 +219,8 @@ def cron_job(tree: JsonObject, errors: FieldErrors) -> None:
     for number in ("startingDeadlineSeconds", "successfulJobsHistoryLimit", "failedJobsHistoryLimit"):
         errors.at_least(spec, number, "spec")
     errors.one_of(spec, "concurrencyPolicy", "spec", supported=("Allow", "Forbid", "Replace"))
-    inner, path = spec.get("jobTemplate", {}).get("spec", {}), "spec.jobTemplate.spec"
+    inner = spec.get("jobTemplate", {}).get("spec", {})
+    path = "spec.jobTemplate.spec"
     if inner.get("manualSelector"):
         errors.unsupported(f"{path}.manualSelector", inner["manualSelector"], ("nil", "false"))
     if "selector" in inner:
@@ -205,7 +229,8 @@ def cron_job(tree: JsonObject, errors: FieldErrors) -> None:
 
 
 def _schedule(spec: JsonObject, errors: FieldErrors) -> None:
-    text, zone = spec.get("schedule", ""), spec.get("timeZone")
+    text = spec.get("schedule", "")
+    zone = spec.get("timeZone")
     if not text:
         errors.required("spec.schedule")
     elif "TZ" in text:

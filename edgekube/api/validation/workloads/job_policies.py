@@ -7,8 +7,10 @@ from edgekube.api import names
 from edgekube.api.field_errors import FieldErrors, repeated
 from edgekube.lib.json_types import JsonObject
 
-MOST_RULES, MOST_SUCCESS_RULES = 20, 20
-MOST_CODES, MOST_PATTERNS = 255, 20
+MOST_RULES = 20
+MOST_SUCCESS_RULES = 20
+MOST_CODES = 255
+MOST_PATTERNS = 20
 INDEXES_LENGTH = 64 * 1024
 _ACTIONS = ("Count", "FailIndex", "FailJob", "Ignore")
 _STATES = ("False", "True", "Unknown")
@@ -54,7 +56,8 @@ def success_policy(spec: JsonObject, path: str, errors: FieldErrors) -> None:
 
 def _rule(rule: JsonObject, path: str, errors: FieldErrors, *, containers: set[Any]) -> None:
     errors.one_of(rule, "action", path, supported=_ACTIONS)
-    codes, patterns = rule.get("onExitCodes"), rule.get("onPodConditions", ())
+    codes = rule.get("onExitCodes")
+    patterns = rule.get("onPodConditions", ())
     if codes is not None:
         _exit_codes(codes, f"{path}.onExitCodes", errors, containers=containers)
     if len(patterns) > MOST_PATTERNS:
@@ -95,7 +98,8 @@ def _exit_codes(codes: JsonObject, path: str, errors: FieldErrors, *, containers
 
 
 def _success_rule(rule: JsonObject, completions: int, path: str, *, errors: FieldErrors) -> None:
-    count, text = rule.get("succeededCount"), rule.get("succeededIndexes")
+    count = rule.get("succeededCount")
+    text = rule.get("succeededIndexes")
     if count is None and text is None:
         errors.required(path, "at least one of succeededCount or succeededIndexes must be specified")
     total = completions
@@ -119,24 +123,28 @@ def _success_rule(rule: JsonObject, completions: int, path: str, *, errors: Fiel
         )
     elif count > total:
         errors.invalid(
-            f"{path}.succeededCount", count,
+            f"{path}.succeededCount",
+            count,
             f"must be less than or equal to {total} (the number of indexes in the specified succeededIndexes field)",
-        )  # fmt: skip
+        )
 
 
 def count_indexes(text: str, completions: int) -> int | str:
     """Return how many indexes `0,2-4` names, or what is wrong with it."""
-    total, last = 0, -1
+    total = 0
+    last = -1
     for part in text.split(",") if text else ():
         match = _INTERVAL.fullmatch(part)
         if match is None:
             return f'cannot convert string to integer for index: "{part}"'
-        first, end = int(match[1]), int(match[2] or match[1])
+        first = int(match[1])
+        end = int(match[2] or match[1])
         if first <= last:
             return f"non-increasing order, previous: {last}, current: {first}"
         if end >= completions:
             return f'too large index: "{end}"'
         if match[2] and end <= first:
             return f"non-increasing order, previous: {first}, current: {end}"
-        total, last = total + end - first + 1, end
+        total = total + end - first + 1
+        last = end
     return total

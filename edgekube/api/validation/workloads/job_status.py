@@ -16,7 +16,9 @@ _ANY_INDEX = 2**31
 
 def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check a write to a Job's status."""
-    spec, now, before = tree["spec"], tree.get("status", {}), old.get("status", {})
+    spec = tree["spec"]
+    now = tree.get("status", {})
+    before = old.get("status", {})
     workload.counts(tree, old, errors)
     is_indexed = spec.get("completionMode") == "Indexed"
     for name in ("failed",) if is_indexed else ("failed", "succeeded"):
@@ -27,9 +29,17 @@ def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     if "startTime" in before and "startTime" not in now and not spec.get("suspend"):
         errors.required("status.startTime", "startTime cannot be removed for unsuspended job")
     for name, is_allowed, why in (
-        ("completedIndexes", is_indexed, "cannot set non-empty completedIndexes when non-indexed completion mode"),
-        ("failedIndexes", "backoffLimitPerIndex" in spec, "cannot set non-null failedIndexes when backoffLimitPerIndex is null"),
-    ):  # fmt: skip
+        (
+            "completedIndexes",
+            is_indexed,
+            "cannot set non-empty completedIndexes when non-indexed completion mode",
+        ),
+        (
+            "failedIndexes",
+            "backoffLimitPerIndex" in spec,
+            "cannot set non-null failedIndexes when backoffLimitPerIndex is null",
+        ),
+    ):
         if (text := now.get(name)) and not is_allowed:
             errors.invalid(f"status.{name}", text, why)
         elif text and isinstance(wrong := count_indexes(text, _ANY_INDEX), str):
@@ -41,7 +51,8 @@ def status(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
 
 
 def _end(now: JsonObject, before: JsonObject, errors: FieldErrors) -> None:
-    true, was_true = _true(now), _true(before)
+    true = _true(now)
+    was_true = _true(before)
     for kind in _FINAL:
         if kind in was_true - true:
             errors.invalid("status.conditions", kind, f"cannot disable the terminal {kind}=True condition")

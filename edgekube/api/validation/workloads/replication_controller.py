@@ -9,7 +9,8 @@ from edgekube.lib.json_types import JsonObject
 def replication_controller(tree: JsonObject, errors: FieldErrors) -> None:
     """Check a ReplicationController."""
     spec = tree.get("spec", {})
-    selector, template = spec.get("selector", {}), spec.get("template")
+    selector = spec.get("selector", {})
+    template = spec.get("template")
     for name in ("replicas", "minReadySeconds"):
         errors.at_least(spec, name, "spec")
     if not selector:

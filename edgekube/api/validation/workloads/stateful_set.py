@@ -9,9 +9,14 @@ from edgekube.api.validation.workloads.deployment import share_of_pods
 from edgekube.lib.json_types import JsonObject
 
 _MAY_CHANGE = (
-    "replicas", "ordinals", "template", "updateStrategy", "revisionHistoryLimit",
-    "persistentVolumeClaimRetentionPolicy", "minReadySeconds",
-)  # fmt: skip
+    "replicas",
+    "ordinals",
+    "template",
+    "updateStrategy",
+    "revisionHistoryLimit",
+    "persistentVolumeClaimRetentionPolicy",
+    "minReadySeconds",
+)
 _FORBIDDEN = (
     "updates to statefulset spec for fields other than "
     + ", ".join(f"'{name}'" for name in _MAY_CHANGE[:-1])
@@ -36,7 +41,8 @@ def stateful_set(tree: JsonObject, errors: FieldErrors) -> None:
     if service := spec.get("serviceName"):
         errors.each("spec.serviceName", service, names.label(service))
     for number, claim in enumerate(spec.get("volumeClaimTemplates", ())):
-        path, meta = f"spec.volumeClaimTemplates[{number}].metadata", claim.get("metadata", {})
+        path = f"spec.volumeClaimTemplates[{number}].metadata"
+        meta = claim.get("metadata", {})
         metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)
         metadata.annotations(meta.get("annotations", {}), f"{path}.annotations", errors)
         errors.given(meta, "name", path)
@@ -64,13 +70,15 @@ def _mountable(tree: JsonObject) -> JsonObject:
 
 def update(tree: JsonObject, old: JsonObject, errors: FieldErrors) -> None:
     """Check what may not change."""
-    new, before = tree.get("spec", {}), old.get("spec", {})
+    new = tree.get("spec", {})
+    before = old.get("spec", {})
     if any(new.get(name) != before.get(name) for name in (new.keys() | before.keys()) - set(_MAY_CHANGE)):
         errors.forbidden("spec", _FORBIDDEN)
 
 
 def _strategy(strategy: JsonObject, errors: FieldErrors) -> None:
-    path, rolling = "spec.updateStrategy", strategy.get("rollingUpdate")
+    path = "spec.updateStrategy"
+    rolling = strategy.get("rollingUpdate")
     errors.one_of(strategy, "type", path, supported=("OnDelete", "RollingUpdate"))
     if strategy.get("type") == "OnDelete" and rolling is not None:
         errors.invalid(f"{path}.rollingUpdate", rolling, _ONLY_ROLLING)

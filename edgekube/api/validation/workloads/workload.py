@@ -9,9 +9,11 @@ from edgekube.api.validation.pods.pod_fields import apparmor_annotations
 from edgekube.lib.json_types import JsonObject
 
 _AT_MOST = (
-    ("readyReplicas", "replicas"), ("updatedReplicas", "replicas"), ("fullyLabeledReplicas", "replicas"),
+    ("readyReplicas", "replicas"),
+    ("updatedReplicas", "replicas"),
+    ("fullyLabeledReplicas", "replicas"),
     ("availableReplicas", "readyReplicas"),
-)  # fmt: skip
+)
 
 
 def workload(tree: JsonObject, kind: str, errors: FieldErrors) -> None:
@@ -59,7 +61,8 @@ def pod_template(template: JsonObject, path: str, errors: FieldErrors) -> None:
     """Check a PodTemplateSpec."""
     meta = template.get("metadata", {})
     metadata.labels(meta.get("labels", {}), f"{path}.labels", errors)
-    notes, where = meta.get("annotations", {}), f"{path}.annotations"
+    notes = meta.get("annotations", {})
+    where = f"{path}.annotations"
     metadata.annotations(notes, where, errors)
     when_cut_off(notes, where, errors)
     apparmor_annotations(notes, template.get("spec", {}), where, errors=errors)

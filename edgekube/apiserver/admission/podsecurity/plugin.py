@@ -74,7 +74,8 @@ class PodSecurity:
             return
         if resource == "pods":
             self._pod(attributes, policy)
-            spec, level = attributes.obj["spec"], policy.enforce.level
+            spec = attributes.obj["spec"]
+            level = policy.enforce.level
             if attributes.old is None and (why := inline_volume_refusal(spec, annotations, level=level)):
                 raise attributes.forbid(why)
         else:
@@ -90,7 +91,8 @@ class PodSecurity:
         return policy_of(metadata.get("labels") or {}, self._default), metadata.get("annotations") or {}
 
     def _pod(self, attributes: Attributes, policy: Policy) -> None:
-        obj, old = attributes.obj, attributes.old
+        obj = attributes.obj
+        old = attributes.old
         if old is not None and _insignificant(obj, old):
             return
         if obj["spec"].get("runtimeClassName") in self._exempt.runtime_classes:
@@ -102,7 +104,8 @@ class PodSecurity:
         _warn(attributes, policy.warn, obj["metadata"], obj["spec"])
 
     def _template(self, attributes: Attributes, policy: Policy, path: Sequence[str]) -> None:
-        template, old = _at(attributes.obj, path), _at(attributes.old or {}, path)
+        template = _at(attributes.obj, path)
+        old = _at(attributes.old or {}, path)
         spec = template.get("spec") or {}
         if not spec or template == old or spec.get("runtimeClassName") in self._exempt.runtime_classes:
             return
@@ -111,16 +114,15 @@ class PodSecurity:
     async def _namespace(self, attributes: Attributes) -> None:
         if attributes.target.subresource:
             return
-        labels, name = (
-            attributes.obj["metadata"].get("labels") or {},
-            attributes.obj["metadata"].get("name", ""),
-        )
+        labels = attributes.obj["metadata"].get("labels") or {}
+        name = attributes.obj["metadata"].get("name", "")
         before = None if attributes.old is None else attributes.old["metadata"].get("labels") or {}
         if label_errors(labels) and (before is None or label_errors(labels) != label_errors(before)):
             raise _invalid(name, labels)
         if before is None or name in self._exempt.namespaces:
             return
-        new, old = policy_of(labels, self._default).enforce, policy_of(before, self._default).enforce
+        new = policy_of(labels, self._default).enforce
+        old = policy_of(before, self._default).enforce
         if new == old or not _stricter(new, old):
             return
         pods = self._storage.iterate(PODS, name, limit=PODS_CHECKED_LIMIT)

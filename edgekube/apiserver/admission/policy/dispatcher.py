@@ -61,7 +61,9 @@ class PolicyDispatcher:
     def __init__(
         self, scheme: Scheme, caches: WatchCaches, storage: ObjectStorage, authorization: AuthorizerChain
     ) -> None:
-        self._scheme, self._storage, self._authorization = scheme, storage, authorization
+        self._scheme = scheme
+        self._storage = storage
+        self._authorization = authorization
         self._policies = PolicySource(caches, storage, self.policy_row, self.binding_row)
 
     def idle(self) -> bool:
@@ -74,7 +76,8 @@ class PolicyDispatcher:
         policies = () if silent else await self._policies.all()
         if not policies:
             return
-        namespace, budget = await self._namespace(attributes), Budget()
+        namespace = await self._namespace(attributes)
+        budget = Budget()
         for policy, bindings in policies:
             desired = policy.spec.get("matchConstraints") or {}
             if not self._matches(desired, policy.selectors, attributes, namespace):
@@ -92,14 +95,20 @@ class PolicyDispatcher:
                         yield case
 
     def _case(
-        self, policy: Policy, binding: Binding, attributes: Attributes, given: tuple[JsonObject | None, JsonObject | None],
+        self,
+        policy: Policy,
+        binding: Binding,
+        attributes: Attributes,
+        given: tuple[JsonObject | None, JsonObject | None],
         budget: Budget,
-    ) -> PolicyInvocation | None:  # fmt: skip
+    ) -> PolicyInvocation | None:
         params, namespace = given
         variables: dict[str, Any] = {
-            **variables_of(attributes), "params": params, "namespaceObject": namespace,
+            **variables_of(attributes),
+            "params": params,
+            "namespaceObject": namespace,
             "authorizer": authorizer_of(attributes),
-        }  # fmt: skip
+        }
         functions = functions_of(self._authorization, attributes.user)
         try:
             if not all(c.holds(variables, functions, budget=budget) for c in policy.conditions):
@@ -123,7 +132,8 @@ class PolicyDispatcher:
             r.version for r in self._scheme if (r.group, r.plural) == (row.group, row.plural)
         )
         versions = own if desired.get("matchPolicy") == "Exact" else versions
-        rules, excluded = desired.get("resourceRules"), desired.get("excludeResourceRules") or ()
+        rules = desired.get("resourceRules")
+        excluded = desired.get("excludeResourceRules") or ()
         if rules is not None and not rules_match(rules, attributes, versions):
             return False
         if rules_match(excluded, attributes, versions):
@@ -143,7 +153,8 @@ class PolicyDispatcher:
     async def _params(
         self, policy: Policy, binding: Binding, attributes: Attributes
     ) -> Sequence[JsonObject | None]:
-        kind, ref = policy.spec.get("paramKind"), binding.spec.get("paramRef")
+        kind = policy.spec.get("paramKind")
+        ref = binding.spec.get("paramRef")
         if not kind or not ref:
             return (None,)
         row = self._scheme.by_kind(kind.get("apiVersion", ""), kind.get("kind", ""))

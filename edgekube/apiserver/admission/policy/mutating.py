@@ -30,15 +30,25 @@ FieldSchemaOf = Callable[[AnyResource], FieldSchema]
 class MutatingAdmissionPolicies(PolicyDispatcher):
     """Applies the mutations of matching policies to the object."""
 
-    verbs, resources, everywhere = frozenset({"create", "update"}), frozenset[str](), True
-    policy_row, binding_row = MUTATING_POLICIES, MUTATING_POLICY_BINDINGS
+    verbs = frozenset({"create", "update"})
+    resources = frozenset[str]()
+    everywhere = True
+    policy_row = MUTATING_POLICIES
+    binding_row = MUTATING_POLICY_BINDINGS
 
     def __init__(
-        self, scheme: Scheme, caches: WatchCaches, storage: ObjectStorage, authorization: AuthorizerChain, *,
-        field_schema_of: FieldSchemaOf, renew: Renew,
-    ) -> None:  # fmt: skip
+        self,
+        scheme: Scheme,
+        caches: WatchCaches,
+        storage: ObjectStorage,
+        authorization: AuthorizerChain,
+        *,
+        field_schema_of: FieldSchemaOf,
+        renew: Renew,
+    ) -> None:
         super().__init__(scheme, caches, storage, authorization)
-        self._shape_of, self._renew = field_schema_of, renew
+        self._shape_of = field_schema_of
+        self._renew = renew
 
     async def admit(self, attributes: Attributes) -> None:
         """Run every matching policy, in order."""

@@ -64,8 +64,10 @@ class PolicySource:
     def __init__(
         self, caches: WatchCaches, storage: ObjectStorage, policy_row: AnyResource, binding_row: AnyResource
     ) -> None:
-        self._caches, self._storage = caches, storage
-        self._policy_row, self._binding_row = policy_row, binding_row
+        self._caches = caches
+        self._storage = storage
+        self._policy_row = policy_row
+        self._binding_row = binding_row
         self._known: tuple[tuple[int, int], Sequence[tuple[Policy, Sequence[Binding]]]] = ((-1, -1), ())
 
     async def all(self) -> Sequence[tuple[Policy, Sequence[Binding]]]:

@@ -20,8 +20,11 @@ VERBS = frozenset({"create", "update", "delete", "connect"})
 class ValidatingAdmissionPolicies(PolicyDispatcher):
     """Evaluates the validations of matching policies."""
 
-    verbs, resources, everywhere = VERBS, frozenset[str](), True
-    policy_row, binding_row = VALIDATING_POLICIES, VALIDATING_POLICY_BINDINGS
+    verbs = VERBS
+    resources = frozenset[str]()
+    everywhere = True
+    policy_row = VALIDATING_POLICIES
+    binding_row = VALIDATING_POLICY_BINDINGS
 
     async def validate(self, attributes: Attributes) -> None:
         """Run every matching policy; raises Forbidden or Invalid for action Deny."""
@@ -34,7 +37,8 @@ class ValidatingAdmissionPolicies(PolicyDispatcher):
             self._validate(case, validation, attributes)
 
     def _validate(self, case: PolicyInvocation, rule: Validation, attributes: Attributes) -> None:
-        policy, binding = case.policy, case.binding
+        policy = case.policy
+        binding = case.binding
         try:
             if rule.program.holds(case.variables, case.functions, budget=case.budget):
                 return
@@ -66,9 +70,12 @@ class ValidatingAdmissionPolicies(PolicyDispatcher):
             text = f"{who} denied request: {message}"
             forbidden = attributes.forbid(text)
             raise BY_REASON.get(reason, Invalid)(
-                forbidden.message, group=forbidden.group, kind=forbidden.kind, name=forbidden.name,
+                forbidden.message,
+                group=forbidden.group,
+                kind=forbidden.kind,
+                name=forbidden.name,
                 causes=[Cause("", text, "")],
-            )  # fmt: skip
+            )
 
 
 def _annotate(case: PolicyInvocation, attributes: Attributes) -> None:
@@ -89,8 +96,12 @@ FAILURE_ANNOTATION = "validation.policy.admission.k8s.io/validation_failure"
 
 def _note_failure(policy: Policy, binding: Binding, attributes: Attributes, message: str) -> None:
     found = msgspec.json.decode(attributes.audit_annotations.get(FAILURE_ANNOTATION, "[]"))
-    found.append({
-        "message": message, "policy": policy.name, "binding": binding.name,
-        "validationActions": list(binding.actions),
-    })  # fmt: skip
+    found.append(
+        {
+            "message": message,
+            "policy": policy.name,
+            "binding": binding.name,
+            "validationActions": list(binding.actions),
+        }
+    )
     attributes.audit_annotations[FAILURE_ANNOTATION] = msgspec.json.encode(found).decode()

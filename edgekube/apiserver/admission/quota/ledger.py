@@ -103,7 +103,8 @@ class QuotaLedger:
 
     async def _settle(self, namespace: str, account: _NamespaceAccount) -> None:
         """Judge and charge everybody who waits."""
-        batch, account.waiting = account.waiting, []
+        batch = account.waiting
+        account.waiting = []
         try:
             for _ in range(CHARGE_ATTEMPTS):
                 if await self._round(namespace, account, batch):

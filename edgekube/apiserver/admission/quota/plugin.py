@@ -5,7 +5,8 @@ from edgekube.api.quota.evaluation import EVALUATORS, evaluator_of
 from edgekube.apiserver.admission.quota.ledger import QuotaLedger, QuotaRequest, QuotaStorage
 from edgekube.apiserver.base.admission import Attributes
 
-RESIZE, DEADLINE = "resize", "activeDeadlineSeconds"
+RESIZE = "resize"
+DEADLINE = "activeDeadlineSeconds"
 
 
 class ResourceQuota:

@@ -53,7 +53,9 @@ Renew = Callable[[AnyResource, JsonObject], Normalised]
 class _WebhookDispatcher:
     """Base of both plug-ins: finds the matching webhooks and calls them."""
 
-    verbs, resources, everywhere = VERBS, frozenset[str](), True
+    verbs = VERBS
+    resources = frozenset[str]()
+    everywhere = True
     row: AnyResource
     phase: str
     """What this sort of call is named in metrics."""
@@ -68,7 +70,10 @@ class _WebhookDispatcher:
         meter: AdmissionMetrics,
         authorization: AuthorizerChain,
     ) -> None:
-        self._scheme, self._storage, self._client, self._meter = scheme, storage, client, meter
+        self._scheme = scheme
+        self._storage = storage
+        self._client = client
+        self._meter = meter
         self._authorization = authorization
         self._hooks = WebhookSource(self.row, caches, storage)
 
@@ -117,7 +122,8 @@ class _WebhookDispatcher:
 
     def _conditions(self, hook: Webhook, attributes: Attributes) -> bool:
         """Whether all match conditions hold; an error is handled by the failure policy."""
-        variables, budget = {**variables_of(attributes), "authorizer": authorizer_of(attributes)}, Budget()
+        variables = {**variables_of(attributes), "authorizer": authorizer_of(attributes)}
+        budget = Budget()
         functions = functions_of(self._authorization, attributes.user)
         failed = None
         for name, program in hook.conditions:
@@ -134,7 +140,8 @@ class _WebhookDispatcher:
 
     async def _call(self, hook: Webhook, attributes: Attributes) -> JsonObject:
         """Return the response to a review; raises StatusError for a refusal, WebhookError for a failure."""
-        begun, code = perf_counter(), 0
+        begun = perf_counter()
+        code = 0
         try:
             response = await self._ask(hook, attributes)
             code = 200
@@ -162,7 +169,8 @@ class _WebhookDispatcher:
         response = answer.get("response")
         if not isinstance(response, dict) or response.get("uid") != request["uid"]:
             raise WebhookError("expected response with the uid of the request")
-        warnings, status = response.get("warnings") or [], response.get("status") or {}
+        warnings = response.get("warnings") or []
+        status = response.get("status") or {}
         if not isinstance(warnings, list) or not isinstance(status, dict):
             raise WebhookError("the answer is no AdmissionReview")
         attributes.warnings += [str(text) for text in warnings]
@@ -193,12 +201,20 @@ REINVOCATION_KEY = "webhooks"
 class MutatingWebhooks(_WebhookDispatcher):
     """Calls mutating webhooks one after the other, each with the object as the earlier ones left it."""
 
-    row, phase = MUTATING_WEBHOOKS, "admit"
+    row = MUTATING_WEBHOOKS
+    phase = "admit"
 
     def __init__(
-        self, scheme: Scheme, caches: WatchCaches, storage: ObjectStorage, client: WebhookClient, *, meter: AdmissionMetrics,
-        authorization: AuthorizerChain, renew: Renew,
-    ) -> None:  # fmt: skip
+        self,
+        scheme: Scheme,
+        caches: WatchCaches,
+        storage: ObjectStorage,
+        client: WebhookClient,
+        *,
+        meter: AdmissionMetrics,
+        authorization: AuthorizerChain,
+        renew: Renew,
+    ) -> None:
         super().__init__(scheme, caches, storage, client, meter=meter, authorization=authorization)
         self._renew = renew
 
@@ -263,7 +279,8 @@ def replace_object(attributes: Attributes, tree: JsonObject, renew: Renew, *, wh
         return False
     attributes.obj.clear()
     attributes.obj.update(renewed.tree)
-    attributes.missing, attributes.changed = renewed.missing, True
+    attributes.missing = renewed.missing
+    attributes.changed = True
     return True
 
 
@@ -280,7 +297,8 @@ def _replace(attributes: Attributes, tree: JsonObject) -> bool:
 class ValidatingWebhooks(_WebhookDispatcher):
     """Calls validating webhooks concurrently; the first rejection counts."""
 
-    row, phase = VALIDATING_WEBHOOKS, "validating"
+    row = VALIDATING_WEBHOOKS
+    phase = "validating"
 
     async def validate(self, attributes: Attributes) -> None:
         """Call every matching webhook."""
@@ -305,7 +323,8 @@ class ValidatingWebhooks(_WebhookDispatcher):
 
 def review_request(attributes: Attributes) -> JsonObject:
     """Return the `request` of an AdmissionReview."""
-    row, target = attributes.target.row, attributes.target
+    row = attributes.target.row
+    target = attributes.target
     kind = {"group": row.group, "version": row.version, "kind": row.kind}
     if attributes.kind is not None:
         group, _, version = attributes.kind[0].rpartition("/")
@@ -313,11 +332,18 @@ def review_request(attributes: Attributes) -> JsonObject:
     resource = {"group": row.group, "version": row.version, "resource": row.plural}
     gone = attributes.verb == "delete"
     request: JsonObject = {
-        "uid": str(uuid.uuid4()), "kind": kind, "resource": resource, "requestKind": kind, "requestResource": resource,
-        "name": attributes.name, "operation": attributes.operation,
-        "userInfo": attributes.user.tree(), "object": None if gone else attributes.obj,
-        "oldObject": attributes.obj if gone else attributes.old, "dryRun": attributes.dry_run,
-    }  # fmt: skip
+        "uid": str(uuid.uuid4()),
+        "kind": kind,
+        "resource": resource,
+        "requestKind": kind,
+        "requestResource": resource,
+        "name": attributes.name,
+        "operation": attributes.operation,
+        "userInfo": attributes.user.tree(),
+        "object": None if gone else attributes.obj,
+        "oldObject": attributes.obj if gone else attributes.old,
+        "dryRun": attributes.dry_run,
+    }
     if attributes.verb != "connect":
         request["options"] = {"kind": f"{attributes.verb.title()}Options", "apiVersion": "meta.k8s.io/v1"}
     if target.namespace:
@@ -338,7 +364,8 @@ def variables_of(attributes: Attributes) -> Mapping[str, object]:
 
 def _restore(attributes: Attributes, tree: JsonObject) -> None:
     """Undo what is not for webhooks to change: what the server sets itself; raises BadRequest for the namespace."""
-    fields, before = tree["metadata"], attributes.obj["metadata"]
+    fields = tree["metadata"]
+    before = attributes.obj["metadata"]
     if fields.get("namespace", "") != before.get("namespace", ""):
         raise wrong_namespace()
     for field in SERVER_METADATA if attributes.verb == "create" else SERVER_METADATA_ALWAYS:

@@ -58,7 +58,9 @@ class WebhookSource:
     """All webhooks of one kind of configuration, read from the watch cache."""
 
     def __init__(self, row: AnyResource, caches: WatchCaches, storage: ObjectStorage) -> None:
-        self._row, self._caches, self._storage = row, caches, storage
+        self._row = row
+        self._caches = caches
+        self._storage = storage
         self._known: tuple[int, Sequence[Webhook]] = (-1, ())
 
     async def all(self) -> Sequence[Webhook]:

@@ -15,7 +15,8 @@ def prepare_csr_status(row: AnyResource, new: JsonObject, old: JsonObject) -> No
 def prepare_approval(row: AnyResource, new: JsonObject, old: JsonObject) -> None:
     """Keep of a write to `/approval` only conditions."""
     prepare_status(row, new, old)
-    status, before = new.setdefault("status", {}), old.get("status") or {}
+    status = new.setdefault("status", {})
+    before = old.get("status") or {}
     status.pop("certificate", None)
     if "certificate" in before:
         status["certificate"] = before["certificate"]

@@ -2,13 +2,15 @@
 
 from edgekube.lib.json_types import JsonObject
 
-SOURCE, REFERENCE = "dataSource", "dataSourceRef"
+SOURCE = "dataSource"
+REFERENCE = "dataSourceRef"
 _OLD_KINDS = frozenset({("", "PersistentVolumeClaim"), ("snapshot.storage.k8s.io", "VolumeSnapshot")})
 
 
 def match_data_sources(new: JsonObject, old: JsonObject | None = None) -> None:
     """Fill in each field from the other; a `dataSource` alone of another kind than it ever had is ignored."""
-    spec, before = new["spec"], (old or {}).get("spec", {})
+    spec = new["spec"]
+    before = (old or {}).get("spec", {})
     if (SOURCE in before) != (REFERENCE in before):
         return  # Stored with one of them, and a spec may not change.
     if REFERENCE in spec:

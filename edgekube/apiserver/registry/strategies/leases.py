@@ -37,7 +37,8 @@ def _without_renewal(lease: JsonObject) -> JsonObject:
 
 def renew_if_held(lease: JsonObject, now: datetime) -> bool:
     """Renew a Lease in place; False if nobody holds it, or it is a node's."""
-    meta, spec = lease["metadata"], lease.get("spec") or {}
+    meta = lease["metadata"]
+    spec = lease.get("spec") or {}
     if not spec.get("holderIdentity") or meta["namespace"] == NODE_LEASES:
         return False
     renewed = spec.get("renewTime")
@@ -57,9 +58,12 @@ async def renew_held_leases(storage: ObjectStorage, now: datetime) -> None:
         try:
             with suppress(RevisionMismatch):
                 await storage.write(
-                    LEASES, Key(meta["namespace"], meta["name"]), encode(lease),
-                    expected=stored.revision, durability=Durability.VOLATILE,
-                )  # fmt: skip
+                    LEASES,
+                    Key(meta["namespace"], meta["name"]),
+                    encode(lease),
+                    expected=stored.revision,
+                    durability=Durability.VOLATILE,
+                )
         except StoreUnavailable as error:
             log.warning("held leases are not renewed: %s", error)
             return

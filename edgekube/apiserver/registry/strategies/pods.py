@@ -12,7 +12,8 @@ LISTS = ("containers", "initContainers")
 
 def merge_label_keys(pod: JsonObject) -> None:
     """Add a new pod's values of matchLabelKeys and mismatchLabelKeys to their selectors (KEP-3633, KEP-3243)."""
-    spec, labels = pod["spec"], pod["metadata"].get("labels", {})
+    spec = pod["spec"]
+    labels = pod["metadata"].get("labels", {})
     if "affinity" not in spec and "topologySpreadConstraints" not in spec:
         return
     for term in _terms(spec):
@@ -44,7 +45,8 @@ def prepare_resize(_row: AnyResource, new: JsonObject, old: JsonObject) -> None:
         pod_level_resources(desired)
         spec["resources"] = desired["resources"]
     for field in LISTS:
-        before, after = old["spec"].get(field) or [], desired.get(field) or []
+        before = old["spec"].get(field) or []
+        after = desired.get(field) or []
         if [one.get("name") for one in before] != [one.get("name") for one in after]:
             spec[field] = after
         elif before:

@@ -49,7 +49,8 @@ ALLOCATED_FIELDS: Mapping[str, Has] = {
 
 def drop_type_dependent_fields(new: JsonObject, old: JsonObject) -> None:
     """Take away what only the old type had."""
-    spec, before = new["spec"], old["spec"]
+    spec = new["spec"]
+    before = old["spec"]
     for field, has in FIELDS_BY_TYPE.items():
         if has(before) and not has(spec) and spec.get(field) == before.get(field):
             spec.pop(field, None)
@@ -60,7 +61,8 @@ def drop_type_dependent_fields(new: JsonObject, old: JsonObject) -> None:
 
 def patch_allocated_values(new: JsonObject, old: JsonObject) -> None:
     """Keep allocated fields that the update leaves out; clusterIP and clusterIPs stay the same."""
-    spec, before = new["spec"], old["spec"]
+    spec = new["spec"]
+    before = old["spec"]
     changed = spec.get("clusterIP") and spec["clusterIP"] != before.get("clusterIP")
     if changed and spec.get("clusterIPs") == before.get("clusterIPs"):
         spec["clusterIPs"] = [spec["clusterIP"]]

@@ -4,7 +4,8 @@ from edgekube.lib.json_types import JsonObject
 
 PREFIX = "batch.kubernetes.io/"
 TEMPLATE_GENERATION = "deprecated.daemonset.template.generation"
-UID, NAME = "controller-uid", "job-name"
+UID = "controller-uid"
+NAME = "job-name"
 
 
 def generate_selector(job: JsonObject) -> None:
@@ -15,7 +16,8 @@ def generate_selector(job: JsonObject) -> None:
     that the template already has stay, and validation refuses wrong ones.
     """
     job["status"] = {}
-    spec, fields = job["spec"], job["metadata"]
+    spec = job["spec"]
+    fields = job["metadata"]
     if spec.get("manualSelector"):
         return
     labels = spec["template"].setdefault("metadata", {}).setdefault("labels", {})

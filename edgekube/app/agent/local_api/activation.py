@@ -25,12 +25,21 @@ KUBECONFIG = "kubeconfig"
 def kubeconfig(port: int, credentials: Path) -> bytes:
     """Return the kubeconfig."""
     file = str(credentials.absolute())
-    return json.dumps({
-        "apiVersion": "v1", "kind": "Config", "current-context": "board",
-        "clusters": [{"name": "board", "cluster": {"server": f"https://127.0.0.1:{port}", "certificate-authority": file}}],
-        "users": [{"name": "root", "user": {"client-certificate": file, "client-key": file}}],
-        "contexts": [{"name": "board", "context": {"cluster": "board", "user": "root"}}],
-    }).encode()  # fmt: skip
+    return json.dumps(
+        {
+            "apiVersion": "v1",
+            "kind": "Config",
+            "current-context": "board",
+            "clusters": [
+                {
+                    "name": "board",
+                    "cluster": {"server": f"https://127.0.0.1:{port}", "certificate-authority": file},
+                }
+            ],
+            "users": [{"name": "root", "user": {"client-certificate": file, "client-key": file}}],
+            "contexts": [{"name": "board", "context": {"cluster": "board", "user": "root"}}],
+        }
+    ).encode()
 
 
 async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Path, run_dir: Path) -> None:
@@ -56,7 +65,8 @@ async def serve_on_demand(node: str, handler: StreamHandler, *, credentials: Pat
 
 
 async def _until_readable(sock: socket.socket) -> None:
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(sock, readable.set)
     try:
         await readable.wait()
@@ -66,9 +76,14 @@ async def _until_readable(sock: socket.socket) -> None:
 
 async def _spawn(module: str, *arguments: object, files: Sequence[int] = ()) -> Process:
     return await asyncio.create_subprocess_exec(
-        sys.executable, "-m", module, *map(str, arguments), stdin=asyncio.subprocess.DEVNULL,
-        pass_fds=files, preexec_fn=die_with_parent(os.getpid()),
-    )  # fmt: skip
+        sys.executable,
+        "-m",
+        module,
+        *map(str, arguments),
+        stdin=asyncio.subprocess.DEVNULL,
+        pass_fds=files,
+        preexec_fn=die_with_parent(os.getpid()),
+    )
 
 
 async def _succeed(process: Process) -> None:

@@ -63,8 +63,10 @@ class LocalApi:
     """The API of the node `node`, whose agent is at the other end of `pipe`."""
 
     def __init__(self, node: str, pipe: PipeTransport) -> None:
-        self._node, self._pipe = node, pipe
-        self._gateway, self._authorizer = NodeStreamGateway(pipe, Topics(node)), ReadMostlyAuthorizer()
+        self._node = node
+        self._pipe = pipe
+        self._gateway = NodeStreamGateway(pipe, Topics(node))
+        self._authorizer = ReadMostlyAuthorizer()
         self._routes: dict[str, ExtraRoute] = {}
         config = ApiServerConfig(anonymous=False, authorizers=(self._authorizer,), is_replicated=True)
         self._api = ApiServer(
@@ -86,7 +88,8 @@ class LocalApi:
         def open_files() -> int:
             return sum(1 for _ in Path("/proc/self/fd").iterdir())
 
-        unconnected, idle = open_files(), 0
+        unconnected = open_files()
+        idle = 0
         while idle < IDLE_SECONDS:
             await asyncio.sleep(1)
             unconnected = min(unconnected, open_files())
@@ -95,7 +98,8 @@ class LocalApi:
 
     async def _follow_agent(self) -> None:
         await self._api.ready.wait()
-        stream, line = await self._gateway.open(self._node, StreamRequest(kind=NODE_OBJECTS)), bytearray()
+        stream = await self._gateway.open(self._node, StreamRequest(kind=NODE_OBJECTS))
+        line = bytearray()
         while frame := await stream.receive():
             line += frame[1]
             if line.endswith(b"\n"):
@@ -123,7 +127,9 @@ class LocalApi:
         return tree
 
     async def _replace(self, row: AnyResource, trees: Iterable[JsonObject]) -> None:
-        storage, before, wanted = self._api.services.registry.storage, self._stored.get(row.plural, {}), {}
+        storage = self._api.services.registry.storage
+        before = self._stored.get(row.plural, {})
+        wanted = {}
         for tree in trees:
             meta = tree["metadata"]
             meta.pop("resourceVersion", None)

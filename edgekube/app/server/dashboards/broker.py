@@ -17,7 +17,8 @@ from edgekube.dashboards.mqtt.settings import DISCOVERY_PREFIX, BrokerSettings, 
 from edgekube.lib.filesystem.files import write_atomic
 from edgekube.security.certificate_renewal import CHECK_SECONDS
 
-CONNECTIONS, CONNECTIONS_PER_MACHINE = 512, 64
+CONNECTIONS = 512
+CONNECTIONS_PER_MACHINE = 64
 SERVER = "_server"
 """The server's own user; no Secret can have such a name."""
 
@@ -26,10 +27,15 @@ def dashboard_broker_options(options: ServerOptions) -> BrokerOptions:
     """Return the broker's files and port; it listens on all addresses unless the API is on loopback alone."""
     paths = ServerPaths(options.data_dir)
     return BrokerOptions(
-        directory=paths.broker / "dashboards", cluster=options.cluster, port=options.dashboard_broker_port,
-        authority=paths.tls / "server-ca.crt", certificate=paths.tls / "apiserver.crt", key=paths.tls / "apiserver.key",
-        bind="127.0.0.1" if options.bind == ("127.0.0.1",) else "", silence_seconds=60,
-    )  # fmt: skip
+        directory=paths.broker / "dashboards",
+        cluster=options.cluster,
+        port=options.dashboard_broker_port,
+        authority=paths.tls / "server-ca.crt",
+        certificate=paths.tls / "apiserver.crt",
+        key=paths.tls / "apiserver.key",
+        bind="127.0.0.1" if options.bind == ("127.0.0.1",) else "",
+        silence_seconds=60,
+    )
 
 
 def dashboard_access(cluster: str, users: Sequence[BrokerUser]) -> str:
@@ -50,23 +56,38 @@ class DashboardBroker(Broker):
         super().__init__(options)
         self._users = users
         self.settings = BrokerSettings(
-            url=f"mqtts://127.0.0.1:{options.port}", username=SERVER, password=secrets.token_urlsafe(24),
-            authority=options.authority.read_text(), allowed=tuple(topic for user in users for topic in user.allowed),
-        )  # fmt: skip
+            url=f"mqtts://127.0.0.1:{options.port}",
+            username=SERVER,
+            password=secrets.token_urlsafe(24),
+            authority=options.authority.read_text(),
+            allowed=tuple(topic for user in users for topic in user.allowed),
+        )
 
     def write(self) -> Path:
         """Write configuration, passwords and ACL; return the path of the first."""
-        options, folder = self.options, self.options.directory
+        options = self.options
+        folder = self.options.directory
         hashes = {user.name: user.password_hash for user in self._users}
         hashes[SERVER] = hash_password(self.settings.password, secrets.token_bytes(12))
         settings = {
-            "listener": f"{options.port} {options.bind}".strip(), "certfile": options.certificate, "keyfile": options.key,
-            "max_connections": CONNECTIONS, "allow_anonymous": "false", "password_file": folder / "passwords", "acl_file": folder / "acl",
-            "max_packet_size": 64 << 10, "memory_limit": 128 << 20, "persistent_client_expiration": "1h",
+            "listener": f"{options.port} {options.bind}".strip(),
+            "certfile": options.certificate,
+            "keyfile": options.key,
+            "max_connections": CONNECTIONS,
+            "allow_anonymous": "false",
+            "password_file": folder / "passwords",
+            "acl_file": folder / "acl",
+            "max_packet_size": 64 << 10,
+            "memory_limit": 128 << 20,
+            "persistent_client_expiration": "1h",
             # All retained messages of a large fleet at once.
-            "max_queued_messages": 20000, "max_queued_bytes": 16 << 20,
-            "sys_interval": 0, "set_tcp_nodelay": "true", "log_dest": f"file {folder / 'mosquitto.log'}", "log_type": "error",
-        } | ({"user": "root"} if os.geteuid() == 0 else {})  # fmt: skip
+            "max_queued_messages": 20000,
+            "max_queued_bytes": 16 << 20,
+            "sys_interval": 0,
+            "set_tcp_nodelay": "true",
+            "log_dest": f"file {folder / 'mosquitto.log'}",
+            "log_type": "error",
+        } | ({"user": "root"} if os.geteuid() == 0 else {})
         write_atomic(
             folder / "passwords", "".join(f"{name}:{text}\n" for name, text in hashes.items()).encode()
         )

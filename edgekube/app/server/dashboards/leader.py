@@ -33,7 +33,8 @@ class Dashboards:
     def __init__(self, api: ApiServer, informers: Informers, *, options: ServerOptions) -> None:
         self._api = api
         self.controller = BoardController(informers)
-        boards, storage = self.controller.boards, api.services.registry.storage
+        boards = self.controller.boards
+        storage = api.services.registry.storage
         self.history = UsageHistory(boards)
         interruptions = InterruptionLog(boards).interruptions
         workloads = WorkloadController(informers)

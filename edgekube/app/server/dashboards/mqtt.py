@@ -40,7 +40,8 @@ OWN = ""
 """The key of our own broker; those of others are their Secrets' names."""
 WITHDRAW_SECONDS = 20.0
 RECONNECT_SECONDS = 8.0
-LOOK_SECONDS, REPEAT_LOOKS = 0.5, 1200
+LOOK_SECONDS = 0.5
+REPEAT_LOOKS = 1200
 """A connection's state is an Event, repeated before it expires."""
 
 
@@ -56,9 +57,17 @@ class MqttDashboards:
     name = "mqtt-dashboards"
 
     def __init__(
-        self, client: Client, informers: Informers, *, boards: Lister[Board], own: BrokerOptions, commanding: Callable[[str], Client]
-    ) -> None:  # fmt: skip
-        self._client, self._own, self._commanding = client, own, commanding
+        self,
+        client: Client,
+        informers: Informers,
+        *,
+        boards: Lister[Board],
+        own: BrokerOptions,
+        commanding: Callable[[str], Client],
+    ) -> None:
+        self._client = client
+        self._own = own
+        self._commanding = commanding
         self._caches: dict[str, Lister[Any]] = {
             NODE: boards,
             **{kind: informers.of(row) for kind, row in WORKLOADS.items()},
@@ -114,16 +123,26 @@ class MqttDashboards:
             return None
 
     def _connect(
-        self, key: str, wanted: BrokerSettings, *, sources: Sequence[core_v1.Secret], broker: DashboardBroker | None = None
-    ) -> None:  # fmt: skip
+        self,
+        key: str,
+        wanted: BrokerSettings,
+        *,
+        sources: Sequence[core_v1.Secret],
+        broker: DashboardBroker | None = None,
+    ) -> None:
         topics = DashboardTopics(self._own.cluster, wanted.discovery_prefix, wanted.allowed)
         transport = open_transport(
             TransportOptions(
                 # Whoever knows a client's id can end its connection.
-                brokers=(wanted.url,), client_id=f"edgekube-{secrets.token_hex(7)}", username=wanted.username, password=wanted.password,
-                ca_data=wanted.authority, will=topics.will, max_reconnect_seconds=RECONNECT_SECONDS,
+                brokers=(wanted.url,),
+                client_id=f"edgekube-{secrets.token_hex(7)}",
+                username=wanted.username,
+                password=wanted.password,
+                ca_data=wanted.authority,
+                will=topics.will,
+                max_reconnect_seconds=RECONNECT_SECONDS,
             )
-        )  # fmt: skip
+        )
         publisher = RetainedPublisher(transport, topics, caches=self._caches)
         commands = CommandHandler(transport, topics, client=self._commanding(key), boards=self._caches[NODE])
 
@@ -166,15 +185,27 @@ class MqttDashboards:
 
     async def _report(self, secret: core_v1.Secret, state: tuple[str, str]) -> None:
         """Keep reason and message in the one Event that has the Secret's name: `edgekube mqtt` shows it."""
-        meta, now = secret.metadata, format_time(time.time())
+        meta = secret.metadata
+        now = format_time(time.time())
         about = core_v1.ObjectReference(
-            api_version="v1", kind="Secret", namespace=NAMESPACE, name=meta.name, uid=meta.uid, resource_version=meta.resource_version
-        )  # fmt: skip
+            api_version="v1",
+            kind="Secret",
+            namespace=NAMESPACE,
+            name=meta.name,
+            uid=meta.uid,
+            resource_version=meta.resource_version,
+        )
         event = core_v1.Event(
-            metadata=meta_v1.ObjectMeta(name=meta.name, namespace=NAMESPACE), involved_object=about, reason=state[0], message=state[1],
-            type="Warning" if state[0] in {"Failed", "Invalid"} else "Normal", first_timestamp=now, last_timestamp=now, count=1,
+            metadata=meta_v1.ObjectMeta(name=meta.name, namespace=NAMESPACE),
+            involved_object=about,
+            reason=state[0],
+            message=state[1],
+            type="Warning" if state[0] in {"Failed", "Invalid"} else "Normal",
+            first_timestamp=now,
+            last_timestamp=now,
+            count=1,
             source=core_v1.EventSource(component=self.name),
-        )  # fmt: skip
+        )
         with suppress(StatusError):
             with suppress(NotFound):
                 await self._client.delete(EVENTS, key_of(secret))

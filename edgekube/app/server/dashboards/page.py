@@ -28,7 +28,8 @@ from edgekube.lib.net.hosts import socket_family, url_host
 from edgekube.security.certificate_renewal import serve_with
 from edgekube.security.credentials import Credentials
 
-LOOK_SECONDS, OPEN_SECONDS = 60.0, 5.0
+LOOK_SECONDS = 60.0
+OPEN_SECONDS = 5.0
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 LIST_BOARDS = AccessRequest(verb="list", group=BOARDS.group, plural=BOARDS.plural)
 
@@ -42,15 +43,20 @@ class DashboardPage:
         self, api: ApiServer, options: ServerOptions, *, secret: Credentials, address: Callable[[], str]
     ) -> None:
         self._address = address
-        self._api, self._options, self._paths = api, options, ServerPaths(options.data_dir)
+        self._api = api
+        self._options = options
+        self._paths = ServerPaths(options.data_dir)
         host = next((LOOPBACK.get(each, each) for each in options.bind), "127.0.0.1")
         self._access = ClientConfig(
-            server=f"https://{url_host(host)}:{options.port}", server_name="localhost",
-            authority=secret.authorities.server.certificate, token=secret.admin_token,
-        )  # fmt: skip
+            server=f"https://{url_host(host)}:{options.port}",
+            server_name="localhost",
+            authority=secret.authorities.server.certificate,
+            token=secret.admin_token,
+        )
         client = Client(api.local(User("system:edgekube-dashboard", (MASTERS,))))
         self._sessions = StoredSessions(client, self._access, key=secret.service_account_key)
-        self._changed, self._open = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._open = asyncio.Event()
         self._failure = "it is starting"
         self._sessions.informer.subscribe(lambda _old, _new: self._changed.set())
 
@@ -114,14 +120,23 @@ class DashboardPage:
         )
 
     async def _serve(self, sockets: list[socket.socket]) -> None:
-        context, limits, options = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ConnectionLimits(), self._options
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        limits = ConnectionLimits()
+        options = self._options
         serve_with(context, self._paths)
         async with ApiUpstream(self._access) as upstream, asyncio.TaskGroup() as group:
             gateway = PageGateway(
-                upstream, self._sessions, port=options.dashboard_port,
-                facts={"title": options.cluster, "server": f"https://{url_host(self._address())}:{options.port}"},
-                authenticated=lambda request, user: limits.authenticated(request.transport, User(user.impersonate)),
-            )  # fmt: skip
+                upstream,
+                self._sessions,
+                port=options.dashboard_port,
+                facts={
+                    "title": options.cluster,
+                    "server": f"https://{url_host(self._address())}:{options.port}",
+                },
+                authenticated=lambda request, user: limits.authenticated(
+                    request.transport, User(user.impersonate)
+                ),
+            )
             listener = group.create_task(Listener(gateway.protocols, limits).run(sockets, context))
             self._open.set()
             try:

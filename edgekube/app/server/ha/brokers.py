@@ -23,15 +23,21 @@ class BrokerLinks:
     """Makes transports that follow the list of servers."""
 
     def __init__(self, options: ServerOptions, election: Election) -> None:
-        self._options, self._election = options, election
-        self._paths, self._topics = ServerPaths(options.data_dir), Topics(options.cluster)
-        prefix, tls = secrets.token_hex(4), self._paths.tls
+        self._options = options
+        self._election = election
+        self._paths = ServerPaths(options.data_dir)
+        self._topics = Topics(options.cluster)
+        prefix = secrets.token_hex(4)
+        tls = self._paths.tls
         self._streams = self._open(
             replace(
-                hub_transport(options, self._paths), client_id=f"{options.cluster}-streams-{prefix}",
-                certificate=tls / "streams.crt", key=tls / "streams.key", will=Message(self._topics.hub_will, prefix.encode()),
+                hub_transport(options, self._paths),
+                client_id=f"{options.cluster}-streams-{prefix}",
+                certificate=tls / "streams.crt",
+                key=tls / "streams.key",
+                will=Message(self._topics.hub_will, prefix.encode()),
             )
-        )  # fmt: skip
+        )
         self.gateway = NodeStreamGateway(self._streams, self._topics, prefix=prefix)
         self._streams.on_node_unreachable(self.gateway.node_disconnected)
 
@@ -60,7 +66,8 @@ class BrokerLinks:
 
         async def follow() -> None:
             while True:
-                known, alive = election.known, election.alive
+                known = election.known
+                alive = election.alive
                 # A server without a lease is about to stop its broker: a stream through it would break again.
                 used = alive if transport is self._streams else known
                 if self._options.cells and transport is not self._streams:

@@ -29,7 +29,8 @@ class Cell:
     """Both ends: `methods` are what the leader answers, `run` is what the others do."""
 
     def __init__(self, plane: ControlPlane, name: str) -> None:
-        self._plane, self._name = plane, name
+        self._plane = plane
+        self._name = name
         self.methods: PeerMethods = {
             "has-cells": (None, lambda _peer, _nothing: asyncio.sleep(0, plane.options.cells)),
             "cell-report": (CellReport, self._take_report),
@@ -41,7 +42,8 @@ class Cell:
 
     async def run(self, leader: PeerConnection) -> None:
         """Be a cell if the leader says so, until cancelled; with fresh caches, so that no board is told of the past."""
-        has_cells, plane = False, self._plane
+        has_cells = False
+        plane = self._plane
         with suppress(StoreUnavailable):  # The leader may have stopped.
             has_cells = await leader.call("has-cells", None, returns=bool)
         if not has_cells:

@@ -38,8 +38,11 @@ class Leadership:
         brokers: BrokerLinks,
         roster: Roster,
     ) -> None:
-        self._plane, self._store, self._election = plane, store, election
-        self._brokers, self._roster = brokers, roster
+        self._plane = plane
+        self._store = store
+        self._election = election
+        self._brokers = brokers
+        self._roster = roster
 
     async def lead(self, term: Term) -> None:
         """Lead until cancelled; raises StoreError."""
@@ -75,9 +78,11 @@ class Leadership:
 
     async def _advertise(self) -> None:
         """Keep the living servers in the endpoints of the Service `kubernetes`."""
-        election, plane = self._election, self._plane
+        election = self._election
+        plane = self._plane
         while True:
-            known, alive = election.known, election.alive
+            known = election.known
+            alive = election.alive
             try:
                 await advertise(plane.manager, [each.address for each in alive], port=plane.options.port)
                 await create_or_replace(plane.manager, ENDPOINT_SLICES, _servers_slice(known, plane.options))

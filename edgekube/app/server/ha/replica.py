@@ -61,7 +61,8 @@ class Replica:
         self, options: ServerOptions, secret: Credentials, *, state: MemberState, durable: EtcdStore
     ) -> None:
         self.state = state
-        self._options, self._paths = options, ServerPaths(options.data_dir)
+        self._options = options
+        self._paths = ServerPaths(options.data_dir)
         self._advice = NO_QUORUM if options.store else NO_QUORUM + RESET
         self._is_isolated = False
         self._store = store = ReplicatedStore(durable, volatile_keys())
@@ -96,7 +97,8 @@ class Replica:
 
     async def run(self) -> None:
         """Work until cancelled; raises MembershipError when the cluster goes on without this server."""
-        plane, options = self._plane, self._options
+        plane = self._plane
+        options = self._options
         async with asyncio.TaskGroup() as group:
             group.create_task(self._peers.run(self._peer_methods), name="peers")
             group.create_task(self._check_generation(), name="generation")
@@ -193,7 +195,8 @@ class Replica:
 
     async def _follow_servers(self) -> None:
         """Let all servers into the broker, name them to joining boards, and note them for the next start."""
-        election, plane = self._election, self._plane
+        election = self._election
+        plane = self._plane
         while True:
             known = election.known
             others = [each for each in known if each != election.identity]
@@ -205,7 +208,8 @@ class Replica:
 
     async def _serve_while_led(self) -> None:
         """Run the broker, except without a leader (nobody would hear its boards) or etcd (it would miss removals)."""
-        store, election = self._store, self._election
+        store = self._store
+        election = self._election
         while True:
             await race(
                 self._plane.run_broker(),

@@ -89,7 +89,8 @@ async def _first_state(options: ServerOptions, paths: ServerPaths) -> MemberStat
 
 
 async def _serve_external(options: ServerOptions, state: MemberState) -> None:
-    paths, store = ServerPaths(options.data_dir), open_store(options.store)
+    paths = ServerPaths(options.data_dir)
+    store = open_store(options.store)
     try:
         if state.phase is Phase.FOUNDING:
             state = await migration.move_in(paths, state, store=store)

@@ -18,7 +18,8 @@ from edgekube.node.env.environment import secret_data
 from edgekube.node.volumes.base import VolumeContext, VolumeError
 from edgekube.node.volumes.claim import NetworkVolume
 
-COMMAND_SECONDS, FORMAT_SECONDS = 60.0, 1800.0
+COMMAND_SECONDS = 60.0
+FORMAT_SECONDS = 1800.0
 BLANK_BYTES = 1 << 20
 PACKAGES = {"iscsiadm": "open-iscsi", "mkfs.ext4": "e2fsprogs", "mkfs.xfs": "xfsprogs"}
 
@@ -79,9 +80,12 @@ async def run(*command: str, accept: Collection[int] = (0,), seconds: float = CO
     """Run a program of the node and return its output; raises VolumeError."""
     try:
         process = await asyncio.create_subprocess_exec(
-            *command, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
+            *command,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
             start_new_session=True,
-        )  # fmt: skip
+        )
     except FileNotFoundError as error:
         hint = f": apt install {PACKAGES[command[0]]}" if command[0] in PACKAGES else ""
         raise VolumeError(f"{command[0]} is not installed on the node{hint}") from error

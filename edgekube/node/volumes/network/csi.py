@@ -17,7 +17,9 @@ from edgekube.node.volumes.claim import NetworkVolume
 from edgekube.node.volumes.network.base import MountRecord, MountResult, make_mount_point, secret_values
 
 CALL_SECONDS = 120.0
-STAGE_UNSTAGE_VOLUME, SINGLE_NODE_MULTI_WRITER, VOLUME_MOUNT_GROUP = 1, 5, 6
+STAGE_UNSTAGE_VOLUME = 1
+SINGLE_NODE_MULTI_WRITER = 5
+VOLUME_MOUNT_GROUP = 6
 ACCESS_MODES = {
     "ReadWriteOnce": (1, 7),
     "ReadWriteOncePod": (1, 6),
@@ -32,7 +34,8 @@ class CsiPlugin:
     """Stages a volume once on the node, and publishes it for each pod."""
 
     def __init__(self, root: Path, drivers: Mapping[str, RegisteredDriver]) -> None:
-        self._root, self._drivers = root, drivers
+        self._root = root
+        self._drivers = drivers
 
     def record(self, context: VolumeContext, volume: NetworkVolume) -> MountRecord:
         """Return what will be mounted; raises VolumeError while the driver or the attachment is missing."""
@@ -45,24 +48,33 @@ class CsiPlugin:
         digest = sha256(source.volume_handle.encode()).hexdigest()
         staging = self._root / "plugins/kubernetes.io/csi" / source.driver / digest / "globalmount"
         return MountRecord(
-            kind="csi", target=str(volume.path), server=source.driver, handle=source.volume_handle,
+            kind="csi",
+            target=str(volume.path),
+            server=source.driver,
+            handle=source.volume_handle,
             staging="" if volume.inline else str(staging),
-        )  # fmt: skip
+        )
 
     async def set_up(
         self, context: VolumeContext, volume: NetworkVolume, *, record: MountRecord
     ) -> MountResult:
         """Stage, if the driver does, and publish."""
-        source, settings = _source(volume), _settings(context, record.server)
+        source = _source(volume)
+        settings = _settings(context, record.server)
         able = await self._capabilities(record)
-        capability, attached = _capability(context, volume, able=able), publish_context(context, volume)
+        capability = _capability(context, volume, able=able)
+        attached = publish_context(context, volume)
         staging = record.staging if STAGE_UNSTAGE_VOLUME in able else ""
         if staging:
             make_mount_point(Path(staging))
             stage = api.NodeStageVolumeRequest(
-                volume_id=record.handle, publish_context=attached, staging_target_path=staging, volume_capability=capability,
-                secrets=secret_values(context, source.node_stage_secret_ref), volume_context=source.volume_attributes,
-            )  # fmt: skip
+                volume_id=record.handle,
+                publish_context=attached,
+                staging_target_path=staging,
+                volume_capability=capability,
+                secrets=secret_values(context, source.node_stage_secret_ref),
+                volume_context=source.volume_attributes,
+            )
             await self._call(record, "NodeStageVolume", request=stage, reply=Message)
         secrets = secret_values(context, source.node_publish_secret_ref)
         # Drivers take these for the node's word: a pod's author must not supply them.
@@ -75,9 +87,15 @@ class CsiPlugin:
             await _tokens(context, settings)
         )
         publish = api.NodePublishVolumeRequest(
-            volume_id=record.handle, publish_context=attached, staging_target_path=staging, target_path=record.target,
-            volume_capability=capability, readonly=volume.read_only, secrets=secrets, volume_context=attributes,
-        )  # fmt: skip
+            volume_id=record.handle,
+            publish_context=attached,
+            staging_target_path=staging,
+            target_path=record.target,
+            volume_capability=capability,
+            readonly=volume.read_only,
+            secrets=secrets,
+            volume_context=attributes,
+        )
         await self._call(record, "NodePublishVolume", request=publish, reply=Message)
         single = any(mode.startswith("ReadWriteOnce") for mode in volume.spec.access_modes)
         own = {"File": True, "None": False}.get(settings.fs_group_policy, single and bool(source.fs_type))
@@ -165,9 +183,12 @@ def _capability(
 
 def _pod_info(pod: core_v1.Pod, volume: NetworkVolume) -> dict[str, str]:
     facts = {
-        "pod.name": pod.metadata.name, "pod.namespace": pod.metadata.namespace, "pod.uid": pod.metadata.uid,
-        "serviceAccount.name": pod.spec.service_account_name, "ephemeral": str(volume.inline).lower(),
-    }  # fmt: skip
+        "pod.name": pod.metadata.name,
+        "pod.namespace": pod.metadata.namespace,
+        "pod.uid": pod.metadata.uid,
+        "serviceAccount.name": pod.spec.service_account_name,
+        "ephemeral": str(volume.inline).lower(),
+    }
     return {PREFIX + name: value for name, value in facts.items()}
 
 

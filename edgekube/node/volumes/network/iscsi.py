@@ -21,7 +21,8 @@ from edgekube.node.volumes.network.base import (
 )
 
 SESSIONS = Path("/sys/class/iscsi_session")
-SESSION_EXISTS, NOTHING_FOUND = 15, 21
+SESSION_EXISTS = 15
+NOTHING_FOUND = 21
 """Exit codes of iscsiadm."""
 CHAP_KEYS = tuple(
     f"node.session.auth.{name}" for name in ("username", "password", "username_in", "password_in")

@@ -52,8 +52,10 @@ class NetworkMounts:
         boot_id: str,
         changed: Callable[[], None],
     ) -> None:
-        self._root, self._folder = config.mounts_dir, config.mount_records_dir
-        self._boot_id, self._changed = boot_id, changed
+        self._root = config.mounts_dir
+        self._folder = config.mount_records_dir
+        self._boot_id = boot_id
+        self._changed = changed
         self._plugins: Mapping[str, VolumePlugin] = {
             "nfs": NfsPlugin(),
             "iscsi": IscsiPlugin(),

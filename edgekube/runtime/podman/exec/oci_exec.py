@@ -74,7 +74,8 @@ class OciExecutor:
     """Runs commands in the containers of podman's `storage` folder; `runtime` is the command line of crun or runc."""
 
     def __init__(self, runtime: Sequence[str], storage: Path) -> None:
-        self._runtime, self._bundles = tuple(runtime), storage / "overlay-containers"
+        self._runtime = tuple(runtime)
+        self._bundles = storage / "overlay-containers"
         self.is_crun = Path(runtime[-1]).name == "crun"
 
     async def exec_sync(self, container: str, command: Sequence[str]) -> ExecResult:
@@ -97,9 +98,15 @@ class OciExecutor:
             transport.close()
 
     async def spawn(
-        self, container: str, command: Sequence[str], *, watcher: ProcessWatcher, stdio: Sequence[int],
-        tty: bool = False, flags: Sequence[str] = (),
-    ) -> asyncio.SubprocessTransport:  # fmt: skip
+        self,
+        container: str,
+        command: Sequence[str],
+        *,
+        watcher: ProcessWatcher,
+        stdio: Sequence[int],
+        tty: bool = False,
+        flags: Sequence[str] = (),
+    ) -> asyncio.SubprocessTransport:
         """Start the runtime, which ends with the command; raises ContainerNotFound, RuntimeUnavailable."""
         try:
             process = self._process(container)
@@ -111,11 +118,23 @@ class OciExecutor:
                 file.write(msgspec.json.encode(process))
                 file.flush()
                 transport, _ = await asyncio.get_running_loop().subprocess_exec(
-                    lambda: watcher, *WITH_OOM_SCORE, str(process.get("oomScoreAdj", 0)),
-                    *self._runtime, "exec", *flags, "--process", f"/proc/self/fd/{file.fileno()}", container,
-                    stdin=stdio[0], stdout=stdio[1], stderr=stdio[2], pass_fds=(file.fileno(),), cwd="/",
-                    start_new_session=True, env={"PATH": os.environ.get("PATH", os.defpath)},
-                )  # fmt: skip
+                    lambda: watcher,
+                    *WITH_OOM_SCORE,
+                    str(process.get("oomScoreAdj", 0)),
+                    *self._runtime,
+                    "exec",
+                    *flags,
+                    "--process",
+                    f"/proc/self/fd/{file.fileno()}",
+                    container,
+                    stdin=stdio[0],
+                    stdout=stdio[1],
+                    stderr=stdio[2],
+                    pass_fds=(file.fileno(),),
+                    cwd="/",
+                    start_new_session=True,
+                    env={"PATH": os.environ.get("PATH", os.defpath)},
+                )
         except (OSError, msgspec.DecodeError) as error:
             raise RuntimeUnavailable(f"cannot run a command in container {container}: {error}") from error
         return transport

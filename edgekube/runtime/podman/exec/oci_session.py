@@ -20,7 +20,8 @@ from pathlib import Path
 from edgekube.runtime.base import RuntimeUnavailable
 from edgekube.runtime.podman.exec.oci_exec import DRAIN_SECONDS, OciExecutor, ProcessWatcher
 
-STDOUT, STDERR = 1, 2
+STDOUT = 1
+STDERR = 2
 PIECE = 32768
 PIPE_BYTES = 256 << 10
 MAX_SIZE = 0xFFFF
@@ -40,19 +41,30 @@ class OciSession:
         self._waits: set[contextlib.ExitStack] = set()
 
     async def start(
-        self, executor: OciExecutor, container: str, *, command: Sequence[str], stdin: bool, tty: bool, run: Path
-    ) -> None:  # fmt: skip
+        self,
+        executor: OciExecutor,
+        container: str,
+        *,
+        command: Sequence[str],
+        stdin: bool,
+        tty: bool,
+        run: Path,
+    ) -> None:
         """Start the process; `run` is a folder for sockets. Raises ContainerNotFound, RuntimeUnavailable."""
         # crun hands the terminal out; runc does so only if it need not wait, and relays otherwise.
-        self._tty, self._relayed = tty, tty and not executor.is_crun
+        self._tty = tty
+        self._relayed = tty and not executor.is_crun
         try:
             with contextlib.ExitStack() as theirs:
                 console = _console(theirs, run) if tty and not self._relayed else None
                 self._transport = await executor.spawn(
-                    container, command, watcher=self._process, tty=tty,
+                    container,
+                    command,
+                    watcher=self._process,
+                    tty=tty,
                     stdio=self._terminal(theirs) if self._relayed else self._pipes(theirs),
                     flags=("--console-socket", console.getsockname()) if console else (),
-                )  # fmt: skip
+                )
                 if console or not (stdin or tty):
                     self._close_input()
                 if console:
@@ -162,7 +174,8 @@ class OciSession:
 
     async def _ready(self, *, reading: Collection[int] = (), writing: Collection[int] = ()) -> None:
         """Return when a descriptor is ready, the session is closed, or the process ends; soon, if it has."""
-        loop, woken = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        woken = asyncio.Event()
         with contextlib.ExitStack() as wait:
             self._waits.add(wait)
             wait.callback(self._waits.discard, wait)

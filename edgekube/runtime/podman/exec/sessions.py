@@ -28,11 +28,19 @@ class PodmanSession(EngineSession):
     """A session whose exit code and stdin outlast podman's memory of it."""
 
     def __init__(
-        self, podman: PodmanSocket, connection: ClientConnection, *, target: str, tty: bool, close_stdin: bool,
-        keep: Callable[["PodmanSession"], None] | None = None, exits: Path | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        podman: PodmanSocket,
+        connection: ClientConnection,
+        *,
+        target: str,
+        tty: bool,
+        close_stdin: bool,
+        keep: Callable[["PodmanSession"], None] | None = None,
+        exits: Path | None = None,
+    ) -> None:
         super().__init__(podman, connection, target=target, tty=tty, close_stdin=close_stdin)
-        self._keep, self._exits = keep, exits
+        self._keep = keep
+        self._exits = exits
 
     async def close(self) -> None:
         """Close the connection, unless that would close the container's stdin for others."""
@@ -69,7 +77,8 @@ class PodmanSessions:
     """Exec and attach."""
 
     def __init__(self, podman: PodmanSocket, executor: OciExecutor | None = None) -> None:
-        self._podman, self._executor = podman, executor
+        self._podman = podman
+        self._executor = executor
         self._kept: set[asyncio.Task[None]] = set()
 
     def close(self) -> None:
@@ -88,7 +97,8 @@ class PodmanSessions:
             return await self._exec(container, command, stdin=stdin, tty=tty)
         from edgekube.runtime.podman.exec.oci_session import OciSession  # noqa: PLC0415 - seldom asked for
 
-        identity, session = (await self._running(container))["Id"], OciSession()
+        identity = (await self._running(container))["Id"]
+        session = OciSession()
         await session.start(
             self._executor, identity, command=command, stdin=stdin, tty=tty, run=self._podman.path.parent
         )
@@ -142,9 +152,13 @@ class PodmanSessions:
         config = details["Config"]
         once = config.get("OpenStdin") and LEAVE_STDIN_OPEN not in (config.get("Annotations") or {})
         return PodmanSession(
-            self._podman, connection, target=f"/containers/{container}", tty=tty, close_stdin=not tty,
+            self._podman,
+            connection,
+            target=f"/containers/{container}",
+            tty=tty,
+            close_stdin=not tty,
             keep=self._keep if once and not stdin and not tty else None,
-        )  # fmt: skip
+        )
 
     async def reopen_log(self, container: str) -> None:
         """Tell the container's monitor through its control fifo; returns when the new file is there."""

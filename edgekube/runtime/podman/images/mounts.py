@@ -25,13 +25,15 @@ class ImageMounts:
     """Mounts images below `folder` (on a tmpfs); each stays mounted until the image is removed."""
 
     def __init__(self, podman: PodmanClientPool, folder: Path) -> None:
-        self._podman, self._folder = podman, folder
+        self._podman = podman
+        self._folder = folder
         self._accounts: dict[tuple[str, str], Account] = {}
         """By image id and user; without a home if the image sets HOME."""
 
     async def resolve(self, spec: ContainerSpec) -> ContainerSpec:
         """Add HOME and the login group, and replace mounts of parts of images by bind mounts; raises InvalidContainerSpec, ImageNotFound."""
-        account, security = await self._account(spec), spec.security
+        account = await self._account(spec)
+        security = spec.security
         if security.prefers_login_group and account.gid:
             security = replace(security, user=f"{security.user.partition(':')[0]}:{account.gid}")
         spec = replace(

@@ -58,7 +58,9 @@ class ImagePuller:
         self._exchange = LayerExchange(lan, downloads) if lan and downloads else None
         self._registries = registries
         """A registries.yaml; it is read at each pull."""
-        self._podman, self._insecure, self._downloads = podman, frozenset(insecure), downloads
+        self._podman = podman
+        self._insecure = frozenset(insecure)
+        self._downloads = downloads
         self._pulling = 0
 
     async def pull(
@@ -193,7 +195,8 @@ class ImagePuller:
         """Have podman pull; it answers 200 at once and hides its errors in the stream."""
         query = {"reference": image, "policy": "always"} | ({} if secure else {"tlsVerify": "false"})
         request = ApiRequest("POST", "/images/pull", query, headers=_login(login))
-        identity, failure = "", ""
+        identity = ""
+        failure = ""
         try:
             async for line in self._podman.lines(request, stall=stall):
                 report: dict[str, Any] = msgspec.json.decode(line)

@@ -29,7 +29,8 @@ class Account(NamedTuple):
 
 def account_of(root: Path, user: str) -> Account:
     """Return the account of "name[:group]" or "uid[:gid]" in the image at `root`; raises OSError for files unfit to read."""
-    passwd, _ = _read(root, "/etc/passwd"), _read(root, "/etc/group")
+    passwd = _read(root, "/etc/passwd")
+    _ = _read(root, "/etc/group")
     name = user.partition(":")[0] or "0"
     for line in passwd.decode(errors="replace").splitlines():
         fields = line.strip().split(":")
@@ -52,7 +53,9 @@ def _read(root: Path, path: str) -> bytes:
 
 def _resolve(root: Path, path: str) -> Path | None:
     """Return where a path leads for a process with that root; None if nothing is there."""
-    here, parts, links = root, path.split("/")[::-1], 0
+    here = root
+    parts = path.split("/")[::-1]
+    links = 0
     while parts:
         part = parts.pop()
         if part == "..":
